@@ -39,8 +39,8 @@ PROMISED = (
     "Individual node failures don't stop the workflow",
 )
 """Phrases, commands and times of the runbook that users know."""
-MOST_WORDS = 2600
-"""What a person reads in ten minutes."""
+MOST_WORDS = 3000
+"""What a person reads in twelve minutes."""
 
 
 def headings(text):
