@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from pvelab import faults, seeds, spec
+from pvelab.account import make_account
 from pvelab.catalogue import UnknownChoice, parse_choice
 from pvelab.installation import homelab_command
 from pvelab.lab import Lab
@@ -50,6 +52,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(arguments: argparse.Namespace, command: Sequence[str]) -> int:
     seed, options = parse_choice(arguments.seed)
     chosen = [parse_choice(text) for text in arguments.fault]
+    if arguments.folder and _has_foreign_env(arguments.folder):
+        raise UnknownChoice(
+            f"--folder {arguments.folder}: the lab would overwrite the .env there; name an empty folder"
+        )
     lab = Lab(_spec(seed, arguments), arguments.folder, pace=_pace(arguments.pace))
     lab.start(seed, **options)
     try:
@@ -58,6 +64,11 @@ def _run(arguments: argparse.Namespace, command: Sequence[str]) -> int:
         return _run_inside(lab, command, has_env=seed != "bare") if command else _run_until_interrupted(lab)
     finally:
         lab.stop()
+
+
+def _has_foreign_env(folder: Path) -> bool:
+    """Is there a `.env` that no earlier lab has left?"""
+    return (folder / ".env").exists() and not (folder / "pve-root-ca.pem").exists()
 
 
 def _split(words: list[str]) -> tuple[list[str], list[str]]:
@@ -73,6 +84,7 @@ def _parser() -> argparse.ArgumentParser:
         description="An emulated Proxmox VE cluster with k3s guests, on loopback only.",
         epilog="After --, a command to run inside the lab. Its settings are the lab's alone: of the environment only "
         f"{', '.join(KEPT[:-1])} and {KEPT[-1]} are passed on, HOME is temporary, and no .env but the lab's is read. "
+        "It has no systemd, its own ~/.ssh, and its own crontab, which nothing runs. "
         "To add a setting: -- env STOPPED_VM=start COMMAND. Its exit code is the lab's. The nodes have no full shell: "
         "programs, joined with ;, &&, ||, | and >.",
     )
@@ -137,7 +149,8 @@ def _print_welcome(lab: Lab) -> None:
         print(f"  {name:<12} https://{address}:6443   ssh ubuntu@{address} -p {SSH_PORT}")
     print(f"  {'downloads':<12} http://{lab.network.sources}:{SOURCES_PORT}")
     print(f"Everything one needs to reach it is in {env_path}. In a shell with nothing of yours,")
-    print(f'  env -i HOME={_home(lab)} PATH="$PATH" TERM="$TERM" bash')
+    variables = " ".join(f"{name}={shlex.quote(text)}" for name, text in _own_variables(lab).items())
+    print(f'  env -i {variables} TERM="$TERM" bash')
     print("try:")
     for example in _examples(lab.env, env_path):
         print(f"  {example}")
@@ -156,19 +169,15 @@ def _examples(env: Mapping[str, str], env_path: Path) -> list[str]:
     ]
 
 
-def _home(lab: Lab) -> str:
-    """For whoever works in the lab, so that nobody's own keys, known hosts and state are read or written."""
-    home = lab.folder / "home"
-    home.mkdir(exist_ok=True)
-    return str(home)
+def _own_variables(lab: Lab) -> dict[str, str]:
+    """Those that keep a command away from the person's own `.env`, keys, state and schedules."""
+    return make_account(lab.folder) | {"HOMELAB_ENV": str(lab.folder / ".env")}
 
 
 def _run_inside(lab: Lab, command: Sequence[str], *, has_env: bool) -> int:
-    env_path = lab.folder / ".env"
-    environment = {name: os.environ[name] for name in KEPT if name in os.environ}
-    environment |= {"HOME": _home(lab), "HOMELAB_ENV": str(env_path)}
+    environment = {name: os.environ[name] for name in KEPT if name in os.environ} | _own_variables(lab)
     if has_env:
-        lab.write_env(env_path)
+        lab.write_env(lab.folder / ".env")
         environment |= lab.env
     else:
         environment |= lab.env_before_init

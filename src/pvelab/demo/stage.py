@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from pvelab.account import make_account
 from pvelab.installation import TYPED_AS, homelab_command
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ MEANINGS = {
     3: "partly done, the report says what is left",
 }
 """Of the exit codes that stories come to; 0 speaks for itself."""
-KEPT = ("PATH", "LANG", "TERM")
+KEPT = ("LANG", "TERM")
 """Of the person's own environment; the rest may hold settings for other machines than the lab's."""
 
 
@@ -66,13 +67,15 @@ class Stage:
     variables: dict[str, str] = field(default_factory=dict)
     env: dict[str, str] = field(default_factory=dict)
     env_path: Path = field(init=False)
+    account: dict[str, str] = field(init=False)
 
     def __post_init__(self) -> None:
         self.env_path = self.folder / ".env"
+        self.account = make_account(self.folder)
 
     @property
     def home(self) -> Path:
-        return self.folder / "home"
+        return Path(self.account["HOME"])
 
     def begin(self, seed: str) -> None:
         """Put the lab and the user's `.env` back to the state of a seed, which no run has seen yet.
@@ -86,7 +89,6 @@ class Stage:
         self.env = dict(self.lab.env)
         self._write_env()
         keys = self.home / ".ssh"
-        keys.mkdir(parents=True, exist_ok=True)
         shutil.copy(self.env["SSH_KEY_PATH"], keys / "id_rsa")
         shutil.copy(self.env["SSH_PUBKEY_PATH"], keys / "id_rsa.pub")
 
@@ -128,9 +130,8 @@ class Stage:
         if shutil.which(program) is None:
             show(f"({program} is not installed on this machine.)")
             return
-        environment = {"PATH": os.environ["PATH"], "HOME": str(self.home)}
         ended = subprocess.run(
-            ["sh", "-c", line], env=environment, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
+            ["sh", "-c", line], env=self.account, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
         )
         show((ended.stdout + ended.stderr).rstrip())
         if ended.returncode:
@@ -142,8 +143,8 @@ class Stage:
         wire = () if self.via is None or arguments[0:1] == ("init",) else ("--via", self.via)
         words = (*arguments, "--env", str(self.env_path), *wire)
         show(f"\n$ {homelab_command(*words)}")
-        folders = {"HOME": self.home, "XDG_STATE_HOME": self.folder / "state", "TMPDIR": self.folder}
-        ended = run_homelab(words, self.variables | {name: str(path) for name, path in folders.items()}, self.home)
+        folders = {"XDG_STATE_HOME": str(self.folder / "state"), "TMPDIR": str(self.folder)}
+        ended = run_homelab(words, self.variables | self.account | folders, self.home)
         show(": ".join(filter(None, (f"exit code {ended.exit_code}", MEANINGS.get(ended.exit_code)))))
         if ended.exit_code != exit_code:
             raise PromiseBroken(f"the exit code should be {exit_code}")
