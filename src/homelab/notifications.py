@@ -24,6 +24,9 @@ MAX_REPORT = 50_000
 """In characters; healthchecks.io keeps 100 kB."""
 MAX_MESSAGE = 1500
 """Discord refuses more than 2000 characters."""
+KUMA_SETTING = "Heartbeat Interval 3600 seconds"
+HEALTHCHECKS_SETTING = "Period 30 minutes, Grace Time 30 minutes"
+"""Both leave time for a long run. By default Uptime Kuma expects a call each minute, healthchecks.io one a day."""
 
 
 class End(NamedTuple):
@@ -57,12 +60,15 @@ def send(messages: MessageConfig, end: End, folder: Path, now: float) -> list[Pr
 
 
 def described(messages: MessageConfig) -> list[str]:
-    """A line for each receiver. Of its URL only the host is shown."""
-    given = (
-        ("PING_URL", messages.ping_url, "the result of each unattended run"),
-        ("NOTIFY_URL", messages.notify_url, "a message when something is new, and when all is well again"),
-    )
-    return [f"{host_of(url)} gets {what} ({key})" for key, url, what in given if url]
+    """What each receiver gets. Of its URL only the host is shown."""
+    lines = []
+    if url := messages.ping_url:
+        setting = KUMA_SETTING if _is_kuma(url) else HEALTHCHECKS_SETTING
+        lines.append(f"{host_of(url)} gets the result of each unattended run (PING_URL)")
+        lines.append(f"  For a run every 30 minutes, set there: {setting}")
+    if url := messages.notify_url:
+        lines.append(f"{host_of(url)} gets a message when something is new, and when all is well again (NOTIFY_URL)")
+    return lines
 
 
 def not_delivered(key: str, url: Secret, why: str) -> Problem:
@@ -86,11 +92,16 @@ def _ping_end(url: Secret, end: End, before: ReceiverState, _now: float) -> tupl
 def ping(url: Secret, code: int, text: str) -> str:
     """Report an exit code as healthchecks.io wants it, or Uptime Kuma. Returns why it did not arrive."""
     parts = urlsplit(url.reveal())
-    if "/api/push/" not in parts.path:
-        return _post(parts._replace(path=f"{parts.path.rstrip('/')}/{code}").geturl(), data=text[:MAX_REPORT].encode())
+    if not _is_kuma(url):
+        with_code = parts._replace(path=f"{parts.path.rstrip('/')}/{code}")
+        return _request("POST", with_code.geturl(), data=text[:MAX_REPORT].encode())
     last = text.rpartition("\n")[2][:200]
     query = {**dict(parse_qsl(parts.query)), "status": "down" if code else "up", "msg": last or "OK"}
-    return _post(parts._replace(query=urlencode(query)).geturl())
+    return _request("GET", parts._replace(query=urlencode(query)).geturl())  # Uptime Kuma 1.x takes no POST
+
+
+def _is_kuma(url: Secret) -> bool:
+    return "/api/push/" in urlsplit(url.reveal()).path
 
 
 # --- the owner --------------------------------------------------------------------------------------------------------
@@ -124,7 +135,7 @@ def notify(url: Secret, state: str, text: str, *, is_urgent: bool = False) -> st
     title = f"homelab on {platform.node() or 'a machine without a name'}: {state}"
     if len(text) > MAX_MESSAGE:
         text = f"{text[:MAX_MESSAGE].rpartition(chr(10))[0] or text[:MAX_MESSAGE]}\n..."
-    return _post(url.reveal(), **_as_wanted_by(host_of(url), url.reveal(), title, text, is_urgent=is_urgent))
+    return _request("POST", url.reveal(), **_as_wanted_by(host_of(url), url.reveal(), title, text, is_urgent=is_urgent))
 
 
 def _as_wanted_by(host: str, url: str, title: str, text: str, *, is_urgent: bool) -> dict[str, Any]:
@@ -141,7 +152,7 @@ def _as_wanted_by(host: str, url: str, title: str, text: str, *, is_urgent: bool
 # --- sending ----------------------------------------------------------------------------------------------------------
 
 
-def _post(url: str, **content: Any) -> str:
+def _request(method: str, url: str, **content: Any) -> str:
     """Returns why it did not arrive; empty if it did. A redirection is not followed: it would lose the message."""
     import requests
     from requests.adapters import HTTPAdapter
@@ -149,7 +160,7 @@ def _post(url: str, **content: Any) -> str:
     try:
         with requests.Session() as session:
             session.mount(url.partition("//")[0], HTTPAdapter(max_retries=RETRIES))
-            answer = session.post(url, timeout=TIMEOUT_S, allow_redirects=False, stream=True, **content)
+            answer = session.request(method, url, timeout=TIMEOUT_S, allow_redirects=False, stream=True, **content)
     except (requests.RequestException, OSError, ValueError) as error:
         return short_reason(error)
     return "" if answer.status_code < 300 else f"it answered {answer.status_code} {answer.reason}"

@@ -46,6 +46,12 @@ def receiver() -> Iterator[Receiver]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
+            if self.path.startswith("/api/push/"):  # as Uptime Kuma 1.x
+                self.send_error(404)
+            else:
+                self.do_GET()
+
+        def do_GET(self) -> None:
             text = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             receiver.got.append(Message(self.path, text, self.headers.get("Title", "")))
             self.send_response(receiver.status)
@@ -141,6 +147,17 @@ def test_wrong_env_is_told_too_and_once_a_day(
     shared_clock.advance(DAY_S)
     homelab("--cron", **wrong)
     assert len(receiver.taken()) == 2
+
+
+@pytest.mark.parametrize(
+    ("url", "setting"),
+    [
+        ("https://kuma.example/api/push/key", "Heartbeat Interval 3600 seconds"),
+        ("https://checks.example/key", "Period 30 minutes, Grace Time 30 minutes"),
+    ],
+)
+def test_owner_is_told_how_often_the_monitor_has_to_expect_a_run(homelab: Homelab, url: str, setting: str) -> None:
+    assert f"For a run every 30 minutes, set there: {setting}\n" in homelab("notify", PING_URL=url).out
 
 
 def test_receivers_can_be_tried(homelab: Homelab, receiver: Receiver) -> None:
