@@ -17,6 +17,7 @@ from homelab.config.files import home
 from homelab.errors import HomelabError, Locked, Problem, Refused, Unreachable
 from homelab.identities import Identities, Questions
 from homelab.model import ClusterStatus
+from homelab.proxmox.busy import Patience
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.nodes import FoundNodes, MembersHidden, find_nodes
 from homelab.remote.ssh import Shells
@@ -100,14 +101,15 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
             if not is_dry_run:
                 note_cluster(folder, cluster)
             marker = RunMarker(pve, clock, journal.owner, report.note, journal)
+            waiting = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
             release_timeout_s = None
             try:
                 yield Context(
                     config=found.config,
-                    pve=Proxmox(found.links, clock, marker.write),
+                    pve=Proxmox(found.links, clock, marker.write, Patience(waiting, report.progress)),
                     shells=shells,
                     report=report,
-                    clock=InterruptibleClock(clock, journal.interruption, report.refresh_steps),
+                    clock=waiting,
                     journal=journal,
                     marker=marker,
                     folder=folder,

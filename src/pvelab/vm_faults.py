@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from pvelab import breakage, progress
 from pvelab.answers import Who
 from pvelab.catalogue import Catalogue, UnknownChoice
+from pvelab.rules import backups
 from pvelab.shell.files import Mounted
 from pvelab.spec import DAY_S, GIB
 
@@ -47,6 +48,31 @@ async def task_runs(site: Site, node: str, kind: str, vmid: int) -> None:
     job = progress.Job(site.world.nodes[node], kind, str(vmid), Who("root@pam"))
     task = site.world.tasks[await progress.begin(site.world, job, work)]
     site.repairs.append(lambda: progress.cut_off(site.world, task))
+
+
+@FAULTS.add("backup-job")
+async def backup_job(site: Site, node: str, seconds: float = 600.0, vmids: str = "") -> None:
+    """A backup job for all guests of a node, or for `vmids` with + between them, is busy with one that is not ours."""
+    if node not in site.world.nodes:
+        raise UnknownChoice(f"no node {node!r}; there are: {', '.join(site.world.nodes)}")
+
+    async def work(task: Task) -> progress.Steps:
+        guests = vmids.replace("+", " ") or "--all 1"
+        task.log.append(f"INFO: starting new backup job: vzdump {guests} --storage local --mode snapshot")
+        yield float(seconds)
+
+    job = progress.Job(site.world.nodes[node], "vzdump", "", Who("root@pam"))
+    task = site.world.tasks[await progress.begin(site.world, job, work)]
+    site.repairs.append(lambda: progress.cut_off(site.world, task))
+
+
+@FAULTS.add("backup-begins")
+async def backup_begins(site: Site, vmid: int) -> None:
+    """Proxmox begins to back a VM up to `local`, and locks it until that ends; slow-tasks can make it last."""
+    vm = site.world.vms.get(int(vmid))
+    if vm is None:
+        raise UnknownChoice(f"vmid={vmid}: no such VM")
+    await backups.back_up(site.world, site.world.nodes[vm.node], {"vmid": str(vmid)}, Who("root@pam"))
 
 
 @FAULTS.add("slow-tasks")

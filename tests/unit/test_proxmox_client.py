@@ -140,8 +140,10 @@ def test_setting_that_did_not_take_is_a_failure(
 
 def test_refused_setting_stays_refused() -> None:
     stale = Refused("PUT", "checksum mismatch (file change by other user?)", status=500)
+    pve, transport = proxmox({f"PUT {VM}/config": stale, CONFIG: MADE, STATUS: STOPPED})
     with pytest.raises(Refused, match="checksum"):
-        proxmox({f"PUT {VM}/config": stale})[0].set_vm("pve1", 100, {"onboot": "1"}, digest="0")
+        pve.set_vm("pve1", 100, {"onboot": "1"}, digest="0")
+    assert writes(transport) == [f"PUT {VM}/config"]
 
 
 def test_password_is_set_and_shows_nowhere() -> None:

@@ -17,6 +17,7 @@ from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.model import Outcome, Plan, Status
 from homelab.program import command
+from homelab.proxmox.busy import has_backup
 from homelab.renewal import Step, Work, in_order, is_due, step_for, with_belongings
 from homelab.report import Report
 from homelab.settings import Request, RequestByName
@@ -181,11 +182,13 @@ def _wait_for_cluster(
     Raises TimedOut with the reasons why it may not.
     """
     clock, patience_s = context.clock, 0 if context.config.request.is_unattended else PATIENCE_S
+    vm = step.node.facts.found
     found: tuple[str, ...] = ()
 
     def reasons() -> tuple[str, ...]:
         nonlocal found
         found = k3s.reasons_to_wait(step.name, before)
+        found += (f"a backup runs on {vm.node}",) if has_backup(context.pve, vm.node, vm.vmid) else ()
         if found:
             context.report.progress(f"{step.name}: waiting: {'; '.join(found)}")
         return found

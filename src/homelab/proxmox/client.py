@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from homelab.clock import Wait, wait_for
+from homelab.clock import Clock, Wait, wait_for
 from homelab.errors import HomelabError, Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.model import DRIVE_KEY, MIB, NET_KEY, VmConfig, VmStatus, property_string
-from homelab.proxmox import answers, tasks
+from homelab.proxmox import answers, busy, tasks
 from homelab.proxmox.answers import rows, text
-from homelab.proxmox.link import Link, Params, Place, Upload, node_of, vmid_of
+from homelab.proxmox.link import Link, Params, Place, Record, Upload, node_of, unrecorded, vmid_of
 from homelab.proxmox.over_ssh import Ssh, output, remove_key_file
 from homelab.proxmox.reads import Reads
-from homelab.proxmox.refusals import LOOK_THERE, is_impatient, is_lock_timeout
+from homelab.proxmox.refusals import LOOK_THERE, is_impatient, is_lock_timeout, is_locked, is_stale
 from homelab.remote.files import remove_parts, sha256_of
 from homelab.settings import Secret
 
@@ -39,6 +39,8 @@ PATIENT_START_S = 600
 """How long a patient Proxmox waits for kvm. Whoever starts a VM may stop waiting earlier."""
 GRACE_S = 30
 """How long a change may take to become visible, and how much longer than its own timeout a command may run."""
+SENT_AFTER_LOCK = ("/config", "/resize", "/status/start")
+"""The writes that wait for a VM's backup. None that stops or deletes it: the reasons for that may be gone by then."""
 
 
 class Proxmox(Reads):
@@ -48,6 +50,16 @@ class Proxmox(Reads):
     Refused: Proxmox rejected it. TaskFailed: its task failed. Unreachable: it was not sent.
     TimedOut: it is still running. Undecided: its answer was lost, and reading back does not show it as done.
     """
+
+    def __init__(
+        self,
+        links: Mapping[str, Link],
+        clock: Clock,
+        record: Record = unrecorded,
+        patience: busy.Patience | None = None,
+    ) -> None:
+        super().__init__(links, clock, record)
+        self._patience = patience or busy.Patience(clock)
 
     def create_vm(
         self, node: str, params: Mapping[str, str], *, import_path: str | None = None, timeout_s: float = 900
@@ -257,6 +269,14 @@ class Proxmox(Reads):
         """Wait until `is_busy` returns False. Raises TimedOut."""
         wait_for(is_busy, lambda busy: not busy, Wait(what, timeout_s, self._clock), lambda _: "it still goes on")
 
+    def wait_for_backup(self, node: str, vmid: int) -> None:
+        """See busy.wait_for_backup."""
+        busy.wait_for_backup(self, node, vmid, self._patience)
+
+    def status_when_free(self, node: str, vmid: int) -> VmStatus:
+        """See busy.status_when_free."""
+        return busy.status_when_free(self, node, vmid, self._patience)
+
     def _configure(self, node: str, vmid: int, params: Mapping[str, str]) -> None:
         self._do(node, "PUT", f"/nodes/{node}/qemu/{vmid}/config", params, CONFIG_TIMEOUT_S)
 
@@ -279,7 +299,7 @@ class Proxmox(Reads):
                 if not is_done(self.vm_status(node, vmid)):
                     raise
 
-        return self._ensure(action, node, vmid, send, self.vm_status, is_done, GRACE_S)
+        return self._ensure(action, node, vmid, send, self.status_when_free, is_done, GRACE_S)
 
     def _check_not_moved(self, node: str, vmid: int) -> None:
         where = next((row.node for row in self.cluster_vms() if row.vmid == vmid), node)
@@ -416,7 +436,27 @@ class Proxmox(Reads):
         self, node: str, method: str, path: str, params: Params | None, timeout_s: float, *, as_root: bool = False
     ) -> None:
         """Send a write to the node and wait for its task; with `as_root` always over SSH."""
-        self._send(self.root(node) if as_root else self.link(node), method, path, params, timeout_s)
+        transport = self.root(node) if as_root else self.link(node)
+        try:
+            self._send(transport, method, path, params, timeout_s)
+        except (Refused, TaskFailed) as error:
+            may_wait = path.endswith(SENT_AFTER_LOCK) and (is_locked(error) or is_stale(error))  # a lock is a change
+            again = self._after_lock(node, vmid_of(path, params), params or {}) if may_wait else None
+            if again is None:
+                raise
+            self._send(transport, method, path, again, timeout_s)
+
+    def _after_lock(self, node: str, vmid: int, params: Params) -> Params | None:
+        """Wait for the VM's lock to go; then the parameters to send once more. None if more than that has changed."""
+        locked = self.vm_config(node, vmid)
+        if self.status_when_free(node, vmid).lock:
+            return None
+        if "digest" not in params:
+            return params
+        free = self.vm_config(node, vmid)
+        is_same = {**locked.values, "lock": ""} == {**free.values, "lock": ""}
+        is_as_seen = params["digest"] == free.digest or (params["digest"] == locked.digest and is_same)
+        return {**params, "digest": free.digest} if is_as_seen else None
 
     def _send(self, transport: Link | Ssh, method: str, path: str, params: Params | None, timeout_s: float) -> None:
         """Send a write and wait for its task. Retries while another task holds the VM's lock."""

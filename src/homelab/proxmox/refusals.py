@@ -22,6 +22,7 @@ EXAMPLE_SECRET = "01234567-89ab-cdef-0123-456789abcdef"
 RECIPE = "A token with few rights"
 """The section of RUNBOOK.md on creating a token with only the necessary privileges."""
 STALE = r"checksum mismatch \(file change by other user\?\)"
+LOCKED = r"VM is locked \(([\w-]+)\)"
 LOCK_TIMEOUT = re.compile(
     r"^(?!unable to create).*can't lock file '/var/lock/qemu-server/[^']+' - got timeout", re.DOTALL
 )
@@ -29,7 +30,7 @@ QEMU_FAILED = "QEMU exited with code"
 QEMU_SAYS = re.compile(r"(?:kvm|qemu[\w-]*): ")
 NO_CLUSTER_FILES = r"ipcc_send_rec|Connection refused.*pve-cluster|[Uu]nable to load access control"
 CURES: tuple[tuple[str, str], ...] = (
-    (r"VM is locked \((\w+)\)", "wait until that {0} is over; if nothing runs any more: qm unlock VMID on the node"),
+    (LOCKED, "wait until that {0} is over; if nothing runs any more: qm unlock VMID on the node"),
     (
         r"can't lock file '/var/lock/qemu-server/lock-(\d+)\.conf'",
         "something else is working on VM {0}: see its tasks in Proxmox, and run again when they have ended",
@@ -116,6 +117,11 @@ def reason(failure: str, printed: Sequence[str]) -> str:
 def is_stale(error: HomelabError) -> bool:
     """Was the write refused because the VM's config has changed since it was read (digest mismatch)?"""
     return re.search(STALE, error.why) is not None
+
+
+def is_locked(error: HomelabError) -> bool:
+    """Was the write refused because the VM has a lock, such as that of a backup?"""
+    return re.search(LOCKED, error.why) is not None
 
 
 def is_lock_timeout(error: HomelabError) -> bool:

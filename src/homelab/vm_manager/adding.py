@@ -57,6 +57,7 @@ def _with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFact
 def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> VmFacts:
     """So that the VM sees a disk that Proxmox could not plug in while it ran."""
     pve = context.pve
+    pve.wait_for_backup(vm.node, vm.vmid)
     context.report.progress(f"{node.name}: restarting {node.facts.vm_title}, so that it sees its data disk")
     with k3s.pausing(vm.config.uuid, is_running=True):
         pve.shut_down_vm(vm.node, vm.vmid)

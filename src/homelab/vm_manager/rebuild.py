@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from homelab.data_disk import is_in_use
-from homelab.errors import HomelabError, Interrupted, NodeFailed, StillMember
+from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember
 from homelab.guards import must_leave_etcd_before_stop
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
@@ -22,6 +22,7 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.program import command
+from homelab.proxmox.busy import has_backup
 from homelab.proxmox.client import Proxmox
 from homelab.settings import GuestConfig
 from homelab.state import notes
@@ -110,7 +111,12 @@ class Rebuilder:
             if begun is None:
                 check_unchanged(self._pve, vm, "rebuilt")
                 check_guards()
+                if runs_old_system and has_backup(self._pve, vm.node, vm.vmid):
+                    cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --source active; then run again"
+                    raise InUse(f"{vm.title} is not rebuilt", f"a backup has begun on {vm.node}", cure)
 
+        if runs_old_system:  # or the backup may lock it while it is off
+            self._pve.wait_for_backup(vm.node, vm.vmid)
         with self._turn:
             stays = self.stays_member(node, is_new=disk.is_new)
             if not stays:
@@ -192,6 +198,8 @@ class Rebuilder:
             return now
         except Interrupted:
             raise
+        except InUse as error:  # nor can it be taken back
+            raise HalfRebuilt(f"{vm.title} is half rebuilt", str(error), error.cure) from error
         except HomelabError as error:
             if may_have_left and not isinstance(error, StillMember) and self._has_left(vm, rebuild):
                 title = f"{vm.title} is not in the cluster yet"
@@ -227,7 +235,7 @@ class Rebuilder:
             self._pve.put_disk(
                 host, vmid, rebuild.drive, text, import_path=disk.import_path, is_old_lost=rebuild.is_lost
             )
-        if self._pve.vm_status(host, vmid).status != "running":
+        if self._pve.status_when_free(host, vmid).status != "running":
             if disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
             if disk.is_new:
@@ -253,7 +261,7 @@ class Rebuilder:
         try:
             has_new_disk = self.has_new_disk(vm, rebuild)
             # one that has not started cannot be the image's fault alone, as when the host has no memory left
-            has_run = has_new_disk and self._pve.vm_status(vm.node, vm.vmid).status == "running"
+            has_run = has_new_disk and self._pve.status_when_free(vm.node, vm.vmid).status == "running"
             self.set_back(vm, rebuild, is_image_bad=has_run)
         except Interrupted:
             raise
