@@ -22,16 +22,17 @@ from homelab.model import (
     Severity,
     Size,
     StorageState,
+    VmFacts,
 )
 from homelab.network_validator import as_path
-from homelab.preflight import hosts, storages
+from homelab.preflight import hosts, storages, vm_settings
 from homelab.preflight.addresses import check_address, check_default_route
 from homelab.preflight.hosts import check_keys, check_login
 from homelab.preflight.privileges import PrivilegeCheck, check_privileges, image_storage
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.link import Place
 from homelab.proxmox.nodes import with_node_keys
-from homelab.remote.login_keys import login_keys
+from homelab.remote.login_keys import LoginKeys, login_keys
 from homelab.settings import ImageConfig, NodeConfig
 from homelab.unfinished import refuse_if_half_created
 from homelab.workers import Workers
@@ -187,6 +188,11 @@ def check_upload_space(pve: Proxmox, findings: Findings, images: ImageManager, h
 # --- the checks -------------------------------------------------------------------------------------------------------
 
 
+def _vm_to_rebuild(node: NodePlan) -> VmFacts | None:
+    """The VM that stays, with all its settings, when the node gets a new system; None once that has begun."""
+    return None if node.facts.is_half_made or node.facts.past.rebuild else node.facts.vm
+
+
 class Preflight:
     def __init__(self, context: Context, images: ImageManager) -> None:
         self.pve = context.pve
@@ -257,6 +263,7 @@ class Preflight:
         if self.config.k3s.are_members_wanted:
             findings.warn(findings.check(lambda: self._check_login(node)))
             findings.check(lambda: check_default_route(node))
+        self._check_own_files(findings, node)
         has_source = findings.check(self.images.check_source, otherwise=Severity.ERROR)
         findings.has_place = self._has_place(findings, node.config) and bool(has_source)
         return findings
@@ -286,12 +293,30 @@ class Preflight:
         if there is not None:
             self._check_disk(findings, node, there, image_bytes)
         findings.size = self._size(findings, node, host) if host else None
+        if (vm := _vm_to_rebuild(node)) and host and (size := findings.size):
+            findings.check(lambda: vm_settings.check_balloon(node.config, vm, size))
+            findings.check(lambda: vm_settings.check_sockets(node.config, vm, size, host))
         return findings
 
     def _check_login(self, node: NodePlan) -> Problem | None:
-        guest = self.config.guest
-        keys = login_keys(guest.user, vm_spec.static_address(node.config.ip_config), self.config.ssh.key_path)
-        return check_login(node.name, guest, keys)
+        return check_login(node.name, self.config.guest, self._login_keys(node))
+
+    def _login_keys(self, node: NodePlan) -> LoginKeys:
+        address = vm_spec.static_address(node.config.ip_config)
+        return login_keys(self.config.guest.user, address, self.config.ssh.key_path)
+
+    def _check_own_files(self, findings: Findings, node: NodePlan) -> None:
+        """One that cannot be read only gives a warning: it may be right, and else the old system is put back."""
+
+        def check(vm: VmFacts, kind: str) -> None:
+            keys = self._login_keys(node)
+            known = keys.public if keys.is_complete else ()
+            vm_settings.check_own_file(self.pve, node.config, vm, kind, self.config.guest.user, known)
+
+        if vm := _vm_to_rebuild(node):
+            for kind, volume in vm_settings.own_files(vm).items():
+                what = f"the VM's own cloud-init file (cicustom: {kind}={volume})"
+                findings.check(partial(check, vm, kind), what, otherwise=Severity.WARNING)
 
     def _commands(self, findings: Findings) -> dict[str, str]:
         """See storages.content_commands."""

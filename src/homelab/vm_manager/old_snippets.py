@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from homelab.errors import HomelabError
 from homelab.model import Outcome, Status, VmFacts
 from homelab.proxmox.client import Proxmox
-
-SNIPPET = re.compile(r"vendor=([^,:]+:snippets/homelab-vendor-[0-9a-f]+\.yaml)")
+from homelab.vm_spec import OLD_SNIPPET
 
 
 def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, tuple[Outcome, ...]]:
@@ -16,7 +13,7 @@ def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, t
 
     The setting goes first, since a VM with a missing snippet does not start. The file stays while another VM uses it.
     """
-    named = SNIPPET.fullmatch(vm.config.values.get("cicustom", ""))
+    named = OLD_SNIPPET.fullmatch(vm.config.values.get("cicustom", ""))
     if named is None:
         return vm, ()
     volume = named[1]
