@@ -80,8 +80,7 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
     report.secrets = secrets_in(config, report)
     report.dropped(config)
     identities = Identities(trust_store(report), None if is_dry_run else Questions(report), is_dry_run)
-    cluster = Cluster(frozenset(node.name for node in config.nodes), _addresses(config))
-    folder_by_name = find_folder(state_root(), cluster)
+    cluster, folder_by_name = _cluster(config), state_folder(config)
     with (
         _journal_in(folder_by_name, clock, report, is_dry_run=is_dry_run) as first_journal,
         report.show_steps(clock.now),
@@ -194,8 +193,14 @@ def _identity(pve: Proxmox) -> str:
     return ""
 
 
-def _addresses(config: Config) -> frozenset[str]:
-    return frozenset(filter(None, (*config.fallback_addresses, *(node.host for node in config.nodes))))
+def state_folder(config: Config) -> Path:
+    """That of the cluster with these names and addresses; Proxmox is not asked. Raises HomelabError."""
+    return find_folder(state_root(), _cluster(config))
+
+
+def _cluster(config: Config) -> Cluster:
+    addresses = filter(None, (*config.fallback_addresses, *(node.host for node in config.nodes)))
+    return Cluster(frozenset(node.name for node in config.nodes), frozenset(addresses))
 
 
 def secrets_in(config: Config, report: Report) -> tuple[Secret, ...]:

@@ -161,10 +161,10 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, rep
 
 
 def settle_earlier_runs(context: Context) -> None:
-    """Finish what earlier runs had sent to Proxmox when they ended. Raises HomelabError after half of a `destroy`."""
+    """Finish what earlier runs had sent to Proxmox when they ended. Raises HomelabError after a `destroy`."""
     from homelab import unfinished
 
-    unfinished.refuse_after_broken_off_destroy(context.journal)
+    unfinished.refuse_after_destroy(context)
     if context.journal.unfinished() and not context.is_dry_run:
         with context.report.at_work(text="finishing what earlier runs began"):
             unfinished.finish_earlier_writes(context)

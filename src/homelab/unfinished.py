@@ -7,10 +7,12 @@ import re
 from collections.abc import Callable, Collection
 
 from homelab.context import Context
-from homelab.errors import HomelabError, NodeFailed, NotThere, Unreachable
+from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, Unreachable
+from homelab.identities import Questions
 from homelab.model import CREATE_TASKS, TAG_UNFINISHED, Creation, TaskRow, VmConfig
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
+from homelab.state import destroyed
 from homelab.state.journal import Intent, Journal, creation_of, is_being_destroyed
 
 
@@ -34,11 +36,32 @@ def finish_earlier_writes(context: Context) -> None:
     warn_of_removed_nodes(context.pve, context.journal, report.warn, configured)
 
 
-def refuse_after_broken_off_destroy(journal: Journal) -> None:
-    """Raise HomelabError if a `destroy` is not complete: VMs that are made anew could not join what is left of k3s."""
-    if is_being_destroyed(journal):
+def refuse_after_destroy(context: Context) -> None:
+    """Raise HomelabError after a `destroy`, unless the user says on a terminal that its VMs are to be made anew.
+
+    After one that is not complete nobody is asked: new VMs could not join what is left of k3s.
+    """
+    refusal = refusal_after_destroy(context)
+    if refusal is None:
+        return
+    questions = Questions(context.report)
+    may_ask = questions.can_be_asked and not context.is_dry_run and not is_being_destroyed(context.journal)
+    if not (may_ask and questions.agreed([f"{refusal.why}."], "Make them anew?")):
+        raise HomelabError(*refusal)
+    destroyed.forget(context.folder)
+
+
+def refusal_after_destroy(context: Context) -> Problem | None:
+    """Why runs do nothing since a `destroy`; None if they work."""
+    if is_being_destroyed(context.journal):
         cure = f"to go on with it: {command('destroy')}; to keep what is left: {command('destroy --keep-rest')}"
-        raise HomelabError("nothing was done", "an earlier homelab destroy was broken off", cure)
+        return Problem("nothing was done", "an earlier homelab destroy was broken off", cure)
+    if destroyed.is_noted(context.folder):
+        cure = f"to begin anew: {command('init')}"
+        if context.config.request.is_unattended:
+            cure += "; else remove the timer or the line in a crontab that starts this run"
+        return Problem("nothing was done", "homelab destroy has deleted the VMs of this home", cure)
+    return None
 
 
 # --- writes without a recorded result ---------------------------------------------------------------------------------

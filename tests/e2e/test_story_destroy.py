@@ -6,6 +6,7 @@ import json
 import re
 import signal
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +79,11 @@ def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, trial: Trial, via: 
     assert run.exit_code == 0, run.text
     assert state(lab) == trial.before
     home = trial.homelab.home
-    assert [path.name for path in (home / "state" / "homelab").iterdir()] == ["trust"]
+    assert {path.name for path in (home / "state" / "homelab").iterdir()} == {
+        "trust",
+        trial.homelab.state_folder().name,
+    }
+    assert {path.name for path in trial.homelab.state_folder().iterdir()} == {"cluster.json", "destroyed"}
     assert not (home / ".cache" / "homelab").exists()
     assert re.search(r"rm ~/new\.env( ~/new\.env\.\S+)+\n", run.out)
     assert "rm ~/kubeconfig\n" in run.out
@@ -87,13 +92,12 @@ def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, trial: Trial, via: 
     assert (again.exit_code, again.out) == (0, NOTHING_LEFT), again.text
 
 
-def test_same_settings_make_everything_anew_with_the_token_that_it_says_how_to_make(lab: Lab, trial: Trial) -> None:
-    out = trial(*YES).out
-    made, setting = re.search(r"To make one, on a node: (.*)", out), re.search(r"(API_TOKEN=\S+=)VALUE\n", out)
-    assert made
-    assert setting
-    value = json.loads(lab.shell("pve1", f"{made[1]} --output-format json"))["value"]
-    text = re.sub("(?m)^API_TOKEN=.*", f"{setting[1]}{value}", trial.env_file.read_text())
+def test_same_settings_make_everything_anew_with_a_token_made_by_hand(lab: Lab, trial: Trial) -> None:
+    trial(*YES)
+    made = lab.shell("pve1", "pveum user token add root@pam homelab --privsep 0 --output-format json")
+    text = re.sub(
+        "(?m)^API_TOKEN=.*", f"API_TOKEN=root@pam!homelab={json.loads(made)['value']}", trial.env_file.read_text()
+    )
     trial.env_file.write_text(text)
 
     run = trial("create-cluster")
@@ -177,6 +181,58 @@ def test_vms_of_a_cluster_that_is_lost_go_once_it_is_forgotten(lab: Lab, trial: 
     assert forgotten.exit_code == 0, forgotten.text
     assert run.exit_code == 0, run.text
     assert state(lab) == trial.before
+
+
+# --- afterwards -------------------------------------------------------------------------------------------------------
+
+
+DESTROYED = "nothing was done: homelab destroy has deleted the VMs of this home"
+
+
+def test_runs_make_nothing_although_root_could_by_ssh_until_init_has_made_a_new_token(lab: Lab, trial: Trial) -> None:
+    assert re.search(r"To begin anew, with a new API token: .* init\n", trial(*YES).out)
+    assert re.search("try: if destroy has deleted it, .* init makes it again", trial("--via", "api").err)
+    strict = trial.env_file.read_text()  # with a CA of its own, root does not stand in for a token
+    trial.env_file.write_text(re.sub("(?m)^PROXMOX_CA_BUNDLE=.*", "", strict))
+    environment = {key: text for key, text in lab.env_before_init.items() if key != "PROXMOX_CA_BUNDLE"}
+    by_root = partial(trial.homelab.with_file, trial.env_file, environment)
+
+    for words in (("--cron",), (), ("plan",), ("renew",), ("--replace", "pve3")):
+        run = by_root(*words)
+        assert (run.exit_code, DESTROYED in run.err) == (1, True), run.text
+    assert by_root("--cron").text == ""  # it has said so today
+    assert "runs do nothing now: homelab destroy has deleted" in by_root("status").err
+    trial.env_file.write_text(strict)
+    unasked = trial("init")
+    assert (unasked.exit_code, "init --yes" in unasked.err) == (1, True), unasked.text
+    assert state(lab) == trial.before
+
+    init = trial("init", "--yes")
+    plan = trial("plan", "--via", "api")
+
+    assert (init.exit_code, "401" in init.text, init.out.split()[-1]) == (0, False, "create-cluster"), init.text
+    assert trial.env_file.read_text().partition("API_TOKEN=root@pam!homelab=")[2].split()[0] not in init.text
+    assert (plan.exit_code, "3 to change" in plan.out) == (0, True), plan.text
+    assert trial(*YES).exit_code == 0
+    assert state(lab) == trial.before
+
+
+def test_run_by_hand_asks_before_it_makes_anew_what_has_gone_beside_a_vm_that_stayed(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy", disks=2)
+    change(lab, 100, protection="1")
+    assert homelab(*YES).exit_code == 3
+
+    declined = homelab.at_terminal("\n")
+    assert (declined.exit_code, DESTROYED in declined.err) == (1, True), declined.text
+    assert list(lab.snapshot()["vms"]) == [100]
+
+    run = homelab.at_terminal("y\n", "--node", "pve3")
+
+    assert (run.exit_code, "Make them anew? [y/N]" in run.err) == (0, True), run.text
+    assert "k3s-vm-pve3" in ready_members(lab)
+    assert homelab("plan").exit_code == 0
 
 
 # --- what people have added -------------------------------------------------------------------------------------------

@@ -50,7 +50,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "identities": EVERYWHERE | {"clock", "remote", "report", "state"},
     "context": EVERYWHERE
     | {"clock", "config", "identities", "preflight", "proxmox", "remote", "report", "run_marker", "state"},
-    "unfinished": EVERYWHERE | {"context", "proxmox", "state"},
+    "unfinished": EVERYWHERE | {"context", "identities", "proxmox", "state"},
     "image_manager": EVERYWHERE | {"clock", "context", "download", "proxmox"},
     "ubuntu": EVERYWHERE | {"clock", "context", "data_disk", "json_text", "proxmox", "remote", "state", "vm_spec"},
     "k3s_manager": EVERYWHERE

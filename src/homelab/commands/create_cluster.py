@@ -19,6 +19,7 @@ from homelab.model import KnownCluster, Outcome, Status, VmFacts
 from homelab.program import command
 from homelab.report import Report
 from homelab.settings import Config, NodeConfig, Role, Via, is_address
+from homelab.state import destroyed
 from homelab.state.journal import end_cluster_creation, vm_of_new_cluster
 from homelab.state.notes import stamp
 
@@ -43,6 +44,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             obstacles := [_configured_cluster(config, servers)] if servers else creation.obstacles()
         ):
             return report.refuse_to_start(obstacles)
+        destroyed.forget(opened.folder)
         cluster = creation.known()
         if cluster is None:
             creation.check_release()

@@ -40,6 +40,7 @@ from homelab.report import Report
 from homelab.settings import Config, DroppedNode, Role, Via, is_address
 from homelab.state.notes import disk_title, old_system_in, old_systems, rebuild_in, stamp
 from homelab.ubuntu.address import known_address
+from homelab.unfinished import refusal_after_destroy
 from homelab.vm_manager import old_disks
 from homelab.workers import Workers
 
@@ -51,6 +52,8 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
         plan, addresses = observe(opened)
         begun = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
         plan = plan._replace(warnings=(*plan.warnings, *begun))
+        if refusal := refusal_after_destroy(opened):
+            plan = plan._replace(warnings=(*plan.warnings, f"runs do nothing now: {refusal.why}; {refusal.cure}"))
     rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
     rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}
     newer = newer_than(plan, answer())

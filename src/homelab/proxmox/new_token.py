@@ -17,10 +17,15 @@ NAME = "homelab"
 AS_JSON = ("--output-format", "json")
 
 
+def names(root: Root) -> set[str]:
+    """Those of the tokens that root@pam has."""
+    listed = _json(output(root, ["pveum", "user", "token", "list", USER, *AS_JSON]), "list of API tokens")
+    return {text(row, "tokenid") for row in rows(listed, "list of API tokens")}
+
+
 def free_name(root: Root) -> str:
     """The first free token name: `homelab`, `homelab-2` and so on."""
-    listed = _json(output(root, ["pveum", "user", "token", "list", USER, *AS_JSON]), "list of API tokens")
-    taken = {text(row, "tokenid") for row in rows(listed, "list of API tokens")}
+    taken = names(root)
     numbered = (f"{NAME}-{number}" for number in count(2))
     return next(name for name in chain([NAME], numbered) if name not in taken)
 

@@ -23,7 +23,7 @@ from homelab import json_text
 from homelab.clock import Clock
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
 from homelab.program import command
-from homelab.proxmox import tasks
+from homelab.proxmox import new_token, tasks
 from homelab.proxmox.answers import misunderstood, plain_text
 from homelab.proxmox.link import Busy, ChangedCertificate, Params, TargetUnreachable, Upload, node_of
 from homelab.proxmox.refusals import cure_for_refused_token, refusal
@@ -283,6 +283,8 @@ class Api:
         token = f"{self._token.user}!{self._token.token_id}"
         if response.status == 401:
             cure = cure_for_refused_token(self._token, is_known_node=self._session.address.number is not None)
+            if self._token.user == new_token.USER and new_token.is_of_init(self._token.token_id):
+                cure = f"if destroy has deleted it, {command('init')} makes it again; else {cure}"
             why = f"401 {text}{self._clock_skew(response)}"
             return Refused(f"Proxmox does not accept the API token {token}", why, cure, status=401)
         errors = body.get("errors")

@@ -25,6 +25,7 @@ from homelab.program import command
 from homelab.proxmox import new_token
 from homelab.report import Report
 from homelab.settings import ApiToken, Via
+from homelab.state import destroyed
 from homelab.state.journal import end_destroying, is_being_destroyed, note_destroying, vms_of_ending_cluster
 from homelab.state.notes import stamp
 from homelab.vm_manager.delete import next_steps, users_of_disks
@@ -85,6 +86,7 @@ def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int
             return ExitCode.OK
         if this_machine.is_scheduled(context.config.file):
             this_machine.end_schedule(report)
+        destroyed.note(context.folder)
         if this_machine.has_snapshots(context.folder):
             remove = f"rm -r {shlex.quote(str(context.folder))}"
             report.say(f"STAYS: {context.folder}, with copies of etcd; to delete it: {remove}")
@@ -125,6 +127,7 @@ def _keep_rest(context: Context, k3s: K3sManager) -> int:
     if context.is_dry_run:
         context.report.say("What is left would stay")
         return ExitCode.OK
+    destroyed.forget(context.folder)
     end_destroying(context.journal)
     context.report.say(f"What is left stays. To have what is missing made anew: {command()}")
     context.report.say(f"To have that done by itself again: {command('schedule')}")
@@ -158,7 +161,8 @@ def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiTo
     report, interruption = context.report, context.journal.interruption
     context.marker.acquire()
     if this_machine.is_scheduled(context.config.file):
-        this_machine.end_schedule(report)  # first, since the next run would make the VMs anew
+        this_machine.end_schedule(report)
+    destroyed.note(context.folder)  # for runs by hand, and those that are scheduled where it cannot be seen
     note_destroying(
         context.journal, [own.vm.config.uuid for own in found.going] if found.member_removal.is_whole_cluster else ()
     )
@@ -242,17 +246,15 @@ def _finish(context: Context, found: Inventory, token: ApiToken | None) -> int:
     report.say("All that homelab has made is deleted.")
     for line in this_machine.kept(context.config, is_cluster_gone=found.member_removal.is_whole_cluster):
         report.say(line)
-    if token:
-        add = shlex.join(["pveum", "user", "token", "add", token.user, token.token_id, "--privsep", "0"])
-        name, place = f"{token.user}!{token.token_id}", env_file or "your environment"
-        report.say(f"Until {place} has a new API token, Proxmox refuses these settings. To make one, on a node: {add}")
-        report.say(f"Then set there, with the value that it shows: API_TOKEN={name}=VALUE")
+    with_token = ", with a new API token" if token else ""
+    report.say(f"Runs make nothing from now on. To begin anew{with_token}: {command('init')}")
     return ExitCode.OK
 
 
 def _forget(context: Context) -> None:
     context.marker.release()
-    this_machine.remove_folders([cache_folder(), context.folder])
+    this_machine.remove_folder(cache_folder())
+    this_machine.remove_folder(context.folder, but_for=destroyed.KEPT)
 
 
 def _token_of_init(context: Context) -> ApiToken | None:

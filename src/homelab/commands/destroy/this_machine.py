@@ -6,7 +6,7 @@ import itertools
 import re
 import shlex
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from homelab.program import command
 from homelab.proxmox import new_token
 from homelab.report import Report
 from homelab.settings import ApiToken, Config
+from homelab.state import destroyed
 
 NOT_OF_A_CLUSTER = frozenset({"trust", "messages"})
 """What else is beside the state folders of the Proxmox clusters."""
@@ -50,7 +51,7 @@ def may_read(line: str, env_file: Path | None) -> bool:
 def end_schedule(report: Report) -> None:
     """Raises HomelabError if runs remain that somebody else has scheduled."""
     if schedule.remove(report):
-        raise HomelabError("nothing is deleted", "scheduled runs would make the VMs anew", "take that line away first")
+        raise HomelabError("nothing is deleted", "scheduled runs would go on", "take that line away first")
 
 
 def is_made_by_init(token: ApiToken, env_file: Path | None) -> bool:
@@ -74,16 +75,17 @@ def has_snapshots(folder: Path) -> bool:
     return (folder / "snapshots").exists()
 
 
-def remove_folders(folders: Sequence[Path]) -> None:
-    """Raises HomelabError if one of them cannot be deleted."""
-    for folder in folders:
-        try:
-            shutil.rmtree(folder)
-        except FileNotFoundError:
-            continue
-        except OSError as error:
-            why = f"{error.filename or folder}: {error.strerror}"
-            raise HomelabError(f"{folder} is not deleted", why, f"rm -r {shlex.quote(str(folder))}") from error
+def remove_folder(folder: Path, but_for: Collection[str] = ()) -> None:
+    """Delete the folder, or all in it but for the files with these names. Raises HomelabError."""
+    try:
+        for path in [one for one in folder.iterdir() if one.name not in but_for] if but_for else [folder]:
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink(missing_ok=True)
+    except OSError as error:
+        why = f"{error.filename or folder}: {error.strerror}"
+        raise HomelabError(f"{folder} is not deleted", why, f"rm -r {shlex.quote(str(folder))}") from error
 
 
 def without_servers(env_file: Path, now: str) -> Path:
@@ -114,8 +116,13 @@ def kept(config: Config, *, is_cluster_gone: bool) -> Iterator[str]:
         only = f"; to delete it: rm {files.as_typed(path)}" if _has_only_our_context(path) else ""
         yield f"Your kubeconfig {files.as_typed(path)} is kept{only}"
     root = state_root()
-    if {one.name for one in root.iterdir()} <= NOT_OF_A_CLUSTER:
-        yield f"Host keys and certificates that you trust are kept; to delete them: rm -r {files.as_typed(root)}"
+    if all(one.name in NOT_OF_A_CLUSTER or _has_only_the_note(one) for one in root.iterdir()):
+        what = "Host keys and certificates that you trust are kept, and the note that runs are to make nothing"
+        yield f"{what}; to delete them: rm -r {files.as_typed(root)}"
+
+
+def _has_only_the_note(folder: Path) -> bool:
+    return destroyed.is_noted(folder) and {one.name for one in folder.iterdir()} <= destroyed.KEPT
 
 
 def _has_only_our_context(path: Path) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,7 +31,8 @@ from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Int
 from homelab.identities import Identities, Questions
 from homelab.program import command, reading
 from homelab.report import Report
-from homelab.settings import RequestByName, Via
+from homelab.settings import Config, RequestByName, Via
+from homelab.state import destroyed
 
 DESCRIPTION = """\
 Write the first .env, for a home with Proxmox and nothing else yet; or add new nodes
@@ -46,7 +48,8 @@ that you make yourself.
 If there is an .env with nodes, no ADDRESS is needed: the lines for each node that is
 new in the cluster are shown, and added at the end of the file if you agree. The rest
 of the file stays as it is, and a copy is kept beside it. Without a terminal the lines
-are only shown, unless --yes is given."""
+are only shown, unless --yes is given. After destroy, it makes the API token again,
+and lets runs make VMs."""
 EPILOG = """\
 Where the file is written: to the FILE of --env or of the variable HOMELAB_ENV; else, in
 a clone of the project, to its own folder, and otherwise to ~/.config/homelab/.env.
@@ -90,11 +93,17 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
                 with report.details():
                     names = add_new_nodes(existing, options.address, prompts_for(options, report), clock)
                 if_interrupted = "interrupted"
-                end_with_new_nodes(existing, names, report, clock)
+                if begin_anew(existing.config):
+                    run_doctor(existing.path, report, clock, existing.via)
+                    report.say(next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
+                else:
+                    end_with_new_nodes(existing, names, report, clock)
                 return ExitCode.OK
             with report.details():
                 path, is_joining = write_first_file(options, report, clock)
             report.say(f"{path} is written.")
+            with suppress(ConfigError):  # doctor reports it
+                begin_anew(config.load(path, Via.AUTO))
             if_interrupted = "interrupted"
             if report.exit_code == ExitCode.INTERRUPTED:
                 return ExitCode.INTERRUPTED
@@ -156,6 +165,15 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
     return path, bool(servers)
 
 
+def begin_anew(settings: Config) -> bool:
+    """Let runs make VMs again after a `destroy`; returns whether there was one."""
+    folder = context.state_folder(settings)
+    if not destroyed.is_noted(folder):
+        return False
+    destroyed.forget(folder)
+    return True
+
+
 def prompts_for(options: Options, report: Report) -> Prompts:
     return Prompts(Questions(report), options.takes_defaults)
 
@@ -184,11 +202,12 @@ def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.A
         report.refuse(error)
 
 
-def next_step(*, is_joining: bool) -> str:
+def next_step(*, is_joining: bool, via: Via = Via.AUTO) -> str:
     """A sentence with the command to run next."""
+    options = ("--via", "ssh") if via is Via.SSH else ()
     if is_joining:
-        return f"Next, this makes the VMs, which join your k3s cluster:\n  {command()}"
-    return f"Next, this makes the VMs and a k3s cluster on them:\n  {command(cli.CREATE_CLUSTER)}"
+        return f"Next, this makes the VMs, which join your k3s cluster:\n  {command(*options)}"
+    return f"Next, this makes the VMs and a k3s cluster on them:\n  {command(cli.CREATE_CLUSTER, *options)}"
 
 
 def parse_arguments(argv: Sequence[str] | None, prog: str) -> Options:

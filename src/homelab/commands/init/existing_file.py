@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path, PurePosixPath
 
 from homelab import config, context
 from homelab.clock import Clock, day_of
+from homelab.commands.init import lost_token
 from homelab.commands.init.connection import UNAUTHORIZED, Connection, FirstNode, address
 from homelab.commands.init.first_file import CONNECTION_KEYS, SERVERS
 from homelab.commands.init.further_nodes import OtherNodes, addresses_in, free_numbers, new_members
@@ -88,14 +90,11 @@ def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock
         report.warn(warning)
     identities = Identities(context.trust_store(report), None if prompts.takes_defaults else prompts.questions)
     with context.shells_for(file.config, identities) as shells:
-        found = find_nodes(
-            file.config,
-            via=file.via,
-            shells=shells,
-            on_fallback=report.fallback,
-            clock=clock,
-            certificates=identities,
-        )
+        search = partial(find_nodes, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities)
+        if lost := lost_token.find(file.config, lambda: search(file.config, via=Via.SSH)):
+            lost_token.make_again(lost, prompts, _backup_suffix(clock))
+            file = replace(file, config=config.load(file.path, file.via))
+        found = search(file.config, via=file.via)
         if found.status is None or not found.links:
             what, why, cure = next(iter(found.problems.values()))
             another = f"or, if that file is not for this home, have another one written: {command('--env FILE init')}"
@@ -106,6 +105,10 @@ def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock
         return []
     _show_and_write(file, blocks, given, prompts, clock)
     return [block[0].value for block in blocks]
+
+
+def _backup_suffix(clock: Clock) -> str:
+    return stamp(clock.now()).replace(":", "-")
 
 
 def _silent(prompts: Prompts) -> Prompts:
@@ -243,7 +246,7 @@ def _show_and_write(file: ExistingFile, blocks: Sequence[Block], given: str, pro
     if not prompts.ask("Add these lines?", "yes", yes_or_no):
         raise NotWanted("nothing was written")
     try:
-        backup = saving.append(path, lines, stamp(clock.now()).replace(":", "-"))
+        backup = saving.append(path, lines, _backup_suffix(clock))
     except OSError as error:
         cure = "add the lines above by hand, or correct the file's permissions and run init again"
         raise HomelabError(f"{file.place} cannot be written", error.strerror or str(error), cure) from error
