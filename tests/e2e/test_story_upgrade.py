@@ -373,6 +373,38 @@ def test_objects_and_image_of_traefik_2_are_named_before_the_upgrade_to_traefik_
     assert (cured.exit_code, cured.out.splitlines()[0]) == (0, "v1.32.1+k3s1 -> v1.32.9+k3s1"), cured.text
 
 
+def test_rules_and_values_of_traefik_2_are_named_and_the_command_keeps_the_old_syntax(
+    with_traefik_2: Lab, shared_clock: SteppingClock, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lab, homelab = with_traefik_2, Homelab(with_traefik_2, shared_clock, tmp_path, capsys)
+    lab.reset("healthy")
+    for kind, name, rule in (
+        ("IngressRoute", "photos", "Host(`a.home`, `b.home`) && PathPrefix(`/`)"),
+        ("IngressRoute", "wiki", "Host(`wiki.home`)"),
+        ("IngressRouteTCP", "mail", "HostSNIRegexp(`{name:[a-z]+}.home`)"),
+    ):
+        create(lab, "traefik.io/v1alpha1", kind, name, spec={"routes": [{"match": rule}]})
+    values = {"valuesContent": "{ports: {web: {redirectTo: {port: websecure}}}, certResolvers: {le: {email: me}}}"}
+    create(lab, "helm.cattle.io/v1", "HelmChartConfig", "traefik", spec=values)
+
+    run = homelab("upgrade", "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert (
+        "as Traefik 2 does: IngressRoute kube-system/photos: Host(`a.home`, `b.home`); "
+        "IngressRouteTCP kube-system/mail: HostSNIRegexp(`{name:[a-z]+}.home`)\n"
+    ) in run.err
+    assert "the HelmChartConfig traefik sets ports.web.redirectTo, certResolvers\n" in run.err
+    assert "traefik.containo.us" not in run.err
+    assert set(releases(lab).values()) == {"v1.32.1+k3s1"}
+    lab.shell("k3s-server", "kubectl -n kube-system delete helmchartconfigs traefik")
+    told = re.search("have it keep the old syntax: (.*); then run again", homelab("plan", "upgrade").err)
+    assert told
+    lab.shell("k3s-server", told[1])
+    cured = homelab("plan", "upgrade")
+    assert cured.exit_code == 0, cured.text
+
+
 def test_chart_that_k3s_cannot_install_again_is_told_and_is_no_failure_of_the_members(
     lab: Lab, homelab: Homelab
 ) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from homelab.clock import Clock, Wait, duration, wait_for
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem, StillMember, TimedOut
-from homelab.k3s_manager import charts, diagnosis, flags, install
+from homelab.k3s_manager import charts, diagnosis, flags, install, traefik
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
 from homelab.k3s_manager.disruption import is_well, read_missing
 from homelab.k3s_manager.downloads import BINARY
@@ -136,8 +136,8 @@ class Upgrading:
         nodes = [node for node in self._servers.nodes() if _is_older(node, goal)]
         oldest = min((node.version for node in nodes), key=parse_version, default=goal)
         found = refusals(nodes, goal)
-        if charts.becomes_traefik_3(oldest, goal):
-            found += charts.refusals_of_traefik_3(self._servers.ask(charts.read_traefik), oldest, goal)
+        if traefik.becomes_traefik_3(oldest, goal):
+            found += traefik.refusals_of_traefik_3(self._servers.ask(traefik.read_traefik), oldest, goal)
         return found
 
     def check(self, except_name: str = "") -> None:

@@ -61,7 +61,7 @@ def patch(cluster: Cluster, kind: Kind, name: str, change: Document, namespace: 
         if kind.plural == "nodes":
             kube_nodes.keep_cordon(document, cluster.timer.now())
 
-    return cluster.store.change(kind.plural, name, edit, namespace)
+    return cluster.store.change(kind.key, name, edit, namespace)
 
 
 def delete(cluster: Cluster, kind: Kind, name: str, namespace: str = "") -> None:
@@ -69,16 +69,16 @@ def delete(cluster: Cluster, kind: Kind, name: str, namespace: str = "") -> None
     if kind.plural == "pods":
         kube_pods.terminate(cluster, cluster.store.get("pods", name, namespace))
     else:
-        cluster.store.delete(kind.plural, name, namespace)
+        cluster.store.delete(kind.key, name, namespace)
     for lost in KINDS.values() if kind.plural == DEFINITIONS else ():
         if lost.qualified == name:
-            for one in cluster.store.list(lost.plural):
-                cluster.store.delete(lost.plural, one["metadata"]["name"], one["metadata"]["namespace"])
+            for one in cluster.store.list(lost.key):
+                cluster.store.delete(lost.key, one["metadata"]["name"], one["metadata"]["namespace"])
 
 
 def _answered(cluster: Cluster, request: Request) -> Document:
     found = _PATH.fullmatch(request.path)
-    kind = KINDS.get(found["plural"]) if found else None
+    kind = KINDS.get(f"{found['plural']}.{found['group']}", KINDS.get(found["plural"])) if found else None
     is_known = found and kind and (kind.group, kind.release) == (found["group"] or "", found["release"])
     if found is None or kind is None or not is_known or not cluster.store.serves(kind):
         raise KubeError(404, "NotFound", "the server could not find the requested resource")
@@ -104,9 +104,9 @@ def _read(cluster: Cluster, request: Request, kind: Kind, name: str | None, name
     if kind.plural == "leases":
         cluster.renew_leases()
     store = cluster.store
-    documents = [store.get(kind.plural, name, namespace or "")] if name else []
+    documents = [store.get(kind.key, name, namespace or "")] if name else []
     if not name:
-        documents = store.list(kind.plural, namespace, request.query.get("fieldSelector", ""))
+        documents = store.list(kind.key, namespace, request.query.get("fieldSelector", ""))
     documents = kube_pods.counted(cluster, kind.plural, documents)
     if "as=Table" in request.accept.partition(",")[0]:
         return table_document(kind.plural, documents, cluster.timer.now())

@@ -14,7 +14,7 @@ Document = dict[str, Any]
 Listener = Callable[[str, str, Document], None]
 """Told of (ADDED | MODIFIED | DELETED, plural, document)."""
 Key = tuple[str, str, str]
-"""(plural, namespace, name)."""
+"""(Kind.key, namespace, name)."""
 FIELDS = ("metadata.name", "metadata.namespace", "spec.nodeName", "status.phase")
 """What a field selector may ask for."""
 DEFINITIONS = "customresourcedefinitions"
@@ -34,7 +34,8 @@ class KubeError(Exception):
 class Kind:
     """A kind of objects; `short` is what kubectl also takes for its name.
 
-    One that `is_custom` is unknown until it has a CustomResourceDefinition.
+    One that `is_custom` is unknown until it has a CustomResourceDefinition. One that `is_of_old_group` has the same
+    names as a kind in a newer API group.
     """
 
     plural: str
@@ -44,6 +45,12 @@ class Kind:
     is_namespaced: bool = True
     release: str = "v1"
     is_custom: bool = False
+    is_of_old_group: bool = False
+
+    @property
+    def key(self) -> str:
+        """What KINDS and the store call it."""
+        return self.qualified if self.is_of_old_group else self.plural
 
     @property
     def qualified(self) -> str:
@@ -62,7 +69,7 @@ class Kind:
 
 
 KINDS = {
-    kind.plural: kind
+    kind.key: kind
     for kind in (
         Kind("namespaces", "Namespace", "ns", is_namespaced=False),
         Kind("nodes", "Node", "no", is_namespaced=False),
@@ -78,8 +85,11 @@ KINDS = {
         Kind("leases", "Lease", "", "coordination.k8s.io"),
         Kind(DEFINITIONS, "CustomResourceDefinition", "crd", "apiextensions.k8s.io", is_namespaced=False),
         Kind("helmchartconfigs", "HelmChartConfig", "", "helm.cattle.io", is_custom=True),
-        Kind("ingressroutes", "IngressRoute", "", "traefik.containo.us", release="v1alpha1", is_custom=True),
-        Kind("middlewares", "Middleware", "", "traefik.containo.us", release="v1alpha1", is_custom=True),
+        *(
+            Kind(f"{name.lower()}s", name, "", group, release="v1alpha1", is_custom=True, is_of_old_group=is_old)
+            for group, is_old in (("traefik.containo.us", True), ("traefik.io", False))
+            for name in ("IngressRoute", "IngressRouteTCP", "Middleware")
+        ),
         Kind("replicas", "Replica", "lhr", "longhorn.io", release="v1beta2", is_custom=True),
         Kind("volumes", "Volume", "lhv", "longhorn.io", release="v1beta2", is_custom=True),
     )

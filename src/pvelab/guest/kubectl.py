@@ -113,16 +113,14 @@ def _target(call: Call, words: Sequence[str]) -> tuple[Kind, list[str]]:
     if not words:
         raise Complaint("error: You must specify the type of resource.")
     word, _, name = words[0].partition("/")
-    kind = _kind(word)
-    if not call.cluster.store.serves(kind):
-        raise _unknown(word)
+    kind = _kind(word, filter(call.cluster.store.serves, KINDS.values()))
     return kind, [*([name] if name else []), *words[1:]]
 
 
-def _kind(word: str) -> Kind:
+def _kind(word: str, kinds: Iterable[Kind]) -> Kind:
     """From `pods`, `Pod`, `po`, `volumes.longhorn.io` or `deployments.v1.apps`. Raises Complaint."""
     name, _, group = word.lower().partition(".")
-    for kind in KINDS.values():
+    for kind in kinds:
         is_named = name and name in (kind.plural, kind.name.lower(), kind.short)
         if is_named and group in ("", kind.group, f"{kind.release}.{kind.group}"):
             return kind
@@ -146,13 +144,13 @@ async def _get(call: Call) -> None:
         if kind.plural == "leases":
             call.cluster.renew_leases()
         if names:
-            found = [call.cluster.store.find(kind.plural, name, call.place(kind)) for name in names]
+            found = [call.cluster.store.find(kind.key, name, call.place(kind)) for name in names]
             missing = [name for name, document in zip(names, found, strict=True) if document is None]
             failures += [f'Error from server (NotFound): {kind.qualified} "{name}" not found' for name in missing]
             documents = [document for document in found if document]
         else:
             place = None if "-A" in call.options or not kind.is_namespaced else call.place(kind)
-            documents = call.cluster.store.list(kind.plural, place, call.options.get("--field-selector", ""))
+            documents = call.cluster.store.list(kind.key, place, call.options.get("--field-selector", ""))
         if documents or not names:
             listed.append((kind, kube_pods.counted(call.cluster, kind.plural, documents)))
     if len(listed) > 1 and call.options.get("-o") == "json":
@@ -230,10 +228,11 @@ async def _create(call: Call) -> None:
     else:
         raise Complaint(f'error: the path "{path}" does not exist')
     for document in yaml.safe_load_all(text):
-        kind, metadata = _kind(document["kind"]), document["metadata"]
+        group = document.get("apiVersion", "").rpartition("/")[0]
+        kind, metadata = _kind(f"{document['kind']}.{group}", KINDS.values()), document["metadata"]
         if kind.is_namespaced:
             metadata.setdefault("namespace", call.place(kind))
-        call.cluster.store.create(kind.plural, document)
+        call.cluster.store.create(kind.key, document)
         call.process.print(f"{kind.shown}/{metadata['name']} created")
 
 
@@ -244,11 +243,11 @@ async def _delete(call: Call) -> None:
         raise Complaint("error: resource(s) were provided, but no name was specified")
     store, place, left_s = call.cluster.store, call.place(kind), call.timeout_s
     for name in names:
-        if "--ignore-not-found" in call.options and not store.find(kind.plural, name, place):
+        if "--ignore-not-found" in call.options and not store.find(kind.key, name, place):
             continue
         kube_api.delete(call.cluster, kind, name, place)
         call.process.print(f'{kind.shown} "{name}" deleted')
-        while store.find(kind.plural, name, place):
+        while store.find(kind.key, name, place):
             if left_s <= 0:
                 raise Complaint(f"error: timed out waiting for the condition on {kind.qualified}/{name}")
             await call.guest.clock.sleep(_LOOK_S)
