@@ -14,6 +14,7 @@ from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.releases import line_of
+from homelab.k3s_manager.removals import unchecked_lines
 from homelab.k3s_manager.server import parse_version
 from homelab.program import command
 
@@ -56,6 +57,11 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
         return ExitCode.OK
     if obstacles := upgrading.obstacles(plan.goal):
         return report.refuse_to_start(obstacles)
+    if lines := unchecked_lines(running, plan.goal):
+        report.warn(
+            f"the settings of the members are not checked against what Kubernetes {', '.join(lines)} removed; a member "
+            "that does not start for one of them stops the upgrade"
+        )
     if given.dry_run:
         upgrading.check()
         return ExitCode.OK

@@ -1,8 +1,9 @@
 """Settings that newer releases of k3s and Kubernetes refuse to start with.
 
 The tables name what was removed in the first release of a line. Pure functions. Sources: the release notes of
-Kubernetes 1.31 to 1.37 (github.com/kubernetes/sig-release); for flags of k3s itself its pull requests 6069, 6574 and
-7311, and the release notes of v1.29.0+k3s1. Those of the first releases of later lines name none.
+Kubernetes 1.23 to 1.37 (github.com/kubernetes/sig-release) and its page "Feature Gates (removed)"; for flags of k3s
+itself its pull requests 6069, 6574 and 7311, and the release notes of v1.29.0+k3s1. Those of the first releases of
+later lines name none.
 """
 
 from __future__ import annotations
@@ -15,11 +16,50 @@ from homelab.k3s_manager.releases import line_of
 from homelab.k3s_manager.server import parse_version
 from homelab.model import K3sNode
 
+FIRST_KNOWN = "v1.23"
+"""What older lines removed is not in the tables."""
+COMPONENTS = (
+    "kubelet-arg",
+    "kube-apiserver-arg",
+    "kube-controller-manager-arg",
+    "kube-scheduler-arg",
+    "kube-proxy-arg",
+)
+OF_KLOG = (
+    "add-dir-header alsologtostderr log-backtrace-at log-dir log-file log-file-max-size logtostderr one-output "
+    "skip-headers skip-log-headers stderrthreshold"
+)
 FLAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
     {
-        "v1.25": {"no-deploy": "", "no-flannel": "", "cluster-secret": ""},
-        "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard"},
-        "v1.27": {"flannel-backend": "ipsec"},
+        "v1.23": {
+            "kubelet-arg": "experimental-bootstrap-kubeconfig seccomp-profile-root",
+            "kube-scheduler-arg": "policy-config-file policy-configmap policy-configmap-namespace "
+            "use-legacy-policy-config",
+        },
+        "v1.24": {
+            "kubelet-arg": "cni-bin-dir cni-cache-dir cni-conf-dir docker-endpoint "
+            "experimental-check-node-capabilities-before-mount experimental-dockershim-root-directory "
+            "image-pull-progress-deadline network-plugin network-plugin-mtu non-masquerade-cidr",
+            "kube-apiserver-arg": "address deserialization-cache-size experimental-encryption-provider-config "
+            "insecure-bind-address insecure-port port target-ram-mb",
+            "kube-controller-manager-arg": "address deployment-controller-sync-period port",
+            "kube-scheduler-arg": "address port",
+        },
+        "v1.25": {
+            **dict.fromkeys(("no-deploy", "no-flannel", "cluster-secret"), ""),
+            "kubelet-arg": "experimental-kernel-memcg-notification",
+            "kube-apiserver-arg": "service-account-api-audiences",
+            "kube-controller-manager-arg": "deleting-pods-burst deleting-pods-qps "
+            "experimental-cluster-signing-duration register-retry-count",
+        },
+        "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard", **dict.fromkeys(COMPONENTS, OF_KLOG)},
+        "v1.27": {
+            "flannel-backend": "ipsec",
+            "kubelet-arg": "container-runtime master-service-namespace",
+            "kube-apiserver-arg": "master-service-namespace",
+            "kube-controller-manager-arg": "enable-taint-manager pod-eviction-timeout",
+        },
+        "v1.28": {"kube-scheduler-arg": "lock-object-name lock-object-namespace"},
         "v1.29": {"multi-cluster-cidr": ""},
         "v1.31": {
             "kubelet-arg": "iptables-drop-bit iptables-masquerade-bit keep-terminated-pod-volumes",
@@ -45,6 +85,30 @@ FLAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
 
 FEATURE_GATES: Mapping[str, str] = MappingProxyType(
     {
+        "v1.23": "AllowInsecureBackendProxy BoundServiceAccountTokenVolume NodeLease ServiceAccountIssuerDiscovery "
+        "StartupProbe SupportNodePidsLimit SupportPodPidsLimit",
+        "v1.24": "ImmutableEphemeralVolumes NamespaceDefaultLabelName SetHostnameAsFQDN StreamingProxyRedirects "
+        "ValidateProxyRedirects WarningHeaders",
+        "v1.25": "CSIServiceAccountToken ConfigurableFSGroupPolicy EndpointSlice EndpointSliceNodeName "
+        "EndpointSliceProxying GenericEphemeralVolume IPv6DualStack IngressClassNamespacedParams "
+        "StorageObjectInUseProtection TTLAfterFinished VolumeSubpath WindowsEndpointSliceProxying",
+        "v1.26": "CSIMigrationOpenStack CSIVolumeFSGroupPolicy CSRDuration DefaultPodTopologySpread "
+        "DynamicKubeletConfig IndexedJob NonPreemptingPriority PodAffinityNamespaceSelector PodDisruptionBudget "
+        "PodOverhead PreferNominatedNode SelectorIndex ServiceLBNodePortControl ServiceLoadBalancerClass SuspendJob",
+        "v1.27": "CSIInlineVolume CSIMigration CSIMigrationAWS CSIMigrationAzureDisk ControllerManagerLeaderMigration "
+        "DaemonSetUpdateSurge EphemeralContainers ExpandCSIVolumes ExpandInUsePersistentVolumes "
+        "ExpandPersistentVolumes IdentifyPodOS LocalStorageCapacityIsolation NetworkPolicyEndPort "
+        "StatefulSetMinReadySeconds",
+        "v1.28": "AdvancedAuditing CSIMigrationGCE CSIStorageCapacity DelegateFSGroupToCSIDriver DevicePlugins "
+        "DisableAcceleratorUsageMetrics EndpointSliceTerminatingCondition KubeletCredentialProviders "
+        "MixedProtocolLBService PodSecurity ServiceIPStaticSubrange ServiceInternalTrafficPolicy "
+        "WindowsHostProcessContainers",
+        "v1.29": "CSIMigrationvSphere CronJobTimeZone DownwardAPIHugePages GRPCContainerProbe "
+        "JobMutableNodeSchedulingDirectives JobTrackingWithFinalizers LegacyServiceAccountTokenNoAutoGeneration "
+        "OpenAPIV3 ProbeTerminationGracePeriod RetroactiveDefaultStorageClass SeccompDefault TopologyManager",
+        "v1.30": "APISelfSubjectReview ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting "
+        "IPTablesOwnershipCleanup KubeletPodResources KubeletPodResourcesGetAllocatable "
+        "LegacyServiceAccountTokenTracking MinimizeIPTablesRestore ProxyTerminatingEndpoints RemoveSelfLink",
         "v1.31": "APIPriorityAndFairness CSINodeExpandSecret ConsistentHTTPGetHandlers "
         "CustomResourceValidationExpressions DefaultHostNetworkHostPortsInPodTemplates InTreePluginAWSUnregister "
         "InTreePluginAzureDiskUnregister InTreePluginAzureFileUnregister InTreePluginGCEUnregister "
@@ -69,21 +133,28 @@ FEATURE_GATES: Mapping[str, str] = MappingProxyType(
         "StreamingCollectionEncodingToProtobuf WorkloadAwarePreemption",
     }
 )
-"""They are refused in the argument feature-gates of every component."""
-GATES = "feature-gates"
+ADMISSION_PLUGINS: Mapping[str, str] = MappingProxyType({"v1.25": "PodSecurityPolicy", "v1.30": "SecurityContextDeny"})
+LISTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
+    {
+        "feature-gates": FEATURE_GATES,
+        "enable-admission-plugins": ADMISSION_PLUGINS,
+        "disable-admission-plugins": ADMISSION_PLUGINS,
+    }
+)
+"""Arguments that take a list of names, with the names that each line removed."""
 
 
 def refused_settings(settings: Mapping[str, object], running: str, goal: str) -> tuple[str, ...]:
     """The settings of a member with the release `running` that `goal` refuses, such as `kubelet-arg runonce`."""
     found = []
-    for line in {**FLAGS, **FEATURE_GATES}:
+    for line in sorted({*FLAGS, *FEATURE_GATES}, key=parse_version):
         if parse_version(line_of(running)) < parse_version(line) <= parse_version(goal):
             found += [f"{text} (removed in {line})" for text in _refused_in(line, settings)]
     return tuple(dict.fromkeys(found))
 
 
 def _refused_in(line: str, settings: Mapping[str, object]) -> Iterator[str]:
-    flags, gates = FLAGS.get(line, {}), FEATURE_GATES.get(line, "").split()
+    flags = FLAGS.get(line, {})
     for flag, value in settings.items():
         if flag in flags and not flags[flag] and value not in (None, False):
             yield flag
@@ -91,9 +162,17 @@ def _refused_in(line: str, settings: Mapping[str, object]) -> Iterator[str]:
             argument, _, given = str(one).lstrip("-").partition("=")
             if argument in flags.get(flag, "").split():
                 yield f"{flag} {argument}"
-            if flag.endswith("-arg") and argument == GATES:
-                names = [gate.partition("=")[0].strip() for gate in given.split(",")]
-                yield from (f"{flag} {GATES}={name}" for name in names if name in gates)
+            if flag.endswith("-arg") and argument in LISTS:
+                names = [item.partition("=")[0].strip() for item in given.split(",")]
+                removed = LISTS[argument].get(line, "").split()
+                yield from (f"{flag} {argument}={name}" for name in names if name in removed)
+
+
+def unchecked_lines(running: str, goal: str) -> tuple[str, ...]:
+    """The lines on the way from the release `running` to `goal` whose removals are not in the tables."""
+    first, last = parse_version(FIRST_KNOWN)[1], max(parse_version(line)[1] for line in FEATURE_GATES)
+    minors = range(parse_version(running)[1] + 1, parse_version(goal)[1] + 1)
+    return tuple(f"v1.{minor}" for minor in minors if not first <= minor <= last)
 
 
 def refusals(nodes: Sequence[K3sNode], goal: str) -> tuple[Problem, ...]:
