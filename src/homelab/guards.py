@@ -428,16 +428,20 @@ def _server_guards(vm: VmFacts, own: set[str], k3s: K3sFacts, risks: DeletionRis
 
 def loss_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS) -> tuple[Guard, ...]:
     """Reasons that even `delete_vm --force` respects: without this VM the cluster would be, or might be, lost."""
-    if not k3s.is_wanted and was_member(vm) and TAG_AGENT not in vm.config.tags:
+    may_be_server, is_server = k3s.role_tag(vm) != TAG_AGENT, k3s.knows_as_server(vm)
+    if not k3s.is_wanted and was_member(vm) and may_be_server:
         guard = _no_cluster_configured_guard()
-        by_tag = f"or, if it is no server that is needed, {_marking_agent(vm)}"
-        return (guard._replace(cure=f"{guard.cure}; {by_tag}"),)
-    if k3s.problem and TAG_AGENT not in vm.config.tags:
+        by_tag = "" if is_server else f"; or, if it is no server that is needed, {_marking_agent(vm)}"
+        return (guard._replace(cure=f"{guard.cure}{by_tag}"),)
+    if k3s.problem and may_be_server:
         start = "" if vm.is_running else f"{starting(vm)}, since k3s may need it to answer; else "
+        otherwise = f"if it is no server, {_marking_agent(vm)}"
+        if is_server:
+            otherwise = f"if its cluster is gone for good: {command('forget-cluster')}"
         return (
             Guard(
                 "k3s cannot be asked, and if this VM is a server, etcd may lose its quorum",
-                f"{start}make K3S_EXISTING_NODE_IP answer; if it is no server, {_marking_agent(vm)}",
+                f"{start}make K3S_EXISTING_NODE_IP answer; {otherwise}",
             ),
         )
     node = _own_server(vm, k3s)

@@ -129,13 +129,13 @@ class Admin:
         return found | {f"net{position}": f"virtio,bridge={bridge}" for position, bridge in enumerate(spec.bridges)}
 
     def _has_joined(self, name: str, *, is_server: bool) -> bool:
-        """Is the Node Ready and, if a server with etcd, a voter?"""
+        """Is the Node Ready and, if a server, labelled so and, with etcd, a voter?"""
         cluster = next(iter(self.site.guests.clusters.by_hash.values()), None)
         node = cluster.store.find("nodes", name) if cluster else None
         if cluster is None or node is None or not kube_nodes.is_ready(node):
             return False
-        votes = any(member.name.startswith(f"{name}-") for member in cluster.etcd.voters)
-        return votes or not is_server or not cluster.has_etcd
+        votes = kube_nodes.condition(node, "EtcdIsVoter").get("status") == "True"
+        return not is_server or (kube_nodes.is_server(node) and (votes or not cluster.has_etcd))
 
     def _runs_pods(self) -> bool:
         """Has every pod of the cluster started?"""

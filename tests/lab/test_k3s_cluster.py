@@ -72,7 +72,7 @@ def join_server(cluster: Cluster, timer: HandTimer, name: str, number: int) -> N
     cluster.admit_node(request(cluster, name, number))
     cluster.server_started(Server(name, f"127.9.2.{number}", VERSION))
     start(cluster, name, number, is_server=True)
-    timer.advance(15)
+    timer.advance(45)
 
 
 def ready(cluster: Cluster, name: str) -> bool:

@@ -42,7 +42,7 @@ async def three_servers(bench: Bench) -> tuple[GuestMachine, Vm, Vm]:
     vms = bench.vm(100, "second"), bench.vm(101, "third")
     for vm in vms:
         await install(bench, await bench.booted(vm), "server")
-        await bench.passes(30)
+        await bench.passes(60)
     return existing, *vms
 
 
@@ -111,15 +111,22 @@ def test_agent_is_ready_after_about_ten_seconds_as_the_very_machine_of_its_vm(tm
     play(tmp_path, scenario)
 
 
-def test_server_is_ready_first_and_votes_later(tmp_path: Path) -> None:
+def test_server_is_ready_first_then_gets_its_role_and_votes_later(tmp_path: Path) -> None:
     async def scenario(bench: Bench) -> None:
         existing = await server_up(bench)
         machine = await bench.booted(bench.vm(100, "second"))
         await install(bench, machine, "server")
         await bench.passes(17)
         assert await is_ready(bench, "second")
+        await bench.passes(25)
+        metadata = (await node(bench, "second"))["metadata"]
+        assert not metadata["annotations"]
+        assert "node-role" not in str(metadata["labels"])
+        await bench.passes(5)
+        labels = (await node(bench, "second"))["metadata"]["labels"]
+        assert {"node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/etcd"} <= labels.keys()
         assert not await is_ready(bench, "second", "EtcdIsVoter")
-        await bench.passes(8)
+        await bench.passes(10)
         assert await is_ready(bench, "second", "EtcdIsVoter")
         members = json.loads(await output(existing, "curl -sk https://127.0.0.1:6443/db/info"))["members"]
         assert [member["name"].rpartition("-")[0] for member in members] == ["k3s-server", "second"]
@@ -208,7 +215,7 @@ def test_deleting_a_dead_servers_node_takes_its_member_along(tmp_path: Path) -> 
         assert [member.name.rpartition("-")[0] for member in bench.cluster.etcd.members] == ["k3s-server", "second"]
         bench.new_disk(third)
         await install(bench, await bench.booted(third), "server")
-        await bench.passes(30)
+        await bench.passes(60)
         assert await is_ready(bench, "third", "EtcdIsVoter")
 
     play(tmp_path, scenario)
@@ -374,7 +381,7 @@ def test_removed_member_goes_on_without_etcd_and_joins_anew_when_it_is_started_a
         await bench.passes(10)
         assert "tombstone file has been detected but --server is empty" in await journal(machine, "k3s")
         machine.files.provide("/etc/rancher/k3s/config.yaml", config.encode(), mode=0o600)
-        await bench.passes(50)
+        await bench.passes(80)
         assert await is_ready(bench, "second", "EtcdIsVoter")
 
     play(tmp_path, scenario)
@@ -385,11 +392,11 @@ def test_tombstone_makes_k3s_set_its_old_database_aside_and_join_anew(tmp_path: 
         existing = await server_up(bench)
         machine = await bench.booted(bench.vm(100, "second"))
         await install(bench, machine, "server")
-        await bench.passes(40)
+        await bench.passes(60)
         await output(existing, "k3s kubectl delete node second")
         await output(machine, "systemctl stop k3s && touch /var/lib/rancher/k3s/server/db/etcd/tombstone")
         await output(machine, "systemctl restart --no-block k3s")
-        await bench.passes(40)
+        await bench.passes(60)
         assert await is_ready(bench, "second", "EtcdIsVoter")
         names = await output(machine, "ls /var/lib/rancher/k3s/server/db")
         assert any(name.startswith("etcd-old-") for name in names.split())

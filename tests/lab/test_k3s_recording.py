@@ -54,7 +54,7 @@ async def three_machines(bench: Bench) -> Machines:
     second, agent = await bench.booted(bench.vm(101, "k3s-vm-pve2")), await bench.booted(bench.vm(102, "k3s-vm-pve3"))
     for machine, role in ((second, "server"), (agent, "agent")):
         await install(bench, machine, role)
-        await bench.passes(40)
+        await bench.passes(60)
     return {"server": server, "joined-server": second, "agent": agent}
 
 

@@ -53,7 +53,8 @@ READY_TIMEOUT_S = {Role.AGENT: 300, Role.SERVER: 600}
 class Joining:
     """The joins of one run. Thread-safe.
 
-    `started_uuids` are the system UUIDs of the VMs in which an installation was started.
+    `started_uuids` are the system UUIDs of the VMs in which an installation was started, `joined_as` the roles that
+    were installed in those that have joined.
     """
 
     def __init__(self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment) -> None:
@@ -68,6 +69,7 @@ class Joining:
         self.releases = releases_for(context)
         self.orders = JoinOrders(context, servers, self.releases)
         self.started_uuids: set[str] = set()
+        self.joined_as: dict[str, Role] = {}
         self._has_started_k3s = False
 
     # --- a VM that has a Node ------------------------------------------------------------------------------------
@@ -275,6 +277,7 @@ class Joining:
         with self.changes.one_at_a_time() if role is Role.SERVER else nullcontext():
             self._progress(f"{name}: joining the cluster {again}as {role.value}")
             self._install_and_wait(plan, vm, shell, role, local)
+        self.joined_as[vm.config.uuid] = role
         joined = Outcome(plan.name, Status.CHANGED, f"{name} joined cluster {again}as {role.value}")
         settings: tuple[Outcome, ...] = ()
         with suppress(HomelabError):  # the next run sets the labels
@@ -324,7 +327,7 @@ class Joining:
         return any(etcd_name == member.name or name == member.node for member in members)
 
     def _install_and_wait(self, plan: NodePlan, vm: VmFacts, shell: Shell, role: Role, local: LocalK3s) -> None:
-        """Run the last checks, install k3s and wait until the Node is Ready.
+        """Run the last checks, install k3s and wait until the Node is Ready, has its role, and votes if it is to.
 
         If a server fails before it is in the cluster, its service is disabled: it must not join later, when another VM
         has its place. Once it is in the cluster it is left running, since stopping it could cost etcd the quorum.
@@ -334,8 +337,8 @@ class Joining:
         join_checks.check_vm(shell, join_checks.Expected(name, server_url, credentials.authorities), clock)
         if credentials.inherited.has_vpn:
             join_checks.check_vpn(shell, name)
-        if role is Role.SERVER:
-            self._check_etcd(plan, shell, local)
+        is_server = role is Role.SERVER
+        is_etcd = is_server and self._check_etcd(plan, shell, local)
         self._note_start(vm)
         remove_leftovers(self._servers, name, role, local.etcd_name)
         with self.orders.order_for(plan, vm, role, server_url) as order:
@@ -343,10 +346,10 @@ class Joining:
                 since = self._install(shell, order, local)
                 self._progress(f"{name}: waiting until its Node is Ready")
                 log = partial(install.service_log, shell, order.unit, since)
-                awaited = Awaited(name, vm, log, goes_on=self._progress)
+                awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=is_server, is_etcd=is_etcd)
                 wait_until_member(lambda: self._servers.node(name), awaited, clock, READY_TIMEOUT_S[role])
             except HomelabError:
-                if role is Role.SERVER and not self._may_be_in_cluster(name, vm):
+                if is_server and not self._may_be_in_cluster(name, vm):
                     with suppress(HomelabError):
                         install.disable_service(shell, order.unit)
                 raise
@@ -357,13 +360,16 @@ class Joining:
         self._context.marker.acquire()
         self.started_uuids.add(vm.config.uuid)
 
-    def _check_etcd(self, plan: NodePlan, shell: Shell, local: LocalK3s) -> None:
-        """Raise unless etcd can take another server now, and the VM and the servers reach each other's etcd ports."""
+    def _check_etcd(self, plan: NodePlan, shell: Shell, local: LocalK3s) -> bool:
+        """Raise unless etcd can take another server now, and the VM and the servers reach each other's etcd ports.
+
+        Returns whether the cluster has etcd.
+        """
         nodes, name, clock = self._servers.nodes(), plan.config.vm_name, self._context.clock
         if problem := roles.without_etcd(plan, nodes):
             raise NodeFailed(*problem)
         if not any(node.is_etcd for node in nodes):
-            return
+            return False
         self.changes.wait_for_votes(name)
         other_nodes = {node.name for node in nodes} - {name}
         members = self._servers.ask(K3sServer.etcd_members)
@@ -372,6 +378,7 @@ class Joining:
             join_checks.check_release(name, K3sServer(shell, shell.machine.host).version(), nodes)
         join_checks.check_peers(shell, name, others, clock)
         join_checks.check_reached_by_peers(self._servers, shell, name, clock)
+        return True
 
     def _install(self, shell: Shell, order: JoinOrder, local: LocalK3s) -> str:
         """Install and start k3s, or restart it with a new token. Returns the start time, as `restart_service` does."""

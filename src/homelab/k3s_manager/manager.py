@@ -19,6 +19,7 @@ from homelab.k3s_manager.cluster import Servers
 from homelab.k3s_manager.guest_servers import GuestServers
 from homelab.k3s_manager.members import Members, address_to_reserve, is_member
 from homelab.k3s_manager.membership import MembershipReader
+from homelab.k3s_manager.objects import without_role
 from homelab.k3s_manager.roles import RoleAssignment, even_voters, making_third, possible_servers
 from homelab.k3s_manager.server import Answer, K3sServer
 from homelab.k3s_manager.server_addresses import ServerAddresses
@@ -75,6 +76,7 @@ class K3sManager:
         self._addresses = ServerAddresses(context.config, self._servers)
         self._members_seen: set[str] = set()
         self._removed: set[str] = set()
+        self._last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
 
     @property
     def _joining(self) -> Joining:
@@ -123,14 +125,20 @@ class K3sManager:
 
     def observe(self) -> K3sFacts:
         """The cluster's Nodes, or the problem why they cannot be read."""
+        self._last_facts = self._read_facts()
+        return self._last_facts
+
+    def _read_facts(self) -> K3sFacts:
         listed = self._config.existing_servers
+        known = tuple(server.uuid for server in self._servers.known.servers) if self._servers.known else ()
         if not listed:
-            return K3sFacts(is_wanted=False, remembered=self._remembered())
+            return K3sFacts(is_wanted=False, known_servers=known, remembered=self._remembered())
         try:
-            address, answer = self._api.look() or self._look_over_ssh()
+            found = self._api.look()
+            # of a Node without a role only etcd knows more, which is asked on a server
+            address, answer = found if found and not without_role(found[1].nodes) else self._look_over_ssh()
         except HomelabError as error:
             problem = Problem("k3s cannot be asked", str(error), error.cure or "check K3S_EXISTING_NODE_IP")
-            known = tuple(server.uuid for server in self._servers.known.servers) if self._servers.known else ()
             return K3sFacts(
                 is_wanted=True, problem=problem, server_address=listed[0], listed=listed, known_servers=known
             )
@@ -322,8 +330,7 @@ class K3sManager:
         """
         if not is_in_use(vm.config):
             return False
-        tags = vm.config.tags
-        role = Role.SERVER if TAG_SERVER in tags else Role.AGENT if TAG_AGENT in tags else node.role
+        role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(self._last_facts.role_tag(vm), node.role)
         if node.role not in (Role.AUTO, role):
             return False
         return role is not Role.SERVER or not (self._has_old_data(vm) or self._has_moved(node, vm))
@@ -334,10 +341,10 @@ class K3sManager:
 
     def is_shared(self, vm: VmFacts, facts: K3sFacts) -> bool:
         """Are there other etcd members beside the VM, which is or was a server? True if that is unknown."""
-        if TAG_AGENT in vm.config.tags:
+        if facts.role_tag(vm) == TAG_AGENT:
             return False
         others = [one for one in facts.nodes if one.is_etcd and one.system_uuid != vm.config.uuid]
-        return bool(others) or (not facts.is_known and len(facts.known_servers) > 1)
+        return bool(others) or (facts.problem is not None and len(facts.known_servers) > 1)
 
     def _has_moved(self, node: NodeConfig, vm: VmFacts) -> bool:
         """Has a server another address than its Node, or will it have one? False if that is unknown."""
@@ -486,6 +493,10 @@ class K3sManager:
         if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
             self._look_at_data_disk(plan, vm)
         vm_notes.complete_notes(self._context, self._servers, vm)
+        is_mistaken = TAG_AGENT in vm.config.tags and self._last_facts.knows_as_server(vm)
+        if is_mistaken and vm_notes.correct_role_tag(self._context, self._servers, vm):
+            what = f"{plan.config.vm_name} is a k3s server, and is tagged {TAG_SERVER} now, not {TAG_AGENT}"
+            return (*lines, Outcome(plan.name, Status.CHANGED, what))
         return lines
 
     def _look_at_data_disk(self, plan: NodePlan, vm: VmFacts) -> None:
@@ -514,7 +525,8 @@ class K3sManager:
         """
         try:
             member = self._servers.node(vm.config.name.lower())
-            role = vm_notes.role_tag(member)
+            installed = self._joining.joined_as.get(vm.config.uuid)
+            role = vm_notes.ROLE_TAGS[installed] if installed else vm_notes.role_tag(member)
             if member and member.is_server:
                 self.guests.trust_by_address(vm, member.addresses)
             vm_notes.note_member(self._context.pve, vm, role, self._servers.ca_hash)

@@ -108,7 +108,7 @@ class ClusterCreation:
 
         self._progress(f"{name}: waiting until its Node is Ready")
         log = partial(install.service_log, shell, order.unit, since)
-        awaited = Awaited(name, vm, log, goes_on=self._progress)
+        awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=True, is_etcd=True)
         wait_until_member(look, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
         return self._remember(server, vm)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -15,6 +16,9 @@ from homelab.state.notes import read_stamp
 LOOK = "on that machine: sudo k3s kubectl get nodes; is it a k3s server that works?"
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 ETCD = "node-role.kubernetes.io/etcd"
+NODE_ARGUMENTS = "k3s.io/node-args"
+AGENT_ARGUMENTS = re.compile(r'\[("-[^"]*",)*"agent"')
+"""How that annotation begins on an agent: options of k3s itself may stand before the command."""
 UNHEALTHY = "Unhealthy"
 """Reason of the condition EtcdIsVoter=False if a voter does not answer. Learners and non-members have other reasons."""
 Document = Mapping[str, Any]
@@ -51,6 +55,7 @@ def parse_uid(text: str | bytes, where: str) -> str:
 def _node(item: Mapping[str, Any]) -> K3sNode:
     metadata, status = item["metadata"], item["status"]
     labels, info = _fields(metadata.get("labels", {})), _fields(status["nodeInfo"])
+    annotations = _fields(metadata.get("annotations") or {})
     conditions = {_text(one, "type"): {**one, "status": _text(one, "status")} for one in status.get("conditions", [])}
     ready, voter = conditions.get("Ready", {}), conditions.get("EtcdIsVoter", {})
     is_voter, is_unhealthy = voter.get("status") == "True", voter.get("reason") == UNHEALTHY
@@ -71,14 +76,15 @@ def _node(item: Mapping[str, Any]) -> K3sNode:
         labels={key: _text(labels, key) for key in labels},
         taints=tuple(map(_taint, _fields(item.get("spec", {})).get("taints") or ())),
         is_being_deleted="deletionTimestamp" in metadata,
-        settings=_settings(_fields(metadata.get("annotations") or {})),
+        settings=_settings(annotations),
+        is_started_as_agent=AGENT_ARGUMENTS.match(str(annotations.get(NODE_ARGUMENTS))) is not None,
     )
 
 
 def _settings(annotations: Mapping[str, Any]) -> Mapping[str, object] | None:
     """What k3s was started with. None if that is not noted, or not understood."""
     try:
-        arguments = json_text.read(_text(annotations, "k3s.io/node-args"))
+        arguments = json_text.read(_text(annotations, NODE_ARGUMENTS))
         variables = _fields(json_text.read(_text({"k3s.io/node-env": "{}", **annotations}, "k3s.io/node-env")))
         return flags.running_settings([str(one) for one in arguments], {key: str(variables[key]) for key in variables})
     except (ValueError, KeyError, TypeError):
@@ -118,6 +124,30 @@ def _member(fields: Mapping[str, Any]) -> EtcdMember:
     urls = (*fields.get("peerURLs", ()), *fields.get("clientURLs", ()))
     name, is_learner = _text({"name": "", **fields}, "name"), fields.get("isLearner") is True
     return EtcdMember(name, is_learner, tuple(map(str, urls)), bool(fields.get("ID")))
+
+
+def without_role(nodes: Sequence[K3sNode]) -> set[str]:
+    """The Nodes that may be members of etcd, and do not say so: k3s labels a new server 30 s after it is Ready."""
+    if not any(node.is_etcd for node in nodes):
+        return set()
+    open_roles = (node for node in nodes if "+k3s" in node.version and not (node.is_etcd or node.is_started_as_agent))
+    return {node.name for node in open_roles if not (node.settings or {}).get("disable-etcd")}
+
+
+def with_roles(nodes: Sequence[K3sNode], members: Sequence[EtcdMember] | None) -> tuple[K3sNode, ...]:
+    """The Nodes, with those `without_role` as servers that are not healthy yet, if they are among etcd's `members`.
+
+    None: the members are unknown, so that each of them may be one.
+    """
+    names = without_role(nodes)
+    servers = names if members is None else names & {member.node for member in members}
+    voters = {member.node for member in members or () if not member.is_learner}
+    return tuple(
+        node._replace(is_server=True, is_etcd=True, is_etcd_voter=node.name in voters, is_etcd_healthy=False)
+        if node.name in servers
+        else node
+        for node in nodes
+    )
 
 
 def _fields(value: Any) -> Mapping[str, Any]:

@@ -35,6 +35,7 @@ class Awaited:
     `journal` returns the log of its k3s service. A Node that is Ready with the boot ID `stale_boot_id` does not count
     for STALE_READY_S: that may be its state from before the VM was started. `goes_on` is for the first start of k3s:
     the wait is extended while k3s makes progress, up to LONGEST_START_S, and `goes_on` is called with a message.
+    `is_server` and `is_etcd` are the roles that its Node has to show: it is Ready before it has them.
     """
 
     name: str
@@ -42,6 +43,12 @@ class Awaited:
     journal: Callable[[], str]
     stale_boot_id: str = "-"
     goes_on: Callable[[str], None] | None = None
+    is_server: bool = False
+    is_etcd: bool = False
+
+    def has_joined(self, node: K3sNode) -> bool:
+        has_roles = (node.is_server or not self.is_server) and (node.is_etcd or not self.is_etcd)
+        return has_roles and is_member(node, self.vm)
 
 
 class NotReady(NodeFailed):
@@ -98,7 +105,7 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
         except (Unreachable, Undecided, Refused, TimedOut) as error:
             seen = str(error)
         waited_s = clock.now() - began
-        if node and is_member(node, awaited.vm):
+        if node and awaited.has_joined(node):
             return node.boot_id != awaited.stale_boot_id or waited_s >= STALE_READY_S
         if waited_s >= FIRST_LOG_S:
             progress.look(_log_of(awaited), clock.now())
@@ -141,4 +148,7 @@ def _too_late(awaited: Awaited, why: str) -> NotReady:
 def _described(node: K3sNode | None) -> str:
     if node is None:
         return "no Node of that name"
-    return f"a Node that is {'Ready' if node.is_ready else 'not Ready'}, system UUID {node.system_uuid}"
+    state = "Ready" if node.is_ready else "not Ready"
+    if node.is_etcd and not (node.is_etcd_voter and node.is_etcd_healthy):
+        state += " and no healthy voter of etcd"
+    return f"a Node that is {state}, system UUID {node.system_uuid}"

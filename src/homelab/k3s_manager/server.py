@@ -11,7 +11,16 @@ from typing import NamedTuple
 from homelab.errors import Misunderstood, NodeFailed, Refused
 from homelab.k3s_manager import authority, flags
 from homelab.k3s_manager.fstab import DATA, FSTAB
-from homelab.k3s_manager.objects import LOOK, Document, EtcdMember, parse_items, parse_members, parse_nodes
+from homelab.k3s_manager.objects import (
+    LOOK,
+    Document,
+    EtcdMember,
+    parse_items,
+    parse_members,
+    parse_nodes,
+    with_roles,
+    without_role,
+)
 from homelab.model import K3sNode
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
@@ -108,7 +117,7 @@ class K3sServer(NamedTuple):
         Source: GET /cacerts, which needs no authentication; kubectl get nodes -o json.
         """
         host_name, cacerts, nodes, uid = run_all(self.remote, [["hostname"], CACERTS, NODES, UID])
-        listed = parse_nodes(self._checked(NODES, nodes).raw_stdout, self.where)
+        listed = self._nodes_in(self._checked(NODES, nodes))
         uid_text = self._checked(UID, uid).stdout.strip()
         return Answer(host_name.stdout.strip(), self._checked_ca(cacerts.stdout), listed, uid_text)
 
@@ -118,7 +127,17 @@ class K3sServer(NamedTuple):
 
     def nodes(self) -> tuple[K3sNode, ...]:
         """All Node objects. Source: kubectl get nodes -o json."""
-        return parse_nodes(self.run(NODES).raw_stdout, self.where)
+        return self._nodes_in(self.run(NODES))
+
+    def _nodes_in(self, listed: Result) -> tuple[K3sNode, ...]:
+        """Asks etcd about Nodes that are too new to show their role."""
+        nodes = parse_nodes(listed.raw_stdout, self.where)
+        if not without_role(nodes):
+            return nodes
+        try:
+            return with_roles(nodes, self.etcd_members())
+        except (Refused, Misunderstood):
+            return with_roles(nodes, None)
 
     def version(self) -> str:
         """The release that is installed. Source: `k3s version v1.33.5+k3s1 (...)`."""

@@ -9,7 +9,10 @@ from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import Servers
 from homelab.model import MEMBER_TAGS, TAG, TAG_AGENT, TAG_SERVER, TAG_UNFINISHED, K3sNode, VmConfig, VmFacts
 from homelab.proxmox.client import Proxmox
+from homelab.settings import Role
 from homelab.state import notes
+
+ROLE_TAGS = {Role.SERVER: TAG_SERVER, Role.AGENT: TAG_AGENT}
 
 
 def role_tag(node: K3sNode | None) -> str:
@@ -42,6 +45,19 @@ def complete_notes(context: Context, servers: Servers, vm: VmFacts) -> None:
         role = set() if has_role else {role_tag(servers.node(vm.config.name.lower()))} - {""}
         config = context.pve.vm_config(vm.node, vm.vmid)
         _write(context.pve, vm, config, notes.with_cluster(config.notes, servers.ca_hash), config.tags | role)
+
+
+def correct_role_tag(context: Context, servers: Servers, vm: VmFacts) -> bool:
+    """Tag a VM as a server that is one, and has the tag of an agent; returns whether that was done.
+
+    Earlier versions tagged a new server before its Node showed its role. Errors are left to the next run.
+    """
+    with suppress(HomelabError):
+        if not vm.status.lock and role_tag(servers.node(vm.config.name.lower())) == TAG_SERVER:
+            config = context.pve.vm_config(vm.node, vm.vmid)
+            _write(context.pve, vm, config, config.notes.strip(), (config.tags - MEMBER_TAGS) | {TAG_SERVER})
+            return True
+    return False
 
 
 def release_claim(context: Context, vm: VmFacts) -> None:

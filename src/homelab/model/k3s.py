@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model.proxmox import NOTHING, VmFacts
+from homelab.model.proxmox import NOTHING, TAG_AGENT, TAG_SERVER, VmFacts
 
 CA_DIGITS = 12
 RENAMING = "rename one of the two (a VM: VM_NAME_n=NAME in .env, and on its node: qm set VMID --name NAME)"
@@ -17,7 +17,8 @@ class K3sNode(NamedTuple):
 
     `is_etcd_healthy` is the view of etcd's leader. `voting_since`: since when it has been a healthy voter, in Unix
     seconds of the leader's clock. `not_ready_since`: by the cluster's clock; None if it is Ready, or if unknown.
-    `settings` are those that its k3s was started with, with secrets masked; None if unknown.
+    `settings` are those that its k3s was started with, with secrets masked; None if unknown. `is_started_as_agent` is
+    False until k3s has noted that in the Node.
     """
 
     name: str
@@ -37,6 +38,7 @@ class K3sNode(NamedTuple):
     taints: tuple[str, ...] = ()
     is_being_deleted: bool = False
     settings: Mapping[str, object] | None = None
+    is_started_as_agent: bool = False
 
 
 class KnownServer(NamedTuple):
@@ -90,8 +92,9 @@ class K3sFacts(NamedTuple):
 
     `server_address` is the address that answered, `answered_by` the host name of that server if known; `listed` are the
     addresses of K3S_EXISTING_NODE_IP. If only an unlisted server answers, `server_address` is the first listed one.
-    `known_servers` are the system UUIDs of those that earlier runs have seen; only set with a `problem`. `remembered`
-    are their addresses; only set if K3S_EXISTING_NODE_IP lists none, and no `create-cluster` has to be finished.
+    `known_servers` are the system UUIDs of those that earlier runs have seen; only set if there are no `nodes`.
+    `remembered` are their addresses; only set if K3S_EXISTING_NODE_IP lists none, and no `create-cluster` has to be
+    finished.
     """
 
     is_wanted: bool
@@ -117,6 +120,17 @@ class K3sFacts(NamedTuple):
     def has_lost(self, vm: VmFacts) -> bool:
         """Has the VM a Node that is not Ready?"""
         return any(node.system_uuid == vm.config.uuid != "" and not node.is_ready for node in self.nodes)
+
+    def knows_as_server(self, vm: VmFacts) -> bool:
+        """Is the VM a server by its Node, or by what earlier runs saw?"""
+        servers = {*self.known_servers, *(node.system_uuid for node in self.nodes if node.is_server)}
+        return vm.config.uuid in servers - {""}
+
+    def role_tag(self, vm: VmFacts) -> str:
+        """The tag of the VM's role; empty if it has none. Earlier versions have tagged some servers as agents."""
+        if TAG_SERVER in vm.config.tags or self.knows_as_server(vm):
+            return TAG_SERVER
+        return TAG_AGENT if TAG_AGENT in vm.config.tags else ""
 
     @property
     def answering_node(self) -> K3sNode | None:

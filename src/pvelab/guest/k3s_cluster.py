@@ -29,6 +29,10 @@ RENEWAL_S = 10
 CONTROLLER_S = 1.0
 RETRY_S = 5.0
 PROMOTION_S = 15.0
+ROLE_S = 35.0
+"""From the registration of a joining server's Node, which is Ready 5 s later, until k3s labels it as a server."""
+VOTE_S = 10.0
+"""From then until the Node says that it votes. Source of both: the recordings k3s.joining.*."""
 EVICTION_S = 300.0
 NODE_LOST_S = 10.0
 """How long it takes a kubelet to notice that its Node was deleted."""
@@ -237,8 +241,8 @@ class Cluster:
             return
         if not self.etcd.promote(member):
             self.timer.after(PROMOTION_S, lambda: self._promote(member))
-        elif self.store.find("nodes", member.node_name):
-            self._change_node(member.node_name, lambda node: self._name_member(node, member))
+        elif (node := self.store.find("nodes", member.node_name)) and kube_nodes.condition(node, "EtcdIsVoter"):
+            self._tell_vote(member)
 
     def _evict(self, member: Member) -> None:
         if member in self.etcd.members and member.is_learner and not member.is_up and self.etcd.has_quorum:
@@ -273,6 +277,7 @@ class Cluster:
         for name, running in list(self.kubelets.items()):
             if self.store.find("nodes", name):
                 self._change_node(name, partial(kube_nodes.report, kubelet=running.kubelet))
+                self._change_node(name, partial(kube_nodes.describe, kubelet=running.kubelet))
                 self.kubelet_ready(running.kubelet)
 
     def server_stopped(self, address: str) -> None:
@@ -318,9 +323,35 @@ class Cluster:
             lease = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata, "spec": {}}
             self.store.create("leases", lease)
         self.renew_leases()
+        node = self.store.find("nodes", name)
+        if node and kubelet.is_server and len(self.servers) > 1 and not kube_nodes.is_server(node):
+            self.timer.after(ROLE_S, lambda: self._describe_joined(kubelet))
+        elif member := self._describe(kubelet):
+            self._tell_vote(member)
+
+    def _describe_joined(self, kubelet: Kubelet) -> None:
+        """Until now the Node of this server has looked like that of an agent."""
+        if not self._reports(kubelet):
+            return
+        if not self.is_available:
+            self.timer.after(RETRY_S, lambda: self._describe_joined(kubelet))
+        elif member := self._describe(kubelet):
+            self.timer.after(VOTE_S, lambda: self._tell_vote(member))
+
+    def _describe(self, kubelet: Kubelet) -> Member | None:
+        """Have k3s say in the Node what it is. Returns its member of etcd, if it has one."""
+        name = kubelet.node_name
+        self._change_node(name, partial(kube_nodes.describe, kubelet=kubelet))
         members = self.etcd.of_node(name) if kubelet.is_server else []
-        if members:
-            self._change_node(name, lambda node: self._name_member(node, members[0]))
+        if not members:
+            return None
+        self._change_node(name, lambda node: self._name_member(node, members[0]))
+        return members[0]
+
+    def _tell_vote(self, member: Member) -> None:
+        if member in self.etcd.members and self.store.find("nodes", member.node_name):
+            texts, now = _LEARNER if member.is_learner else _VOTER, self.timer.now()
+            self._change_node(member.node_name, lambda node: kube_nodes.set_condition(node, "EtcdIsVoter", texts, now))
 
     def renew_leases(self) -> None:
         """Write down what the kubelets have renewed: before each answer about Leases, since nobody else sees them."""
@@ -384,13 +415,12 @@ class Cluster:
         self.store.change("nodes", name, edit)
 
     def _name_member(self, node: Document, member: Member) -> None:
-        """Say in a Node that it has a member of etcd, and whether that votes."""
+        """Say in a Node that it has a member of etcd."""
         metadata = node["metadata"]
         metadata["labels"][kube_nodes.ETCD_LABEL] = "true"
         metadata["annotations"][kube_nodes.MEMBER_NAME] = member.name
         if kube_nodes.ETCD_FINALIZER not in metadata["finalizers"] and "deletionTimestamp" not in metadata:
             metadata["finalizers"].append(kube_nodes.ETCD_FINALIZER)
-        kube_nodes.set_condition(node, "EtcdIsVoter", _LEARNER if member.is_learner else _VOTER, self.timer.now())
 
     # --- what follows from a Node's end ---
 

@@ -74,15 +74,8 @@ def new_node(kubelet: Kubelet, pod_number: int, now: float) -> Document:
 
 def report(node: Document, kubelet: Kubelet) -> None:
     """Write into the Node what its kubelet knows of the machine."""
-    annotations, labels = node["metadata"]["annotations"], node["metadata"]["labels"]
-    annotations[NODE_ARGUMENTS] = json.dumps(kubelet.arguments, separators=(",", ":"))
-    annotations[NODE_VARIABLES] = json.dumps(kubelet.variables, separators=(",", ":"))
-    labels |= {"kubernetes.io/arch": "amd64", "kubernetes.io/os": "linux", "node.kubernetes.io/instance-type": "k3s"}
-    labels["kubernetes.io/hostname"] = kubelet.node_name
-    if kubelet.is_server:
-        labels[CONTROL_PLANE_LABEL] = "true"
-        if kubernetes_minor(kubelet.version) < _FIRST_MINOR_WITHOUT_MASTER:
-            labels[MASTER_LABEL] = "true"
+    labels = node["metadata"]["labels"]
+    labels |= {"kubernetes.io/arch": "amd64", "kubernetes.io/os": "linux", "kubernetes.io/hostname": kubelet.node_name}
     node["status"]["addresses"] = [
         {"address": kubelet.address, "type": "InternalIP"},
         {"address": kubelet.node_name, "type": "Hostname"},
@@ -98,6 +91,18 @@ def report(node: Document, kubelet: Kubelet) -> None:
         "osImage": "Ubuntu 24.04.3 LTS",
         "systemUUID": kubelet.system_uuid,
     }
+
+
+def describe(node: Document, kubelet: Kubelet) -> None:
+    """Write into the Node what k3s adds to its kubelet's report: how it was started, and whether it is a server."""
+    annotations, labels = node["metadata"]["annotations"], node["metadata"]["labels"]
+    annotations[NODE_ARGUMENTS] = json.dumps(kubelet.arguments, separators=(",", ":"))
+    annotations[NODE_VARIABLES] = json.dumps(kubelet.variables, separators=(",", ":"))
+    labels["node.kubernetes.io/instance-type"] = "k3s"
+    if kubelet.is_server:
+        labels[CONTROL_PLANE_LABEL] = "true"
+        if kubernetes_minor(kubelet.version) < _FIRST_MINOR_WITHOUT_MASTER:
+            labels[MASTER_LABEL] = "true"
 
 
 def mark_ready(node: Document, texts: tuple[str, str, str], now: float) -> None:
@@ -116,6 +121,11 @@ def keep_cordon(node: Document, now: float) -> None:
 def is_ready(node: Document) -> bool:
     """Does the Node's condition Ready say True?"""
     return condition(node, "Ready").get("status") == "True"
+
+
+def is_server(node: Document) -> bool:
+    """Has k3s labelled it as a server?"""
+    return CONTROL_PLANE_LABEL in node["metadata"]["labels"]
 
 
 def condition(node: Document, kind: str) -> Document:
