@@ -141,6 +141,23 @@ def test_machine_that_never_takes_the_connection_is_unreachable() -> None:
             session.request("POST", "/nodes/pve1/qemu", 30, send_timeout_s=0.1)
 
 
+def test_machine_that_stays_silent_costs_the_second_try_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    tried = []
+
+    def time_out(place, *_, **__):
+        tried.append(place)
+        raise TimeoutError
+
+    monkeypatch.setattr("urllib3.util.connection.create_connection", time_out)
+    transport = Api(ApiAddress("127.0.0.1", 1, TlsTrust(), 1), TOKEN, SteppingClock())
+
+    for _ in range(3):
+        with pytest.raises(Unreachable, match="no answer within 5 s"):
+            transport.call("GET", "/version")
+
+    assert len(tried) == 4
+
+
 def test_ipv6_address_is_put_into_brackets() -> None:
     assert str(ApiAddress("::1", 8006, TlsTrust(), 1)) == "https://[::1]:8006"
 

@@ -1,4 +1,7 @@
-"""Finds the configured nodes by trying all their possible addresses in parallel, for up to five seconds."""
+"""Finds the configured nodes by trying all their possible addresses in parallel, for up to five seconds.
+
+An API that is silent beside an SSH that answers gets five more.
+"""
 
 from __future__ import annotations
 
@@ -218,6 +221,7 @@ class _Search:
             if not self._has_open_port(node, hosts[node.number]):
                 hosts[node.number] += self._other_addresses(node, name_of(node, members[node.number]))
         self.probes.wait_until(lambda: all(self._is_found_or_failed(node, hosts[node.number]) for node in nodes))
+        self.probes.try_again([api for node in nodes for api in self._silent_apis(node, hosts[node.number])])
         return self._found(members, hosts)
 
     def _found(self, members: Mapping[int, Member | None], hosts: Mapping[int, Sequence[str]]) -> FoundNodes:
@@ -270,6 +274,14 @@ class _Search:
             if not self.probes.is_done(endpoint) or self.probes.is_open(endpoint):
                 return self.probes.is_open(endpoint)
         return self._is_all_tried(node, hosts)
+
+    def _silent_apis(self, node: NodeConfig, hosts: Sequence[str]) -> list[Endpoint]:
+        """Where the API has not answered although SSH has: the node is on, and one connection may just be slow."""
+        probes = self.probes
+        if self.via is Via.SSH or any(probes.is_open((host, node.api_port)) for host in hosts):
+            return []
+        apis = [(host, node.api_port) for host in hosts if probes.is_open((host, node.ssh_port))]
+        return list(filter(probes.is_silent, apis))
 
     def _is_found_or_failed(self, node: NodeConfig, hosts: Sequence[str]) -> bool:
         return self._has_open_port(node, hosts) or self._is_all_tried(node, hosts)

@@ -45,6 +45,10 @@ class UnknownCertificate(Unreachable):
         self.shown = shown
 
 
+class NoConnection(Unreachable):
+    """The connection was neither accepted nor refused in time."""
+
+
 class NotPinned(Unreachable):
     """The certificate is not the one pinned for the expected node; it may be that of another node."""
 
@@ -70,6 +74,7 @@ class Session:
         self._authorization = f"PVEAPIToken={token.user}!{token.token_id}={token.secret.reveal()}"
         self._verifier = verifier
         self._verify_lock = threading.Lock()
+        self._is_silent = False
         self._connections = Connections(address.host, address.port, address.trust)
 
     def request(
@@ -84,10 +89,25 @@ class Session:
     ) -> BaseHTTPResponse:
         """Send one request, after verifying the certificate if it is unknown.
 
-        `send_timeout_s` limits the connecting, and each write.
+        `send_timeout_s` limits the connecting, and each write. A connection that does not come about in time is tried
+        once more, but not while the machine stays silent: one that is off costs that time only once.
         """
 
         def send() -> BaseHTTPResponse:
+            try:
+                response = send_once()
+            except NoConnection:
+                if self._is_silent:
+                    raise
+                try:
+                    response = send_once()
+                except NoConnection:
+                    self._is_silent = True
+                    raise
+            self._is_silent = False
+            return response
+
+        def send_once() -> BaseHTTPResponse:
             try:
                 return self._connections.urlopen(
                     method,
@@ -136,7 +156,7 @@ class Session:
             why = (getattr(error.__cause__, "strerror", "") or str(error.__cause__)).lower()
             return Unreachable(what, why, "on the node: systemctl status pveproxy; or set NODE_HOST_n, PROXMOX_PORT")
         if isinstance(error, ConnectTimeoutError):
-            return Unreachable(what, f"no answer within {send_timeout_s:g} s", "is the node switched on?")
+            return NoConnection(what, f"no answer within {send_timeout_s:g} s", "is the node switched on?")
         if isinstance(error, ReadTimeoutError):
             cure = "`uptime` on the node shows whether it is busy; if it is not: systemctl restart pveproxy"
             return Undecided(what, "connected, but no answer in time", cure)

@@ -8,7 +8,7 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import cast
@@ -63,6 +63,19 @@ class Probes:
             ends_at = min(ends_at, time.monotonic() + limit_s)
         with self._changed:
             return self._changed.wait_for(is_enough, max(ends_at - time.monotonic(), 0))
+
+    def try_again(self, endpoints: Collection[Endpoint]) -> None:
+        """Connect to these once more, all at once, and wait for the result."""
+        second = Probes(self.timeout_s)
+        second.start(endpoints)
+        second.wait_until(second.all_done)
+        for endpoint, address in dict(second._address).items():
+            self._address[endpoint] = address
+            self._note(endpoint, "")
+
+    def is_silent(self, endpoint: Endpoint) -> bool:
+        """Has it neither accepted nor refused the connection so far?"""
+        return self.trouble(endpoint) == self._no_answer
 
     def is_open(self, endpoint: Endpoint) -> bool:
         return self._trouble.get(endpoint) == ""
@@ -138,7 +151,8 @@ class Probes:
 
     def _note(self, endpoint: Endpoint, trouble: str) -> None:
         with self._changed:
-            self._trouble[endpoint] = trouble
+            if not self.is_open(endpoint):  # by a second attempt
+                self._trouble[endpoint] = trouble
             self._changed.notify_all()
 
 
