@@ -328,6 +328,8 @@ class World:
     nodes: dict[str, Node] = field(default_factory=dict)
     capacities: dict[tuple[str, str], Capacity] = field(default_factory=dict)
     volumes: dict[tuple[str, str], dict[str, Volume]] = field(default_factory=dict)
+    storages_seen: dict[str, Storage] = field(default_factory=dict)
+    """By name, also those that were removed: what they held is still there."""
     vms: dict[int, Vm] = field(default_factory=dict)
     tasks: dict[str, Task] = field(default_factory=dict)
     users: dict[str, User] = field(default_factory=dict)

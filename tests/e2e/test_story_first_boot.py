@@ -184,6 +184,7 @@ def test_vm_that_an_earlier_version_never_got_into_is_let_in_by_the_command_that
     lab.fault("guest-ssh", machine=NAME)
     homelab(VM_START_TIMEOUT="20", **ONLY_PVE3, **NO_JOIN)
     lab.clear_faults()
+    lab.wait_until(lambda: "done" in lab.shell(NAME, "cloud-init status || true"))  # then it releases a disk
     change(lab, 100, description="Made by homelab.", scsi20="")
 
     locked_out = homelab(VM_START_TIMEOUT="20", **ONLY_PVE3)

@@ -76,3 +76,11 @@ def test_vm_does_not_start_with_a_disk_that_it_has_twice(stage: Stage) -> None:
     stage.as_root("PUT", f"{VM}/config", {"delete": "scsi1"})
     assert "unused0" not in stage.ask("GET", f"{VM}/config").json["data"]
     assert stage.outcome("POST", f"{VM}/status/start") == ("OK", [])
+
+
+@pytest.mark.parametrize(("vcpus", "outcome"), [("2", "OK"), ("3", "start failed: QEMU exited with code 1")])
+def test_vm_does_not_start_with_more_vcpus_than_cores(stage: Stage, vcpus: str, outcome: str) -> None:
+    stage.as_root("PUT", f"{VM}/config", {"cores": "2", "vcpus": vcpus})
+    ended, log = stage.outcome("POST", f"{VM}/status/start")
+    assert ended == outcome
+    assert ("maxcpus must be equal to or greater than smp" in "".join(log)) == (outcome != "OK")

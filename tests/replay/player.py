@@ -18,6 +18,7 @@ from replay.stage import Reply, Stage
 UPID = re.compile(r"UPID:pve1:[0-9A-F:]+:[^\s\"]+:")
 AFTER_PATHS = {
     "config": "/nodes/pve1/qemu/{}/config",
+    "current": "/nodes/pve1/qemu/{}/config",
     "status": "/nodes/pve1/qemu/{}/status/current",
     "pending": "/nodes/pve1/qemu/{}/pending",
     "content": "/nodes/pve1/storage/{}/content",
@@ -147,7 +148,7 @@ def _ask_shell(stage: Stage, case: Case) -> list[str]:
 
 def _after(stage: Stage, name: str, expected: Any) -> list[str]:
     kind, _, what = name.partition(":")
-    reply = stage.ask("GET", AFTER_PATHS[kind].format(what))
+    reply = stage.ask("GET", AFTER_PATHS[kind].format(what), params={"current": "1"} if kind == "current" else None)
     if isinstance(expected, dict) and expected.keys() == {"status", "reason"}:
         return differences(expected, {"status": reply.status, "reason": reply.reason}, name)
     return differences(expected, reply.json["data"], name)

@@ -62,7 +62,7 @@ class DiskMaker:
         """Copy an image to a new disk; yields how many seconds each part of it takes. Raises ApiError."""
         volume = self._import(storage, form, source)
         yield from copy_parts(self.world, volume.used_bytes)
-        self.log.extend(_transfer_lines(volume.size_bytes))
+        self.log.extend(transfer_lines(volume.size_bytes))
         return volume
 
     @property
@@ -93,7 +93,7 @@ class DiskMaker:
         size_bytes = by_type.get(drive.get("efitype", "2m"), int(size_gib * GIB))
         volume = self._allocate_next(place, drive.pop("format", "") or "raw", size_bytes)
         if option == "efidisk0":
-            self.log.extend(_transfer_lines(volume.size_bytes))
+            self.log.extend(transfer_lines(volume.size_bytes))
         return self._with_volume(option, drive, volume)
 
     def _import(self, name: str, wanted: str, source: str) -> Volume:
@@ -118,7 +118,7 @@ class DiskMaker:
         if is_volume:
             self.log.append(f"allocated target volume '{volume.volid}'")
         if not fits:
-            self.log.extend(_transfer_lines(volume.size_bytes))  # it writes behind what it reports
+            self.log.extend(transfer_lines(volume.size_bytes))  # it writes behind what it reports
             position = free_bytes - free_bytes % SECTOR_BYTES
             self.log.append(f"qemu-img: error while writing at byte {position}: {os.strerror(ENOSPC)}")
             command = _copy_command(place, volume, path, facts.format if is_volume else "")
@@ -184,7 +184,7 @@ def _image(world: World, node: Node, source: str) -> tuple[Content, str]:
     return content, path
 
 
-def _transfer_lines(size_bytes: int) -> list[str]:
+def transfer_lines(size_bytes: int) -> list[str]:
     """The progress that a copy prints."""
     size = shown_size(size_bytes)
     return [f"transferred 0.0 B of {size} (0.00%)", f"transferred {size} of {size} (100.00%)"]

@@ -62,7 +62,7 @@ def apply_running(world: World, vm: Vm, changed: Collection[str], log: Log, who:
     for option, is_forced in sorted(vm.unplug.items()):
         if option in changed:
             try:
-                _require_removable(vm, option)
+                _require_removable(world, vm, option)
                 _take_away(world, vm, option, is_forced, log, who)
             except _Waits:
                 continue
@@ -135,20 +135,29 @@ def _take_away(world: World, vm: Vm, option: str, is_forced: bool, log: Log, who
     del vm.unplug[option]
 
 
-def _require_removable(vm: Vm, option: str) -> None:
+def _require_removable(world: World, vm: Vm, option: str) -> None:
     """Can the option go while the VM runs? Raises _Waits, ApiError."""
     if option in APPLIED_AT_ONCE:
         return
     if not _has_hotplug(vm, option):
         raise _Waits
-    _require_unpluggable(vm, option)
+    _require_unpluggable(world, vm, option)
 
 
-def _require_unpluggable(vm: Vm, option: str) -> None:
+def _require_unpluggable(world: World, vm: Vm, option: str) -> None:
     if option in drives.boot_devices(vm.config) and drives.is_drive(option):
         raise refused(f"can't unplug bootdisk '{option}'")
     if option.startswith(("ide", "sata")):
         raise refused(f"can't unplug device '{option}'")
+    if (device := _pci_device(vm, option)) and not world.guests.obeys_acpi(vm):
+        raise refused(f"error on hot-unplugging device '{device}' - still busy in guest?")
+
+
+def _pci_device(vm: Vm, option: str) -> str:
+    """What leaves the PCI bus with a disk, which the guest has to agree to; empty for a disk on a shared controller."""
+    if option.startswith("scsi") and vm.config.get("scsihw") == "virtio-scsi-single":
+        return f"virtio{option}"
+    return option if option.startswith("virtio") else ""
 
 
 def _plug(world: World, vm: Vm, option: str, log: Log) -> None:
@@ -156,6 +165,9 @@ def _plug(world: World, vm: Vm, option: str, log: Log) -> None:
     value, present = vm.pending[option], vm.config.get(option)
     if drives.is_drive(option) and present is not None:
         _exchange(world, vm, option, log)
+    elif option == "hotplug":
+        if {"cpu", "memory"} & {*value.split(","), *_hotplugged(vm)}:
+            raise _Waits
     elif not _has_hotplug(vm, option) or (drives.is_drive(option) and world.plugs_no_disks):
         raise _Waits
     elif present is not None:
@@ -178,7 +190,7 @@ def _exchange(world: World, vm: Vm, option: str, log: Log) -> None:
     elif "disk" not in _hotplugged(vm):
         raise _Waits
     else:
-        _require_unpluggable(vm, option)
+        _require_unpluggable(world, vm, option)
         keep_unused(world, vm, before, log)
 
 

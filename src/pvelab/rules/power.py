@@ -222,10 +222,25 @@ def _check_host(world: World, node: Node, vm: Vm, log: list[str]) -> None:
         bridge = drives.parse_net(world, vm.config[option]).get("bridge") if drives.NET.fullmatch(option) else ""
         if bridge and bridge not in node.interfaces:
             raise refused(f"bridge '{bridge}' does not exist")
+    _check_topology(world, vm, log)
     if memory_bytes(vm) > node.memory_bytes - node.host_memory_bytes:
         log.append("qemu-system-x86_64: cannot set up guest memory 'pc.ram': Cannot allocate memory")
         raise refused("start failed: QEMU exited with code 1")
     _check_disks(world, vm, log)
+
+
+def _check_topology(world: World, vm: Vm, log: list[str]) -> None:
+    """Proxmox lets a VM have more `vcpus` than cores, and QEMU does not. Source: hw/core/machine-smp.c."""
+    vcpus = int(vm.config.get("vcpus", "0"))
+    if vcpus > cores(vm):
+        modules = "" if world.profile.qemu.startswith("9.0.") else " * modules (1)"
+        sockets, each = vm.config.get("sockets", "1"), vm.config.get("cores", "1")
+        log.append(
+            "kvm: Invalid CPU topology: maxcpus must be equal to or greater than smp: "
+            f"sockets ({sockets}) * dies (1){modules} * cores ({each}) * threads (1)"
+            f" == maxcpus ({cores(vm)}) < smp_cpus ({vcpus})"
+        )
+        raise refused("start failed: QEMU exited with code 1")
 
 
 def _check_disks(world: World, vm: Vm, log: list[str]) -> None:

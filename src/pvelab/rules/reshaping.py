@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from pvelab import progress
 from pvelab.answers import Who, refused
-from pvelab.rules import configs, drives, permissions, volume_names, volumes
+from pvelab.rules import configs, drives, permissions, storages, volume_names, volumes
 from pvelab.rules.access import only_root
 from pvelab.rules.images import format_size, parse_size
 from pvelab.state import Node, Task, Vm, World
@@ -47,7 +47,8 @@ def _grow(world: World, node: Node, vm: Vm, params: Mapping[str, str], task: Tas
     if size_bytes < volume.size_bytes:
         raise refused("shrinking disks is not supported")
     if size_bytes > volume.size_bytes:
-        volumes.resize(place, volume, size_bytes, task.log)
+        is_done_by_qemu = vm.is_running and storages.in_folder(place.storage)  # which prints nothing
+        volumes.resize(place, volume, size_bytes, [] if is_done_by_qemu else task.log)
         configs.require_writable(world, vm)
         drive["size"] = format_size(size_bytes)
         vm.config[option] = drives.show(world, option, drive)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from pvelab import progress
 from pvelab.answers import Who, refused
-from pvelab.rules import configs, drives, pending, power, volume_names, volumes
+from pvelab.rules import configs, drives, pending, power, volumes
 from pvelab.rules.drives import Drive
 from pvelab.rules.images import parse_size
 from pvelab.state import Node, Task, Vm, Volume, World
@@ -19,13 +19,14 @@ async def take(world: World, node: Node, params: Mapping[str, str], who: Who) ->
     """POST snapshot: of every disk, whatever storage it is on. Returns the UPID. Raises ApiError."""
     name, vm = params["snapname"], configs.find(world, params["vmid"], node)
 
-    async def work(_task: Task) -> progress.Steps:
+    async def work(task: Task) -> progress.Steps:
         configs.check_lock(vm)
         if name in vm.snapshots:
             raise refused(f"snapshot name '{name}' already used")
         yield world.timings.config_s
         vm.snapshots[name] = {**_kept(vm.config), "snaptime": str(int(world.clock.now()))}
-        for _, volume in _disks(world, node, vm.config):
+        for option, _, volume in _disks(world, node, vm.config):
+            task.log.append(f"snapshotting 'drive-{option}' ({volume.volid})")
             world.guests.save_disk(volume, name)
         vm.config["parent"] = name
         configs.save(world, vm)
@@ -46,7 +47,7 @@ async def delete(world: World, node: Node, params: Mapping[str, str], who: Who) 
             if config.get("parent") == name:
                 del config["parent"]
                 config |= {"parent": kept["parent"]} if "parent" in kept else {}
-        for drive, _ in _disks(world, node, kept):
+        for _, drive, _ in _disks(world, node, kept):
             pending.keep_unused(world, vm, drive, task.log)
         configs.save(world, vm)
 
@@ -67,11 +68,11 @@ async def roll_back(world: World, node: Node, params: Mapping[str, str], who: Wh
             yield world.timings.stop_s
             power.switch_off(world, vm)
         yield world.timings.config_s
-        for drive, volume in _disks(world, node, kept):
+        for _, drive, volume in _disks(world, node, kept):
             place = volumes.at(world, node, volume.storage)
             volumes.resize(place, volume, parse_size(drive["size"]), [])
             world.guests.restore_disk(volume, name)
-        for drive, _ in _disks(world, node, vm.config):
+        for _, drive, _ in _disks(world, node, vm.config):
             pending.keep_unused(world, vm, drive, task.log)
         notes = {option: value for option, value in vm.config.items() if option == "description"}
         vm.config = {**configs.unused(vm), **notes, **_kept(kept), "parent": name, "vmgenid": configs.new_uuid(world)}
@@ -96,12 +97,8 @@ def _kept(config: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in config.items() if name not in NOT_KEPT and not drives.UNUSED.fullmatch(name)}
 
 
-def _disks(world: World, node: Node, config: Mapping[str, str]) -> Iterator[tuple[Drive, Volume]]:
-    """The drives with a disk of Proxmox', and that disk. Raises ApiError."""
-    for _, drive in drives.of_config(world, config):
+def _disks(world: World, node: Node, config: Mapping[str, str]) -> Iterator[tuple[str, Drive, Volume]]:
+    """The drives with a disk of Proxmox', each with its option and that disk. Raises ApiError."""
+    for option, drive in drives.of_config(world, config):
         if drives.volume(drive) and not drives.is_cdrom(drive):
-            storage, name = volume_names.split(drive["file"])
-            volume = volumes.find(volumes.at(world, node, storage), name)
-            if volume is None:
-                raise refused(f"volume '{drive['file']}' does not exist")
-            yield drive, volume
+            yield option, drive, volumes.located(world, node, drive["file"])[1]

@@ -64,7 +64,36 @@ def all_storages(world: World) -> dict[str, Storage]:
         if colon:
             options = dict(_option(line) for line in lines)
             found[name.strip()] = from_options(name.strip(), kind, options, world.profile.release)
+    _notice_renames(world, found)
     return found
+
+
+def _notice_renames(world: World, configured: Mapping[str, Storage]) -> None:
+    """What a storage held that is no longer configured belongs to the one that has the same folder or pool.
+
+    While both are configured, the lab boots a disk only by its first name.
+    """
+    for old in [one for name, one in world.storages_seen.items() if name not in configured]:
+        heir = next((one for one in configured.values() if _location(one) == _location(old)), None)
+        if heir:
+            _hand_over(world, world.storages_seen.pop(old.name).name, heir.name)
+    world.storages_seen |= configured
+
+
+def _location(storage: Storage) -> tuple[str | None, ...]:
+    """Where it keeps its volumes, whatever it is called."""
+    return (storage.type, *(storage.options.get(option) for option in sorted(KINDS[storage.type].required)))
+
+
+def _hand_over(world: World, old: str, new: str) -> None:
+    for node in ("", *world.nodes):
+        if (node, old) in world.capacities:
+            world.capacities[node, new] = world.capacities.pop((node, old))
+        for name, volume in world.volumes.pop((node, old), {}).items():
+            volume.storage = new
+            world.volumes.setdefault((node, new), {})[name] = volume
+    if old in world.shares:
+        world.shares[new] = world.shares.pop(old)
 
 
 def _option(line: str) -> tuple[str, str]:

@@ -1,16 +1,19 @@
-"""Disks that come into a VM from a file of its node or are found again, or go to another VM. After qemu-server 9.2."""
+"""Disks that come into a VM from a file of its node or are found again, or go to another VM or storage.
+
+After qemu-server 9.2.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from pvelab import progress
-from pvelab.answers import ROOT_SSH, ApiError, Who, refused
+from pvelab.answers import ROOT_SSH, ApiError, Who, bad_parameter, refused
 from pvelab.rules import configs, disks, drives, pending, permissions, updates, volume_names, volumes
 from pvelab.rules.drives import UNUSED
 from pvelab.rules.images import format_size
-from pvelab.rules.volumes import Log
-from pvelab.state import Node, Task, Vm, World
+from pvelab.rules.volumes import Log, Place
+from pvelab.state import Node, Task, Vm, Volume, World
 
 
 async def import_disk(world: World, node: Node, params: Mapping[str, str], log: Log) -> None:
@@ -67,12 +70,75 @@ def rescan(world: World, node: Node, vm: Vm, log: Log, *, is_dry: bool) -> None:
 
 
 async def move(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
-    """POST move_disk to another VM of the node; the disk gets a new name. Returns the UPID. Raises ApiError."""
-    vmid, option = int(params["vmid"]), params["disk"]
-    if "target-vmid" not in params:
-        raise ApiError(
-            501, f"Method 'POST /nodes/{node.hostname}/qemu/{vmid}/move_disk' with 'storage' not implemented"
+    """POST move_disk: to another storage, or to another VM of the node. Returns the UPID. Raises ApiError."""
+    if ("storage" in params) == ("target-vmid" in params):
+        text = "both 'storage' and 'target-vmid' missing, either needs to be set"
+        text = "either set 'storage' or 'target-vmid', but not both" if "storage" in params else text
+        raise ApiError(400, "Parameter verification failed.", dict.fromkeys(("storage", "target-vmid"), text))
+    return await (_move_to_storage if "storage" in params else _move_to_vm)(world, node, params, who)
+
+
+async def _move_to_storage(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+    """The disk is copied, also while its VM runs; the old one becomes unusedN unless it is to be deleted."""
+    vm, option = configs.find(world, params["vmid"], node), params["disk"]
+    permissions.require(world, who, f"/storage/{params['storage']}", "Datastore.AllocateSpace")
+    source, volume, target = _check_copy(world, node, vm, params)
+
+    async def work(task: Task) -> progress.Steps:
+        old, log = volume.volid, task.log
+        log.append(
+            f"copying volume '{old}' from current storage '{volume.storage}' to target storage '{params['storage']}'"
         )
+        log.append(f"create full clone of drive {option} ({old})")
+        for delay_s in disks.copy_parts(world, volume.used_bytes):
+            yield delay_s
+        form = volumes.default_format(target.storage, params.get("format", volume.format))
+        try:
+            left = volumes.copy(source, volume, target, volumes.next_name(target, vm.vmid, form), log)
+        except ApiError as error:
+            raise refused(f"storage migration failed: {error.reason}") from error
+        log += [f"allocated target volume '{volume.volid}'", *disks.transfer_lines(volume.size_bytes)]
+        drive = {**drives.parse(world, option, vm.config[option]), "file": volume.volid}
+        drive.pop("format", None)
+        vm.config[option] = drives.show(world, option, drive)
+        if params.get("delete") == "1":
+            log.append(f"removing source volume '{old}' after successful copy")
+            volumes.remove(source, left.name, log)
+        else:
+            vm.config[unused := drives.first_unused(vm.config)] = old
+            log.append(f"adding source volume '{old}' as '{unused}' to config")
+        configs.save(world, vm)
+
+    return await progress.begin(world, progress.Job(node, "qmmove", str(vm.vmid), who, vm.vmid), work)
+
+
+def _check_copy(world: World, node: Node, vm: Vm, params: Mapping[str, str]) -> tuple[Place, Volume, Place]:
+    """Where the disk is, the disk, and where it goes. Raises ApiError."""
+    option = params["disk"]
+    configs.check_lock(vm)
+    configs.check_digest(vm, params.get("digest", ""))
+    if option not in vm.config:
+        raise refused(f"disk '{option}' does not exist")
+    drive = drives.parse(world, option, vm.config[option])
+    if drives.is_cdrom(drive) and not drives.is_cloudinit(drive):
+        raise refused("you can't move a cdrom")
+    source, volume = volumes.located(world, node, drive["file"])
+    if volume.storage == params["storage"] and params.get("format", volume.format) == volume.format:
+        raise refused("you can't move to the same storage with same format")
+    target = volumes.at(world, node, params["storage"])
+    if "images" not in target.storage.content:
+        raise bad_parameter("storage", f"storage '{target.storage.name}' does not support vm images")
+    has_snapshots = pending.is_used_elsewhere(world, vm, option, drive["file"])
+    if has_snapshots and params.get("delete") == "1":
+        raise refused("you can't move a disk with snapshots and delete the source")
+    if has_snapshots or drives.is_cloudinit(drive):
+        raise ApiError(501, "moving a cloud-init drive, or a disk with snapshots, is not implemented in the lab")
+    return source, volume, target
+
+
+async def _move_to_vm(world: World, node: Node, params: Mapping[str, str], who: Who) -> str:
+    """The disk stays where it is, and gets a new name."""
+    vmid, option = int(params["vmid"]), params["disk"]
     target_vmid, target = int(params["target-vmid"]), params.get("target-disk", option)
     permissions.require(world, who, f"/vms/{target_vmid}", "VM.Config.Disk")
     _check_move(world, node, vmid, option, target_vmid, target)

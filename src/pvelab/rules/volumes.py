@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pvelab.answers import refused
 from pvelab.rules import storages, volume_names
@@ -77,6 +77,16 @@ def require(world: World, node: Node, volid: str) -> None:
     storage, name = volume_names.split(volid)
     if not exists(at(world, node, storage), name):
         raise refused(f"volume '{volid}' does not exist")
+
+
+def located(world: World, node: Node, volid: str) -> tuple[Place, Volume]:
+    """A disk image, and where it is. Raises ApiError."""
+    storage, name = volume_names.split(volid)
+    place = at(world, node, storage)
+    volume = find(place, name)
+    if volume is None:
+        raise refused(f"volume '{volid}' does not exist")
+    return place, volume
 
 
 def owner(world: World, volid: str) -> int:
@@ -215,6 +225,29 @@ def rename(place: Place, name: str, new: str) -> Volume:
     volume.name = new
     place.volumes[new] = volume
     return volume
+
+
+def copy(source: Place, volume: Volume, target: Place, name: str, log: Log) -> Volume:
+    """Copy a disk image to a new one. Returns the one that stays behind. Raises ApiError.
+
+    `volume` itself is the new one from now on, so that a guest that runs on it goes on there.
+    """
+    require_room(target, volume)
+    made, left = allocate(target, volume.vmid, name, volume.size_bytes, log), replace(volume)
+    source.world.guests.write_disk(left, source.world.guests.read_disk(volume))
+    source.volumes[left.name] = left
+    volume.storage, volume.name, volume.format, volume.created_at = made.storage, name, made.format, made.created_at
+    target.volumes[name] = volume
+    if storages.in_folder(target.storage):
+        _write_file(target, volume, volume_names.path(target.storage, name))
+    return left
+
+
+def require_room(target: Place, *copied: Volume) -> None:
+    """Refuse unless copies of these disk images fit. Raises ApiError."""
+    needed = sum(one.size_bytes if storages.is_thick(target.storage) else one.used_bytes for one in copied)
+    if needed > storages.room(target.world, target.storage, target.node).available_bytes:
+        raise refused("No space left on device")
 
 
 def creation_options(form: str, size_bytes: int) -> str:
