@@ -41,6 +41,10 @@ def reading(env_file: Path | None) -> Iterator[None]:
         _GIVEN[:] = before
 
 
+def is_on_macos() -> bool:
+    return os.uname().sysname == "Darwin"
+
+
 def command(*words: str) -> str:
     """The command line for `homelab WORDS`, as the user types homelab; without words, for a run."""
     given = () if words and words[0].startswith("--env") else _GIVEN

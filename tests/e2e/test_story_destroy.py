@@ -737,10 +737,9 @@ def test_own_schedule_ends_first_and_that_of_other_settings_goes_on(lab: Lab, ho
     assert crontab.read_text() == other_line
 
     lab.reset("healthy")
-    crontab.unlink()
     assert homelab.with_file(env_file, environment, "schedule").exit_code == 0
     run = homelab.with_file(env_file, environment, *YES)
-    assert (run.exit_code, crontab.read_text()) == (0, ""), run.text
+    assert (run.exit_code, crontab.read_text()) == (0, other_line), run.text
     assert run.out.index("homelab is no longer scheduled") < run.out.index("is deleted")
 
 

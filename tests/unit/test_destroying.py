@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from homelab.commands.destroy import decisions, this_machine
+from homelab.commands.destroy import decisions
+from homelab.commands.schedule import crontab, timer
 from homelab.commands.schedule.call import Call
-from homelab.commands.schedule.crontab import line_for
-from homelab.commands.schedule.timer import service_text
 from homelab.errors import Problem
 from homelab.model import K3sFacts, TaskRow, VmConfig
 from homelab.vm_spec import DESCRIPTION
@@ -106,18 +105,20 @@ def test_newest_backup_is_found_on_any_storage() -> None:
     ],
     ids=["cron", "other-file", "longer-name", "home", "default", "unclear"],
 )
-def test_schedule_is_of_these_settings_unless_it_names_others(line: str, is_ours: bool) -> None:
-    assert this_machine.may_read(line, Path("/home/me/.env")) is is_ours
+def test_schedule_is_of_these_settings_unless_it_names_others(
+    line: str, is_ours: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", "/home/me")
+    entry = timer.entry_of("homelab", line) if line.startswith("ExecStart=") else crontab.entry_of(line)
+    assert entry.may_read(Path("/home/me/.env")) is is_ours
 
 
 def test_schedule_is_found_by_a_path_with_a_percent_sign() -> None:
     env_file = Path("/home/me/100% mine/.env")
     call = Call(("/bin/homelab", "--env", str(env_file), "--cron"), {})
 
-    assert this_machine.may_read(line_for(call), env_file)
-    assert this_machine.may_read(
-        next(line for line in service_text(call).splitlines() if "ExecStart" in line), env_file
-    )
+    assert crontab.entry_of(crontab.line_for(call)).reads(env_file)
+    assert timer.entry_of("homelab", timer.service_text(call)).reads(env_file)
 
 
 # --- the cluster ------------------------------------------------------------------------------------------------------

@@ -141,6 +141,8 @@ MAY_CALL_FILES = frozenset(
         "context",
         "commands.destroy.this_machine",
         "commands.schedule.call",
+        "commands.schedule.entries",
+        "commands.schedule.launchd",
         "commands.schedule.timer",
         "config.build",
         "config.env_file",

@@ -1,21 +1,27 @@
-"""`homelab schedule` on machines with systemd, with cron only and with neither, which stand here as small programs."""
+"""`homelab schedule` on machines with systemd, with cron only, with neither and on macOS; small programs stand in."""
 
 import os
+import plistlib
+import re
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from homelab.commands.schedule.timer import signed
 from homelab.main import main
 
 SYSTEMCTL = """\
 [ "$2" = show-environment ] || echo "$*" >> "$HOME/asked"
 [ -e "$HOME/no-systemd" ] && { echo 'Failed to connect to bus: No medium found' >&2; exit 1; }
 case "$*" in
-*' enable '*) : > "$HOME/active" ;;
-*' disable '*) /bin/rm "$HOME/active" ;;
-*' show '*) [ -e "$HOME/active" ] && state=active || state=inactive
+*' enable '*) : > "$HOME/active-$4" ;;
+*' disable '*) /bin/rm "$HOME/active-$4" ;;
+*' show '*) [ -e "$HOME/active-$3" ] && state=active || state=inactive
     echo "ActiveState=$state"; echo 'NextElapseUSecRealtime=Tue 2026-12-22 17:30:00 UTC' ;;
 esac
 """
@@ -31,6 +37,18 @@ CRONTAB = """\
 [ -e "$HOME/crontab" ] && exec /bin/cat "$HOME/crontab"
 echo 'no crontab for me' >&2; exit 1
 """
+LAUNCHCTL = """\
+case $1 in
+print) [ -e "$HOME/loaded-${2#system/}" ] || exit 113 ;;
+bootstrap) label=${3##*/}; [ "$2" = system ] && [ -e "$3" ] || exit 5; set -C; : > "$HOME/loaded-${label%.plist}" ;;
+bootout) /bin/rm "$HOME/loaded-${2#system/}" ;;
+esac
+"""
+SUDO = """\
+[ "$1 $2 $3 $4 $5" = 'install -o root -g wheel' ] && shift 5 && set -- install "$@"
+PATH=$PATH:/usr/bin:/bin exec "$@"
+"""
+NOTHING_TO_REMOVE = "homelab is not scheduled: nothing to remove\n"
 MAIL = b"MAILTO=me\n# caf\xe9\n0 3 * * *  backup  "
 BY_HAND = "@hourly  cd ~/homelab && poetry run python -m homelab.main --cron"
 
@@ -42,6 +60,7 @@ class Machine:
         self.home, self._capture = home, capture
         self.units = home / ".config" / "systemd" / "user"
         self.crontab = home / "crontab"
+        self.daemons = home / "LaunchDaemons"
         self.env_file = home / "100% mine" / ".env"
         self.env_file.parent.mkdir()
         self.env_file.write_text("API_TOKEN=root@pam!homelab=secret\nNODE_1=pve\nSTORAGE_1=local\n")
@@ -52,6 +71,23 @@ class Machine:
             file.parent.mkdir(exist_ok=True)
             file.write_text(f"#!/bin/sh\n{text}")
             file.chmod(0o755)
+
+    def has_key(self, name, passphrase):
+        lock = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
+        key = Ed25519PrivateKey.generate()
+        (self.home / ".ssh").mkdir(exist_ok=True)
+        text = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.OpenSSH, lock)
+        (self.home / ".ssh" / name).write_bytes(text)
+
+    def copy_of_env(self, name):
+        (self.home / name).write_bytes(self.env_file.read_bytes())
+        return self.home / name
+
+    def schedules(self):
+        """The lines of the crontab, the units and daemons, and the timers that are on."""
+        lines = self.crontab.read_text().splitlines() if self.crontab.exists() else []
+        files = [*self.units.glob("*"), *self.daemons.glob("*"), *self.home.glob("active-*")]
+        return {*lines, *(f"{file.name}: {file.read_text()}" for file in files)}
 
     def is_so(self, name):
         (self.home / name).touch()
@@ -117,7 +153,7 @@ def test_timer_is_installed_once_and_removed(with_systemd):
 
     assert with_systemd.schedule("--off") == (0, "homelab is no longer scheduled\n")
     assert with_systemd.files().keys() - {"asked", "linger"} == before.keys()
-    assert with_systemd.schedule("--off") == (0, "homelab is not scheduled: nothing to remove\n")
+    assert with_systemd.schedule("--off") == (0, NOTHING_TO_REMOVE)
 
 
 def test_folders_that_the_user_has_chosen_are_used(with_systemd, monkeypatch):
@@ -184,7 +220,7 @@ def test_units_that_were_written_only_in_part_are_completed_or_removed(with_syst
 
 def test_timer_that_is_off_is_said_and_started_again(with_systemd):
     with_systemd.schedule()
-    (with_systemd.home / "active").unlink()
+    (with_systemd.home / "active-homelab.timer").unlink()
 
     code, said = with_systemd.schedule("--show")
 
@@ -275,14 +311,13 @@ def test_line_written_by_hand_is_named_and_neither_doubled_nor_removed(with_syst
 
 def test_line_for_another_env_is_kept_and_named(with_cron):
     with_cron.schedule()
-    other = with_cron.home / "other.env"
-    other.write_bytes(with_cron.env_file.read_bytes())
+    before = with_cron.crontab.read_text()
 
-    code, said = with_cron.schedule(env_file=other)
+    code, said = with_cron.schedule(env_file=with_cron.copy_of_env("other.env"))
 
-    assert code == 1
-    assert "your crontab has another command already: " in said
-    assert f"--env {other} schedule --off; then " in said
+    assert code == 0
+    assert with_cron.crontab.read_text().startswith(before)
+    assert "Another .env has its own schedule: " in said
 
 
 # --- neither, and wrong input -----------------------------------------------------------------------------------------
@@ -327,3 +362,207 @@ def test_home_without_a_token_is_scheduled_over_ssh(with_cron):
 
     assert (code, "--via ssh --cron" in with_cron.crontab.read_text()) == (0, True)
     assert ("ntfy.sh gets a message when something is new" in said, "secret" in said) == (True, False)
+
+
+def test_only_variables_that_differ_from_the_env_are_warned_of(with_cron, monkeypatch):
+    for name, text in {"NODE_1": "pve", "STORAGE_1": "local", "STOPPED_VM": ""}.items():
+        monkeypatch.setenv(name, text)
+    assert "warning" not in with_cron.schedule()[1]
+
+    monkeypatch.setenv("STORAGE_1", "fast")
+    assert "scheduled runs read only .env, not this shell's STORAGE_1\n" in with_cron.schedule()[1]
+
+
+@pytest.mark.parametrize(("passphrases", "is_warned"), [([b"secret"], True), ([b"secret", b""], False)])
+def test_keys_that_all_have_a_passphrase_are_warned_of(with_cron, passphrases, is_warned):
+    for name, passphrase in zip(("id_ed25519", "id_rsa"), passphrases, strict=False):
+        with_cron.has_key(name, passphrase)
+
+    code, said = with_cron.schedule()
+
+    assert (code, "warning: scheduled runs cannot log in over SSH: they have no SSH agent" in said) == (0, is_warned)
+
+
+# --- several homes ----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["with_systemd", "with_cron"])
+def linux(request):
+    return request.getfixturevalue(request.param)
+
+
+def test_each_env_has_its_own_schedule_which_the_other_leaves_alone(linux):
+    parents = linux.copy_of_env("parents.env")
+    linux.schedule()
+    of_mine = linux.schedules()
+    assert linux.schedule("--show", env_file=parents)[0] == 1
+    assert linux.schedule("--off", env_file=parents)[0] == 0
+    assert linux.schedules() == of_mine
+
+    code, said = linux.schedule(env_file=parents)
+    of_parents = linux.schedules() - of_mine
+
+    assert (code, said.startswith("homelab runs every 30 minutes")) == (0, True)
+    assert said.endswith(" --env ~/'100% mine/.env' schedule --show\n")
+    assert (of_mine < linux.schedules(), f" --env {parents} --cron" in "".join(of_parents)) == (True, True)
+
+    assert linux.schedule("--off")[1].startswith("homelab is no longer scheduled\nAnother .env has its own schedule: ")
+    assert linux.schedule(env_file=parents)[0] == 0
+    assert linux.schedules() == of_parents
+    assert (linux.schedule("--show")[0], linux.schedule("--show", env_file=parents)[0]) == (1, 0)
+
+    parents.unlink()
+    assert linux.schedule("--off", env_file=parents) == (0, "homelab is no longer scheduled\n")
+    assert linux.schedules() == set()
+
+
+def test_env_under_another_name_gets_no_second_schedule(linux):
+    link = linux.home / "link.env"
+    link.symlink_to(linux.env_file)
+    linux.schedule()
+    count = len(linux.schedules())
+
+    assert (linux.schedule(env_file=link)[0], len(linux.schedules())) == (0, count)
+    assert (linux.schedule("--off")[0], linux.schedules()) == (0, set())
+
+
+def test_without_an_env_no_schedule_is_removed_and_the_command_for_it_is_given(linux, monkeypatch, capsys):
+    linux.schedule()
+    before = linux.schedules()
+    monkeypatch.setattr("homelab.program.IS_CHECKOUT", False)
+    monkeypatch.chdir(linux.home)
+
+    assert (main(["schedule", "--off"]), linux.schedules()) == (1, before)
+    assert " --env ~/'100% mine/.env' schedule --off\n" in capsys.readouterr().err
+
+
+def test_timer_of_an_earlier_version_is_taken_over_for_its_home_only(with_systemd):
+    with_systemd.units.mkdir(parents=True)
+    service = with_systemd.units / "homelab.service"
+    parents = with_systemd.copy_of_env("parents.env")
+    service.write_text(signed(f"[Service]\nExecStart=/old/clone/.venv/bin/homelab --env {parents} --cron\n"))
+    service.with_suffix(".timer").write_text(signed("[Timer]\nOnCalendar=*:0/30\n"))
+    before = with_systemd.schedules()
+
+    assert with_systemd.schedule()[0] == 0
+    assert before < with_systemd.schedules()
+    assert with_systemd.schedule(env_file=parents)[0] == 0
+
+    assert f"\nExecStart={Path(sys.executable).with_name('homelab')} --env {parents} --cron\n" in service.read_text()
+    assert len(list(with_systemd.units.iterdir())) == 4
+
+
+def test_line_of_an_earlier_version_is_taken_over_with_its_times_and_gets_no_timer_beside_it(with_systemd):
+    parents = with_systemd.copy_of_env("parents.env")
+    old = f"PATH=/bin /old/clone/.venv/bin/homelab --env {parents} --cron # homelab schedule\n"
+    with_systemd.crontab.write_text(f"# @daily {old}7 */2 * * * {old}")
+
+    assert with_systemd.schedule(env_file=parents)[0] == 0
+
+    comment, line = with_systemd.crontab.read_text().splitlines(keepends=True)
+    assert comment == f"# @daily {old}"
+    assert line.startswith("7 */2 * * * PATH=")
+    assert f" {Path(sys.executable).with_name('homelab')} --env {parents} --cron " in line
+    assert not with_systemd.units.exists()
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["homelab --env=/srv/parents.env", "homelab --env ~/parents.env", "HOMELAB_ENV=$HOME/parents.env homelab"],
+)
+def test_line_written_by_hand_for_another_env_does_not_count_for_this_one(with_cron, command):
+    by_hand = f"@hourly {command} --cron\n"
+    with_cron.crontab.write_text(by_hand)
+
+    assert with_cron.schedule("--show")[0] == 1
+    assert (with_cron.schedule()[0], len(with_cron.schedules())) == (0, 2)
+    assert (with_cron.schedule("--off")[0], with_cron.crontab.read_text()) == (0, by_hand)
+
+
+# --- macOS ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def mac(machine, monkeypatch):
+    machine.has(crontab=CRONTAB, launchctl=LAUNCHCTL, sudo=SUDO)
+    monkeypatch.setattr("os.uname", lambda: os.uname_result(("Darwin", "mac", "24.0.0", "", "arm64")))
+    monkeypatch.setattr("homelab.commands.schedule.launchd.DAEMONS", machine.daemons)
+    machine.daemons.mkdir()
+    return machine
+
+
+def paste(said):
+    """Type the commands for root that were shown."""
+    lines = re.findall(r"^ *(?:try: )?(sudo .*)", said, re.MULTILINE)
+    assert lines, said
+    subprocess.run(["/bin/sh", "-ec", "\n".join(lines)], check=True)
+
+
+def test_mac_gets_a_launch_daemon_by_the_commands_that_are_shown_and_loses_it_so(mac):
+    code, said = mac.schedule()
+    assert (code, mac.schedule("--show")[0], mac.schedules()) == (3, 1, set())
+
+    paste(said)
+
+    (file,) = mac.daemons.iterdir()
+    log = f"{mac.home}/Library/Logs/{file.stem}.log"
+    assert plistlib.loads(file.read_bytes()) == {
+        "Label": file.stem,
+        "UserName": "me",
+        "ProgramArguments": [str(Path(sys.executable).with_name("homelab")), "--env", str(mac.env_file), "--cron"],
+        "EnvironmentVariables": {"HOME": str(mac.home), "PATH": f"{mac.home}/bin"},
+        "WorkingDirectory": str(mac.home),
+        "StartCalendarInterval": [{"Minute": 0}, {"Minute": 30}],
+        "StandardOutPath": log,
+        "StandardErrorPath": log,
+        "ExitTimeOut": 90,
+    }
+    code, said = mac.schedule()
+    assert (code, said) == mac.schedule("--show")
+    assert (code, f", or read tail ~/Library/Logs/{file.stem}.log\n" in said, "sudo" in said) == (0, True, False)
+
+    code, said = mac.schedule("--off")
+    paste(said)
+    assert (code, mac.schedule("--off"), mac.schedules()) == (1, (0, NOTHING_TO_REMOVE), set())
+
+
+def test_mac_has_a_daemon_for_each_env_and_replaces_one_with_another_command(mac):
+    parents = mac.copy_of_env("parents.env")
+    paste(mac.schedule()[1])
+    of_mine = mac.schedules()
+    paste(mac.schedule(env_file=parents)[1])
+
+    paste(mac.schedule("--via", "ssh", env_file=parents)[1])
+
+    (of_parents,) = mac.schedules() - of_mine
+    assert "<string>ssh</string>" in of_parents
+    paste(mac.schedule("--off", env_file=parents)[1])
+    assert (mac.schedules(), mac.schedule("--show")[0]) == (of_mine, 0)
+
+
+def test_daemon_that_launchd_has_not_loaded_is_said_and_loaded_again(mac):
+    paste(mac.schedule()[1])
+    next(mac.home.glob("loaded-*")).unlink()
+
+    code, said = mac.schedule("--show")
+    paste(mac.schedule()[1])
+
+    assert (code, "is there, but launchd has not loaded it" in said) == (1, True)
+    assert mac.schedule("--show")[0] == 0
+
+
+def test_mac_with_a_line_in_its_crontab_gets_no_daemon_beside_it(mac):
+    mac.crontab.write_text(f"{BY_HAND}\n")
+
+    code, said = mac.schedule()
+
+    assert (code, "sudo" in said, "That line does not say which .env it reads" in said) == (0, False, True)
+
+
+def test_env_in_a_folder_that_macos_keeps_daemons_out_of_is_refused(mac):
+    (mac.home / "Documents").mkdir()
+    env_file = mac.copy_of_env("Documents/.env")
+
+    code, said = mac.schedule(env_file=env_file)
+
+    assert (code, f"scheduled runs could not read {env_file}: macOS keeps daemons out of" in said) == (1, True)

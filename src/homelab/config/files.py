@@ -6,6 +6,8 @@ import base64
 import binascii
 import codecs
 import errno
+import hashlib
+import os
 import re
 import shlex
 import stat
@@ -38,6 +40,11 @@ def as_typed(path: Path) -> str:
         return f"~/{shlex.quote(str(path.relative_to(home())))}"
     except ValueError:
         return shlex.quote(str(path))
+
+
+def identity(path: Path | None) -> str:
+    """Eight hexadecimal digits that are the same for every path to a file, which need not exist; empty for None."""
+    return hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:8] if path else ""
 
 
 def is_file(path: Path) -> bool:

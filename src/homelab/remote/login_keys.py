@@ -71,6 +71,17 @@ def public_key_of(path: Path) -> str | None:
         return None
 
 
+def opens_without_passphrase(path: Path) -> bool:
+    """Is it a private key that can be used without an SSH agent?"""
+    import paramiko
+
+    try:
+        paramiko.PKey.from_path(path)
+    except Exception:  # noqa: BLE001 # as above
+        return False
+    return True
+
+
 def public_keys_of(files: Iterable[Path]) -> frozenset[str | None]:
     """By these files, and by the .pub beside each: an old private key with a passphrase tells nothing."""
     return frozenset(public_key_of(one) for path in files for one in (path, Path(f"{path}{PUBLIC}")))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from homelab import cli, config, context, unfinished
 from homelab.clock import Clock, SystemClock, ended_like_ctrl_c
+from homelab.commands import schedule
 from homelab.commands.create_cluster import KEY
 from homelab.commands.destroy import removal, texts, this_machine
 from homelab.commands.destroy.inventory import Inventory, take_inventory, with_known_servers
@@ -84,8 +85,7 @@ def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int
             report.say(line)
         if given.dry_run:
             return ExitCode.OK
-        if this_machine.is_scheduled(context.config.file):
-            this_machine.end_schedule(report)
+        this_machine.end_schedule(context.config.file, report)
         destroyed.note(context.folder)
         if this_machine.has_snapshots(context.folder):
             remove = f"rm -r {shlex.quote(str(context.folder))}"
@@ -160,8 +160,7 @@ def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiTo
     """Delete one after the other; what fails does not stop the rest. Returns the exit code."""
     report, interruption = context.report, context.journal.interruption
     context.marker.acquire()
-    if this_machine.is_scheduled(context.config.file):
-        this_machine.end_schedule(report)
+    this_machine.end_schedule(context.config.file, report)
     destroyed.note(context.folder)  # for runs by hand, and those that are scheduled where it cannot be seen
     note_destroying(
         context.journal, [own.vm.config.uuid for own in found.going] if found.member_removal.is_whole_cluster else ()
@@ -288,7 +287,7 @@ def _texts_of_rest(context: Context, token: ApiToken | None) -> Iterator[str]:
     elif given and not this_machine.is_made_by_init(given, context.config.file):
         yield f"STAYS: the API token {given.user}!{given.token_id}, which init has not made"
     yield from _texts_of_other_tokens(context)
-    if this_machine.is_scheduled(context.config.file):
+    if schedule.is_scheduled(context.config.file):
         yield "On this machine: the schedule of homelab"
     saved = " with its copies of etcd" if this_machine.has_snapshots(context.folder) else ""
     yield f"On this machine: {context.folder}{saved}, {cache_folder()}"

@@ -7,14 +7,11 @@ import re
 import shlex
 import shutil
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from homelab.commands import kubeconfig, schedule
 from homelab.commands.create_cluster import KEY
-from homelab.commands.schedule import crontab, timer
 from homelab.config import files
-from homelab.config.env_file import config_home
 from homelab.config.saving import set_key
 from homelab.context import state_root
 from homelab.errors import HomelabError
@@ -29,29 +26,10 @@ NOT_OF_A_CLUSTER = frozenset({"trust", "messages"})
 """What else is beside the state folders of the Proxmox clusters."""
 
 
-def is_scheduled(env_file: Path | None) -> bool:
-    """Do scheduled runs of this user read this `.env`, or may they?"""
-    lines = crontab.runs()
-    with suppress(OSError):
-        service = config_home() / "systemd" / "user" / timer.SERVICE
-        lines += [line for line in service.read_text(encoding="utf-8").splitlines() if line.startswith("ExecStart=")]
-    return any(may_read(line, env_file) for line in lines)
-
-
-def may_read(line: str, env_file: Path | None) -> bool:
-    """May a run that is started by this line of a crontab or a unit read this `.env`? Unless it names another one."""
-    try:
-        words = shlex.split(line.replace("\\%", "%").replace("%%", "%"))
-    except ValueError:
-        return True
-    named = words[words.index("--env") + 1] if "--env" in words[:-1] else ""
-    return not named.startswith("/") or (env_file is not None and named == str(env_file.absolute()))
-
-
-def end_schedule(report: Report) -> None:
-    """Raises HomelabError if runs remain that somebody else has scheduled."""
-    if schedule.remove(report):
-        raise HomelabError("nothing is deleted", "scheduled runs would go on", "take that line away first")
+def end_schedule(env_file: Path | None, report: Report) -> None:
+    """End the scheduled runs with this `.env`. Raises HomelabError if only the user or root can."""
+    if schedule.is_scheduled(env_file) and schedule.remove(env_file, report):
+        raise HomelabError("nothing is deleted", "scheduled runs would go on", "end them first, as said above")
 
 
 def is_made_by_init(token: ApiToken, env_file: Path | None) -> bool:

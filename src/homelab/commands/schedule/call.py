@@ -25,11 +25,11 @@ class Call(NamedTuple):
     variables: Mapping[str, str]
 
 
-def scheduled_call(env_file: Path | None, via: Via = Via.AUTO) -> Call:
+def scheduled_call(env_file: Path, via: Via = Via.AUTO) -> Call:
     """An unattended run of this installation with this `.env`."""
     folders = [one for one in os.get_exec_path() if one.startswith("/") and not one.startswith(WINDOWS_DRIVES)]
     passed_on = {name: os.environ[name] for name in PASSED_ON if os.environ.get(name)}
-    named = ("--env", str(env_file.absolute())) if env_file else ()
+    named = ("--env", str(env_file.absolute()))
     how = () if via is Via.AUTO else ("--via", via.value)
     return Call((*_program(), *named, *how, "--cron"), {"PATH": ":".join(folders)} | passed_on)
 

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import getpass
+import re
 import shlex
 from hashlib import sha256
 from pathlib import Path
 
 from homelab.commands.schedule.call import Call, ended, output
+from homelab.commands.schedule.entries import NAME_THE_FILE, Entry, env_file_of_line
 from homelab.config.env_file import config_home
+from homelab.config.files import identity
 from homelab.errors import HomelabError
-from homelab.private_files import write_new
+from homelab.private_files import make_folder, write_whole
 from homelab.program import command
 
-SERVICE, TIMER = "homelab.service", "homelab.timer"
+FIRST_NAME = "homelab"
+"""Of the units for the first `.env`, and the only one in earlier versions. Further ones add the file's identity."""
+_SERVICE_FILE = re.compile(r"homelab(-[0-9a-f]{8})?\.service")
 EVERY_30_MINUTES = "OnCalendar=*:0/30\n"
 _TIMER_TEXT = f"""\
 [Unit]
@@ -47,39 +52,52 @@ def is_available() -> bool:
     return ended("systemctl", "--user", "show-environment").returncode == 0
 
 
-def is_installed() -> bool:
-    return any(_path(unit).exists() for unit in (SERVICE, TIMER))
+def entries() -> list[Entry]:
+    """The services with the names that install() gives, whoever wrote them. Raises HomelabError."""
+    services = sorted(path for path in _folder().glob("*.service") if _SERVICE_FILE.fullmatch(path.name))
+    return [entry_of(path.stem, _read(path)) for path in services]
 
 
-def install(call: Call) -> None:
-    """Write the units that are missing and start the timer. Raises HomelabError, also if another command is there."""
-    for unit, text in ((SERVICE, service_text(call)), (TIMER, _TIMER_TEXT)):
-        path = _path(unit)
-        if not path.exists():
-            try:
-                write_new(path, signed(text))
-            except OSError as error:
-                raise HomelabError(
-                    f"{path} cannot be written", str(error.strerror), "check the permissions of its folder"
-                ) from None
-        elif unit == SERVICE and _start_line(call) not in path.read_text(encoding="utf-8"):
-            cure = f"{command('schedule --off')}; then {command('schedule')}"
-            raise HomelabError(f"{path} is there already", f"it does not run {shlex.join(call.words)}", cure)
+def entry_of(name: str, service: str) -> Entry:
+    """`service` is the text of the unit."""
+    starts = " ".join(line for line in service.splitlines() if line.startswith("ExecStart="))
+    return Entry(name, env_file_of_line(starts.replace("%%", "%").replace("$$", "$")))
+
+
+def install(call: Call, env_file: Path) -> None:
+    """Write the units for this `.env`, and start the timer.
+
+    Raises HomelabError, also if the service has another command and is not as homelab wrote it.
+    """
+    timer, service = _paths(_name_for(env_file))
+    before = _read(service) if service.exists() else None
+    if before is None or _start_line(call) not in before:
+        if before is not None and not is_as_written(before):
+            cure = f"to have it replaced: {removal(service.stem)}; then {command('schedule')}"
+            cure += "" if entry_of(service.stem, before).env_file else f"; {NAME_THE_FILE}"
+            raise HomelabError(f"{service} is there already", f"it does not run {shlex.join(call.words)}", cure)
+        _write(service, service_text(call))
+    if not timer.exists():
+        _write(timer, _TIMER_TEXT)
     _systemctl("daemon-reload")
-    _systemctl("enable", "--now", TIMER)
+    _systemctl("enable", "--now", timer.name)
     if not _runs_after_logout():
         ended("loginctl", "--no-ask-password", "enable-linger")
 
 
-def remove() -> bool:
-    """Stop the timer and delete its units; False if there are none. Raises HomelabError if they were changed."""
-    paths = [path for unit in (TIMER, SERVICE) if (path := _path(unit)).exists()]
+def remove(env_file: Path | None) -> bool:
+    """Stop the timer of this `.env` and delete its units; False if there are none.
+
+    Raises HomelabError if they were changed.
+    """
+    name = _name_for(env_file)
+    timer, service = _paths(name)
+    paths = [path for path in (timer, service) if path.exists()]
     for path in paths:
-        if not is_as_written(path.read_text(encoding="utf-8")):
-            cure = f"systemctl --user disable --now {TIMER}; rm {shlex.join(map(str, paths))}"
-            raise HomelabError("nothing was removed", f"{path} was written or changed by somebody else", cure)
-    if _path(TIMER) in paths:
-        _systemctl("disable", "--now", TIMER)
+        if not is_as_written(_read(path)):
+            raise HomelabError("nothing was removed", f"{path} was written or changed by somebody else", removal(name))
+    if timer in paths:
+        _systemctl("disable", "--now", timer.name)
     for path in paths:
         path.unlink()
     if paths:
@@ -87,24 +105,36 @@ def remove() -> bool:
     return bool(paths)
 
 
-def description() -> list[str]:
+def removal(name: str) -> str:
+    """The commands with which the user removes the units."""
+    there = [str(path) for path in _paths(name) if path.exists()]
+    return f"systemctl --user disable --now {name}.timer; rm {shlex.join(there)}"
+
+
+def description(entry: Entry) -> list[str]:
     """When it runs, and how to see the last run; empty if there is no timer. Raises HomelabError if it is off."""
-    path = _path(TIMER)
-    if not path.exists():
+    timer, service = _paths(entry.name)
+    if not timer.exists():
         return []
-    shown = _systemctl("show", TIMER, "--property=ActiveState,NextElapseUSecRealtime")
+    shown = _systemctl("show", timer.name, "--property=ActiveState,NextElapseUSecRealtime")
     state = dict(line.split("=", 1) for line in shown.splitlines())
     if state["ActiveState"] != "active":
-        raise HomelabError(f"{path} is there, but the timer is off", "", command("schedule"))
-    is_usual = EVERY_30_MINUTES in path.read_text(encoding="utf-8")
+        raise HomelabError(f"{timer} is there, but the timer is off", "", command("schedule"))
+    is_usual = EVERY_30_MINUTES in _read(timer)
     lines = [
-        f"homelab runs {'every 30 minutes' if is_usual else f'as {path} says'}, "
+        f"homelab runs {'every 30 minutes' if is_usual else f'as {timer} says'}, "
         f"next: {state['NextElapseUSecRealtime'] or 'now'}",
-        f"The last run: systemctl --user status {SERVICE}",
+        f"The last run: systemctl --user status {service.name}",
     ]
+    if entry.env_file is None:
+        lines.append(f"{service} does not say which .env it reads; {NAME_THE_FILE}")
     if not _runs_after_logout():
         lines.append(f"It stops when you log out, until root allows more: sudo loginctl enable-linger {_user()}")
     return lines
+
+
+def log_command(entry: Entry) -> str:
+    return f"journalctl --user -u {entry.name}.service"
 
 
 def service_text(call: Call) -> str:
@@ -134,8 +164,38 @@ def is_as_written(text: str) -> bool:
     return text == signed(text.partition("\n")[2])
 
 
-def _path(unit: str) -> Path:
-    return config_home() / "systemd" / "user" / unit
+def _name_for(env_file: Path | None) -> str:
+    """The name that the units of this `.env` have, or may have, or will get."""
+    found = entries()
+    names = [one.name for one in found if one.reads(env_file)] + [one.name for one in found if one.may_read(env_file)]
+    if names:
+        return names[0]
+    return f"{FIRST_NAME}-{identity(env_file)}" if any(one.name == FIRST_NAME for one in found) else FIRST_NAME
+
+
+def _folder() -> Path:
+    return config_home() / "systemd" / "user"
+
+
+def _paths(name: str) -> tuple[Path, Path]:
+    """The timer and the service."""
+    return _folder() / f"{name}.timer", _folder() / f"{name}.service"
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(encoding="utf-8", errors="replace")
+    except OSError as error:
+        raise HomelabError(f"{path} cannot be read", str(error.strerror), "check its permissions") from None
+
+
+def _write(path: Path, text: str) -> None:
+    try:
+        make_folder(path.parent)
+        write_whole(path, signed(text))
+    except OSError as error:
+        cure = "check the permissions of its folder"
+        raise HomelabError(f"{path} cannot be written", str(error.strerror), cure) from None
 
 
 def _systemctl(*words: str) -> str:
