@@ -66,8 +66,9 @@ def tell_end(env_file: Path | None, report: Report, code: int, now: float) -> No
     from homelab import config, context, notifications, program
 
     end = notifications.End(code, report.printed, report.in_full())
+    folder = context.state_root() / "messages"
     with program.reading(env_file):
-        for problem in notifications.send(config.messages(env_file), end, context.state_root() / "messages", now):
+        for problem in notifications.send(config.messages(env_file), end, folder, config.file_id(env_file), now):
             report.problem(problem, "warning")
 
 

@@ -37,23 +37,24 @@ class End(NamedTuple):
     in_full: str
 
 
-def send(messages: MessageConfig, end: End, folder: Path, now: float) -> list[Problem]:
-    """Notify the receivers; `folder` holds what they know. Returns, once a day, why a message did not arrive.
+def send(messages: MessageConfig, end: End, folder: Path, env_id: str, now: float) -> list[Problem]:
+    """Notify the receivers; `folder` holds what they know of each `.env`, and `env_id` is the identity of this one.
 
-    It is sent again with that of a later run. A run that was interrupted is not reported.
+    Returns, once a day, why a message did not arrive; it is sent again with that of a later run. A run that was
+    interrupted is not reported.
     """
     problems = []
     receivers = (("PING_URL", messages.ping_url, _ping_end), ("NOTIFY_URL", messages.notify_url, _notify_of_end))
     for key, url, deliver in receivers:
         if url is None or end.code == ExitCode.INTERRUPTED:
             continue
-        before = receiver_state.read(folder, url)
+        before = receiver_state.read(folder, url, env_id)
         after, why = deliver(url, end, before, now)
         is_due = why != "" and now - before.warned_at >= DAILY_S
         after = after._replace(warned_at=now if is_due else before.warned_at if why else 0.0)
         if after != before:
             with suppress(HomelabError):  # the run itself has said that nothing can be stored
-                receiver_state.write(folder, url, after)
+                receiver_state.write(folder, url, after, env_id)
         if is_due:
             problems.append(not_delivered(key, url, why))
     return problems

@@ -114,6 +114,19 @@ def test_owner_gets_what_cron_prints_and_once_that_all_is_well_again(
     assert (well.title.endswith(": all is well again"), "k3s-vm-pve2" in well.text) == (True, True)
 
 
+def test_home_that_is_well_does_not_call_off_the_trouble_of_another_with_the_same_receiver(
+    lab: Lab, homelab: Homelab, receiver: Receiver
+) -> None:
+    lab.reset("healthy")
+    topic = f"{receiver.url}/home"
+    mine = lab.write_env(homelab.home / "mine.env", NOTIFY_URL=topic)
+    parents = lab.write_env(homelab.home / "parents.env", NOTIFY_URL=topic, MAX_PARALLEL="many")
+
+    codes = [homelab.with_file(env_file, {}, "--cron").exit_code for env_file in (parents, mine, parents, mine)]
+
+    assert (codes, [one.title.rpartition(": ")[2] for one in receiver.taken()]) == ([2, 0, 2, 0], ["trouble"])
+
+
 def test_message_that_does_not_arrive_is_sent_with_the_next_run_and_said_once_a_day(
     lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
 ) -> None:

@@ -74,3 +74,13 @@ def test_damaged_memory_counts_as_none(tmp_path, text):
     assert receiver_state.read(tmp_path, receiver) == ReceiverState("a", NOW)
     next(tmp_path.iterdir()).write_text(text)
     assert receiver_state.read(tmp_path, receiver) == ReceiverState()
+
+
+def test_memory_of_an_earlier_version_is_taken_over_by_one_env(tmp_path):
+    receiver, earlier = Secret("https://ntfy.sh/home"), ReceiverState("a", NOW, is_in_trouble=True)
+    receiver_state.write(tmp_path, receiver, earlier)
+    assert receiver_state.read(tmp_path, receiver, "mine") == earlier
+
+    receiver_state.write(tmp_path, receiver, earlier._replace(last="b"), "mine")
+
+    assert [receiver_state.read(tmp_path, receiver, env_id).last for env_id in ("mine", "parents")] == ["b", ""]

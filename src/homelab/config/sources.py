@@ -60,6 +60,11 @@ def messages(named: Path | None) -> MessageConfig:
         return MessageConfig()
 
 
+def file_id(named: Path | None) -> str:
+    """The identity of the file that load() reads, which tells the homes of one machine apart."""
+    return files.identity(env_file.file_to_read(named, os.environ))
+
+
 def path_for_new(named: Path | None) -> Path:
     """Where `init` writes the first `.env`, so that load() finds it.
 

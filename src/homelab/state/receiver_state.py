@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,20 +27,28 @@ class ReceiverState(NamedTuple):
     warned_at: float = 0.0
 
 
-def read(folder: Path, receiver: Secret) -> ReceiverState:
-    """Nothing if there is no such file, or if it is not as it was written."""
+def read(folder: Path, receiver: Secret, env_id: str = "") -> ReceiverState:
+    """What it was told of the `.env` with this identity. Nothing if no file says so, or it is not as it was written.
+
+    Earlier versions had one file for all: the first `.env` to write takes it over.
+    """
     try:
-        state = ReceiverState(**json_text.read(_file(folder, receiver).read_bytes()))
+        own = _file(folder, receiver, env_id)
+        state = ReceiverState(**json_text.read((own if own.exists() else _file(folder, receiver)).read_bytes()))
         is_as_written = all(type(value) is type(default) for value, default in zip(state, ReceiverState(), strict=True))
         return state if is_as_written else ReceiverState()
     except (OSError, ValueError, TypeError):
         return ReceiverState()
 
 
-def write(folder: Path, receiver: Secret, state: ReceiverState) -> None:
+def write(folder: Path, receiver: Secret, state: ReceiverState, env_id: str = "") -> None:
     """Raises HomelabError."""
-    replace_file(_file(folder, receiver), json.dumps(state._asdict()))
+    replace_file(_file(folder, receiver, env_id), json.dumps(state._asdict()))
+    if env_id:
+        with suppress(OSError):
+            _file(folder, receiver).unlink()
 
 
-def _file(folder: Path, receiver: Secret) -> Path:
-    return folder / f"{hashlib.sha256(receiver.reveal().encode()).hexdigest()[:16]}.json"
+def _file(folder: Path, receiver: Secret, env_id: str = "") -> Path:
+    name = hashlib.sha256(receiver.reveal().encode()).hexdigest()[:16]
+    return folder / (f"{name}-{env_id}.json" if env_id else f"{name}.json")
