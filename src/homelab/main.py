@@ -46,17 +46,25 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
     is_cron = options.request.is_unattended and not options.is_dry_run
     report = Report(options.is_json, options.is_quiet, options.is_verbose, options.is_dry_run, is_cron)
     clock = clock or SystemClock()
+    is_offline = False
 
     def work() -> int:
+        nonlocal is_offline
         settings = config.with_request(config.load(options.env_file, options.via), options.request)
         with program.reading(options.env_file), ended_like_ctrl_c():
             if options.command:
                 return int(commands.module(options.command).run(settings, options.via, report, clock))
+            if is_cron:
+                from homelab.proxmox import offline
+
+                if is_offline := offline.stays_offline(settings, clock):
+                    report.news = lambda _notices, _examined: ()  # only --json and the exit code say it
+                    raise offline.error()
             with context.opened(settings, options.via, report, clock, is_dry_run=options.is_dry_run) as opened:
                 return run(opened)
 
     code = report.exit_code_of(work)
-    if is_cron:
+    if is_cron and not is_offline:
         tell_end(options.env_file, report, code, clock.now())
     return code
 

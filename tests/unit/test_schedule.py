@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from homelab.commands.schedule.timer import signed
 from homelab.main import main
+from support.macos import be_a_mac
 
 SYSTEMCTL = """\
 [ "$2" = show-environment ] || echo "$*" >> "$HOME/asked"
@@ -485,7 +486,7 @@ def test_line_written_by_hand_for_another_env_does_not_count_for_this_one(with_c
 @pytest.fixture
 def mac(machine, monkeypatch):
     machine.has(crontab=CRONTAB, launchctl=LAUNCHCTL, sudo=SUDO)
-    monkeypatch.setattr("os.uname", lambda: os.uname_result(("Darwin", "mac", "24.0.0", "", "arm64")))
+    be_a_mac(monkeypatch)
     monkeypatch.setattr("homelab.commands.schedule.launchd.DAEMONS", machine.daemons)
     machine.daemons.mkdir()
     return machine

@@ -23,6 +23,7 @@ from homelab.errors import (
     Unreachable,
 )
 from homelab.model import ClusterStatus, Member
+from homelab.program import is_on_macos
 from homelab.proxmox import answers
 from homelab.proxmox.link import Link, OnFallback
 from homelab.proxmox.over_api import Api, ApiAddress, NotPinned
@@ -128,6 +129,9 @@ Endpoints = tuple[Endpoint, ...]
 
 GRACE_S = 0.25
 """How long to wait for a preferred address once another one has answered."""
+NO_ROUTE = "no route to host"
+LOCAL_NETWORK = "or allow your terminal in System Settings > Privacy & Security > Local Network"
+"""macOS answers NO_ROUTE to programs without this permission."""
 
 
 class FoundNodes(NamedTuple):
@@ -535,6 +539,8 @@ class _Search:
             cures = [f"on {name}: systemctl status {services}; or correct {ports}"]
         else:
             cures = [f"switch the node on, or correct {ports}"]
+        if is_on_macos() and any(NO_ROUTE in text for text in tried):
+            cures = [*cures, LOCAL_NETWORK]
         places = [endpoint for host in hosts for endpoint in self._endpoints(node, host)]
         is_silent = (
             not errors
