@@ -20,7 +20,6 @@ POETRY_REQUIREMENTS = ("poetry~=2.5.1", "poetry-plugin-pypi-mirror~=0.6.5")
 ACTIVE_ENVIRONMENT = ("VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV", "PYTHONHOME")
 OUTPUT_LINES_SHOWN = 20
 CURE_INDEX = "See the lines above; if the package index cannot be reached, set PIP_INDEX_URL, then run this again."
-CURE_PIP = "Install pip for it (Debian, Ubuntu: apt-get install python3-pip), then run this again."
 
 
 class SetupError(Exception):
@@ -170,11 +169,17 @@ def index_url(python: Path, environment: Mapping[str, str]) -> str:
     if configured.returncode == 0 and configured.stdout.strip():
         return configured.stdout.strip()
     wide = {**environment, "COLUMNS": "1000"}
-    shown = run([str(python), "-m", "pip", "install", "--help"], wide, f"{python} has no working pip", CURE_PIP)
+    shown = run([str(python), "-m", "pip", "install", "--help"], wide, f"{python} has no working pip", cure_for_pip())
     built_in = re.search(r"--index-url <url>.*?\(default:? (\S+?)\)", shown, re.DOTALL)
     if built_in is None:
         raise SetupError(f"{python} -m pip does not name its package index", "Set PIP_INDEX_URL, then run this again.")
     return built_in[1]
+
+
+def cure_for_pip() -> str:
+    """Return how to get pip on this system."""
+    how = "brew install python" if os.uname().sysname == "Darwin" else "Debian, Ubuntu: apt-get install python3-pip"
+    return f"Install pip for it ({how}), then run this again."
 
 
 def has_poetry(places: Places) -> bool:

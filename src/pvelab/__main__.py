@@ -18,7 +18,7 @@ from pathlib import Path
 from pvelab import faults, seeds, spec
 from pvelab.account import make_account
 from pvelab.catalogue import UnknownChoice, parse_choice
-from pvelab.installation import homelab_command
+from pvelab.installation import NEEDS_LINUX, homelab_command, is_on_linux
 from pvelab.lab import Lab
 from pvelab.network import API_PORT, SOURCES_PORT, SSH_PORT, NoNetworkFree
 
@@ -40,6 +40,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if arguments.list:
         _print_catalogues()
         return 0
+    if not is_on_linux():
+        print(NEEDS_LINUX, file=sys.stderr)
+        return USAGE_ERROR
     try:
         return _run(arguments, command)
     except (UnknownChoice, spec.NoSuchNode, NoNetworkFree, OSError) as problem:

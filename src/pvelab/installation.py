@@ -14,6 +14,13 @@ IS_CLONE = PACKAGE.parent.name == "src" and (PROJECT / "pyproject.toml").is_file
 """Else it was installed, as by pipx."""
 TYPED_AS = "HOMELAB_TYPED_AS"
 """The variable by which homelab tells a program that it starts, and is told, what its user types for it."""
+NEEDS_LINUX = (
+    "The emulated cluster needs Linux, whose loopback has an address for each machine; homelab itself does not."
+)
+
+
+def is_on_linux() -> bool:
+    return os.uname().sysname == "Linux"
 
 
 def homelab_command(*arguments: str) -> str:

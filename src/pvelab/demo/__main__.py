@@ -15,10 +15,10 @@ from types import FrameType
 
 from pvelab.demo.stage import PromiseBroken, Stage, show
 from pvelab.demo.stories import STORIES, Story
-from pvelab.installation import IS_CLONE, PROJECT
+from pvelab.installation import IS_CLONE, NEEDS_LINUX, PROJECT, is_on_linux
 
 NOT_AS_PROMISED = 1
-NOT_INSTALLED = 2
+CANNOT_BEGIN = 2
 INTERRUPTED = 130
 
 
@@ -29,6 +29,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         width = max(map(len, STORIES))
         show("\n".join(f"{story.name:<{width}}  {story.promise}" for story in STORIES.values()))
         return 0
+    if not is_on_linux():
+        sys.stderr.write(f"{NEEDS_LINUX}\n")
+        return CANNOT_BEGIN
     try:
         return _tell(STORIES[arguments.name], arguments.via)
     except KeyboardInterrupt:
@@ -44,7 +47,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
         prog=started.typed_as,
         description="Tell a story: a Proxmox VE cluster in the lab, the commands a user types, what comes of them.",
         epilog="Exit code 0: the story ended as promised, whatever the codes of its commands; 1: it did not; "
-        "2: wrong usage, or a library is not installed; 130: interrupted.",
+        "2: wrong usage, no Linux, or a library is not installed; 130: interrupted.",
     )
     parser.add_argument("name", nargs="?", default="begin", choices=STORIES, metavar="NAME", help="default: begin")
     parser.add_argument("--via", choices=("api", "ssh"), help="how the commands reach Proxmox (default: their choice)")
@@ -60,7 +63,7 @@ def _tell(story: Story, via: str | None) -> int:
             raise
         demo = shlex.join([str(PROJECT / "scripts" / "demo"), story.name])
         sys.stderr.write(f"error: not all libraries of poetry.lock are installed: {missing}\n  try: {demo}\n")
-        return NOT_INSTALLED
+        return CANNOT_BEGIN
     began = time.monotonic()
     show(f"{story.name}: {story.promise}")
     with (

@@ -1,0 +1,92 @@
+"""What can be checked for a Mac without one. scripts/test checks the types for it, test_schedule.py its daemon."""
+
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging import tags
+from packaging.utils import parse_wheel_filename
+
+import environment
+import pvelab.__main__
+import pvelab.demo.__main__
+from support.macos import be_a_mac
+
+PROJECT = Path(__file__).parents[2]
+PACKAGE = PROJECT / "src" / "homelab"
+SCRIPTS = [PROJECT / "scripts" / name for name in ("setup", "environment.py", "test", "demo", "own_python.py")]
+ABOUT_THIS_MACHINE = [
+    *SCRIPTS,
+    *(
+        file
+        for room in ("config", "state", "commands/init", "commands/schedule")
+        for file in (PACKAGE / room).glob("*.py")
+    ),
+    *(file for file in (PACKAGE / "remote").glob("*.py") if file.name != "files.py"),
+    *(PACKAGE / f"{name}.py" for name in ("context", "download", "kubeconfigs", "preflight/hosts")),
+    *(PACKAGE / "commands" / f"{name}.py" for name in ("create_cluster", "kubeconfig", "destroy/this_machine")),
+]
+"""The files whose commands run on the user's machine, or are shown to be typed there."""
+GNU_ONLY = re.compile(
+    r"\b(?:sed (?:-i |-r|-z)|stat -c|date -d|grep -P|base64 -w|readlink -[em]|(?:cp|mv|ln|install) -[tTD]\b"
+    r"|(?:sed|stat|date|rm|cp|mv|ln|install|mkdir|chmod|chown|head|tail|xargs|mktemp) --[a-z]"
+    r"|(?:timeout|flock|sha256sum|getent|xdg-open) [-$\d{]|nproc\b)"
+)
+OPENS_LINUX_FILE = re.compile(r"""(?:Path|open)\(f?["'](/(?:proc|sys|run|etc/os-release)[^"']*)""")
+
+
+@pytest.mark.parametrize("python", [(3, 11), (3, 12), (3, 13), (3, 14)], ids=str)
+def test_each_locked_package_has_a_wheel_for_apple_silicon(python):
+    """Not so for Intel: cryptography no longer publishes one."""
+    platforms = list(tags.mac_platforms((13, 0), "arm64"))
+    abi = "cp{}{}".format(*python)
+    fitting = {*tags.cpython_tags(python, [abi], platforms), *tags.compatible_tags(python, abi, platforms)}
+    packages = tomllib.loads((PROJECT / "poetry.lock").read_text())["package"]
+
+    def has_wheel(package):
+        wheels = [file["file"] for file in package["files"] if file["file"].endswith(".whl")]
+        return any(parse_wheel_filename(wheel)[3] & fitting for wheel in wheels)
+
+    assert packages
+    assert [package["name"] for package in packages if not has_wheel(package)] == []
+
+
+def test_no_command_for_the_user_s_machine_needs_gnu_tools():
+    found = {file.name: GNU_ONLY.findall(file.read_text()) for file in ABOUT_THIS_MACHINE}
+
+    assert {name: commands for name, commands in found.items() if commands} == {}
+
+
+def test_no_file_is_needed_that_only_linux_has():
+    files = [*SCRIPTS, *PACKAGE.rglob("*.py")]
+
+    opened = {path for file in files for path in OPENS_LINUX_FILE.findall(file.read_text())}
+
+    assert opened == {"/sys/class/net"}  # searched by a pattern, which finds nothing where the folder is missing
+    assert [file.name for file in SCRIPTS if re.search("/proc/|/sys/", file.read_text())] == []
+
+
+def test_missing_python_and_pip_are_named_for_homebrew(tmp_path, monkeypatch):
+    for name, text in {"uname": "echo Darwin", "dirname": f"echo '{SCRIPTS[0].parent}'"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    be_a_mac(monkeypatch)
+
+    without_python = subprocess.run([SCRIPTS[0]], env={"PATH": str(tmp_path)}, capture_output=True, text=True)
+    with pytest.raises(environment.SetupError) as without_pip:
+        environment.index_url(Path("/usr/bin/false"), {})
+
+    for said in (without_python.stderr, without_pip.value.cure):
+        assert ("brew install python" in said, "apt" in said) == (True, False)
+
+
+@pytest.mark.parametrize("program", [pvelab.demo.__main__, pvelab.__main__], ids=["demo", "lab"])
+def test_demo_and_lab_say_in_one_sentence_that_they_need_linux(program, monkeypatch, capsys):
+    be_a_mac(monkeypatch)
+
+    assert program.main([]) == 2
+
+    said = capsys.readouterr()
+    assert (said.out, said.err.count("\n"), "needs Linux" in said.err) == ("", 1, True)
