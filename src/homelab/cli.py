@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import argparse
 import sys
-import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import NamedTuple
 
+from homelab import help_texts
 from homelab.program import as_called
 from homelab.settings import RequestByName, Via
 
-_DESCRIPTION = """\
-Bring every Proxmox VE node that .env names to one healthy Ubuntu VM, joined to
-the k3s cluster. What is already right is left alone, so run it at any time."""
-
+RUN = "run"
+HELP = "help"
+SSH = "ssh"
 FORGET_CLUSTER = "forget-cluster"
 CREATE_CLUSTER = "create-cluster"
 KUBECONFIG = "kubeconfig"
@@ -31,56 +29,22 @@ RENEW = "renew"
 DEMO = "demo"
 PLAN = "plan"
 INIT = "init"
-COMMANDS: Mapping[str, str] = MappingProxyType(
-    {
-        INIT: "write the first .env, or add new nodes to it: init ADDRESS asks, and finds out the rest",
-        CREATE_CLUSTER: "make the VMs and a new k3s cluster on them, where there is none yet",
-        PLAN: "show what a run would do, and change nothing: --dry-run by another name",
-        "status": "show every node with its VM, its k3s and what a run would do, on one screen",
-        "doctor": "check everything that a run needs, on every node, and change nothing",
-        "trust": "show certificates and SSH host keys of nodes and k3s servers, and ask about those that are new",
-        KUBECONFIG: "fetch the k3s cluster's kubeconfig to ~/kubeconfig, or to the file that --output names",
-        FORGET_CLUSTER: "the k3s cluster was rebuilt or given up: the next run takes the one that answers as its own",
-        UNDO: "have a VM boot again from the system disk that it had before it was recreated: undo NAME",
-        DATA_DISK: "give a VM of an earlier version a disk of its own for its k3s data: data-disk NAME",
-        UPGRADE: "bring a newer k3s to all members of the cluster, one after the other (upgrade --help)",
-        RENEW: "give VMs with an older system a fresh Ubuntu, one after the other (renew --help)",
-        NOTIFY: "show who is notified of unattended runs; --test sends a message now",
-        DELETE_VM: "delete one VM by hand: delete-vm NODE VMID (delete-vm --help)",
-        DESTROY: "delete all that homelab has made, and leave Proxmox as it was (destroy --help)",
-        SCHEDULE: "run homelab every 30 minutes by itself: schedule (--show, --off)",
-        DEMO: "watch a story in an emulated cluster: demo [NAME] (demo --list)",
-    }
-)
-"""What can be asked for instead of a run: the name of a module under homelab.commands, and what it does.
-
-PLAN is another name for --dry-run.
-"""
-WITH_OWN_OPTIONS = (INIT, UNDO, DATA_DISK, UPGRADE, RENEW, SCHEDULE, NOTIFY, DELETE_VM, DESTROY, DEMO)
+WITH_OWN_OPTIONS = (INIT, UNDO, DATA_DISK, UPGRADE, RENEW, SCHEDULE, NOTIFY, DELETE_VM, DESTROY, DEMO, SSH)
 """Commands that read their own command line: there is no `.env` yet, or a script has the same one."""
+COMMANDS = (*help_texts.PAGES, *WITH_OWN_OPTIONS)
+"""RUN, PLAN as another name for --dry-run, and the modules under homelab.commands."""
 PLANNED = (UPGRADE, RENEW)
 """Those for which `plan COMMAND` is another name for `COMMAND --dry-run`."""
+VM_NAME = "the VM, by its node, its name or its VMID"
+STDOUT = Path("/dev/stdout")
+"""What `--output -` means."""
 
-_EXIT_CODES = """\
-exit codes:
-  0    every node is as wanted, or differs by choice
-  1    no configured node has its VM running, or the run could not go on
-  2    the configuration or the command line is wrong
-  3    partly done: at least one VM runs, and the report says what is left
-  4    another run is going on
-  130  interrupted
-
-plan ends as the run would, with 0 where that has work to do and nothing is in its
-way; create-cluster, undo, data-disk and renew end as a run does. Other commands end
-in 0 when nothing is amiss, in 1 when something is; delete-vm and destroy have codes
-of their own (--help).
-Settings are read from the file that --env or the variable HOMELAB_ENV names, else
-from the first .env that is found: in a clone of the project in src/homelab and in the
-project's own folder; then in the current folder, and in ~/.config/homelab. The
-environment overrides the file. init --example explains every setting."""
-
+_WITH_NAMES = (RUN, PLAN, "status", "doctor", "trust")
+"""Commands after which NAME means --node NAME."""
+_WITH_VALUE = ("--env", "--via", "--output", "--node", "--replace", "--force-replace", "--allow-data-loss")
+"""Options whose value may look like a command, as a node called demo does."""
 _OF_A_RUN = ("--dry-run", "--cron", "--replace", "--force-replace", "--allow-data-loss")
-"""Options that say how a run is to go on: no command takes them."""
+"""Options that say how a run is to go on: no other command takes them."""
 
 
 class Options(NamedTuple):
@@ -101,18 +65,18 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> Options:
 
     Raises SystemExit as argparse does: 0 after --help, 2 on wrong usage.
     """
-    parser = _parser()
-    asked = next((word for word in (sys.argv[1:] if arguments is None else arguments) if word in COMMANDS), "")
-    if asked:
-        parser.description = f"{asked}: {COMMANDS[asked]}."
-    given, unknown = parser.parse_known_args(arguments)
-    if unknown:
-        hint = "" if unknown[0].startswith("-") else f"; for one node alone: --node {unknown[0]}"
-        parser.error(f"unrecognized arguments: {' '.join(unknown)}{hint}")
-    if given.command in WITH_OWN_OPTIONS:
-        parser.error(f"write {given.command} first: it has options of its own ({given.command} --help)")
-    if given.command == PLAN:
-        given.command, given.dry_run = None, True
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    at = _place_of_command(words)
+    command = "" if at is None else words.pop(at)
+    parser = _Parser(command if command in help_texts.PAGES else "")
+    if command in WITH_OWN_OPTIONS:
+        parser.error(f"{command} has options of its own: {command} --help")
+    if at is not None and command not in COMMANDS:
+        parser.error(f"{command} is not a command; {_guess(command, COMMANDS) or '--help lists them'}")
+    given, rest = parser.parse_known_args(words)
+    given.node += _names_in([word for word in rest if word != "--"], command, parser)
+    given.dry_run |= command == PLAN
+    given.command = "" if command in (RUN, PLAN) else command
     if given.command:
         _refuse_options_of_a_run(parser, given)
     if given.yes and given.command != FORGET_CLUSTER:
@@ -121,6 +85,8 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> Options:
         parser.error(f"{FORGET_CLUSTER} is about all nodes: it makes no sense with --node")
     if given.output and given.command != KUBECONFIG:
         parser.error(f"--output is for the command {KUBECONFIG}")
+    if given.output == STDOUT and given.json:
+        parser.error("--output - and --json both write to stdout")
     if given.cron and (given.replace or given.force_replace or given.allow_data_loss):
         parser.error("--replace, --force-replace and --allow-data-loss are for runs by hand: not allowed with --cron")
     return Options(
@@ -139,20 +105,51 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> Options:
             is_confirmed=given.yes,
             output=given.output,
         ),
-        command=given.command or "",
+        command=given.command,
     )
 
 
-def with_plan_as_option(words: Sequence[str]) -> list[str]:
-    """`renew --dry-run` for `plan renew`, and all other words as they are."""
-    at = next((at for at, word in enumerate(words[:-1]) if word == PLAN and words[at + 1] in PLANNED), None)
-    return list(words) if at is None else [*words[:at], words[at + 1], "--dry-run", *words[at + 2 :]]
+def in_plain_form(arguments: Sequence[str]) -> list[str]:
+    """`renew --dry-run` for `plan renew`, `status --help` for `help status`, and all other words as they are."""
+    words, at = list(arguments), _place_of_command(arguments)
+    if at is None:
+        return words
+    before, command, following, rest = words[:at], words[at], words[at + 1 : at + 2], words[at + 2 :]
+    if command == HELP:
+        return [*following, "--help"]
+    if command == PLAN and following and following[0] in PLANNED:
+        return [*before, *following, "--dry-run", *rest]
+    return words
 
 
 def place_of_own_command(words: Sequence[str]) -> int | None:
-    """Where one of WITH_OWN_OPTIONS stands: first, or after --env FILE. Elsewhere it may be the name of a node."""
-    at = 2 if words[:1] == ["--env"] else 0
-    return at if len(words) > at and words[at] in WITH_OWN_OPTIONS else None
+    """Where the command stands, if it is one of WITH_OWN_OPTIONS."""
+    at = _place_of_command(words)
+    return at if at is not None and words[at] in WITH_OWN_OPTIONS else None
+
+
+def _place_of_command(words: Sequence[str]) -> int | None:
+    """Where the first word stands that is neither an option nor its value."""
+    pairs = enumerate(zip(("", *words), words, strict=False))
+    return next((at for at, (before, word) in pairs if not word.startswith("-") and before not in _WITH_VALUE), None)
+
+
+def _names_in(rest: Sequence[str], command: str, parser: _Parser) -> Sequence[str]:
+    """The words that no option took, if they can be names of nodes or VMs. Raises SystemExit."""
+    if option := next((word for word in rest if word.startswith("-")), ""):
+        guess = _guess(option.partition("=")[0], parser.options)
+        parser.error(f"unrecognized arguments: {' '.join(rest)}{guess and '; '}{guess}")
+    if rest and (command not in _WITH_NAMES or any(word in COMMANDS for word in rest)):
+        parser.error(f"unrecognized arguments: {' '.join(rest)}")
+    return rest
+
+
+def _guess(word: str, known: Iterable[str]) -> str:
+    """A question such as `did you mean status?`; empty if nothing is similar."""
+    from difflib import get_close_matches
+
+    close = [one for one in known if one.startswith(word)] or get_close_matches(word.lower(), list(known), 1)
+    return f"did you mean {' or '.join(close)}?" if word and close else ""
 
 
 def _refuse_options_of_a_run(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
@@ -191,56 +188,67 @@ def path(text: str) -> Path:
         return Path(text)
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog=as_called(),
-        description=_DESCRIPTION,
-        epilog=f"commands:\n{_commands()}\n\n{_EXIT_CODES}",
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    parser.add_argument("--version", action=_ShowVersion, nargs=0, help="show the version and exit")
-    parser.add_argument(
-        "command", nargs="?", choices=list(COMMANDS), metavar="COMMAND", help="one of those below; without one: a run"
-    )
-    parser.add_argument("--env", type=path, metavar="FILE", help="read this file instead of searching for .env")
-    parser.add_argument(
-        "--via",
-        choices=[via.value for via in Via],
-        default=Via.AUTO.value,
-        help="how to reach Proxmox: the API with SSH as fallback (auto, the default), or only one of them; what the "
-        "API cannot do, such as finding a new VM with DHCP, needs SSH to the nodes in any case",
-    )
-    parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
-    parser.add_argument("--yes", action="store_true", help=f"{FORGET_CLUSTER} does not ask for confirmation")
-    parser.add_argument("--output", type=path, metavar="FILE", help=f"the file that {KUBECONFIG} writes")
-    parser.add_argument("--json", action="store_true", help="write the report to stdout as JSON")
-    loudness = parser.add_mutually_exclusive_group()
-    loudness.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
-    loudness.add_argument(
-        "--quiet", action="store_true", help="show only warnings, errors and, if something failed, the report"
-    )
-    loudness.add_argument(
-        "--cron", action="store_true", help="unattended run: start VMs before replacing them, print only what is new"
-    )
-    _add_names(parser)
-    return parser
+def _output(text: str) -> Path:
+    return STDOUT if text == "-" else path(text)
 
 
-def _commands() -> str:
-    """A line or two for each."""
-    width = max(map(len, COMMANDS)) + 4
-    return "\n".join(
-        textwrap.fill(f"  {name:<{width - 2}}{text}", 88, subsequent_indent=" " * width)
-        for name, text in COMMANDS.items()
-    )
+class _Parser(argparse.ArgumentParser):
+    """Reads the options of all commands that have none of their own, so that it can say which one an option is for.
 
+    Its help has only those of `command`; without one, it is the list of commands.
+    """
 
-def _add_names(parser: argparse.ArgumentParser) -> None:
-    for option, text in (
-        ("--node", "work on this node only (NODE_n); repeatable"),
-        ("--replace", "give this node's VM, or the VM of this name, a new system disk, whatever its state; repeatable"),
-        ("--force-replace", "the same, also if it is tagged homelab-keep or its disk is lost; repeatable"),
-        ("--allow-data-loss", "replace it although volumes of k3s exist only on its old system disk; repeatable"),
-    ):
-        parser.add_argument(option, action="append", default=[], metavar="NAME", help=text)
+    def __init__(self, command: str) -> None:
+        description, epilog = help_texts.PAGES[command or RUN]
+        names = " [NAME ...]" if command in _WITH_NAMES else ""
+        arguments = f"{command} [-h] [OPTIONS]{names}" if command else "[-h] [--version] [COMMAND] [OPTIONS]"
+        super().__init__(
+            prog=as_called(),
+            usage=f"%(prog)s {arguments}",
+            description=description
+            + ("\n\nNAME is a node, or the name or VMID of its VM; default: all." if names else ""),
+            epilog=epilog,
+            formatter_class=argparse.RawDescriptionHelpFormatter,
+            allow_abbrev=False,
+        )
+        self._command = command
+        self.add_argument("--version", action=_ShowVersion, nargs=0, help=argparse.SUPPRESS)
+        self._add_options()
+
+    @property
+    def options(self) -> list[str]:
+        return [option for action in self._actions for option in action.option_strings]
+
+    def format_help(self) -> str:
+        return super().format_help() if self._command else self.format_usage() + help_texts.OVERVIEW
+
+    def _help(self, text: str, *commands: str) -> str:
+        """The text if the command is one of these; else the option is not shown."""
+        return text if self._command in commands else argparse.SUPPRESS
+
+    def _add_options(self) -> None:
+        add, only = self.add_argument, self._help
+        for option, text in (
+            ("--node", only("work on this node only; repeatable", *_WITH_NAMES, CREATE_CLUSTER)),
+            ("--replace", only("give this VM a new system disk, whatever its state", RUN, PLAN)),
+            ("--force-replace", only("also if it is tagged homelab-keep or its disk is lost", RUN, PLAN)),
+            ("--allow-data-loss", only("also if volumes of k3s exist only on its system disk", RUN, PLAN)),
+        ):
+            add(option, action="append", default=[], metavar="NAME", help=text)
+        add("--dry-run", action="store_true", help=only("show what would be done and change nothing", RUN))
+        add("--yes", action="store_true", help=only("do not ask", FORGET_CLUSTER))
+        add("--output", type=_output, metavar="FILE", help=only("write only this file; - for stdout", KUBECONFIG))
+        add("--json", action="store_true", help="write the result to stdout as JSON")
+        loudness = self.add_mutually_exclusive_group().add_argument
+        unattended = "unattended run: start VMs before replacing them, print only what is new"
+        loudness("--cron", action="store_true", help=only(unattended, RUN, PLAN))
+        loudness("--quiet", action="store_true", help="show only warnings, errors and what failed")
+        loudness("-v", "--verbose", action="store_true", help="show each request and command on stderr")
+        add("--env", type=path, metavar="FILE", help="read this file instead of searching for .env")
+        add(
+            "--via",
+            choices=[via.value for via in Via],
+            default=Via.AUTO.value,
+            help="reach Proxmox by its API with SSH as fallback (auto), or by only one of them; finding a new VM with "
+            "DHCP needs SSH to the nodes in any case",
+        )

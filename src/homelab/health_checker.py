@@ -132,8 +132,8 @@ class VMHealthChecker:
             Workers(PARALLEL_READS) as pool,
         ):
             asked = pool.submit(self._k3s.observe)
-            inventory = self._inventory()
-            seen = list(pool.map(lambda node: self._observe_node(node, inventory), self._config.nodes))
+            inventory = self.inventory()
+            seen = list(pool.map(lambda node: self.observe_node(node, inventory), self._config.nodes))
             seen = [
                 _unless_changed(node._replace(past=self._past_of(node), test_vms=_leftover_test_vms(node, inventory)))
                 for node in seen
@@ -154,7 +154,7 @@ class VMHealthChecker:
 
     # --- which VMs are there ---------------------------------------------------------------------------------
 
-    def _inventory(self) -> Inventory:
+    def inventory(self) -> Inventory:
         """All VMs of the cluster; names still missing in the cluster's list are read from the configs."""
         try:
             resources = self._pve.resources()
@@ -172,7 +172,8 @@ class VMHealthChecker:
 
     # --- one node --------------------------------------------------------------------------------------------
 
-    def _observe_node(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
+    def observe_node(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
+        """The node's VM and whether it runs, without asking k3s."""
         if problem := self._unreached.get(node.name):
             is_off = node.is_often_off and node.name in self._silent
             reason = f"the node is off, as {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)

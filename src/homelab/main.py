@@ -29,7 +29,7 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
     """
     from homelab import cli, program
 
-    words = cli.with_plan_as_option(sys.argv[1:] if argv is None else argv)
+    words = cli.in_plain_form(sys.argv[1:] if argv is None else argv)
     if (at := cli.place_of_own_command(words)) is not None:
         from homelab.commands import module
 
@@ -41,6 +41,7 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
         return int(usage.code or 0)
     from homelab import commands, config, context
     from homelab.clock import SystemClock, ended_like_ctrl_c
+    from homelab.commands import starting
     from homelab.report import Report
 
     is_cron = options.request.is_unattended and not options.is_dry_run
@@ -50,8 +51,9 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
 
     def work() -> int:
         nonlocal is_offline
-        settings = config.with_request(config.load(options.env_file, options.via), options.request)
+        settings = config.load(options.env_file, options.via)
         with program.reading(options.env_file), ended_like_ctrl_c():
+            settings = starting.with_request(settings, options.request, options.via, report, clock)
             if options.command:
                 return int(commands.module(options.command).run(settings, options.via, report, clock))
             if is_cron:

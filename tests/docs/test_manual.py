@@ -71,8 +71,8 @@ def test_scenario_that_users_know_is_kept(number):
 
 @pytest.mark.parametrize("arguments", commands())
 def test_command_that_is_shown_can_be_typed(arguments):
-    words = cli.with_plan_as_option(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
-    if words == ["--help"]:
+    words = cli.in_plain_form(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
+    if words[-1:] == ["--help"]:
         return
     if cli.place_of_own_command(words) is None:
         cli.parse_arguments(words)

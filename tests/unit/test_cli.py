@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
-from homelab.cli import Options, parse_arguments
+from homelab.cli import COMMANDS, Options, in_plain_form, parse_arguments, place_of_own_command
+from homelab.main import main
 from homelab.settings import RequestByName, Via
 
 
@@ -56,7 +58,7 @@ def test_plan_is_a_dry_run_with_the_options_of_a_run() -> None:
     ("words", "said"),
     [
         (["--yes"], "--yes is for the command forget-cluster"),
-        (["status", "pve1"], "unrecognized arguments: pve1; for one node alone: --node pve1"),
+        (["create-cluster", "pve1"], "unrecognized arguments: pve1"),
         (["status", "--nod", "pve1"], "unrecognized arguments: --nod pve1"),
         (["doctor", "--yes"], "--yes is for the command forget-cluster"),
         (["forget-cluster", "--node", "pve1"], "forget-cluster is about all nodes"),
@@ -96,9 +98,9 @@ def test_wrong_usage_ends_in_two(arguments: list[str], capsys: pytest.CaptureFix
     assert "usage: poetry run python -m homelab.main" in capsys.readouterr().err
 
 
-def test_help_names_every_option_and_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_of_a_run_names_every_option_and_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as end:
-        parse_arguments(["--help"])
+        parse_arguments(["run", "--help"])
     assert end.value.code == 0
     text = capsys.readouterr().out
     names = ("--env", "--via", "--dry-run", "--json", "--verbose", "--quiet", "--cron", "--node", "--force-replace")
@@ -111,3 +113,94 @@ def test_help_names_every_option_and_exit_code(capsys: pytest.CaptureFixture[str
         "4",
         "130",
     ]
+
+
+@pytest.fixture
+def shown(capsys, monkeypatch):
+    """What `homelab WORDS` prints in a terminal of 80 columns, where it ends with this exit code."""
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("HOMELAB_TYPED_AS", "homelab")
+
+    def run(*words, exit_code=0):
+        assert main(words) == exit_code
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+def test_help_fits_one_screen_with_the_prompt_and_lists_every_command(shown):
+    lines = shown("--help").splitlines()
+
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
+    assert sorted(line[11:].split()[0] for line in lines[3:-2]) == sorted(set(COMMANDS) - {"run"})
+    assert shown("help") == shown("-h") == shown("--help")
+
+
+@pytest.mark.parametrize("command", sorted(set(COMMANDS) - {"demo"}))
+def test_each_command_has_its_own_help_of_80_columns(shown, command):
+    text = shown(command, "--help")
+
+    assert text.startswith(f"usage: homelab {command} [-h]")
+    assert max(map(len, text.splitlines())) <= 80
+    assert shown("help", command) == shown("--help", command) == text
+
+
+@pytest.mark.parametrize(
+    ("command", "own"),
+    [
+        ("status", {"--node"}),
+        ("kubeconfig", {"--output"}),
+        ("forget-cluster", {"--yes"}),
+        ("plan", {"--node", "--replace", "--force-replace", "--allow-data-loss", "--cron"}),
+    ],
+)
+def test_help_of_a_command_has_only_its_options(shown, command, own):
+    options = set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", shown(command, "--help"), re.MULTILINE))
+
+    assert options == own | {"--help", "--json", "--quiet", "--verbose", "--env", "--via"}
+
+
+@pytest.mark.parametrize(
+    ("typed", "said"),
+    [
+        ("stauts", "stauts is not a command; did you mean status?"),
+        ("help stauts", "stauts is not a command; did you mean status?"),
+        ("--env x.env Destroy", "Destroy is not a command; did you mean destroy?"),
+        ("delete pve1 100", "delete is not a command; did you mean delete-vm?"),
+        ("update", "update is not a command; did you mean upgrade?"),
+        ("pve1", "pve1 is not a command; --help lists them"),
+        ("--dryrun", "unrecognized arguments: --dryrun; did you mean --dry-run?"),
+        ("status --xyzzy", "unrecognized arguments: --xyzzy"),
+        ("plan undo pve1", "unrecognized arguments: undo pve1"),
+    ],
+)
+def test_slip_is_answered_in_one_line_with_what_may_be_meant(shown, typed, said):
+    assert shown(*typed.split(), exit_code=2).splitlines()[1:] == [f"homelab: error: {said}"]
+
+
+@pytest.mark.parametrize("command", ["status", "doctor", "trust", "plan", "run"])
+def test_names_after_a_command_limit_it_to_these_nodes(command):
+    named = parse_arguments([command, "pve1", "--json", "101"])
+
+    assert named == parse_arguments([command, "--node", "pve1", "--node", "101", "--json"])
+
+
+def test_run_is_the_same_as_no_command():
+    assert parse_arguments(["run", "--cron"]) == parse_arguments(["--cron"])
+
+
+@pytest.mark.parametrize("name", ["demo", "status", "plan", "help", "ssh"])
+def test_node_or_file_may_be_called_as_a_command(name):
+    words = ["--env", name, "--via", "ssh", "--node", name, "--replace", name]
+
+    assert (in_plain_form(words), place_of_own_command(words)) == (words, None)
+    assert parse_arguments(words).command == ""
+
+
+def test_command_with_options_of_its_own_may_follow_them_and_is_never_taken_for_a_run(capsys):
+    assert place_of_own_command(["-v", "--env=x.env", "--via", "api", "renew", "pve1"]) == 4
+    with pytest.raises(SystemExit):
+        parse_arguments(["renew"])
+
+    assert "renew has options of its own" in capsys.readouterr().err

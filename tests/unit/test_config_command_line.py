@@ -36,7 +36,9 @@ def test_nobody_watching_is_passed_on() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "number"), [("pve1", 1), ("PVE1", 1), ("192.0.2.2", 2), ("pve4", 4)], ids=["name", "case", "host", "bad"]
+    ("name", "number"),
+    [("pve1", 1), ("PVE1", 1), ("192.0.2.2", 2), ("pve4", 4), ("worker", 3)],
+    ids=["name", "case", "host", "bad", "vm"],
 )
 def test_a_node_goes_by_its_name_or_address_even_if_its_keys_are_wrong(name: str, number: int) -> None:
     only_this = request(name)
@@ -61,12 +63,14 @@ def test_data_that_is_given_up_is_named_like_a_replacement_and_is_none() -> None
 
 
 def test_names_that_mean_nothing_are_listed_all_at_once_with_those_there_are() -> None:
-    node, vm, forced = refused("pve9", "worker", replaced=("pve8",), forced=())[:3]
+    node, vm, forced = refused("pve9", "drone", replaced=("pve8",), forced=())[:3]
 
     assert node == Problem(
-        "--node pve9 names no configured node", "there are pve1, pve2, pve3, pve4", "use one of these names"
+        "--node pve9 names no configured node",
+        "there are pve1, pve2, pve3, pve4, k3s-vm-pve1, k3s-vm-pve2, worker",
+        "use one of these names",
     )
-    assert vm.what == "--node worker names no configured node"
+    assert vm.what == "--node drone names no configured node"
     assert forced.what == "--replace pve8 names no configured node and no VM of one"
     assert forced.why.endswith("k3s-vm-pve1, k3s-vm-pve2, worker")
 

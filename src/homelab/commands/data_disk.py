@@ -29,7 +29,7 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab data-disk")
         description="Give a VM that runs a disk of its own for its k3s data, with its volumes: on a new system it then "
         "goes on as the same member. k3s stops only while the last changes are copied.",
     )
-    parser.add_argument("name", help="the VM, by its name or that of its node")
+    parser.add_argument("name", metavar="NAME", help=cli.VM_NAME)
     parser.add_argument("--storage", default="", metavar="NAME", help="put the disk there, not beside the VM's")
     cli.add_usual_options(parser)
     return parser.parse_args(argv)

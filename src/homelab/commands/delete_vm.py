@@ -1,4 +1,4 @@
-"""`delete-vm NODE VMID`, also scripts/delete_vm.py: the manual override that deletes one VM."""
+"""`delete-vm NAME` or `delete-vm NODE VMID`, also scripts/delete_vm.py: the manual override that deletes one VM."""
 
 from __future__ import annotations
 
@@ -8,13 +8,15 @@ from functools import partial
 
 from homelab import cli, guards, unfinished
 from homelab.clock import Clock
-from homelab.commands.starting import NO_TERMINAL, Ask, exit_code_with_vms, typed
+from homelab.commands.named_vms import named_vm
+from homelab.commands.starting import NO_TERMINAL, Ask, can_ask, exit_code_with_vms, typed
 from homelab.context import Context
-from homelab.errors import ExitCode, HomelabError, NodeFailed, NotThere
+from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere
 from homelab.health_checker import VMHealthChecker, live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
 from homelab.model import DeletionRisks, Guard, K3sFacts, VmFacts
 from homelab.preflight import checks
+from homelab.program import command
 from homelab.settings import NodeConfig, RequestByName, is_address
 from homelab.state.notes import old_systems, stamp
 from homelab.vm_manager.delete import delete_member, refuse_if_guarded
@@ -39,12 +41,12 @@ def main(
 def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
     """Show the VM, check the guards, ask for confirmation, and delete it; returns the exit code."""
     report, k3s = context.report, K3sManager(context)
-    node = _configured_node(context, given.node)
+    node, vmid = _chosen(context, given, is_asked=not given.yes and can_ask(ask))
     checks.refuse_changed_identity(context.pve, node.name)
     unfinished.finish_earlier_writes(context)
-    vm = _find(context, node, given.vmid)
+    vm = None if vmid is None else _find(context, node, vmid)
     if vm is None:
-        report.say(f"VM {given.vmid} is not there: nothing to delete")
+        report.say(f"VM {node.vm_name if vmid is None else vmid} is not there: nothing to delete")
         return NOT_THERE
     for line in description(vm):
         report.say(line)
@@ -134,6 +136,25 @@ def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
     return typed(f"Delete VM {vm.vmid} with its disks? Type its {what} to confirm: ", ask, nobody) == wanted
 
 
+def _chosen(context: Context, given: argparse.Namespace, *, is_asked: bool) -> tuple[NodeConfig, int | None]:
+    """The node and the VMID that the command line names; None if the node has no VM.
+
+    A node alone is enough only if the user will be asked: in a script it may be `$NODE $VMID` with an empty VMID.
+    """
+    if given.vm is not None:
+        node = _configured_node(context, given.name)
+        if given.vm.isdecimal():
+            return node, int(given.vm)
+        found = named_vm(context, cli.DELETE_VM, given.vm)
+    else:
+        found = named_vm(context, cli.DELETE_VM, given.name)
+        node = found.config
+        if not is_asked and given.name.lower() != node.vm_name and not given.name.isdecimal():
+            cure = f"name the VM itself: {command(cli.DELETE_VM, node.vm_name, '--yes')}"
+            raise CannotBegin("nothing was deleted", f"{given.name} is a node, and nobody is asked to confirm", cure)
+    return node, found.vm.vmid if found.vm else None
+
+
 def _configured_node(context: Context, name: str) -> NodeConfig:
     short = name if is_address(name) else name.partition(".")[0].lower()
     members = context.cluster.members if context.cluster else ()
@@ -177,8 +198,8 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = PROG) -> argparse.Na
         epilog="exit codes: 0 deleted, 1 failed or refused, 2 wrong usage or .env, 3 not there, "
         "4 another run is going on, 130 interrupted",
     )
-    parser.add_argument("node", help="the node's name, as in NODE_n")
-    parser.add_argument("vmid", type=int, help="the VM's number")
+    parser.add_argument("name", metavar="NAME", help=cli.VM_NAME)
+    parser.add_argument("vm", nargs="?", metavar="VMID", help="after a node: any VM on it, also one that .env lacks")
     parser.add_argument("--yes", action="store_true", help="do not ask")
     parser.add_argument(
         "--force",
@@ -190,7 +211,7 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = PROG) -> argparse.Na
         action="append",
         default=[],
         metavar="NAME",
-        help="give up the volumes of k3s that are on the VM of this name, or of this node",
+        help="give up the volumes of k3s that are on this VM",
     )
     cli.add_usual_options(parser)
-    return parser.parse_args(argv)
+    return parser.parse_intermixed_args(argv)

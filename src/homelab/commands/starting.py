@@ -8,11 +8,12 @@ from collections.abc import Callable
 
 from homelab import config, context
 from homelab.clock import Clock, SystemClock, ended_like_ctrl_c
+from homelab.config.names import needs_vmids
 from homelab.context import Context
 from homelab.errors import CannotBegin, HomelabError
 from homelab.program import reading
 from homelab.report import Report
-from homelab.settings import RequestByName, Via
+from homelab.settings import Config, RequestByName, Via
 
 NO_TERMINAL = "there is no terminal to ask on"
 Ask = Callable[[str], str]
@@ -46,21 +47,32 @@ def exit_code_with_vms(
     """
 
     def open_and_work(given: Namespace, report: Report) -> int:
-        via = Via(given.via)
-        settings = config.with_request(config.load(given.env, via), request(given))
+        via, ticking = Via(given.via), clock or SystemClock()
+        settings = with_request(config.load(given.env, via), request(given), via, report, ticking)
         is_dry_run = getattr(given, "dry_run", False)
-        with (
-            ended_like_ctrl_c(),
-            context.opened(settings, via, report, clock or SystemClock(), is_dry_run=is_dry_run) as opened,
-        ):
+        with ended_like_ctrl_c(), context.opened(settings, via, report, ticking, is_dry_run=is_dry_run) as opened:
             return work(opened, given)
 
     return exit_code_of(parse, open_and_work)
 
 
+def with_request(settings: Config, by_name: RequestByName, via: Via, report: Report, clock: Clock) -> Config:
+    """As config.with_request; Proxmox is asked first, but only if a VM is named by its VMID."""
+    if not needs_vmids(settings, by_name):
+        return config.with_request(settings, by_name)
+    from homelab.commands.named_vms import with_vmids_looked_up
+
+    return with_vmids_looked_up(settings, by_name, via, report, clock)
+
+
+def can_ask(ask: Ask | None) -> bool:
+    """Is there a terminal, or a caller who answers?"""
+    return ask is not None or (sys.stdin is not None and sys.stdin.isatty())
+
+
 def typed(question: str, ask: Ask | None, nobody: HomelabError) -> str:
     """What the user types, without blanks around it; empty at the end of input. Without a terminal, raises `nobody`."""
-    if ask is None and (sys.stdin is None or not sys.stdin.isatty()):
+    if not can_ask(ask):
         raise nobody
     try:
         return (ask or input)(question).strip()

@@ -62,7 +62,7 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab undo") -> a
     parser = argparse.ArgumentParser(
         prog=prog, description="Have a VM boot again from the system disk that it had before."
     )
-    parser.add_argument("name", help="the VM, by its name or that of its node")
+    parser.add_argument("name", metavar="NAME", help=cli.VM_NAME)
     parser.add_argument("--yes", action="store_true", help="do not ask")
     cli.add_usual_options(parser)
     return parser.parse_args(argv)

@@ -4,7 +4,8 @@ keys.py is the table of all keys.
 """
 
 from homelab.config.env_file import example
-from homelab.config.sources import file_id, is_found_by_itself, load, messages, path_for_new, with_request, without_file
+from homelab.config.names import with_request
+from homelab.config.sources import file_id, is_found_by_itself, load, messages, path_for_new, without_file
 
 __all__ = [
     "example",

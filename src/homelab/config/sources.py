@@ -1,4 +1,4 @@
-"""Loads settings from the environment, systemd credentials and `.env`, and resolves node names of the command line."""
+"""Loads settings from the environment, systemd credentials and `.env`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,7 @@ from homelab.config import env_file, files
 from homelab.config.build import TOKEN_KEYS, Texts, build, messages_in
 from homelab.config.env_file import SECRET_KEYS, EnvFile, Line, corrected_key, is_known, number_of, similar
 from homelab.errors import ConfigError, Problem
-from homelab.settings import Config, MessageConfig, Request, RequestByName, Via
-
-# --- sources ----------------------------------------------------------------------------------------------------------
-
+from homelab.settings import Config, MessageConfig, Via
 
 PROTECTING_KEYS = ("STOPPED_VM", "MAX_REPLACEMENTS")
 """Keys that limit which VMs are deleted. A misspelled one is an error, since the user counts on it."""
@@ -174,69 +171,3 @@ def _why_missing(path: Path | None) -> str:
     if path is not None:
         return f"neither {path} nor the environment has it"
     return f"the environment does not have it, and there is no {' or '.join(map(str, env_file.search_path()))}"
-
-
-# --- node names on the command line -----------------------------------------------------------------------------------
-
-
-def with_request(config: Config, by_name: RequestByName) -> Config:
-    """Add the options of the command line, with names resolved to node numbers.
-
-    A node is named by NODE_n or NODE_HOST_n, and in options about VMs also by its VM's name. Raises ConfigError with
-    every unknown name.
-    """
-    names = {node.name.lower(): node.number for node in config.nodes}
-    names |= {node.name.lower(): node.number for node in config.dropped}
-    nodes = {node.host.lower(): node.number for node in config.nodes if node.host} | names
-    vm_names = {node.vm_name.lower(): node.number for node in config.nodes}
-    vms = vm_names | nodes
-    vm_options = [
-        *(("--replace", name) for name in by_name.replaced),
-        *(("--force-replace", name) for name in by_name.forced),
-        *(("--allow-data-loss", name) for name in by_name.data_loss),
-        *(("undo", name) for name in by_name.undone),
-        *(("data-disk", name) for name in by_name.moved),
-        *(("renew", name) for name in by_name.renewed),
-    ]
-    known = sorted(names, key=names.__getitem__)
-    unknown = [_unknown("--node", name, known) for name in by_name.nodes if name.lower() not in nodes]
-    unknown += [_unknown(option, name, known, vm_names) for option, name in vm_options if name.lower() not in vms]
-    if unknown:
-        raise ConfigError(unknown)
-    undone, moved = _numbers(by_name.undone, vms), _numbers(by_name.moved, vms)
-    only = _numbers(by_name.nodes, nodes) if by_name.nodes else undone or moved or None
-    problems = [
-        Problem(
-            f"{option} {name} is not among the nodes of this run",
-            f"--node names {', '.join(by_name.nodes)}",
-            "add its node with --node, or leave --node out",
-        )
-        for option, name in vm_options
-        if only is not None and vms[name.lower()] not in only
-    ]
-    if problems:
-        raise ConfigError(problems)
-    forced = _numbers(by_name.forced, vms)
-    request = Request(
-        is_unattended=by_name.is_unattended,
-        only=only,
-        replaced=_numbers((*by_name.replaced, *by_name.renewed), vms) | forced | undone | moved,
-        forced=forced,
-        data_loss=_numbers(by_name.data_loss, vms) | undone,  # its volumes stay on the disk that is taken out
-        undone=undone,
-        moved=moved,
-        data_storage=by_name.data_storage,
-        is_confirmed=by_name.is_confirmed,
-        output=by_name.output,
-    )
-    return replace(config, request=request)
-
-
-def _numbers(names: Iterable[str], known: Mapping[str, int]) -> frozenset[int]:
-    return frozenset(known[name.lower()] for name in names)
-
-
-def _unknown(option: str, name: str, nodes: Iterable[str], vms: Iterable[str] | None = None) -> Problem:
-    nothing = "no configured node" if vms is None else "no configured node and no VM of one"
-    known = ", ".join((*nodes, *(vms or ())))
-    return Problem(f"{option} {name} names {nothing}", f"there are {known}", "use one of these names")

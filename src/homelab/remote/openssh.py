@@ -33,6 +33,18 @@ def has_config(home: Path) -> bool:
     return os.path.isfile(home / ".ssh" / "config")  # noqa: PTH113 # Path.is_file raises if a folder may not be entered
 
 
+def config_options(home: Path) -> list[str]:
+    """What makes ssh read the configuration in this home. Raises KeyError if the user is not in /etc/passwd."""
+    if _home_of_ssh().resolve() == home.resolve():
+        return []
+    return ["-F", str(home / ".ssh" / "config") if has_config(home) else "none"]
+
+
+def _home_of_ssh() -> Path:
+    """Where ssh looks for .ssh, whatever HOME says."""
+    return Path(pwd.getpwuid(os.getuid()).pw_dir)
+
+
 def ssh_options(host: str, port: int, user: str | None, home: Path) -> Mapping[str, str]:
     """What `ssh -G` prints for a machine, by the options' names in lower case. `identityfile` has one path per line.
 
@@ -40,8 +52,7 @@ def ssh_options(host: str, port: int, user: str | None, home: Path) -> Mapping[s
     """
     config, is_there = home / ".ssh" / "config", has_config(home)
     try:
-        home_of_ssh = Path(pwd.getpwuid(os.getuid()).pw_dir)  # whatever HOME says
-        files = [] if home_of_ssh.resolve() == home.resolve() else ["-F", str(config) if is_there else "none"]
+        home_of_ssh, files = _home_of_ssh(), config_options(home)
         ours = ["-l", user] if user else []
         ours += ["-p", str(port)] if port != SSH_PORT else []
         said = _run(["ssh", "-G", "-T", *files, *ours, "-o", f"IdentityFile={NO_KEY}", "--", host], host)

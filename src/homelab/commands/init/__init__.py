@@ -35,34 +35,36 @@ from homelab.settings import Config, RequestByName, Via
 from homelab.state import destroyed
 
 DESCRIPTION = """\
-Write the first .env, for a home with Proxmox and nothing else yet; or add new nodes
-of the Proxmox cluster to the .env that is there.
+Write the first .env, for a home with Proxmox and nothing else yet; or add new
+nodes of the Proxmox cluster to the .env that is there.
 
-ADDRESS is that of one Proxmox node. The other nodes of its cluster, their storages
-and networks are found out, and so is a free address for each VM. The rest is asked;
-each question has its default in brackets. The file is shown before it is written.
+ADDRESS is that of one Proxmox node. The other nodes of its cluster, their
+storages and networks are found out, and so is a free address for each VM. The
+rest is asked; each question has its default in brackets. The file is shown
+before it is written.
 
-It needs SSH as root to the node, by which it makes an API token too; or else a token
-that you make yourself.
+It needs SSH as root to the node, by which it makes an API token too; or else a
+token that you make yourself.
 
-If there is an .env with nodes, no ADDRESS is needed: the lines for each node that is
-new in the cluster are shown, and added at the end of the file if you agree. The rest
-of the file stays as it is, and a copy is kept beside it. Without a terminal the lines
-are only shown, unless --yes is given. After destroy, it makes the API token again,
-and lets runs make VMs."""
+If there is an .env with nodes, no ADDRESS is needed: the lines for each node
+that is new in the cluster are shown, and added at the end of the file if you
+agree. The rest of the file stays as it is, and a copy is kept beside it.
+Without a terminal the lines are only shown, unless --yes is given. After
+destroy, it makes the API token again, and lets runs make VMs."""
 EPILOG = """\
-Where the file is written: to the FILE of --env or of the variable HOMELAB_ENV; else, in
-a clone of the project, to its own folder, and otherwise to ~/.config/homelab/.env.
+Where the file is written: to the FILE of --env or of the variable HOMELAB_ENV;
+else, in a clone of the project, to its own folder, and otherwise to
+~/.config/homelab/.env.
 
-Settings in the environment count here as in every command. Those by which machines are
-reached (SSH_USER, SSH_PORT, SSH_KEY_PATH, SSH_KNOWN_HOSTS, PROXMOX_PORT,
-PROXMOX_CA_BUNDLE, CLOUD_USER, VM_SSH_PORT) are written to the file too. An API_TOKEN
-there is used, and not written. K3S_EXISTING_NODE_IP is the default for the cluster to
-join.
+Settings in the environment count here as in every command. Those by which
+machines are reached (SSH_USER, SSH_PORT, SSH_KEY_PATH, SSH_KNOWN_HOSTS,
+PROXMOX_PORT, PROXMOX_CA_BUNDLE, CLOUD_USER, VM_SSH_PORT) are written to the
+file too. An API_TOKEN there is used, and not written. K3S_EXISTING_NODE_IP is
+the default for the cluster to join.
 
-exit codes: 0 the file is written, whatever is still amiss with the nodes, or has every
-node already; 1 it is not written; 2 the command line, the environment or the file that
-is there is wrong; 130 interrupted"""
+exit codes: 0 the file is written, whatever is still amiss with the nodes, or
+has every node already; 1 it is not written; 2 the command line, the environment
+or the file that is there is wrong; 130 interrupted"""
 
 
 @dataclass(frozen=True, slots=True)

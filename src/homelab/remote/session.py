@@ -1,0 +1,51 @@
+"""Hands the user's terminal to the program ssh."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from homelab.errors import Unreachable
+from homelab.remote.host_keys import SSH_PORT, HostKey
+from homelab.remote.login import Machine
+from homelab.remote.openssh import config_options
+
+ALIAS = "homelab-vm"
+"""The machine's name in the known_hosts file of one session."""
+KILLED_BY_SIGNAL = 128
+
+
+def run(machine: Machine, key: HostKey, command: Sequence[str], home: Path) -> int:
+    """Run the command on a machine with this host key, or without one a shell; returns the exit code of ssh.
+
+    `home` holds .ssh. Raises Unreachable if ssh cannot be started.
+    """
+    with tempfile.NamedTemporaryFile("w", prefix="homelab-known-hosts-") as known_hosts:
+        known_hosts.write(f"{ALIAS} {key}\n")
+        known_hosts.flush()
+        options = _options(machine, known_hosts.name, is_terminal=os.isatty(0) and os.isatty(1))
+        try:
+            ssh = ["ssh", *config_options(home), *options, "--", machine.host, *command]
+            code = subprocess.run(ssh, check=False).returncode
+        except (OSError, KeyError) as error:
+            why = f"ssh cannot be started ({getattr(error, 'strerror', 'this user is not in /etc/passwd')})"
+            raise Unreachable(f"SSH to {machine.where}", why, "install OpenSSH's client") from error
+    return code if code >= 0 else KILLED_BY_SIGNAL - code
+
+
+def _options(machine: Machine, known_hosts: str, *, is_terminal: bool) -> list[str]:
+    """On a terminal a command gets one too, as `top` and `less` need it."""
+    settings = [
+        f"HostKeyAlias={ALIAS}",
+        f'UserKnownHostsFile="{known_hosts}"',
+        "StrictHostKeyChecking=yes",
+        "CheckHostIP=no",
+        "LogLevel=ERROR",
+        *([f"User={machine.user}"] if machine.user else []),
+        *([f"Port={machine.port}"] if machine.port != SSH_PORT else []),
+    ]
+    key = ["-i", str(machine.key_path), "-oIdentitiesOnly=yes"] if machine.key_path else []
+    return [*(f"-o{setting}" for setting in settings), *key, *(["-t"] if is_terminal else [])]
