@@ -25,6 +25,8 @@ SIMILARITY = 0.87
 _NODE_SUFFIX = re.compile(r"_\d+$")
 _NODE_SLIP = re.compile(r"NODE(\d*)")
 """NODE_n without its number, or without the `_`."""
+_PLACEHOLDER = re.compile(r"(?P<name>\w+)_[Nn]")
+"""A node's key as the manual writes it, with a letter in place of the number."""
 _ASSIGNMENT = re.compile(
     r"""\s*(?:-\s+)?(?:(?:export|set|setx|env)\s+|\$env:)?["']?(?P<key>[a-z][\w-]*)["']?\s*(?::?=|:)(?P<value>.*)""",
     re.IGNORECASE,
@@ -42,7 +44,12 @@ def number_of(key: str) -> str:
 
 def is_known(key: str) -> bool:
     """Is it in the table of keys.py, where STORAGE_1 is listed as STORAGE_n?"""
-    return _NODE_SUFFIX.sub("_n", key) in NAMES
+    return not _is_placeholder(key) and _NODE_SUFFIX.sub("_n", key) in NAMES
+
+
+def _is_placeholder(key: str) -> bool:
+    found = _PLACEHOLDER.fullmatch(key)
+    return found is not None and f"{found['name']}_n" in NAMES
 
 
 def corrected_key(key: str) -> str | None:
@@ -84,8 +91,8 @@ def _is_setting(match: re.Match[str]) -> bool:
 
 
 def similar(keys: Iterable[str]) -> dict[str, str]:
-    """Unknown keys that resemble a known one, with that one; without those that lost_nodes reports."""
-    unknown = [key for key in keys if not is_known(key) and not _NODE_SLIP.fullmatch(key)]
+    """Unknown keys that resemble a known one, with that one; without those that have problems of their own."""
+    unknown = [key for key in keys if not (is_known(key) or _NODE_SLIP.fullmatch(key) or _is_placeholder(key))]
     if not unknown:
         return {}
     from difflib import get_close_matches
@@ -196,7 +203,8 @@ def read(path: Path) -> EnvFile:
     duplicates, warnings = _duplicate_keys(path, lines)
     if any(line.key in SECRET_KEYS and line.value.strip() for line in lines):
         warnings += files.warning_if_shared(str(path), path)
-    return EnvFile(tuple(lines), (*problems, *lost_nodes(path, lines), *duplicates), tuple(unreadable), tuple(warnings))
+    problems += [*lost_nodes(path, lines), *unnumbered_keys(path, lines), *duplicates]
+    return EnvFile(tuple(lines), tuple(problems), tuple(unreadable), tuple(warnings))
 
 
 def _read_text(path: Path) -> str:
@@ -237,8 +245,8 @@ def lost_nodes(path: Path, lines: Sequence[Line]) -> list[Problem]:
 
     Another program may read such a key too: none if a NODE_n has the same value, or is there without one.
     """
-    nodes = {line.key: line.value.strip() for line in lines if re.fullmatch(r"NODE_\d+", line.key)}
-    free = next(number for number in count(1) if not nodes.get(f"NODE_{number}"))
+    nodes = _nodes(lines)
+    free = _free_number(nodes)
     problems = []
     for line in lines:
         found, value = _NODE_SLIP.fullmatch(line.key), line.value.strip()
@@ -246,6 +254,27 @@ def lost_nodes(path: Path, lines: Sequence[Line]) -> list[Problem]:
         if found and value and value not in nodes.values() and meant not in nodes:
             problems.append(similar_key(path, line.key, meant, is_error=True))
     return problems
+
+
+def unnumbered_keys(path: Path, lines: Sequence[Line]) -> list[Problem]:
+    """One problem for all keys such as NODE_N, pasted from the manual; none if that node has a number as well."""
+    nodes = _nodes(lines)
+    pasted = {line.key: line.value.strip() for line in lines if _is_placeholder(line.key) and line.value.strip()}
+    node = pasted.get("NODE_N") or pasted.get("NODE_n")
+    if not pasted or node in nodes.values():
+        return []
+    number, whose = (_free_number(nodes), "the next free number") if node else (1, "the number of its node, as in")
+    meant = ", ".join(f"{key[:-1]}{number}" for key in pasted)
+    what = f"{path}: {', '.join(pasted)} {'is' if len(pasted) == 1 else 'are'} not read"
+    return [Problem(what, "the last letter stands for a node's number", f"write {whose}: {meant}")]
+
+
+def _nodes(lines: Iterable[Line]) -> dict[str, str]:
+    return {line.key: line.value.strip() for line in lines if re.fullmatch(r"NODE_\d+", line.key)}
+
+
+def _free_number(nodes: Mapping[str, str]) -> int:
+    return next(number for number in count(1) if not nodes.get(f"NODE_{number}"))
 
 
 def _unreadable(path: Path, number: int, why: str) -> Problem:

@@ -52,7 +52,7 @@ KEYS = (
     Key("PVE_IPS", "fallback_addresses", parsers.hosts),
     # --- each node
     Key("NODE_n", "node.name", parsers.node_name),
-    Key("NODE_HOST_n", "node.host", parsers.host_and_port),
+    Key("NODE_HOST_n", "node.host", parsers.api_address),
     Key("STORAGE_n", "node.storage", parsers.storage),
     Key("IMG_STORAGE_n", "node.disk_storage", parsers.storage),
     Key("ISO_STORAGE_n", "node.image_storage", parsers.storage),

@@ -315,6 +315,11 @@ def host_and_port(text: str) -> tuple[str, int | None]:
         raise BadValue(f"as host and port, {bad.why}", "host or host:port, such as 192.168.4.11:8006") from bad
 
 
+def api_address(text: str) -> tuple[str, int | None]:
+    """As host_and_port, also from a browser's address bar: https://192.168.4.11:8006/#v1:0:18."""
+    return host_and_port(re.sub("(?i)^https?://", "", text).partition("/")[0])
+
+
 def domain(text: str) -> str:
     try:
         return host(text.strip("."))

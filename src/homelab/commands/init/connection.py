@@ -8,7 +8,7 @@ from typing import NamedTuple
 from homelab.clock import Clock
 from homelab.commands.init.prompts import Prompts
 from homelab.commands.trust import IdentityChecks
-from homelab.config.parsers import BadValue, api_token, host_and_port
+from homelab.config.parsers import BadValue, api_address, api_token, host_and_port
 from homelab.errors import CannotBegin, ChangedIdentity, HomelabError, Interrupted, NodeFailed, Refused, Unreachable
 from homelab.identities import KEEP, Identities
 from homelab.model import ClusterStatus, Member
@@ -206,7 +206,7 @@ def _no_proxmox(api: probing.Endpoint, error: Unreachable, why: str) -> Unreacha
 def address(text: str) -> str:
     """Parse a host with an optional API port, also from a browser's address bar: https://192.168.4.11:8006/."""
     try:
-        host, port = host_and_port(text.removeprefix("https://").partition("/")[0])
+        host, port = api_address(text)
     except BadValue as bad:
         raise BadValue("it is neither an address nor a host name", "one such as 192.168.4.11") from bad
     return with_port(host, port)
