@@ -184,6 +184,10 @@ class Report:
         self._printed.append(text)
         self._output.to_stdout(text)
 
+    def say_secret(self, text: str) -> None:
+        """Print to stdout, as it is, a secret that the user has asked for."""
+        self._output.to_stdout(text)
+
     @property
     def columns(self) -> int:
         """The width of the terminal."""
@@ -404,27 +408,32 @@ class Report:
         shown = self._outcomes_to_show()
         failed = [outcome for outcome in shown if outcome.status is Status.FAILED]
         warned = [outcome for outcome in shown if outcome.cure and outcome not in failed]
+        kinds = (("warning", warned), ("error", failed))
+        problems = [(kind, *found) for kind, outcomes in kinds for found in self._problems_in(outcomes)]
+        told: list[Outcome] = []
         if self.is_json:
             self.say_json(self._as_json())
         elif failed or not (self.is_quiet or (self.is_cron and not shown)):
-            self._print_table(shown)
-        for kind, outcomes in (("warning", warned), ("error", failed)):
-            for problem in self._problems_in(outcomes):
+            if sys.stdout.isatty() and sys.stderr.isatty():  # one screen has both: below the table it would repeat
+                told = [outcomes[0] for _, _, outcomes in problems if len(outcomes) == 1]
+            self._print_table(shown, told)
+        for kind, problem, outcomes in problems:
+            if outcomes[0] not in told:
                 self.problem(problem, kind)
         return self.exit_code
 
-    def _problems_in(self, outcomes: Sequence[Outcome]) -> list[Problem]:
-        """The problems of these outcomes. One that several nodes share is listed once, with their names."""
+    def _problems_in(self, outcomes: Sequence[Outcome]) -> list[tuple[Problem, list[Outcome]]]:
+        """The problems, each with its outcomes. One that several nodes share is listed once, with their names."""
         shared: dict[Problem, dict[str, Outcome]] = {}
         for outcome in outcomes:
             problem = Problem(self._what_without_names(outcome), outcome.why, outcome.cure)
             shared.setdefault(problem, {}).setdefault(outcome.node, outcome)
-        return [
-            problem._replace(what=f"{', '.join(by_node)}: {problem.what}")
-            if len(by_node) > 1
-            else problem._replace(what=next(iter(by_node.values())).what)
-            for problem, by_node in shared.items()
-        ]
+        found = []
+        for problem, by_node in shared.items():
+            own = list(by_node.values())
+            what = f"{', '.join(by_node)}: {problem.what}" if len(own) > 1 else own[0].what
+            found.append((problem._replace(what=what), own))
+        return found
 
     def _what_without_names(self, outcome: Outcome) -> str:
         """The outcome's text without the names of its node and VM, to compare it with those of other nodes."""
@@ -477,9 +486,16 @@ class Report:
             status = (f"{labels[one.status]:<7}", STATUS_STYLES[one.status])
             yield (f"{one.node:<{width}}  ", ""), status, ("  ", ""), (text, "")
 
-    def _print_table(self, shown: Sequence[Outcome]) -> None:
-        for row in self._rows(shown, _terminal_text if sys.stdout.isatty() else str):
+    def _print_table(self, shown: Sequence[Outcome], told: Sequence[Outcome]) -> None:
+        """The rows of `told` have their reason and their cure, which is not wrapped, so that it can be pasted."""
+
+        def text_of(outcome: Outcome) -> str:
+            return _terminal_text(outcome) if sys.stdout.isatty() and outcome not in told else str(outcome)
+
+        for outcome, row in zip(shown, self._rows(shown, text_of), strict=True):
             self.print_row(*row)
+            if outcome in told and outcome.cure:
+                self.say(f"{'':<{sum(len(text) for text, _ in row[:-1])}}try: {outcome.cure}")
         self.say(self._summary())
         if self.is_dry_run and sys.stdout.isatty() and any(one.status is Status.CHANGED for one in shown):
             self.say("next: the same command without plan (or --dry-run) carries this out")
