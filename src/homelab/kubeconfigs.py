@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -66,14 +67,17 @@ def read_access(
     if not documents:
         return None
     entries = {kind: _merged(documents, kind) for kind in KINDS}
-    current = next((name for one in documents.values() if (name := str(one.get("current-context") or ""))), "")
-    context = _choose_context(entries, hosts, current, is_known)
+    context = _choose_context(entries, hosts, _current_name(documents), is_known)
     if context is None:
         raise _unusable(next(iter(documents)), "it has no current context")
     cluster, user = entries["clusters"].get(context.text("cluster")), entries["users"].get(context.text("user"))
     if cluster is None or user is None:
         raise _unusable(context.file, "its context names a cluster or user that is not there")
     return _access(cluster, user)
+
+
+def _current_name(documents: Mapping[Path, Mapping[str, Any]]) -> str:
+    return next((name for one in documents.values() if (name := str(one.get("current-context") or ""))), "")
 
 
 def _choose_context(
@@ -200,6 +204,26 @@ def add_context(path: Path, text: str, url: str, merged: Sequence[Path] = ()) ->
     return new
 
 
+def with_cluster_alone(text: str, url: str) -> str:
+    """A kubeconfig with nothing but the cluster at `url`, with the credentials in the kubeconfig `text` of k3s."""
+    import yaml
+
+    source = Path("k3s.yaml")
+    new = with_context({"apiVersion": "v1", "kind": "Config"}, _parsed(text, source), url, source)
+    return yaml.safe_dump(new.document, sort_keys=False)
+
+
+def is_current(files: Sequence[Path], text: str, url: str) -> bool:
+    """Does kubectl, with these files, use the cluster at `url` whose kubeconfig is `text`? False if that is unclear."""
+    with suppress(HomelabError):
+        documents = {file: document for file in files if (document := _document(file))}
+        context = _merged(documents, "contexts").get(_current_name(documents))
+        cluster = _merged(documents, "clusters").get(context.text("cluster")) if context else None
+        if cluster and cluster.text("server") == url:
+            return cluster.content("certificate-authority") == access_in(text, Path("k3s.yaml")).authority_pem
+    return False
+
+
 def _read_beside(path: Path, merged: Sequence[Path]) -> list[Mapping[str, Any]]:
     """The other files of `merged`, if `path` is one of them. Leaves out those that cannot be read."""
     files = {file.resolve() for file in merged}
@@ -259,3 +283,49 @@ def _values_of(entries: Mapping[str, Sequence[Mapping[str, Any]]], kind: str, na
     """The content of a named cluster, user or context; empty if there is none."""
     found = next((one.get(kind.removesuffix("s")) for one in entries[kind] if one["name"] == name), None)
     return found if isinstance(found, Mapping) else {}
+
+
+# --- the file that kubectl reads by itself ----------------------------------------------------------------------------
+
+
+class DefaultFile(NamedTuple):
+    """~/.kube/config. homelab writes it only where there is none, and may replace or delete only what it wrote.
+
+    Its first line has a checksum of the rest and of `env_id`. So any change makes it the user's file, and the cluster
+    of another `.env` never takes its place.
+    """
+
+    path: Path
+    env_id: str
+
+    def is_ours(self) -> bool:
+        try:
+            text = self.path.read_text(encoding="utf-8")
+        except (OSError, UnicodeDecodeError):
+            return False
+        return not self.path.is_symlink() and text == self._marked(text.partition("\n")[2])
+
+    def write(self, kubeconfig: str, *, may_create: bool) -> bool:
+        """Replace our file, or create one; returns whether it did. Raises HomelabError if it cannot be written."""
+        try:
+            if self.is_ours():
+                private_files.write_whole(self.path, self._marked(kubeconfig))
+            elif may_create and not (self.path.exists() or self.path.is_symlink()):
+                private_files.write_new(self.path, self._marked(kubeconfig))
+            else:
+                return False
+        except OSError as error:
+            raise HomelabError(f"{self.path} cannot be written", str(error.strerror)) from error
+        return True
+
+    def remove(self) -> bool:
+        """Delete our file; returns whether it did."""
+        with suppress(OSError):
+            if self.is_ours():
+                self.path.unlink()
+                return True
+        return False
+
+    def _marked(self, kubeconfig: str) -> str:
+        checksum = hashlib.sha256(f"{self.env_id}\n{kubeconfig}".encode(errors="replace")).hexdigest()[:16]
+        return f"# Written by homelab, which renews or deletes it until you change it ({checksum}).\n{kubeconfig}"

@@ -46,7 +46,7 @@ def test_three_nodes_become_a_cluster_that_every_later_run_knows(lab, home, via)
     assert founded.exit_code == 0, founded.text
     assert ready_members(lab) == servers(lab) == MEMBERS
     assert voters(lab) == sorted(MEMBERS)
-    assert founded.out.splitlines()[-1] == "kubectl --kubeconfig ~/kubeconfig get nodes"
+    assert founded.out.splitlines()[-1] == "kubectl get nodes"
     assert sorted(home.servers_in_env()) == sorted(address_of(lab, node) for node in ("pve1", "pve2", "pve3"))
 
     written = len(work_on(lab))

@@ -116,6 +116,7 @@ POWERS: dict[str, frozenset[str]] = {
     "context": FILES,
     "private_files": FILES,
     "commands.demo": FILES,
+    "commands.kubeconfig": FILES,
     "commands.destroy.this_machine": FILES,
     "commands.schedule": FILES,
     "commands.schedule.call": FILES,

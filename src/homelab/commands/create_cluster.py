@@ -137,7 +137,7 @@ def _finish(context: Context, cluster: KnownCluster, saved: str) -> None:
     try:
         for line in _addresses_to_reserve(joined, cluster):
             say(line)
-        _, next_command = kubeconfig.fetch(joined)
+        next_command = kubeconfig.fetch(joined).next_line
     except HomelabError as error:
         report.problem(error.problem, "warning")
         next_command = command("kubeconfig")

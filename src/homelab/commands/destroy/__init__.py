@@ -11,7 +11,7 @@ from pathlib import Path
 
 from homelab import cli, config, context, unfinished
 from homelab.clock import Clock, SystemClock, ended_like_ctrl_c
-from homelab.commands import schedule
+from homelab.commands import kubeconfig, schedule
 from homelab.commands.create_cluster import KEY
 from homelab.commands.destroy import removal, texts, this_machine
 from homelab.commands.destroy.inventory import Inventory, take_inventory, with_known_servers
@@ -238,6 +238,8 @@ def _finish(context: Context, found: Inventory, token: ApiToken | None) -> int:
             report.say(f"{env_file} names no k3s server any more, and is kept as it was in {backup.name}")
         except HomelabError as error:
             report.problem(error.problem, "warning")
+    if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).remove():
+        report.say(f"{kubeconfig.KUBECTL_FILE}, which homelab wrote, is deleted")
     _forget(context)
     if token:
         removal.remove_token(context, token)
