@@ -60,8 +60,8 @@ def read_access(
     """The credentials of the context whose server is one of `hosts`, else of the current one; None if no file exists.
 
     Files are merged as by kubectl: the first definition of a name or of the current context counts. If several contexts
-    have such a server, as after a cluster was rebuilt, the one with a CA that `is_known` comes first. Raises
-    HomelabError if the context cannot be used.
+    have such a server, as after a cluster was rebuilt, those with a CA that `is_known` come first, and of them
+    CONTEXT, which `kubeconfig` renews. Raises HomelabError if the context cannot be used.
     """
     documents = {file: document for file in files if (document := _document(file)) is not None}
     if not documents:
@@ -97,7 +97,10 @@ def _choose_context(
     contexts = entries["contexts"]
     current_context = contexts.get(current)
     matching = [context for context in contexts.values() if host_of(context) in hosts]
-    matching = list(filter(has_known_authority, matching)) or matching
+    of_known = list(filter(has_known_authority, matching))
+    if contexts.get(CONTEXT) in of_known:
+        return contexts[CONTEXT]
+    matching = of_known or matching
     return current_context if current_context in matching or not matching else matching[0]
 
 

@@ -31,6 +31,10 @@ class Issued:
         digest = x509.load_pem_x509_certificate(self.certificate_pem).fingerprint(hashes.SHA256())
         return digest.hex(":").upper()
 
+    @property
+    def serial(self) -> int:
+        return x509.load_pem_x509_certificate(self.certificate_pem).serial_number
+
     def write(self, folder: Path, name: str) -> tuple[Path, Path]:
         """Write NAME.pem and NAME.key (0600) into folder and return both paths."""
         certificate, key = folder / f"{name}.pem", folder / f"{name}.key"

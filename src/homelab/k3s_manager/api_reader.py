@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -11,10 +12,12 @@ from homelab.k3s_manager.objects import parse_nodes, parse_uid
 from homelab.k3s_manager.server import Answer
 from homelab.kubeconfigs import Access
 from homelab.kubernetes import KubernetesApi, UntrustedServer, url_at
+from homelab.program import command
 from homelab.settings import K3sConfig
 
 NODES = "/api/v1/nodes"
 KUBE_SYSTEM = "/api/v1/namespaces/kube-system"
+UNAUTHORIZED = 401
 
 
 @dataclass(slots=True)
@@ -56,6 +59,9 @@ class ApiReader:
                 self.servers.is_api_foreign = True
                 raise
             except HomelabError as error:
+                if isinstance(error, Refused) and error.status == UNAUTHORIZED and access.certificate_pem:
+                    self.servers.warn(_expired(access))
+                    raise
                 failures[address] = error
                 continue
             answer = Answer("", authority_pem, nodes, uid)
@@ -71,6 +77,12 @@ class ApiReader:
         listed = [(address, url_at(address)) for address in self.config.existing_servers]
         shared = self.config.server_url
         return [*listed, *([(host_in(shared), shared)] if shared else [])]
+
+
+def _expired(access: Access) -> str:
+    """kubectl is refused as well, so this is worth a warning although the run goes on over SSH."""
+    renew = command("kubeconfig", "--output", shlex.quote(str(access.source)))
+    return f"k3s does not accept the kubeconfig {access.source}, whose certificate lasts a year; to renew it: {renew}"
 
 
 def _uid(api: KubernetesApi, url: str) -> str:

@@ -42,6 +42,8 @@ OLDER_MINORS = 3
 """So many minor versions may a member be older than the servers. Source: Kubernetes' version skew policy."""
 BACK_TIMEOUT_S = 300
 """For a VM that has a Node already to become Ready again."""
+REPEATED_S = 30
+"""For a k3s that is refused by its server to log that once more."""
 RESTART_S = 30
 """For a server whose k3s is just restarting, as after etcd had no quorum for a while."""
 REBOOT_S = 90
@@ -147,7 +149,7 @@ class Joining:
             with suppress(NotReady):
                 self._wait(node.name, vm, BACK_TIMEOUT_S, lambda: "", stale_boot_id)
                 return ready
-            timeout_s = 0
+            timeout_s = REPEATED_S
         return ready if self._start_service(plan, vm, node, timeout_s) else ()
 
     def _once_judged(self, node: K3sNode) -> K3sNode:

@@ -17,21 +17,35 @@ from pvelab.guest.doorkeeper import Doorkeeper
 from pvelab.guest.etcd import Etcd
 from pvelab.guest.forwarder import Forwarder
 from pvelab.guest.k3s_cluster import Cluster, Timer
+from pvelab.guest.k3s_files import CERTIFICATE_S
 from pvelab.guest.k3s_tokens import Tokens, ca_hash
 from pvelab.guest.kube_pods import PodController
 from pvelab.network import K3S_PORT
 
 LOCAL_SERVER = f"https://127.0.0.1:{K3S_PORT}"
 _ALWAYS_NAMED = ("127.0.0.1", "10.43.0.1", "kubernetes", "localhost")
+_RENEWED_WITHIN_S = 120 * 86_400.0
+"""Source: k3s' manual, "Certificate"; 90 days before May 2025."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Authorities:
-    """One signs what servers show, another what clients show, such as the administrator."""
+    """One signs what servers show, another what clients show, such as the administrator.
+
+    TLS goes by the real time. So `ends` has, by serial number, when each of the administrator's ends in the lab's time.
+    """
 
     server: Authority
     client: Authority
-    admin: Issued
+    admin: Issued = field(init=False)
+    ends: dict[int, float] = field(default_factory=dict)
+
+    def renew(self, now: float) -> float:
+        """Issue the administrator's certificate anew if it ends soon, as k3s does at its start; returns its end."""
+        if max(self.ends.values(), default=now) - now < _RENEWED_WITHIN_S:
+            self.admin = self.client.issue_client(_name("system:masters", "system:admin"))
+            self.ends[self.admin.serial] = now + CERTIFICATE_S
+        return max(self.ends.values())
 
     def kubeconfig(self, server: str, token: str = "") -> bytes:
         """The administrator's configuration for a server, as k3s writes it, or one with a token instead."""
@@ -49,7 +63,9 @@ class Authorities:
 def new_authorities(now: float) -> Authorities:
     """The authorities of a cluster that is founded now (Unix time)."""
     server, client = (Authority(_name("", f"k3s-{kind}-ca@{int(now)}")) for kind in ("server", "client"))
-    return Authorities(server, client, client.issue_client(_name("system:masters", "system:admin")))
+    authorities = Authorities(server, client)
+    authorities.renew(now)
+    return authorities
 
 
 def _name(organization: str, name: str) -> x509.Name:
@@ -63,18 +79,24 @@ def _base64(pem: bytes) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A k3s server that answers on 6443, with the certificate it shows and the CA of the clients it knows.
+    """A k3s server that answers on 6443, with the certificate it shows and the authorities of its cluster.
 
     `names` are the addresses and names that stand in the certificate; `now` is the machine's own idea of the time.
+    `valid_until` is the end of the certificates that it has had since its start.
     """
 
     cluster: Cluster
     node_name: str
     address: str
     certificate: Issued
-    client_ca_pem: bytes
+    authorities: Authorities
     names: tuple[str, ...]
     now: Callable[[], float]
+    valid_until: float
+
+    def accepts(self, serial: int) -> bool:
+        """Is the client's certificate with this serial number still valid?"""
+        return self.now() <= self.authorities.ends.get(serial, 0)
 
     @property
     def is_serving(self) -> bool:
@@ -165,8 +187,8 @@ class Clusters:
         authorities = self.authorities[cluster.tokens.ca_hash]
         names = tuple(dict.fromkeys((*_ALWAYS_NAMED, address, node_name, *sans)))
         certificate = authorities.server.issue(_name("k3s", "k3s"), names)
-        client_ca_pem = authorities.client.certificate_pem
-        endpoint = Endpoint(cluster, node_name, address, certificate, client_ca_pem, names, now)
+        valid_until = authorities.renew(self.timer.now())
+        endpoint = Endpoint(cluster, node_name, address, certificate, authorities, names, now, valid_until)
         self.endpoints[address] = endpoint
         self._open(Door(address, K3S_PORT, lambda at, port: self.serve(endpoint, at, port)))
 

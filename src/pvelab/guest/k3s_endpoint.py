@@ -135,7 +135,8 @@ class K3sServing:
     async def _ask_kubernetes(self, endpoint: Endpoint, request: web.Request) -> Reply:
         certificate = request.transport.get_extra_info("peercert") if request.transport else None
         token = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        if not certificate and token not in endpoint.cluster.admin_tokens:
+        is_known = certificate and endpoint.accepts(int(certificate["serialNumber"], 16))
+        if not is_known and token not in endpoint.cluster.admin_tokens:
             return unauthorized()
         if endpoint.is_cast_out:
             return _refusal(500, "", ETCD_STOPPED)
@@ -151,7 +152,8 @@ class K3sServing:
         return _json(*answer(endpoint.cluster, asked))
 
     def _context(self, endpoint: Endpoint) -> ssl.SSLContext:
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cadata=endpoint.client_ca_pem.decode())
+        client_ca = endpoint.authorities.client.certificate_pem.decode()
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cadata=client_ca)
         context.verify_mode = ssl.CERT_OPTIONAL
         self.folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="k3s-", dir=self.folder) as place:

@@ -19,6 +19,8 @@ _ARCHIVES = (".tar", ".tar.gz", ".tar.lz4", ".tar.zst", ".tgz", ".tbz", ".tzst")
 NODE_PASSWORD = "/etc/rancher/node/password"
 _ETCD, _SQLITE = "etcd/member/snap/db", "state.db"
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
+CERTIFICATE_S = 365 * 86_400.0
+"""How long the certificates of k3s are valid, but for those of its authorities."""
 
 
 def log_line(now: float, level: str, message: str) -> str:
@@ -62,6 +64,11 @@ class K3sFiles:
     def has_certificate(self) -> bool:
         """Did this node join before, so that it can prove who it is without a token?"""
         return self.files.is_file(f"{self.data_dir}/agent/client-kubelet.crt")
+
+    def has_valid_certificate(self, now: float) -> bool:
+        """The same, unless its last start was so long ago that its certificate has expired."""
+        words = self.files.read(f"{self.data_dir}/agent/client-kubelet.crt").split() if self.has_certificate else []
+        return bool(words) and words[-1].isdigit() and now <= int(words[-1])
 
     @property
     def server_ca(self) -> bytes:
@@ -128,7 +135,7 @@ class K3sFiles:
         etcd = f"{self.data_dir}/server/db/etcd"
         self.files.rename(etcd, f"{etcd}-old-{int(now)}")
 
-    def keep_server(self, cluster: Cluster, kubeconfig_mode: int, kubeconfig: bytes) -> None:
+    def keep_server(self, cluster: Cluster) -> None:
         """Write what a server has once it belongs to a cluster."""
         server = f"{self.data_dir}/server"
         tokens = cluster.tokens
@@ -144,12 +151,16 @@ class K3sFiles:
         for folder in (server, f"{server}/db"):
             if self.files.is_folder(folder):
                 self.files.change(folder, mode=0o700)
-        self.files.provide(KUBECONFIG, kubeconfig, mode=kubeconfig_mode)
+
+    def keep_kubeconfig(self, kubeconfig: bytes, mode: int) -> None:
+        """A server writes that of the administrator at each start."""
+        self.files.provide(KUBECONFIG, kubeconfig, mode=mode)
 
     def keep_agent(self, cluster: Cluster) -> None:
         """Write what a node has once it got its configuration."""
         agent = f"{self.data_dir}/agent"
-        self.files.provide(f"{agent}/client-kubelet.crt", b"pvelab stand-in for a certificate\n", mode=0o600)
+        certificate = f"pvelab stand-in for a certificate, valid until {cluster.timer.now() + CERTIFICATE_S:.0f}\n"
+        self.files.provide(f"{agent}/client-kubelet.crt", certificate.encode(), mode=0o600)
         self.files.provide(f"{agent}/server-ca.crt", cluster.ca_pem, mode=0o644)
         addresses = [f"{address}:6443" for address in sorted(cluster.servers)]
         state = {"ServerURL": f"https://{addresses[0]}" if addresses else "", "ServerAddresses": addresses}

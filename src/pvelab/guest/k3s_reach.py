@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
 
 PEER_PORT = 2380
-CERTIFICATE_S = 365 * 86_400.0
-"""How long what a server shows is valid; it begins when its cluster was founded."""
 _TIMEOUT = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
 
 
@@ -53,8 +51,7 @@ def has_peers(guest: GuestMachine, cluster: Cluster) -> bool:
 
 def _mistrust(guest: GuestMachine, endpoint: Endpoint, host: str) -> str:
     """What is wrong with the certificate that a server shows to this machine; empty if nothing is."""
-    now, begins = guest.now(), endpoint.cluster.founded_at
-    ends = begins + CERTIFICATE_S
+    now, begins, ends = guest.now(), endpoint.cluster.founded_at, endpoint.valid_until
     if not begins <= now <= ends:
         limit = f"before {timestamp(begins)}" if now < begins else f"after {timestamp(ends)}"
         return f"certificate has expired or is not yet valid: current time {timestamp(now)} is {limit}"

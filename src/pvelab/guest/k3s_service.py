@@ -238,7 +238,8 @@ class AgentProgram:
         """Ask for the configuration, and again later where it is refused."""
         try:
             url, cluster = self._first_reached()
-            is_known = self.files.has_certificate and cluster.store.find("nodes", self.settings.node_name)
+            is_valid = self.files.has_valid_certificate(cluster.timer.now())
+            is_known = is_valid and cluster.store.find("nodes", self.settings.node_name)
             (cluster.admit_node if is_known else cluster.admit_agent)(self.request(url))
         except Refused as refused:
             self.refused(refused, partial(self._ask))
@@ -470,7 +471,7 @@ class ServerProgram(AgentProgram):
         return self.settings.token.rpartition(":")[2]
 
     def _belong(self, cluster: Cluster) -> None:
-        self.files.keep_server(cluster, self.settings.kubeconfig_mode, self._clusters.kubeconfig(cluster))
+        self.files.keep_server(cluster)
         self._come_up(cluster)
 
     def _removed(self, member: Member) -> None:
@@ -506,6 +507,7 @@ class ServerProgram(AgentProgram):
         self._is_up = True
         name, sans = self.settings.node_name, self.settings.tls_sans
         self._clusters.open(cluster, name, self.address, sans, self.run.guest.now)
+        self.files.keep_kubeconfig(self._clusters.kubeconfig(cluster), self.settings.kubeconfig_mode)
         self._take_part(cluster)
 
     @property

@@ -95,6 +95,8 @@ async def _connect(guest: GuestMachine, process: Process, patience_s: float) -> 
         raise Complaint(
             "The connection to the server 127.0.0.1:6443 was refused - did you specify the right host or port?"
         )
+    if endpoint.now() > endpoint.valid_until:
+        raise Complaint("error: You must be logged in to the server (Unauthorized)")
     if endpoint.is_cast_out:
         raise Complaint(f"Error from server: {ETCD_STOPPED}")
     if not endpoint.is_available:
