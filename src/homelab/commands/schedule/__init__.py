@@ -41,9 +41,8 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
             code = show(env_file, report)
         else:
             code = ExitCode.PARTLY
-        for other in dict.fromkeys(one.env_file for one in _entries() if not one.reads(env_file)):
-            if other:
-                report.say(f"Another .env has its own schedule: {command('--env', as_typed(other), 'schedule --show')}")
+        for other in _for_other_files(env_file, "--show"):
+            report.say(f"Another .env has its own schedule: {other}")
         return code
 
     return exit_code_of(lambda: parse_arguments(argv, prog), work)
@@ -60,6 +59,12 @@ def _entries() -> list[Entry]:
 
 def _may_read(entries: Sequence[Entry], env_file: Path | None) -> list[Entry]:
     return [one for one in entries if one.may_read(env_file)]
+
+
+def _for_other_files(env_file: Path | None, option: str) -> list[str]:
+    """The command `schedule OPTION` for each other `.env` that has a schedule."""
+    others = dict.fromkeys(one.env_file for one in _entries() if one.env_file and not one.reads(env_file))
+    return [command("--env", as_typed(other), "schedule", option) for other in others]
 
 
 def install(env_file: Path | None, via: Via, report: Report) -> bool:
@@ -165,8 +170,7 @@ def _remaining(env_file: Path | None) -> Iterator[Problem]:
         yield Problem("a launch daemon still runs homelab", "only root can remove it", launchd.removal(daemon))
     for unit in _may_read(timer.entries(), env_file):
         yield Problem(f"{unit.name}.service may still run homelab", "", timer.removal(unit.name))
-    if env_file is None and (others := [one.env_file for one in _entries() if one.env_file]):
-        cure = command("--env", as_typed(others[0]), "schedule --off")
+    if env_file is None and (cure := "; or ".join(_for_other_files(None, "--off"))):
         yield Problem("nothing was removed", "there is no .env here that says which schedule is meant", cure)
 
 

@@ -118,12 +118,12 @@ def description(entry: Entry) -> list[str]:
         return []
     shown = _systemctl("show", timer.name, "--property=ActiveState,NextElapseUSecRealtime")
     state = dict(line.split("=", 1) for line in shown.splitlines())
-    if state["ActiveState"] != "active":
+    if state.get("ActiveState") != "active":
         raise HomelabError(f"{timer} is there, but the timer is off", "", command("schedule"))
     is_usual = EVERY_30_MINUTES in _read(timer)
     lines = [
         f"homelab runs {'every 30 minutes' if is_usual else f'as {timer} says'}, "
-        f"next: {state['NextElapseUSecRealtime'] or 'now'}",
+        f"next: {state.get('NextElapseUSecRealtime') or 'now'}",
         f"The last run: systemctl --user status {service.name}",
     ]
     if entry.env_file is None:
