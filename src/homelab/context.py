@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from homelab.clock import Clock, InterruptibleClock, start_thread
@@ -24,7 +24,7 @@ from homelab.remote.ssh import Shells
 from homelab.remote.ssh_config import SshSettings
 from homelab.report import News, Report
 from homelab.run_marker import RunMarker
-from homelab.settings import Config, Secret, Via
+from homelab.settings import Config, Request, Secret, Via
 from homelab.state.folder import (
     Cluster,
     find_folder,
@@ -69,6 +69,11 @@ class Context:
     @property
     def is_dry_run(self) -> bool:
         return self.journal.is_read_only
+
+    def asking(self, request: Request) -> Context:
+        """The same for a run that does what `request` asks with the VMs in its `replaced`, and leaves others alone."""
+        request = request._replace(is_unattended=self.config.request.is_unattended, only=request.replaced)
+        return replace(self, config=replace(self.config, request=request))
 
 
 @contextmanager

@@ -85,6 +85,10 @@ def tell_end(env_file: Path | None, report: Report, code: int, now: float) -> No
 def run(context: Context) -> int:
     """Bring every node to its wanted state and say what came of it; returns the exit code."""
     bring_up(context)
+    if context.report.hanging:
+        from homelab.commands import hanging
+
+        hanging.offer_rebuilds(context)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
         from homelab.commands import renew
 

@@ -86,6 +86,8 @@ class Report:
     news: News | None = None
     resumed_by: str = ""
     """The command that goes on with this work if it is interrupted; empty: the same run."""
+    hanging: dict[str, Problem] = field(default_factory=dict)
+    """By node, the VMs that seem to hang, and that a new system may cure."""
     _plan: Plan | None = None
     _outcomes: list[Outcome] = field(default_factory=list)
     _warnings: list[str] = field(default_factory=list)
@@ -327,6 +329,11 @@ class Report:
         """Drop all outcomes but changes, since all nodes are examined again."""
         with self._lock:
             self._outcomes = [outcome for outcome in self._outcomes if outcome.status is Status.CHANGED]
+
+    def drop_failures(self, node: str) -> None:
+        """For a node that is worked on again."""
+        with self._lock:
+            self._outcomes = [one for one in self._outcomes if one.node != node or one.status is not Status.FAILED]
 
     @property
     def _has_results(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 from homelab import cli
 from homelab import main as run
@@ -101,7 +100,7 @@ def renew_one_that_is_due(context: Context) -> None:
 def _find(context: Context, k3s: K3sManager, named: frozenset[int]) -> tuple[Plan, list[Step]]:
     """What the VMs with these numbers get, or all of them, in order, and the plan that this is from."""
     wanted = named or frozenset(node.number for node in context.config.nodes_in_run)
-    looking = _asking(context, Request(replaced=wanted, unnamed=wanted - named))
+    looking = context.asking(Request(replaced=wanted, unnamed=wanted - named))
     images = ImageManager(looking)
     plan = run.planned(looking, VMHealthChecker(looking, k3s), images)
     newest = images.newest()
@@ -110,12 +109,6 @@ def _find(context: Context, k3s: K3sManager, named: frozenset[int]) -> tuple[Pla
         for node in plan.nodes
     ]
     return plan, in_order(steps, plan.k3s)
-
-
-def _asking(context: Context, request: Request) -> Context:
-    """The same for a run that does with the VMs in `request.replaced` what that asks for, and leaves others alone."""
-    request = request._replace(is_unattended=context.config.request.is_unattended, only=request.replaced)
-    return replace(context, config=replace(context.config, request=request))
 
 
 def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
@@ -164,14 +157,14 @@ def _renew_one(context: Context, step: Step) -> None:
     """Run for this VM alone; a second time if its data is to move first, or an earlier run had got nowhere."""
     one, nobody = frozenset({step.node.config.number}), frozenset[int]()
     if begun := step.node.facts.past.rebuild:
-        now = run.bring_up(_asking(context, Request(replaced=one))).get(step.node.name)
+        now = run.bring_up(context.asking(Request(replaced=one))).get(step.node.name)
         if now is None or now.config.volume(begun.drive) != begun.volume:
             return
     if step.moves_data:
-        run.bring_up(_asking(context, Request(replaced=one, moved=one)))
+        run.bring_up(context.asking(Request(replaced=one, moved=one)))
     if not context.report.has_failed(step.node.name):
         patched = one if step.work is Work.UPDATES else nobody
-        run.bring_up(_asking(context, Request(replaced=one, patched=patched, unnamed=nobody if step.is_named else one)))
+        run.bring_up(context.asking(Request(replaced=one, patched=patched, unnamed=nobody if step.is_named else one)))
 
 
 def _wait_for_cluster(

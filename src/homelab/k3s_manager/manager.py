@@ -28,6 +28,7 @@ from homelab.model import (
     TAG_AGENT,
     TAG_SERVER,
     TAG_UNFINISHED,
+    Action,
     DeletionRisks,
     K3sFacts,
     K3sNode,
@@ -474,6 +475,11 @@ class K3sManager:
     def give_up(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts, error: HomelabError) -> tuple[Outcome, ...]:
         """Say why the VM is no member, and let other VMs and runs go on without it."""
         vm_notes.release_claim(self._context, vm)
+        hanging = None if isinstance(error, Interrupted) else self.guests.hanging.get(vm.config.uuid)
+        if hanging and facts.problem:  # k3s may not answer because this is its server
+            error = hanging
+        if error is hanging and (plan.was_running or plan.action is Action.START):  # else it has a new system already
+            self._context.report.hanging[plan.name] = error.problem
         what, name = error.what, plan.config.vm_name
         if vm.config.uuid not in self._members_seen:
             self._joining.pass_role_on(plan, vm)

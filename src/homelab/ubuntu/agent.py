@@ -13,6 +13,15 @@ def has_agent_enabled(vm: VmFacts) -> bool:
     return "1" in (option.get(""), option.get("enabled"))
 
 
+def does_agent_answer(pve: Proxmox, vm: VmFacts) -> bool:
+    """True proves that the VM's system is alive; False proves nothing."""
+    try:
+        pve.agent_interfaces(vm.node, vm.vmid)
+    except HomelabError:
+        return False
+    return True
+
+
 def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
     """Is the guest agent missing in a VM that homelab manages and that has the agent enabled?
 

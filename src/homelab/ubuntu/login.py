@@ -20,6 +20,7 @@ from homelab.errors import (
     HomelabError,
     Misunderstood,
     NodeFailed,
+    Problem,
     Refused,
     TimedOut,
     Undecided,
@@ -36,13 +37,14 @@ from homelab.settings import NodeConfig
 from homelab.state import notes
 from homelab.state.known import GuestKeys, TrustStore
 from homelab.ubuntu.address import address_of, link_local_address, net0_mac
-from homelab.ubuntu.agent import lacks_agent
+from homelab.ubuntu.agent import does_agent_answer, lacks_agent
 
 logger = logging.getLogger(__name__)
 
 HOST_KEY = "/etc/ssh/ssh_host_ed25519_key.pub"
 INSTALL_AGENT = "install and start qemu-guest-agent in the VM"
 NO_ADDRESS = "it has no address"
+NO_WAY = "is there a way from this machine to its network (VLAN, guest Wi-Fi, VPN)? else "
 SWITCH_TIMEOUT_S = 3600
 """How long k3s may stand still while its data gets a disk of its own."""
 NEW_KEY = "~/.ssh/id_ed25519.pub"
@@ -53,6 +55,14 @@ BOOTING_S = 900
 """A VM that has been up for less than this may still be in its first boot, on a slow disk."""
 CONNECTION_ERRORS = (Unreachable, Undecided, TimedOut)
 """Expected while a VM boots: the connection is tried again."""
+
+
+class UnknownKey(NodeFailed):
+    """Neither this machine nor the VM's notes have its SSH host key."""
+
+
+class Hanging(NodeFailed):
+    """The VM runs, and neither its SSH nor its guest agent answers."""
 
 
 def is_new(vm: VmFacts) -> bool:
@@ -89,6 +99,8 @@ class Guests:
         self.keys = GuestKeys(context.folder, context.is_dry_run)
         self.found_late: set[str] = set()
         """The system UUIDs of VMs that have found their data disk only in this run."""
+        self.hanging: dict[str, Hanging] = {}
+        """The VMs that gave no sign of life at the last attempt to log in, by system UUID."""
         self._mount_data = mount_data
         self._shells: dict[str, Shell] = {}
         self._noted: dict[str, str] = {}
@@ -105,10 +117,11 @@ class Guests:
         if known := self._shells.get(notes.system_id(vm.config)):
             return known
         self.say(f"{vm.config.name}: waiting for the VM to answer over SSH")
+        self.hanging.pop(vm.config.uuid, None)
         timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
         address = vm_spec.own_address(node, vm.config) or self._address(node, vm, timeout_s)
-        trust = self._trust(vm, timeout_s)
-        shell = self.shells.guest(address, self.config.ssh.guest_port, self._user(vm), trust)
+        trust = self._trust(vm, address, timeout_s)
+        shell = self._shell_at(vm, address, trust)
 
         failure: HomelabError | None = None
 
@@ -128,9 +141,8 @@ class Guests:
         except TimedOut as error:
             if isinstance(failure, LoginRefused):
                 raise _not_let_in(self.pve, vm, failure) from error
-            hint = "is there a way from this machine to its network (VLAN, guest Wi-Fi, VPN)? else "
-            hint = hint if isinstance(failure, NoAnswer) else ""
-            raise _not_responding(vm, f"{error.what}, {error.why}", hint) from error
+            hint = NO_WAY if isinstance(failure, NoAnswer) else ""
+            raise self._not_responding(vm, f"{error.what}, {error.why}", hint) from error
         if drive_of(vm.config) and not self.is_read_only:  # until it is mounted, k3s seems to be gone from the VM
             shell = self._with_data(vm, shell)
         self._shells[notes.system_id(vm.config)] = shell
@@ -181,8 +193,9 @@ class Guests:
             raise
         except HomelabError as error:
             jump_error = error
-            timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, 0)
-            if timeout_s:
+            booting_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, 0)
+            timeout_s = timeout_s if isinstance(error, UnknownKey) else booting_s  # before it is said to hang
+            if booting_s:
                 self.note(f"{vm.config.name}: waiting for its guest agent to tell its address, since {error}")
 
         refused: LoginRefused | None = None
@@ -216,7 +229,11 @@ class Guests:
                     f"an address of its own, or {node.key('NETWORK_IFACES')} to the VNet of a VLAN, and make it anew; "
                 )
                 why = f"{error.what}, {error.why}"
-                raise _not_responding(vm, why, hint if NO_ADDRESS in error.why else "") from error
+                if NO_ADDRESS in why:
+                    raise NodeFailed(*_no_response(vm, why, hint)) from error
+                raise self._not_responding(vm, why) from error
+            if isinstance(jump_error, UnknownKey):
+                self._require_sign_of_life(vm, link_local_address(vm.config))
             raise NodeFailed(
                 f"{vm.title}: its address cannot be found",
                 f"the VM gets it by DHCP, no guest agent tells it, and {jump_error}",
@@ -236,9 +253,35 @@ class Guests:
         trust = self._known_key(vm)
         if trust is None:
             cure = f"{_trusting_next_key(self.pve, vm)}{INSTALL_AGENT}"
-            raise NodeFailed("this machine does not know its SSH host key yet", "", cure)
-        node = self.pve.jump_host(vm.node, address.partition("%")[2])
-        return self.shells.guest(address, self.config.ssh.guest_port, self._user(vm), trust, node), trust
+            raise UnknownKey("this machine does not know its SSH host key yet", "", cure)
+        return self._shell_at(vm, address, trust), trust
+
+    def _shell_at(self, vm: VmFacts, address: str, trust: PinnedKey | LearnOnce) -> Shell:
+        """Through the VM's node for a link-local address; raises HomelabError if that does not lead there."""
+        bridge = address.partition("%")[2]
+        node = self.pve.jump_host(vm.node, bridge) if bridge else None
+        return self.shells.guest(address, self.config.ssh.guest_port, self._user(vm), trust, node)
+
+    def _require_sign_of_life(self, vm: VmFacts, address: str) -> None:
+        """For a VM whose host key is not known: raise NodeFailed if it does not show any. Nothing logs in."""
+        try:
+            shell = self._shell_at(vm, address, PinnedKey(()))
+        except HomelabError:
+            return
+        try:
+            shell.run(LIST_INTERFACES)
+        except ChangedIdentity:
+            return
+        except CONNECTION_ERRORS as error:
+            raise self._not_responding(vm, str(error), NO_WAY if isinstance(error, NoAnswer) else "") from error
+
+    def _not_responding(self, vm: VmFacts, why: str, hint: str = "") -> NodeFailed:
+        """The error for a VM whose SSH does not answer: Hanging, unless its guest agent does."""
+        problem = _no_response(vm, why, hint)
+        if does_agent_answer(self.pve, vm):
+            return NodeFailed(*problem)
+        self.hanging[vm.config.uuid] = Hanging(*problem)
+        return self.hanging[vm.config.uuid]
 
     def _user(self, vm: VmFacts) -> str:
         """The user that homelab made the VM with, whatever `.env` says by now."""
@@ -321,7 +364,7 @@ class Guests:
                 raise
         self._noted[system] = text
 
-    def _trust(self, vm: VmFacts, timeout_s: float) -> PinnedKey | LearnOnce:
+    def _trust(self, vm: VmFacts, address: str, timeout_s: float) -> PinnedKey | LearnOnce:
         """The host key to accept: read through the guest agent, else the one stored by an earlier login, or any.
 
         Raises NodeFailed if there is neither.
@@ -331,6 +374,7 @@ class Guests:
             key = self._key_by_agent(vm, 0 if known else timeout_s)
         except TimedOut as error:
             if known is None:
+                self._require_sign_of_life(vm, address)
                 raise _unchecked(self.pve, vm, f"the guest agent does not give it: {error.why}") from error
             return known
         self.keys.keep(notes.system_id(vm.config), str(key))
@@ -422,10 +466,10 @@ def _not_let_in(pve: Proxmox, vm: VmFacts, refused: LoginRefused) -> NodeFailed:
     return NodeFailed(f"{vm.title} does not let this machine log in", refused.why, cure)
 
 
-def _not_responding(vm: VmFacts, why: str, hint: str = "") -> NodeFailed:
+def _no_response(vm: VmFacts, why: str, hint: str) -> Problem:
     is_young = vm.status.uptime_s < BOOTING_S
     booting = "it may still be booting: the same command again in some minutes; if it stays so: " if is_young else ""
-    return NodeFailed(
+    return Problem(
         f"{vm.title} is running, not responding",
         why,
         f"{booting}{hint}look at its console: qm terminal {vm.vmid} on {vm.node}; to make it anew: "
