@@ -93,6 +93,12 @@ def is_restored(config: VmConfig) -> bool:
     return drive_of(config) is not None and "" not in (before, now) and before != now
 
 
+def came_back(config: VmConfig, known: DataDisk, restored_at: float | None) -> bool:
+    """Is the VM from a backup or snapshot, with or without its data disk? For the arguments see `trouble`."""
+    has_other_generation = "" not in (known.generation, config.generation) and known.generation != config.generation
+    return has_other_generation or (restored_at is not None and restored_at > known.since)
+
+
 def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_shared: bool) -> Problem | None:
     """Why the VM's k3s data is not what it was; None if it is. `known` is the disk on which it was last seen.
 
@@ -100,25 +106,40 @@ def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_share
     members of etcd. Old data under the name of a living one costs writes that the cluster has confirmed.
     """
     config = vm.config
-    since = notes.stamp(known.since)
+    since, replace = notes.stamp(known.since), command(f"--replace {config.name}")
     restored = f"the VM came back from a backup or snapshot{f' at {notes.stamp(restored_at)}' if restored_at else ''}"
+    stay = _staying(vm, is_shared=is_shared)
     if is_restored(config):
-        replace = command(f"--replace {config.name}")
-        cure = f"to go on with it, on {vm.node}: qm start {vm.vmid}; or on a new system: {replace}"
-        if is_shared:
-            cure = f"do not start its k3s, which would undo writes of the cluster; to have it join anew: {replace}"
+        cure = f"{stay}; or, for a fresh Ubuntu with that data: {replace}"
         return Problem("it has old k3s data", f"{restored}; its data disk was in use since {since}", cure)
     if drive_of(config):
         return None
+    is_older = came_back(config, known, restored_at)
     if slot := next((drive.key for drive in config.drives if drive.volume == known.volume), ""):
         why = f"{known.volume} has its k3s data since {since}"
-        why += f"; {restored}, with older data" if restored_at else ""
         what, plug = "unplugged", f"qm set {vm.vmid} --{free_slot(config)} {known.volume},{OPTIONS}"
         if not slot.startswith("unused"):  # as Proxmox' web interface attaches an unused disk
             what, plug = f"plugged in as {slot} without its serial", f"qm set {vm.vmid} --delete {slot}; {plug}"
-        return Problem(f"its data disk is {what}", why, f"on {vm.node}, while it is off: {plug}")
-    return Problem(
-        "it has lost its data disk",
-        f"{known.volume}, in use since {since}, is not in its configuration any more",
-        f"restore the VM from a backup; or, to do without that data: {command(f'--force-replace {config.name}')}",
+        if not is_older:
+            return Problem(f"its data disk is {what}", why, f"on {vm.node}, while it is off: {plug}")
+        off = f"qm shutdown {vm.vmid}; " if vm.is_running else ""
+        cure = f"{stay}; or, for a fresh Ubuntu with the newer data, on {vm.node}: {off}{plug}; then: {replace}"
+        return Problem(f"its data disk is {what}", f"{why}; {restored}, with older data", cure)
+    why = f"{known.volume}, in use since {since}, is not in its configuration any more"
+    if is_older:
+        return Problem("it has lost its data disk", f"{why}; {restored}, with older data", stay)
+    cure = f"restore the VM from a backup; or, to do without that data: {command(f'--force-replace {config.name}')}"
+    return Problem("it has lost its data disk", why, cure)
+
+
+def _staying(vm: VmFacts, *, is_shared: bool) -> str:
+    """How to go on with the system and the data of a backup or snapshot. `data-disk` notes what is in use then."""
+    name = vm.config.name.lower()
+    steps = [] if vm.is_running else [f"on {vm.node}: qm start {vm.vmid}"]
+    steps.append(f"run: {command(f'data-disk {name}')}")
+    if not is_shared:
+        return f"to keep it as it is now, {'; then '.join(steps)}"
+    return (
+        "do not start its k3s as the member that it was, which would undo writes of the cluster; to keep it as it is "
+        f"now, have it join anew: kubectl delete node {name}; then {'; then '.join(steps)}"
     )

@@ -14,6 +14,8 @@ RESTARTS = re.compile(r"restart counter is at (\d+)")
 """What systemd says before it starts k3s again, 5 s after its end."""
 SETTLED = re.compile(r"^(?:Started|Stopped) k3s(?:-agent)?\..*$", re.MULTILINE)
 """What systemd says once k3s is up, or was stopped on purpose."""
+REJOINS = "tombstone file has been detected, removing"
+"""What a server says that etcd has taken out, when it joins anew: what it said before is over."""
 AT_EVERY_START = 3
 """After so many restarts k3s does not end by chance."""
 HARMLESS = ("panic: unreachable", "panic: context canceled")
@@ -236,6 +238,7 @@ def diagnose(name: str, journal: str) -> Problem | None:
 
 def latest_error(journal: str) -> tuple[KnownError, str] | None:
     """The latest known error in the log, with its line."""
+    journal = journal.rpartition(REJOINS)[2]
     since_it_ran = SETTLED.split(journal)[-1]
     is_ending = any(int(number) >= AT_EVERY_START for number in RESTARTS.findall(since_it_ran))
     errors = [error for error in KNOWN_ERRORS if is_ending or not error.is_crash]

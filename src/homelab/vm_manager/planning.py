@@ -415,8 +415,12 @@ def _plan_undo(node: NodeFacts) -> NodePlan:
 def _plan_move(node: NodeFacts) -> NodePlan:
     """Move the k3s data of a VM that runs to a disk of its own, while it goes on."""
     result = "gets no data disk"
+    if node.verdict is Verdict.UNKNOWN and not node.found.is_running:  # it may not be safe to just start it
+        return _not_replaced(node, node.reason, node.cure, result)
     if is_in_use(node.found.config):
-        return NodePlan(node, Action.KEEP, "its k3s data is on a disk of its own already", note="it has a data disk")
+        reason = "its k3s data is on a disk of its own already"
+        is_to_join = node.verdict is Verdict.JOINING
+        return NodePlan(node, Action.KEEP, node.reason if is_to_join else reason, note="it has a data disk")
     if not node.found.is_running:
         return _not_replaced(node, node.reason, f"{starting(node.found)}; then run this again", result)
     if not node.is_changeable:
