@@ -7,7 +7,8 @@ import base64
 import json
 import ssl
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from dataclasses import dataclass
 from email.utils import formatdate
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from pvelab.guest.k3s_cluster import ETCD_STOPPED
-from pvelab.guest.kube_api import HEALTH, Request, answer, status_document
+from pvelab.guest.kube_api import HEALTH, Request, answer, status_document, watch
 from pvelab.guest.kube_objects import Document, KubeError
 
 if TYPE_CHECKING:
@@ -38,11 +39,12 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An HTTP answer."""
+    """An HTTP answer; that to a watch has `events` in place of a body."""
 
     status: int
     kind: str
     body: bytes
+    events: AsyncGenerator[Document] | None = None
 
 
 def ask_k3s(endpoint: Endpoint, path: str, login: str = "", *, is_local: bool) -> Reply | None:
@@ -106,12 +108,14 @@ class K3sServing:
     async def __call__(self, endpoint: Endpoint, address: str, port: int) -> Listener:
         """Answer over HTTPS. Raises OSError when the address is taken or not ours."""
 
-        async def handle(request: web.Request) -> web.Response:
+        async def handle(request: web.Request) -> web.StreamResponse:
             login = _login(request.headers.get("Authorization", ""))
             reply = ask_k3s(endpoint, request.path, login, is_local=request.remote == address)
             if reply is None:
                 reply = await self._ask_kubernetes(endpoint, request)
                 self.record(Served(endpoint.node_name, request.method, request.path, reply.status))
+            if reply.events:
+                return await _streamed(request, reply.kind, reply.events)
             return web.Response(status=reply.status, body=reply.body, headers={"Content-Type": reply.kind})
 
         async def sign(_request: web.Request, response: web.StreamResponse) -> None:
@@ -149,6 +153,8 @@ class K3sServing:
         asked = Request(
             request.method, request.path, request.query, request.headers.get("Accept", ""), kind, await request.read()
         )
+        if events := watch(endpoint.cluster, asked):
+            return Reply(200, "application/json", b"", events)
         return _json(*answer(endpoint.cluster, asked))
 
     def _context(self, endpoint: Endpoint) -> ssl.SSLContext:
@@ -159,6 +165,16 @@ class K3sServing:
         with tempfile.TemporaryDirectory(prefix="k3s-", dir=self.folder) as place:
             context.load_cert_chain(*endpoint.certificate.write(Path(place), "serving"))
         return context
+
+
+async def _streamed(request: web.Request, kind: str, events: AsyncGenerator[Document]) -> web.StreamResponse:
+    """Send each event as a line, until the client goes."""
+    response = web.StreamResponse(headers={"Content-Type": kind})
+    await response.prepare(request)
+    async with aclosing(events):
+        async for event in events:
+            await response.write(_json(200, event).body)
+    return response
 
 
 def _login(header: str) -> str:

@@ -1,14 +1,14 @@
-"""The Kubernetes API of a cluster: what homelab reads, and what a person's kubectl needs to see and empty nodes."""
+"""The Kubernetes API of a cluster: what homelab reads, and what a person's kubectl needs for nodes and a first app."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from pvelab.guest import kube_nodes, kube_pods
+from pvelab.guest import kube_apps, kube_nodes, kube_pods, kube_watch
 from pvelab.guest.kube_objects import DEFINITIONS, KINDS, Document, Kind, KubeError
 from pvelab.guest.kube_table import table_document
 
@@ -42,9 +42,19 @@ def answer(cluster: Cluster, request: Request) -> tuple[int, Document]:
     """HTTP status and document; every refusal is a Status object."""
     try:
         told = None if _PATH.fullmatch(request.path) else _discovery(cluster).get(request.path)
-        return 200, told or _answered(cluster, request)
+        return 201 if request.method == "POST" else 200, told or _answered(cluster, request)
     except KubeError as error:
         return error.code, status_document(error)
+
+
+def watch(cluster: Cluster, request: Request) -> AsyncGenerator[Document] | None:
+    """The events of a watch, without end; None unless the request watches a kind of kube_apps, after a list."""
+    found, query = _PATH.fullmatch(request.path), request.query
+    is_after_list = query.get("resourceVersion", "").isdecimal() and "sendInitialEvents" not in query
+    if not (found and found["plural"] in kube_apps.CREATED and "watch" in query and is_after_list):
+        return None
+    wanted = kube_watch.Watched(found["plural"], found["namespace"], query.get("fieldSelector", ""))
+    return kube_watch.events(cluster.store, wanted, int(query["resourceVersion"]))
 
 
 def status_document(error: KubeError) -> Document:
@@ -86,6 +96,8 @@ def _answered(cluster: Cluster, request: Request) -> Document:
     match request.method, name, found["eviction"]:
         case "GET", _, None if "watch" not in request.query:
             return _read(cluster, request, kind, name, namespace)
+        case "POST", None, None if kind.plural in kube_apps.CREATED and namespace:
+            return kube_apps.create(cluster, kind, namespace, request.content_type, request.body)
         case "DELETE", str(), None:
             delete(cluster, kind, name, namespace or "")
         case "POST", str(), str() if kind.plural == "pods":

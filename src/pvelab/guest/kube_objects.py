@@ -75,6 +75,7 @@ KINDS = {
         Kind("nodes", "Node", "no", is_namespaced=False),
         Kind("persistentvolumes", "PersistentVolume", "pv", is_namespaced=False),
         Kind("pods", "Pod", "po"),
+        Kind("services", "Service", "svc"),
         Kind("secrets", "Secret", ""),
         Kind("configmaps", "ConfigMap", "cm"),
         Kind("poddisruptionbudgets", "PodDisruptionBudget", "pdb", "policy"),
@@ -119,7 +120,7 @@ class ObjectStore:
     def list(self, plural: str, namespace: str | None = None, selector: str = "") -> list[Document]:
         """Objects by namespace and name, of one namespace or of all. Raises KubeError for an unknown field selector."""
         held = (self._objects[key] for key in sorted(self._objects) if key[0] == plural and namespace in (None, key[1]))
-        return [_copied(one) for one in held if _has_fields(one, selector)]
+        return [_copied(one) for one in held if has_fields(one, selector)]
 
     def serves(self, kind: Kind) -> bool:
         """Does the API know the kind?"""
@@ -223,7 +224,7 @@ def _copied(document: Document) -> Document:
     return duplicate
 
 
-def _has_fields(document: Document, selector: str) -> bool:
+def has_fields(document: Document, selector: str) -> bool:
     """Is the object what a field selector asks for? Raises KubeError (BadRequest) for a field that is not offered."""
     for part in filter(None, selector.split(",")):
         path, _, value = part.partition("=")

@@ -11,8 +11,7 @@ from pvelab.guest.kube_nodes import condition
 from pvelab.guest.kube_objects import Document, value_at
 
 Cells = dict[str, str | int]
-WIDE = frozenset({"Internal-IP", "External-IP", "OS-Image", "Kernel-Version", "Container-Runtime", "Node"})
-"""Columns that only -o wide shows."""
+_WIDE = frozenset({"Internal-IP", "External-IP", "OS-Image", "Kernel-Version", "Container-Runtime", "Node"})
 _ROLE = "node-role.kubernetes.io/"
 _MODES = {"ReadWriteOnce": "RWO", "ReadOnlyMany": "ROX", "ReadWriteMany": "RWX", "ReadWriteOncePod": "RWOP"}
 _MINUTE, _HOUR, _DAY = 60, 3600, 86_400
@@ -26,6 +25,11 @@ _AGES = (
     (math.inf, _DAY, "d", 0, ""),
 )
 """Up to so many seconds, an age has this unit, and the rest of it that one."""
+
+
+def is_wide(plural: str, title: str) -> bool:
+    """Is the column shown only with -o wide?"""
+    return title in _WIDE and plural != "services"
 
 
 def age(created: str, now: float) -> str:
@@ -57,7 +61,7 @@ def table_document(plural: str, documents: Sequence[Document], now: float) -> Do
         "apiVersion": "meta.k8s.io/v1",
         "metadata": {},
         "columnDefinitions": [
-            {"name": title, "type": "string", "format": "", "description": "", "priority": int(title in WIDE)}
+            {"name": title, "type": "string", "format": "", "description": "", "priority": int(is_wide(plural, title))}
             for title in (rows[0] if rows else ())
         ],
         "rows": [
@@ -133,6 +137,20 @@ def _deployment(deployment: Document, created: str) -> Cells:
     return {"Name": deployment["metadata"]["name"]} | cells | {"Age": created}
 
 
+def _service(service: Document, created: str) -> Cells:
+    spec: Document = service["spec"]
+    addresses = ",".join(one["ip"] for one in value_at(service, "status.loadBalancer.ingress") or ())
+    ports = [":".join(str(one[key]) for key in ("port", "nodePort") if key in one) for one in spec["ports"]]
+    return {
+        "Name": service["metadata"]["name"],
+        "Type": spec["type"],
+        "Cluster-IP": spec["clusterIP"],
+        "External-IP": addresses or ("<pending>" if spec["type"] == "LoadBalancer" else "<none>"),
+        "Port(s)": ",".join(f"{port}/{one['protocol']}" for port, one in zip(ports, spec["ports"], strict=True)),
+        "Age": created,
+    }
+
+
 def _namespace(namespace: Document, created: str) -> Cells:
     return {"Name": namespace["metadata"]["name"], "Status": namespace["status"]["phase"], "Age": created}
 
@@ -149,4 +167,5 @@ _COLUMNS: Mapping[str, Callable[[Document, str], Cells]] = {
     "poddisruptionbudgets": _budget,
     "pods": _pod,
     "secrets": _secret,
+    "services": _service,
 }

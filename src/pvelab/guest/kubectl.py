@@ -17,7 +17,7 @@ from pvelab.guest.k3s_cluster import ETCD_STOPPED
 from pvelab.guest.k3s_files import KUBECONFIG
 from pvelab.guest.kube_nodes import parse_taint
 from pvelab.guest.kube_objects import KINDS, Document, Kind, KubeError, value_at
-from pvelab.guest.kube_table import WIDE, cells_of
+from pvelab.guest.kube_table import cells_of, is_wide
 from pvelab.machine import read_options
 
 if TYPE_CHECKING:
@@ -201,7 +201,7 @@ def _indented(text: str) -> str:
 
 def _rows(call: Call, kind: Kind, documents: Sequence[Document]) -> Iterable[list[str]]:
     shown = [cells_of(kind.plural, one, call.guest.clock.now()) for one in documents]
-    titles = [title for title in shown[0] if title not in WIDE or call.options.get("-o", "") == "wide"]
+    titles = [title for title in shown[0] if call.options.get("-o", "") == "wide" or not is_wide(kind.plural, title)]
     rows = [[str(cells[title]) for title in titles] for cells in shown]
     if "-A" in call.options and kind.is_namespaced:
         titles.insert(0, "Namespace")
