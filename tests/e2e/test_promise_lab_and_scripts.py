@@ -115,7 +115,7 @@ def test_every_check_runs_though_one_fails_and_its_exit_code_is_the_end(tmp_path
 
     assert (run.returncode, run.stderr) == (3, "scripts/test: failed: ruff\n")
     calls = (project / "calls").read_text().splitlines()
-    assert [call.split()[1] for call in calls] == ["ruff", "ruff", "mypy", "pytest"]
+    assert [call.split()[1] for call in calls] == ["ruff", "ruff", "mypy", "mypy", "pytest"]
     assert calls[-1].endswith("-k some thing")
 
 
