@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab import help_texts
-from homelab.program import as_called
+from homelab.program import as_called, version
 from homelab.settings import RequestByName, Via
 
 RUN = "run"
@@ -162,9 +162,7 @@ class _ShowVersion(argparse.Action):
     """argparse's own wants the version beforehand, and finding it takes as long as all the rest of --help."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from importlib.metadata import version
-
-        sys.stdout.write(f"homelab {version('homelab')}\n")
+        sys.stdout.write(f"homelab {version()}\n")
         parser.exit()
 
 

@@ -69,6 +69,17 @@ def as_called() -> str:
     return "homelab" if shutil.which("homelab") else f"{shlex.quote(sys.executable)} -m homelab"
 
 
+def version() -> str:
+    """The version in pyproject.toml. In a clone, that of the installed package is out of date after `git pull`."""
+    if IS_CHECKOUT:
+        import tomllib
+
+        return str(tomllib.loads((PROJECT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"])
+    from importlib import metadata
+
+    return metadata.version("homelab")
+
+
 def _script(started: Path) -> str:
     """`homelab` where the shell finds this very script, else its path."""
     if _is_by_runner():

@@ -2,13 +2,14 @@
 
 import subprocess
 import sys
-from importlib.metadata import version
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from e2e.world import vm_on
 
+VERSION = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["version"]
 PROGRAMS = Path(sys.executable).parent
 VIRTUAL_ENV = {"VIRTUAL_ENV": str(PROGRAMS.parent)}
 ACTIVATED = VIRTUAL_ENV | {"PATH": f"{PROGRAMS}:/usr/bin:/bin", "VIRTUAL_ENV_PROMPT": "homelab"}
@@ -42,7 +43,7 @@ def test_usage_and_commands_in_messages_begin_as_the_user_called_it(typed, envir
     if typed.startswith("poetry"):
         (tmp_path / "poetry").symlink_to("/bin/true")
         environment = environment | {"PATH": f"{tmp_path}:/usr/bin:/bin"}
-    assert ended(f"{command} --version", environment, tmp_path).stdout == f"homelab {version('homelab')}\n"
+    assert ended(f"{command} --version", environment, tmp_path).stdout == f"homelab {VERSION}\n"
     assert ended(f"{command} --help", environment, tmp_path).stdout.startswith(f"usage: {typed} [-h]")
     cure = ended(f"{command} --env /dev/null init", environment, tmp_path).stderr.splitlines()[1]
     assert cure == f"  try: edit it; or have another one written: {typed} --env FILE init"
