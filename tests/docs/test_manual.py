@@ -89,7 +89,7 @@ def test_exit_codes_are_those_of_the_tool():
 
 
 @pytest.mark.parametrize(
-    ("page", "target"), [(page, one) for page in PAGES for one in re.findall(r"\]\(([^)]+)\)", PAGES[page])]
+    ("page", "target"), [(page, one) for page in PAGES for one in re.findall(r"\]\((?!https:)([^)]+)\)", PAGES[page])]
 )
 def test_link_leads_somewhere(page, target):
     path, _, anchor = target.partition("#")

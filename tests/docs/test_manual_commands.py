@@ -63,16 +63,36 @@ def test_output_shown_is_that_of_a_run_with_nothing_to_do(environment):
     assert (done.returncode, done.stdout, done.stderr) == (0, shown, "")
 
 
-def test_first_commands_of_the_readme_lead_from_proxmox_alone_to_a_cluster(environment, tmp_path):
-    (first,) = [block for block in BLOCK.findall(README) if block.startswith("homelab init")]
-    first = first.replace("192.168.4.11", "${PVE_IPS%%,*} --yes")
+def test_first_screen_of_the_readme_leads_from_proxmox_alone_to_the_address_of_an_app(environment, tmp_path):
+    screen = README.partition("## Install, run, test")[2].partition("\n## ")[0]
+    install, create, app = BLOCK.findall(screen)
+    (removal,) = re.findall(r"`(kubectl delete .*?)`", screen)
+    # scripts/setup has tests of its own, and needs a package index: here only its link is made
+    program = shutil.which("homelab", path=environment["PATH"])
+    install = install.replace("scripts/setup", f"mkdir -p ~/.local/bin && ln -s {program} ~/.local/bin")
+    install = install.replace("192.168.4.11", "${PVE_IPS%%,*} --yes")
+    lines = f"{install}{create}kubectl get nodes -o wide\n{app}{removal}\nkubectl get service,deployment"
 
-    done = ended(in_lab("bare", "bash", script(tmp_path, first)), environment)
+    done = ended(in_lab("bare", "bash", script(tmp_path, lines)), environment | {"PATH": "/usr/bin:/bin"})
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert "\n  homelab create-cluster\n" in done.stdout
     assert "3 nodes, 3 with their VM running; 6 changed, 0 failed" in done.stdout
-    assert not shutil.which("kubectl") or len(re.findall(r"^k3s-vm-pve\d +Ready", done.stdout, re.MULTILINE)) == 3
+    assert "\nkubectl get nodes\n" in done.stdout
+    if shutil.which("kubectl", path="/usr/bin:/bin"):
+        addresses = re.findall(r"^k3s-vm-pve\d +Ready .*? (127\S+)", done.stdout, re.MULTILINE)
+        assert len(addresses) == 3
+        assert f'"hello" successfully rolled out\nhttp://{min(addresses)}:8080\n' in done.stdout
+        assert done.stderr.endswith("No resources found in default namespace.\n")
+
+
+def test_first_screen_can_be_pasted_into_any_shell():
+    """zsh takes no comments from a terminal, and a line after `init` would be its first answer."""
+    blocks = BLOCK.findall(README.partition("\n## What you get")[0])
+
+    assert not re.search("[#<>]", "".join(blocks))
+    assert blocks[0].splitlines()[-1].startswith("homelab init ")
+    assert "`scripts/test`" in README.partition("\n## What you get")[0]
 
 
 @needs_clients

@@ -205,7 +205,7 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab renew") -> 
         "goes on as it was. A VM with packages, cron jobs or files of yours on its system disk gets updates instead, "
         "unless you name it. If it is broken off, the same command goes on.",
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="only this VM, by its name or that of its node")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{cli.VM_NAME}; default: all")
     parser.add_argument("--dry-run", action="store_true", help="show what each VM would get, and change nothing")
     cli.add_usual_options(parser)
     return parser.parse_args(argv)
