@@ -168,7 +168,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, rep
                     joined = k3s.join(node, vm, shell)
             report.add(joined)
             report.add(k3s.note_member(node, vm))
-        report.add(k3s.finish(node, vm))
+        report.add(k3s.finish(node, vm, before))
         report.add(vms.delete_old_disks(node, vm))
     except HomelabError as error:
         report.add(k3s.give_up(node, vm, before, error))

@@ -16,7 +16,7 @@ class Asked:
     def __init__(self, error):
         self.error = error
 
-    def agent_interfaces(self, _node, _vmid):
+    def agent_file_systems(self, _node, _vmid):
         if self.error:
             raise self.error
         return ()

@@ -153,6 +153,7 @@ PARSERS: dict[str, Callable[[Any], object]] = {
     "bridges": lambda data: answers.bridges(data, "pve1"),
     "tasks": lambda data: answers.tasks(data, "pve1"),
     "interfaces in the guest": answers.agent_interfaces,
+    "file systems in the guest": answers.agent_file_systems,
     "Nodes": lambda data: server.parse_nodes(json.dumps(data), WHERE),
     "etcd members": lambda data: server.parse_members(json.dumps(data), WHERE),
 }

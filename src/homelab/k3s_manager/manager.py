@@ -16,6 +16,7 @@ from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem
 from homelab.k3s_manager import authority, flags, vm_notes
 from homelab.k3s_manager.api_reader import ApiReader
 from homelab.k3s_manager.cluster import Servers
+from homelab.k3s_manager.full_disks import full_disks
 from homelab.k3s_manager.guest_servers import GuestServers
 from homelab.k3s_manager.members import Members, address_to_reserve, is_member
 from homelab.k3s_manager.membership import MembershipReader
@@ -49,6 +50,7 @@ from homelab.settings import NodeConfig, Role, Secret, is_address
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.known import ClusterMemory, GuestKeys
 from homelab.ubuntu.address import known_address
+from homelab.ubuntu.agent import ask_agent
 from homelab.ubuntu.login import Guests
 from homelab.ubuntu.packages import PackageInstaller, needs_packages
 from homelab.vm_spec import own_address, static_address
@@ -549,13 +551,16 @@ class K3sManager:
             return ""
         return address_to_reserve(plan.config, vm.config, address)
 
-    def finish(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-        """Install the packages that are missing. If there is no cluster to join, also mark the VM finished."""
+    def finish(self, plan: NodePlan, vm: VmFacts, before: K3sFacts) -> tuple[Outcome, ...]:
+        """Install the packages that are missing, and tell of full disks. Without a cluster, mark the VM finished."""
         try:
             self._context.journal.interruption.check()
-            lines = self.packages.finish(plan, vm) if needs_packages(self._context, vm) else ()
+            agent = ask_agent(self._context.pve, vm)
+            lines = self.packages.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
         except Interrupted:
             return ()
+        member = before.node(plan.config.vm_name) if plan.was_running else None
+        lines += tuple(full_disks(plan.name, vm, agent.file_systems, member))
         return lines if self._config.is_join_wanted else (*lines, *self._mark_finished(plan.name, vm))
 
     def _mark_finished(self, node: str, vm: VmFacts) -> tuple[Outcome, ...]:

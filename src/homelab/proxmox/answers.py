@@ -40,6 +40,14 @@ class AgentInterface(NamedTuple):
     addresses: tuple[str, ...]
 
 
+class AgentFileSystem(NamedTuple):
+    """A file system as reported by the guest agent. `total_bytes` is without root's reserve; 0 if it is not told."""
+
+    mount_point: str
+    used_bytes: int
+    total_bytes: int
+
+
 def misunderstood(what: str, why: str) -> Misunderstood:
     return Misunderstood(what, why, "is something other than Proxmox VE 8.2 to 9.2 answering at this address?")
 
@@ -291,6 +299,15 @@ def agent_interfaces(data: Any) -> tuple[AgentInterface, ...]:
                 address(one, "ip-address") for one in rows(row.get("ip-addresses", []), "guest agent, addresses")
             ),
         )
+        for row in found
+    )
+
+
+def agent_file_systems(data: Any) -> tuple[AgentFileSystem, ...]:
+    """Source: QEMU, qga/qapi-schema.json, GuestFilesystemInfo."""
+    found = rows(table(data, "guest agent").get("result"), "guest agent, file systems")
+    return tuple(
+        AgentFileSystem(text(row, "mountpoint"), number(row, "used-bytes", 0), number(row, "total-bytes", 0))
         for row in found
     )
 

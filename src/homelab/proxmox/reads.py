@@ -26,7 +26,7 @@ from homelab.model import (
     VolumeRow,
 )
 from homelab.proxmox import answers
-from homelab.proxmox.answers import AgentInterface, flag, number, rows, table, text
+from homelab.proxmox.answers import AgentFileSystem, AgentInterface, flag, number, rows, table, text
 from homelab.proxmox.link import Link, Params, Record, TargetUnreachable, node_of, unrecorded
 from homelab.proxmox.over_ssh import Ssh, output
 from homelab.proxmox.refusals import lacks_cluster_files
@@ -401,6 +401,10 @@ class Reads:
         """All network interfaces of the guest, including `lo`."""
         path = f"/nodes/{node}/qemu/{vmid}/agent/network-get-interfaces"
         return answers.agent_interfaces(self._read(node, path))
+
+    def agent_file_systems(self, node: str, vmid: int) -> tuple[AgentFileSystem, ...]:
+        """Those of the guest that are on a disk."""
+        return answers.agent_file_systems(self._read(node, f"/nodes/{node}/qemu/{vmid}/agent/get-fsinfo"))
 
     def agent_file_read(self, node: str, vmid: int, path: str) -> str:
         """The content of a text file in the guest, cut off at 16 MiB."""

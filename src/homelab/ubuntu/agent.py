@@ -1,9 +1,12 @@
-"""Whether a VM has the guest agent of Proxmox."""
+"""Whether a VM has the guest agent of Proxmox, and what that tells of its file systems."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from homelab.errors import FORBIDDEN, HomelabError, Refused
 from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, property_string
+from homelab.proxmox.answers import AgentFileSystem
 from homelab.proxmox.client import Proxmox
 
 
@@ -22,18 +25,29 @@ def does_agent_answer(pve: Proxmox, vm: VmFacts) -> bool:
     return True
 
 
-def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
-    """Is the guest agent missing in a VM that homelab manages and that has the agent enabled?
+class AgentAnswer(NamedTuple):
+    """What came of asking a VM's guest agent; `file_systems` is empty if it told none."""
+
+    is_missing: bool = False
+    file_systems: tuple[AgentFileSystem, ...] = ()
+
+
+def ask_agent(pve: Proxmox, vm: VmFacts) -> AgentAnswer:
+    """One request to the agent of a VM that homelab manages and that has it enabled; none to other VMs.
 
     If Proxmox does not let the token ask the agent, only a new VM counts as lacking it. Other errors count as present.
     """
     tags = vm.config.tags
     if not vm.is_ours or TAG_KEEP in tags or not has_agent_enabled(vm):
-        return False
+        return AgentAnswer()
     try:
-        pve.agent_interfaces(vm.node, vm.vmid)
+        return AgentAnswer(file_systems=pve.agent_file_systems(vm.node, vm.vmid))
     except Refused as error:
-        return error.status != FORBIDDEN or TAG_UNFINISHED in tags
+        return AgentAnswer(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
     except HomelabError:
-        return False
-    return False
+        return AgentAnswer()
+
+
+def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
+    """See ask_agent."""
+    return ask_agent(pve, vm).is_missing

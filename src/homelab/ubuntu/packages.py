@@ -13,7 +13,7 @@ from homelab.remote.ssh import Shell
 from homelab.settings import NodeConfig, each_package_once
 from homelab.state import notes
 from homelab.state.journal import Journal
-from homelab.ubuntu.agent import has_agent_enabled, lacks_agent
+from homelab.ubuntu.agent import AgentAnswer, ask_agent, has_agent_enabled
 from homelab.ubuntu.apt import AGENT, install
 from homelab.ubuntu.cloud_init import keep_host_keys
 from homelab.ubuntu.login import Guests
@@ -31,12 +31,12 @@ def has_new_system(vm: VmFacts) -> bool:
     return TAG_UNFINISHED in vm.config.tags and (rebuild is None or rebuild.is_new)
 
 
-def needs_packages(context: Context, vm: VmFacts) -> bool:
+def needs_packages(context: Context, vm: VmFacts, agent: AgentAnswer) -> bool:
     """Is the VM's system new, or its guest agent missing? With --cron, a failure is tried again after a day."""
     if has_new_system(vm):
         return True
     is_waiting = context.config.request.is_unattended and _has_failed_today(context.journal, vm)
-    return not is_waiting and lacks_agent(context.pve, vm)
+    return not is_waiting and agent.is_missing
 
 
 def _has_failed_today(journal: Journal, vm: VmFacts) -> bool:
@@ -73,7 +73,8 @@ class PackageInstaller:
         if vm.config.uuid not in self._missing:
             try:
                 shell = self._guests.login(plan.config, vm)
-                if needs_packages(self._context, vm):  # the agent may have started meanwhile
+                agent = ask_agent(self._context.pve, vm)  # it may have started meanwhile
+                if needs_packages(self._context, vm, agent):
                     self._say(f"{vm.config.name}: installing packages")
                     self._install(plan.config, vm, shell)
             except Interrupted:

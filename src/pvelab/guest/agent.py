@@ -16,6 +16,7 @@ from pvelab.shell.command_line import Result, find_program, run_argv
 if TYPE_CHECKING:
     from pvelab.guest.machine import GuestMachine
     from pvelab.iproute import Link
+    from pvelab.shell.files import Usage
 
 _FIRST_PID = 1400
 _TRUNCATED_BYTES = 16 << 20
@@ -47,6 +48,10 @@ class Agent:
                 return None
             case "network-get-interfaces":
                 return [_interface(link) for link in links(self.guest)]
+            case "get-fsinfo":
+                points = ["/", *(mount.point for mount in self.guest.files.mounts)]
+                usages = {point: self.guest.files.usage(point) for point in points}
+                return [_file_system(point, usage) for point, usage in usages.items() if usage.mounted.kind == "ext4"]
             case "exec":
                 return self._execute([str(word) for word in params["command"]], str(params.get("input-data", "")))
             case "exec-status":
@@ -89,6 +94,13 @@ class Agent:
             raise AgentError(f"failed to open file '{path}' (mode: 'r'): {failed.strerror}") from failed
         found = {"bytes-read": len(data[:_TRUNCATED_BYTES]), "content": data[:_TRUNCATED_BYTES].decode(_AS_PERL_SHOWS)}
         return found | ({"truncated": 1} if len(data) >= _TRUNCATED_BYTES else {})
+
+
+def _file_system(point: str, usage: Usage) -> dict[str, Any]:
+    """Source: QEMU 8.2, qga/qapi-schema.json, GuestFilesystemInfo; without the addresses of its disks."""
+    name = usage.mounted.device.rpartition("/")[2]
+    sizes = {"used-bytes": usage.used_bytes, "total-bytes": usage.total_bytes}
+    return {"name": name, "mountpoint": point, "type": usage.mounted.kind, "disk": [], **sizes}
 
 
 def _interface(link: Link) -> dict[str, Any]:

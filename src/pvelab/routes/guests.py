@@ -17,7 +17,7 @@ QEMU = "/nodes/{node}/qemu"
 VM = QEMU + "/{vmid}"
 MASKED = "**********"
 FIREWALL_LISTS = ("aliases", "ipset", "rules")
-WRAPPED = ("network-get-interfaces", "ping")
+WRAPPED = ("get-fsinfo", "network-get-interfaces", "ping")
 """Commands of the guest agent whose answer, or error, is wrapped in `result`."""
 
 
@@ -169,6 +169,7 @@ for method, command in (
     ("POST", "exec"),
     ("GET", "exec-status"),
     ("GET", "file-read"),
+    ("GET", "get-fsinfo"),
     ("GET", "network-get-interfaces"),
     ("POST", "ping"),
 ):
