@@ -122,7 +122,7 @@ def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_share
             what, plug = f"plugged in as {slot} without its serial", f"qm set {vm.vmid} --delete {slot}; {plug}"
         if not is_older:
             return Problem(f"its data disk is {what}", why, f"on {vm.node}, while it is off: {plug}")
-        off = f"qm shutdown {vm.vmid}; " if vm.is_running else ""
+        off = f"qm shutdown {vm.vmid} --timeout 300; " if vm.is_running else ""
         cure = f"{stay}; or, for a fresh Ubuntu with the newer data, on {vm.node}: {off}{plug}; then: {replace}"
         return Problem(f"its data disk is {what}", f"{why}; {restored}, with older data", cure)
     why = f"{known.volume}, in use since {since}, is not in its configuration any more"
