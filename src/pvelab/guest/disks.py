@@ -111,10 +111,13 @@ class Devices:
 
     root: FileSystem
     disks: dict[str, Plugged] = field(default_factory=dict)
+    on_write: Callable[[Volume, int], None] = lambda _volume, _size_bytes: None
+    """Told how many bytes more the guest has on a disk."""
     _shown: FileSystem = field(init=False)
 
     def __post_init__(self) -> None:
         self._shown = FileSystem(lambda: 0.0)
+        self.root.on_write = self._note_written
         self.root.unmount_all()
         for folder in ("/dev", "/proc"):
             self.root.mount(folder, self._shown, folder)
@@ -163,6 +166,11 @@ class Devices:
         """Write /proc/mounts anew."""
         text = _KERNEL_MOUNTS + "".join(self._lines())
         self._shown.provide("/proc/mounts", text.encode(), mode=0o444)
+
+    def _note_written(self, files: FileSystem, size_bytes: int) -> None:
+        for disk in self.disks.values():
+            if disk.held.files is files:
+                self.on_write(disk.volume, size_bytes)
 
     def _lines(self) -> Iterator[str]:
         root = self.root.mounted[0]

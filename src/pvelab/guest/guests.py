@@ -27,7 +27,7 @@ from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
 from pvelab.guest.network import Leases
 from pvelab.machine import AgentSilent
 from pvelab.network import SSH_PORT, Network
-from pvelab.rules import cloudinit, drives, power, storages, volume_names, volumes
+from pvelab.rules import cloudinit, drives, filling, power, storages, volume_names, volumes
 from pvelab.rules.drives import Drive
 from pvelab.rules.images import QCOW2_MAGIC
 from pvelab.shell.coreutils import COMMANDS
@@ -110,6 +110,7 @@ class Guests:
         machine.name = vm.name
         machine.crashes_k3s = lambda: self._is_hit(self.crashing, vm)
         machine.systemd.reboot = lambda: self.power_on(vm)
+        machine.devices.on_write = lambda volume, size_bytes: filling.note_written(self.world, vm, volume, size_bytes)
         machine.devices.plug(self._plugged(vm))
         machine.devices.name_root(machine.disk)
         inside = Inside(machine, Agent(machine))

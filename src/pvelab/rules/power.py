@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from pvelab import progress
 from pvelab.answers import Who, refused
-from pvelab.rules import cloudinit, configs, drives, pending, storages, volume_names, volumes
+from pvelab.rules import cloudinit, configs, drives, filling, pending, storages, volume_names, volumes
 from pvelab.rules.access import only_root
 from pvelab.state import MIB, Node, Task, Vm, World
 
@@ -118,6 +118,7 @@ async def resume(world: World, node: Node, params: Params, who: Who) -> str:
             world.guests.power_on(vm)
         elif was in PAUSED_STATES or was == "io-error":
             world.guests.resume(vm)
+        filling.pause_if_full(world, vm)
 
     return await progress.begin(world, progress.Job(node, "qmresume", str(vm.vmid), who, vm.vmid), work)
 
@@ -147,13 +148,14 @@ def switch_on(world: World, node: Node, vm: Vm, log: list[str], *, is_frozen: bo
     for _, drive in drives.of_config(world, vm.config):
         if drives.volume(drive):
             volumes.require(world, node, drive["file"])
-    _check_host(world, node, vm, log)
+    check_host(world, node, vm, log)
     _note_change(world, vm)
     vm.qmp = "prelaunch" if is_frozen or vm.config.get("freeze") == "1" else "running"
     vm.pid = world.random.randrange(10_000, 100_000)
     vm.qemu, vm.started_at = world.profile.qemu, world.clock.now()
     if vm.qmp == "running":
         world.guests.power_on(vm)
+        filling.pause_if_full(world, vm)
 
 
 def let_go(world: World, vm: Vm) -> None:
@@ -214,7 +216,7 @@ def cores(vm: Vm) -> int:
     return int(vm.config.get("sockets", "1")) * int(vm.config.get("cores", "1"))
 
 
-def _check_host(world: World, node: Node, vm: Vm, log: list[str]) -> None:
+def check_host(world: World, node: Node, vm: Vm, log: list[str]) -> None:
     """Has the node what the VM is to run with?"""
     if cores(vm) > node.cpus:
         raise refused(f"MAX {node.cpus} vcpus allowed per VM on this node")

@@ -195,6 +195,14 @@ def resize(place: Place, volume: Volume, size_bytes: int, log: Log) -> None:
         log.append(f"  Logical volume {place.storage.options.get('vgname', 'pve')}/{volume.name} successfully resized.")
 
 
+def set_used(place: Place, volume: Volume, used_bytes: int) -> None:
+    """A disk image takes so many bytes from now on, even if its storage has fewer."""
+    volume.used_bytes, files = used_bytes, place.node.files
+    where = volume_names.path(place.storage, volume.name)
+    if storages.in_folder(place.storage) and files.is_file(where):
+        files.keep(files.entry(where), DiskImage(volume.format, volume.size_bytes, used_bytes))
+
+
 def remove(place: Place, name: str, log: Log) -> None:
     """Remove a volume; one that is not there is no error for a storage in a folder. Raises ApiError."""
     parsed = volume_names.parse(place.storage, name)
@@ -238,8 +246,7 @@ def copy(source: Place, volume: Volume, target: Place, name: str, log: Log) -> V
     source.volumes[left.name] = left
     volume.storage, volume.name, volume.format, volume.created_at = made.storage, name, made.format, made.created_at
     target.volumes[name] = volume
-    if storages.in_folder(target.storage):
-        _write_file(target, volume, volume_names.path(target.storage, name))
+    set_used(target, volume, volume.used_bytes)
     return left
 
 

@@ -110,6 +110,8 @@ class FileSystem:
         self._points: tuple[str, ...] = ()
         """Those of the mounts: most paths begin with none of them, which is quickly seen."""
         self.mounted = [Mounted("/dev/mapper/pve-root", "ext4", "/", root_bytes)]
+        self.on_write: Callable[[FileSystem, int], None] = lambda _files, _size_bytes: None
+        """Told by how many bytes `write` has made a file larger, and in which file system: this or a mounted one."""
         self._ever_written_bytes = 0
         """The files hold no more than that; mostly it tells without a count that there is room."""
 
@@ -187,7 +189,10 @@ class FileSystem:
         files, place = self._holder(path)
         if not files.has_room(place, held.allocated_bytes):
             raise _error(ENOSPC, path)
-        files.keep(self._file_to_write(path, user, mode), held)
+        file = self._file_to_write(path, user, mode)
+        grown_bytes = held.allocated_bytes - (file.content.allocated_bytes if file.content else 0)
+        files.keep(file, held)
+        self.on_write(files, grown_bytes)
 
     def provide(self, path: str, content: bytes | Content = b"", *, mode: int = 0o644, owner: str = "root") -> None:
         """Put a file of this owner in place and make its folders: for seeds and for what a machine does itself."""
