@@ -8,6 +8,7 @@ import shlex
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from errno import ENOSPC
 from typing import TYPE_CHECKING, Protocol
 
 from pvelab.guest.mounts import Line, MountFailed, SourceMissing, note_failure, reach, read_fstab
@@ -118,7 +119,18 @@ class Run:
 
     def after(self, delay_s: float, callback: Callable[[], None]) -> None:
         """Call back in the machine's own time, unless the run has ended by then."""
-        self.guest.after(delay_s, lambda: callback() if self.is_current else None)
+        self.guest.after(delay_s, lambda: self.do(callback))
+
+    def do(self, step: Callable[[], None]) -> None:
+        """Take a step unless the run has ended; a program that finds its disk full says so, and ends."""
+        try:
+            if self.is_current:
+                step()
+        except OSError as failed:
+            if failed.errno != ENOSPC:
+                raise
+            self.log(f"Error: write {failed.filename}: no space left on device")
+            self.exited(1)
 
     def log(self, text: str) -> None:
         """Write a line to the journal under the unit's name."""
@@ -376,7 +388,7 @@ class Systemd:
         run.unit.is_now("activating", "start")
         run.program = self.programs(run)
         if run.program:
-            run.program.start()
+            run.do(run.program.start)
         else:
             self.note(
                 run.unit, f"{run.unit.name}: Failed to locate executable {run.argv[0]}: No such file or directory"
