@@ -55,6 +55,11 @@ def test_minimum_of_memory_above_the_new_size(lab: Lab, homelab: Homelab) -> Non
     assert_named_and_cured(lab, homelab, "its minimum of memory is more (balloon: 3072)", VM_MEMORY_3="2048")
 
 
+def test_more_vcpus_than_the_new_cores(lab: Lab, homelab: Homelab) -> None:
+    change(lab, 102, cores="2", vcpus="2")
+    assert_named_and_cured(lab, homelab, "cannot have 1 core: it is set to start with more (vcpus: 2)")
+
+
 def test_sockets_that_multiply_the_new_cores_beyond_the_host(lab: Lab, homelab: Homelab) -> None:
     change(lab, 102, sockets="2")
     assert_named_and_cured(lab, homelab, "it would have them 2 times (sockets: 2)", VM_CORES_3="2")

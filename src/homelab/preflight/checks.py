@@ -295,6 +295,7 @@ class Preflight:
         findings.size = self._size(findings, node, host) if host else None
         if (vm := _vm_to_rebuild(node)) and host and (size := findings.size):
             findings.check(lambda: vm_settings.check_balloon(node.config, vm, size))
+            findings.check(lambda: vm_settings.check_vcpus(node.config, vm, size))
             findings.check(lambda: vm_settings.check_sockets(node.config, vm, size, host))
         return findings
 

@@ -39,6 +39,17 @@ def check_sockets(node: NodeConfig, vm: VmFacts, size: Size, host: HostStatus) -
         )
 
 
+def check_vcpus(node: NodeConfig, vm: VmFacts, size: Size) -> None:
+    """Raise NodeFailed if the VM would not start, since it is to begin with more processors than it gets."""
+    vcpus, most = _number(vm, "vcpus"), size.cores * (_number(vm, "sockets") or 1)
+    if vcpus > most:
+        raise NodeFailed(
+            f"{node.name}: the VM cannot have {size.cores} core{'s' * (size.cores > 1)}",
+            f"it is set to start with more (vcpus: {vcpus})",
+            f"on {vm.node}: qm set {vm.vmid} --delete vcpus; or set {node.key('VM_CORES')} to {vcpus}",
+        )
+
+
 def _number(vm: VmFacts, key: str) -> int:
     text = vm.config.values.get(key, "")
     return int(text) if text.isdecimal() else 0
