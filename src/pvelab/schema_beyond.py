@@ -33,6 +33,7 @@ _ACL_CHANGE = {
     **dict.fromkeys(("propagate", "delete"), _OPTIONAL_FLAG),
 }
 _REPLICATION = {"id": _TEXT, "target": _TEXT, "type": _TEXT, "schedule": _OPTIONAL_TEXT}
+_END_OF_REPLICATION = {"id": _TEXT, "keep": _OPTIONAL_FLAG, "force": _OPTIONAL_FLAG}
 
 _BACKUP = {
     "node": {"type": "string", "format": "pve-node"},
@@ -64,5 +65,6 @@ BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
     "/cluster/options": {"GET": _takes({}), "PUT": _takes(_OPTIONS, ["perm", "/", ["Sys.Modify"]])},
     "/nodes/{node}/vzdump": {"POST": {**_takes(_BACKUP), "proxyto": "node"}},
     "/cluster/replication": {"GET": _takes({}), "POST": _takes(_REPLICATION, ["perm", "/", ["Sys.Modify"]])},
+    "/cluster/replication/{id}": {"DELETE": _takes(_END_OF_REPLICATION, ["perm", "/", ["Sys.Modify"]])},
 }
 """By path and method, as the published schema is; what it says wins."""

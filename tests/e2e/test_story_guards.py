@@ -64,10 +64,6 @@ def permission(lab: Lab, vmid: int) -> None:
     lab.shell("pve1", f"pvesh set /access/acl --path /vms/{vmid} --users root@pam --roles PVEVMUser")
 
 
-def replication(lab: Lab, vmid: int) -> None:
-    lab.shell("pve1", f"pvesh create /cluster/replication --id {vmid}-0 --target pve2 --type local")
-
-
 @pytest.mark.parametrize(
     ("guard", "sentence", "key"),
     [
@@ -107,7 +103,7 @@ def belongings(lab: Lab, vmid: int, old_system: str) -> list[object]:
     of_vm, config = f"/nodes/pve1/qemu/{vmid}", vm_on(lab, "pve1")[1]["config"]
     return [
         *(listed(f"{of_vm}/firewall/{kind}") for kind in ("rules", "aliases", "ipset", "options")),
-        *(listed(path) for path in ("/access/acl", "/cluster/replication")),
+        listed("/access/acl"),
         [one["name"] for one in listed(f"{of_vm}/snapshot")],
         config.get("protection"),
         [text for key, text in config.items() if key.startswith("unused") and text != old_system],
@@ -126,7 +122,6 @@ def belongings(lab: Lab, vmid: int, old_system: str) -> list[object]:
         firewall_set,
         firewall_options,
         permission,
-        replication,
     ],
 )
 def test_vm_gets_a_new_system_and_keeps_what_else_it_has(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from pvelab import iproute
 from pvelab.api import Api
-from pvelab.commands import pvesm, pveum, qm
+from pvelab.commands import ha_manager, pvesm, pvesr, pveum, qm
 from pvelab.commands.pvesh import pvesh
 from pvelab.commands.tool import single_command, tool_command
 from pvelab.iproute import LOOPBACK, Address, Link, link_local
@@ -31,8 +31,10 @@ def equip(world: World, neighbourhood: Neighbourhood | None = None) -> None:
         node.commands = {
             **COMMANDS,
             **network,
+            "ha-manager": _slow(tool_command("ha-manager", ha_manager.HA_MANAGER, {}, api, node), node, TOOL_S),
             "pvesh": _slow(pvesh(api, node), node, PVESH_S),
             "pvesm": _slow(tool_command("pvesm", pvesm.PVESM, {}, api, node), node, TOOL_S),
+            "pvesr": _slow(tool_command("pvesr", pvesr.PVESR, {}, api, node), node, TOOL_S),
             "pveum": _slow(tool_command("pveum", pveum.PVEUM, pveum.ALIASES, api, node), node, TOOL_S),
             "qmrestore": _slow(single_command(qm.QMRESTORE, api, node), node, TOOL_S),
             "vzdump": _slow(single_command(qm.VZDUMP, api, node), node, TOOL_S),

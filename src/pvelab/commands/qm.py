@@ -201,6 +201,7 @@ QM = (
     Entry("qm disk unlink <vmid> --idlist <string> [OPTIONS]", "PUT", f"{VM}/unlink"),
     Entry("qm guest exec <vmid> [<extra-args>] [OPTIONS]", run=execute, options={**_VMID, **_EXEC}),
     Entry("qm list  [OPTIONS]", "GET", VMS, list_vms),
+    Entry("qm migrate <vmid> <target> [OPTIONS]", "POST", f"{VM}/migrate"),
     Entry("qm rollback <vmid> <snapname> [OPTIONS]", "POST", VM + "/snapshot/{snapname}/rollback"),
     Entry("qm set <vmid> [OPTIONS]", "PUT", f"{VM}/config", write, asked_later=_PASSWORD),
     Entry("qm snapshot <vmid> <snapname> [OPTIONS]", "POST", f"{VM}/snapshot"),

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
-from pvelab.answers import bad_parameter, refused
+from pvelab.answers import bad_parameter
 from pvelab.formats import split_list, split_property_string
 from pvelab.routes.call import Call, route
-from pvelab.rules import access, configs, status
+from pvelab.rules import access, configs, ha, replication, status
 from pvelab.schema_beyond import TAG_ACCESS
-from pvelab.state import Node
+from pvelab.state import Node, World
 
 FIRST_VMID = 100
 OPTIONS = "/cluster/options"
+HA = "/cluster/ha/resources"
 SEEN_BY_ALL = ("console", "tag-style")
 
 
@@ -101,19 +104,20 @@ def list_replications(call: Call) -> list[dict[str, Any]]:
     ]
 
 
-@route("POST", "/cluster/replication")
-def add_replication(call: Call) -> None:
-    name = call.params["id"]
-    configs.require_lock(call.world, "replication.cfg")
-    job = {key: value for key, value in call.params.items() if key != "id"}
-    call.world.replications[name] = {"guest": name.partition("-")[0], **job}
+@route("GET", HA)
+def list_under_ha(call: Call) -> list[dict[str, Any]]:
+    return [{"sid": sid, "type": "vm", **resource} for sid, resource in call.world.ha.items()]
 
 
-@route("POST", "/cluster/ha/resources")
-def put_under_ha(call: Call) -> None:
-    """Only what guards have to see: nothing is kept running elsewhere."""
-    sid = call.params["sid"]
-    name = sid if ":" in sid else f"vm:{sid}"
-    if name in call.world.ha:
-        raise refused(f"resource ID '{name}' already defined")
-    call.world.ha[name] = {"state": call.params.get("state", "started")}
+def _change(call: Call, change: Callable[[World, Mapping[str, str]], None]) -> None:
+    change(call.world, call.params)
+
+
+for method, path, change in (
+    ("POST", "/cluster/replication", replication.add),
+    ("DELETE", "/cluster/replication/{id}", replication.remove),
+    ("POST", HA, ha.add),
+    ("PUT", HA + "/{sid}", ha.change),
+    ("DELETE", HA + "/{sid}", ha.remove),
+):
+    route(method, path)(partial(_change, change=change))

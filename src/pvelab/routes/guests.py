@@ -10,7 +10,20 @@ from typing import Any
 from pvelab.answers import Answer, Who, refused
 from pvelab.machine import AgentError, AgentSilent
 from pvelab.routes.call import Call, route
-from pvelab.rules import backups, cloudinit, configs, creation, power, reshaping, snapshots, status, transfers, updates
+from pvelab.rules import (
+    backups,
+    cloudinit,
+    configs,
+    creation,
+    ha,
+    migration,
+    power,
+    reshaping,
+    snapshots,
+    status,
+    transfers,
+    updates,
+)
 from pvelab.state import Node, World
 
 QEMU = "/nodes/{node}/qemu"
@@ -83,13 +96,14 @@ for method, path, work in (
     ("POST", "/nodes/{node}/vzdump", backups.back_up),
     ("PUT", f"{VM}/resize", reshaping.resize),
     ("POST", f"{VM}/template", reshaping.make_template),
+    ("POST", f"{VM}/migrate", ha.unless_managed(migration.migrate)),
     ("POST", f"{VM}/move_disk", transfers.move),
     ("POST", f"{VM}/snapshot", snapshots.take),
     ("DELETE", VM + "/snapshot/{snapname}", snapshots.delete),
     ("POST", VM + "/snapshot/{snapname}/rollback", snapshots.roll_back),
-    ("POST", f"{VM}/status/start", power.start),
-    ("POST", f"{VM}/status/stop", power.stop),
-    ("POST", f"{VM}/status/shutdown", power.shutdown),
+    ("POST", f"{VM}/status/start", ha.unless_managed(power.start)),
+    ("POST", f"{VM}/status/stop", ha.unless_managed(power.stop)),
+    ("POST", f"{VM}/status/shutdown", ha.unless_managed(power.shutdown)),
     ("POST", f"{VM}/status/suspend", power.suspend),
     ("POST", f"{VM}/status/resume", power.resume),
 ):

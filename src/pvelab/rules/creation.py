@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from pvelab import progress
 from pvelab.answers import ApiError, Who, forbidden, refused
-from pvelab.rules import backups, configs, disks, drives, permissions, power, volume_names, volumes
+from pvelab.rules import backups, configs, disks, drives, permissions, power, replication, volume_names, volumes
 from pvelab.rules.access import ConfigAccess, only_root
 from pvelab.rules.volumes import Log
 from pvelab.state import Node, Task, Vm, World
@@ -97,6 +97,8 @@ async def destroy(world: World, node: Node, params: Mapping[str, str], who: Who)
         if params.get("purge") == "1":
             task.log.append(f"purging VM {vm.vmid} from related configurations..")
             world.ha.pop(f"vm:{vm.vmid}", None)
+            for job in replication.jobs_of(world, vm.vmid):
+                del world.replications[job]
         configs.remove(world, vm)
         world.guests.remove(vm)
 
@@ -108,6 +110,8 @@ def _check_removable(world: World, vm: Vm, params: Mapping[str, str]) -> None:
         raise refused(f"can't remove VM {vm.vmid} - protection mode enabled")
     if f"vm:{vm.vmid}" in world.ha and params.get("purge") != "1":
         raise refused(f"unable to remove VM {vm.vmid} - used in HA resources and purge parameter not set.")
+    if (jobs := replication.jobs_of(world, vm.vmid)) and params.get("purge") != "1":
+        raise refused(f"There is a replication job '{jobs[0]}' for guest '{vm.vmid}' - Please remove that first.")
     if vm.is_running:
         raise refused(f"VM {vm.vmid} is running - destroy failed")
 

@@ -9,7 +9,7 @@ from math import inf
 from pvelab import progress, schema
 from pvelab.answers import ApiError, WarningLine, Who, bad_parameter, refused
 from pvelab.formats import split_list
-from pvelab.rules import cloudinit, configs, disks, drives, pending
+from pvelab.rules import cloudinit, configs, disks, drives, pending, replication
 from pvelab.rules.access import ConfigAccess, only_root
 from pvelab.rules.drives import UNUSED, Drive
 from pvelab.rules.volumes import Log
@@ -108,6 +108,7 @@ def _check(world: World, node: Node, params: Params, who: Who) -> Change:
         name: drives.parse(world, name, options[name]) for name in reverted if drives.is_drive(name) and name in options
     }
     deletions += [name for name in reverted if name not in vm.config and name in vm.pending]
+    replication.check_new_disks(world, vmid, wanted.values())
     _check_balloon({**vm.config, **vm.pending, **options})
     plain = {name: value for name, value in options.items() if name not in wanted}
     return Change(vm, plain, wanted, deletions, params.get("force") == "1", access)

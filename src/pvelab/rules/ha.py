@@ -1,0 +1,95 @@
+"""VMs under Proxmox HA: who starts, stops or migrates one only asks the HA manager, which does it a little later.
+
+The lab's manager acts when it is asked for another state or node. It neither restarts a VM by itself nor fences a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from pvelab import progress
+from pvelab.answers import ROOT_SSH, ApiError, Who, refused
+from pvelab.rules import configs, migration, power
+from pvelab.state import Node, Task, Vm, World
+
+MANAGER_S = 10.0
+"""One round of the manager."""
+
+Params = Mapping[str, str]
+Work = Callable[[World, Node, Params, Who], Awaitable[str]]
+
+
+def add(world: World, params: Params) -> None:
+    """Put a VM under HA. Raises ApiError."""
+    sid = _sid(params)
+    configs.require_quorum(world)
+    if sid in world.ha:
+        raise refused(f"create resource failed: resource ID '{sid}' already defined")
+    world.ha[sid] = {"state": params.get("state", "started")}
+
+
+def change(world: World, params: Params) -> None:
+    """Ask for another state of a VM. Raises ApiError."""
+    sid = _sid(params)
+    configs.require_quorum(world)
+    if sid not in world.ha:
+        raise refused(f"update resource failed: no such resource '{sid}'")
+    if "state" in params:
+        world.ha[sid]["state"] = params["state"]
+        _in_next_round(world, sid, lambda vm: _bring_to_state(world, vm, world.ha[sid]["state"]))
+
+
+def remove(world: World, params: Params) -> None:
+    """Take a VM from HA; it stays as it is. Raises ApiError."""
+    configs.require_quorum(world)
+    if world.ha.pop(_sid(params), None) is None:
+        raise refused(f"cannot delete service '{_sid(params)}', not HA managed!")
+
+
+def unless_managed(work: Work) -> Work:
+    """Starting, stopping or migrating; for a VM under HA a task that only asks for it, and ends at once."""
+
+    async def begin(world: World, node: Node, params: Params, who: Who) -> str:
+        vmid, sid = params["vmid"], f"vm:{params['vmid']}"
+        if sid not in world.ha or world.ha[sid]["state"] == "ignored":
+            return await work(world, node, params, who)
+        if work is migration.migrate:
+            _, target = migration.check(world, node, params)
+            kind, text = "hamigrate", f"Requesting HA migration for VM {vmid} to node {target.hostname}"
+            asked = {"vmid": vmid, "target": target.hostname, "online": "1", "with-local-disks": "1"}
+            _in_next_round(world, sid, lambda vm: work(world, world.nodes[vm.node], asked, ROOT_SSH))
+        else:
+            verb, state = ("start", "started") if work is power.start else ("stop", "stopped")
+            kind, text = f"ha{verb}", f"Requesting HA {verb} for VM {vmid}"
+            change(world, {"sid": sid, "state": state})
+
+        async def say(task: Task) -> progress.Steps:
+            task.log.append(text)
+            yield 0.0
+
+        return await progress.begin(world, progress.Job(node, kind, vmid, who), say)
+
+    return begin
+
+
+def _sid(params: Params) -> str:
+    return params["sid"] if ":" in params["sid"] else f"vm:{params['sid']}"
+
+
+def _in_next_round(world: World, sid: str, act: Callable[[Vm], Awaitable[object]]) -> None:
+    async def due() -> None:
+        vm = next((vm for vm in world.vms.values() if f"vm:{vm.vmid}" == sid), None)
+        if vm and sid in world.ha and world.nodes[vm.node].is_up:
+            with suppress(ApiError):  # nobody waits for an answer
+                await act(vm)
+
+    world.clock.after(MANAGER_S, due)
+
+
+async def _bring_to_state(world: World, vm: Vm, state: str) -> None:
+    node, params = world.nodes[vm.node], {"vmid": str(vm.vmid)}
+    if state in ("started", "enabled") and not vm.is_running:
+        await power.start(world, node, params, ROOT_SSH)
+    elif state in ("stopped", "disabled") and vm.is_running:
+        await power.shutdown(world, node, {**params, "forceStop": "1"}, ROOT_SSH)
