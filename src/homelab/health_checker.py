@@ -341,16 +341,15 @@ class VMHealthChecker:
     def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
         """See data_disk.trouble; None for a VM that this run has to rebuild, and for one whose k3s is well again.
 
-        But one that is well on the data of a time before its data disk would be kept off after its next stop.
+        Unless that one came back without its data disk: untold, it would be kept off after its next stop.
         """
         vm, is_shared = node.found, self._k3s.is_shared(node.found, k3s)
         is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
         if node.verdict is Verdict.UNFINISHED or is_named or node.config.number in self._config.request.forced:
             return None
         is_well = vm.is_running and not why_not_member(vm, k3s) and not is_shared
-        if (is_well and data_disk.drive_of(vm.config)) or data_disk.trouble(
-            vm, known, None, is_shared=is_shared
-        ) is None:
+        has_trouble = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None
+        if not has_trouble or (is_well and data_disk.drive_of(vm.config)):
             return None
         tasks = _or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)) or ()
         restored_at = max((one.start_time for one in tasks if one.kind in RESTORING_TASKS), default=None)

@@ -33,7 +33,7 @@ def roll_back(lab: Lab, homelab: Homelab, node: str, disks: int, *, is_started: 
 
 def follow(lab: Lab, homelab: Homelab, node: str, run: Run, way: int) -> None:
     """Paste the commands of one of the ways in the cure, each where it belongs."""
-    assert run.exit_code == 3, run.text
+    assert (run.exit_code, "kubectl delete node" in run.err) == (3, node == "pve1"), run.text
     for step in STEP.finditer(run.err.rpartition("try: ")[2].split("; or, ")[way]):
         if step["here"]:
             done = homelab(*step["here"].split())

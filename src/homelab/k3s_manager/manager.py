@@ -344,7 +344,9 @@ class K3sManager:
 
     def is_shared(self, vm: VmFacts, facts: K3sFacts) -> bool:
         """Are there other etcd members beside the VM, which is or was a server? True if that is unknown."""
-        if facts.role_tag(vm) == TAG_AGENT:
+        runs_as_agent = any(one.is_started_as_agent and one.system_uuid == vm.config.uuid for one in facts.nodes)
+        tag = facts.role_tag(vm)
+        if tag == TAG_AGENT or (runs_as_agent and not tag):
             return False
         others = [one for one in facts.nodes if one.is_etcd and one.system_uuid != vm.config.uuid]
         return bool(others) or (facts.problem is not None and len(facts.known_servers) > 1)
