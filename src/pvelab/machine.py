@@ -179,6 +179,10 @@ class GuestSide(Protocol):
         """Does the guest shut down when asked (booted far enough)?"""
         ...
 
+    def begin_shutdown(self, vm: Vm) -> float:
+        """The guest was asked, and obeys; returns how many seconds longer than an idle one it takes."""
+        ...
+
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         """The agent's own answer (`ping`, `network-get-interfaces`, `exec`, `file-read`...).
 

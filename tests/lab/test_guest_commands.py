@@ -81,15 +81,15 @@ def test_counter_of_restarts_is_kept_until_the_next_process_runs(tmp_path: Path)
     async def scenario(bench: Bench) -> None:
         machine = await server_up(bench)
         await output(machine, "mv /usr/local/bin/k3s /root/k3s; systemctl restart --no-block k3s")
-        await bench.passes(12)
+        await bench.passes(15)
         assert await output(machine, f"{counter}; systemctl restart --no-block k3s; {counter}") == "2\n2\n"
         await output(machine, "mv /root/k3s /usr/local/bin/k3s")
         await bench.passes(30)
         assert await output(machine, f"{counter}; systemctl restart --no-block k3s; {counter}") == "3\n3\n"
-        await bench.passes(1)
+        await bench.passes(4)
         assert await output(machine, counter) == "0\n"
         await output(machine, "mv /usr/local/bin/k3s /root/k3s; systemctl restart --no-block k3s")
-        await bench.passes(12)
+        await bench.passes(15)
         assert await output(machine, f"{counter}; systemctl reset-failed k3s; {counter}") == "2\n0\n"
 
     play(tmp_path, scenario)

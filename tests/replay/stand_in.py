@@ -65,6 +65,9 @@ class StandIn:
     def obeys_acpi(self, vm: Vm) -> bool:
         return vm.vmid < 0
 
+    def begin_shutdown(self, vm: Vm) -> float:  # noqa: ARG002
+        return 0.0
+
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         if not self.agent_answers or not vm.is_running:
             raise AgentSilent

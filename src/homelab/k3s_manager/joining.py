@@ -29,6 +29,7 @@ from homelab.k3s_manager.names import check_name
 from homelab.k3s_manager.readiness import PACE, Awaited, NotReady, wait_until_member
 from homelab.k3s_manager.roles import RoleAssignment
 from homelab.k3s_manager.server import K3sServer
+from homelab.k3s_manager.stopping import is_stopped_for_shutdown
 from homelab.kubernetes import url_at
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
 from homelab.remote.files import get_text
@@ -187,7 +188,8 @@ class Joining:
                     "'sudo k3s-uninstall.sh' (deletes the volumes in /var/lib/rancher/k3s/storage), then run again",
                 )
             return False
-        if self._context.config.request.is_unattended and local.state == "inactive":
+        is_unattended = self._context.config.request.is_unattended
+        if is_unattended and local.state == "inactive" and not is_stopped_for_shutdown(shell):
             start = f"{shell.login} 'sudo systemctl start {unit}'"
             raise NodeFailed(f"{node.name}: {unit} is stopped in the VM", "somebody may be working on it", start)
         if node.is_etcd and self._has_left_etcd(node.name, local.etcd_name):

@@ -428,6 +428,23 @@ class K3sManager:
         self._context.journal.interruption.check()
         return self._joining.changes.paused(uuid, is_running=is_running)
 
+    def stop_for_shutdown(self, plan: NodePlan) -> None:
+        """Stop k3s and the pods of a Ready member that is about to shut down. If that fails, it only takes longer."""
+        from homelab.k3s_manager.mounting import mount_data
+        from homelab.k3s_manager.stopping import stop_for_shutdown
+
+        vm = plan.facts.found
+        if not self._last_facts.has_ready(vm):
+            return
+        try:
+            # nothing is mounted in a system that is about to end, nor noted of it
+            shell = Guests(self._context, mount_data, is_read_only=True).login(plan.config, vm)
+            stop_for_shutdown(shell, vm.title)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            self._progress(f"{plan.config.vm_name}: its pods cannot be stopped first, which costs 90 s: {error}")
+
     def ready_workloads(self) -> Mapping[str, int]:
         """The ready pods of each Deployment and StatefulSet, by name; empty without a cluster. Raises HomelabError."""
         from homelab.k3s_manager.disruption import read_ready_pods

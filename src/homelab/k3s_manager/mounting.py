@@ -12,6 +12,7 @@ from homelab.k3s_manager.downloads import BINARY
 from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.k3s_manager.fstab import DATA, FSTAB, has_disk_by_uuid, with_disk, with_folders
 from homelab.k3s_manager.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
+from homelab.k3s_manager.stopping import is_stopped_for_shutdown
 from homelab.remote.files import Sudo, Target, get_text, put_file, put_short_files
 from homelab.remote.ssh import Shell
 
@@ -211,6 +212,7 @@ def start_k3s(shell: Shell, title: str) -> bool:
     for unit, state in unit_states(shell, title).items():
         started_as = root.run(["systemctl", "show", "-p", "InvocationID", "--value", f"{unit}.service"])
         was_stopped = state == "inactive" and (started_as.exit_code or started_as.stdout.strip())
+        was_stopped = was_stopped and not is_stopped_for_shutdown(shell)
         if state == "active" or was_stopped or root.run(["systemctl", "is-enabled", f"{unit}.service"]).exit_code:
             continue
         _do(root, title, ["systemctl", "start", "--no-block", unit])

@@ -23,6 +23,7 @@ from homelab.k3s_manager.mounting import (
     mounted_devices,
     mounting,
 )
+from homelab.k3s_manager.stopping import KILLALL
 from homelab.model import GIB
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
@@ -33,7 +34,6 @@ JOB_FILE, RESULT_FILE = "/var/lib/homelab/data-disk.sh", "/var/lib/homelab/data-
 NEW_FSTAB = f"{FSTAB}.homelab"
 STAGED = "/var/lib/homelab/new"
 """Where the files of k3s wait until it uses the disk. In their places, they would keep it from starting without it."""
-KILLALL = "/usr/local/bin/k3s-killall.sh"
 VANISHED = "24"
 """What rsync ends with if files went away while it copied, as they do below a k3s that runs."""
 TRIAL_MIB = 256

@@ -89,14 +89,14 @@ class MountData(Protocol):
 class Guests:
     """Finds the VMs' addresses and logs in to them over SSH, once per VM and run."""
 
-    def __init__(self, context: Context, mount_data: MountData) -> None:
+    def __init__(self, context: Context, mount_data: MountData, *, is_read_only: bool = False) -> None:
         self.pve = context.pve
         self.config = context.config
         self.shells = context.shells
         self.clock = context.clock
         self.say, self.note = context.report.progress, context.report.note
-        self.is_read_only = context.is_dry_run
-        self.keys = GuestKeys(context.folder, context.is_dry_run)
+        self.is_read_only = is_read_only or context.is_dry_run
+        self.keys = GuestKeys(context.folder, self.is_read_only)
         self.found_late: set[str] = set()
         """The system UUIDs of VMs that have found their data disk only in this run."""
         self.hanging: dict[str, Hanging] = {}
@@ -112,7 +112,7 @@ class Guests:
 
         The address is the VM's static one, else the one that its guest agent reports, else the VM itself is asked
         through its Proxmox node, at its link-local address. The time limit counts from the VM's start, and is `least_s`
-        at least. A dry run changes nothing in the VM, nor what is noted of it.
+        at least. If it `is_read_only`, as in a dry run, nothing changes in the VM, nor what is noted of it.
         """
         if known := self._shells.get(notes.system_id(vm.config)):
             return known

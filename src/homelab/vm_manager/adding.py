@@ -60,6 +60,7 @@ def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -
     pve.wait_for_backup(vm.node, vm.vmid)
     context.report.progress(f"{node.name}: restarting {node.facts.vm_title}, so that it sees its data disk")
     with k3s.pausing(vm.config.uuid, is_running=True):
+        k3s.stop_for_shutdown(node)
         pve.shut_down_vm(vm.node, vm.vmid)
         pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
     return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))

@@ -228,7 +228,7 @@ class Rebuilder:
         host, vmid, guest = node.facts.found.node, node.facts.found.vmid, self._guest
         if not self.has_new_disk(node.facts.found, rebuild):
             self._delete_taken_out(node.facts.found, rebuild)
-            self._switch_off(node.facts.found)
+            self._switch_off(node)
             self._say(f"{node.name}: giving {node.facts.vm_title} another system disk")
             note_new_disk(self._pve, self._journal, host, vmid, disk.disk.partition(":")[0])
             text = f"{disk.disk}{_options_of(rebuild.disk)}"
@@ -245,10 +245,12 @@ class Rebuilder:
         self._k3s.log_in(node, now, stays_member=not rebuild.boot_id)
         return now
 
-    def _switch_off(self, vm: VmFacts) -> None:
+    def _switch_off(self, node: NodePlan) -> None:
         """In order, since the old system may be wanted again; a paused one cannot do that."""
+        vm = node.facts.found
         if vm.is_running:
             self._say(f"{vm.node}: shutting VM {vm.config.name} down")
+            self._k3s.stop_for_shutdown(node)
             self._pve.shut_down_vm(vm.node, vm.vmid)
         else:
             self._pve.stop_vm(vm.node, vm.vmid)

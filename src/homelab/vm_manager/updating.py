@@ -37,6 +37,7 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     context.report.progress(f"{node.name}: restarting {title}, as its updates need")
     shell = k3s.shell(node)
     with k3s.pausing(vm.config.uuid, is_running=True):
+        k3s.stop_for_shutdown(node)
         before = patching.reboot(shell)
 
         def has_booted() -> bool:

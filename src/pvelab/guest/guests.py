@@ -182,6 +182,10 @@ class Guests:
         inside = self._inside.get(vm.vmid)
         return inside is not None and inside.machine.has_sshd and not inside.machine.is_paused
 
+    def begin_shutdown(self, vm: Vm) -> float:
+        """The guest was asked, and obeys; returns how many seconds longer than an idle one it takes."""
+        return self.machine_in(vm).systemd.begin_shutdown()
+
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         """What the guest agent answers. Raises AgentSilent, AgentError."""
         inside = self._inside.get(vm.vmid)

@@ -61,7 +61,7 @@ def _reboot(guest: GuestMachine, process: Process) -> int:
         return _complain(process, "Call to Reboot failed: Interactive authentication required.", 1)
     if guest.systemd.reboot is None:
         raise Misused("the lab does not reboot this machine")
-    guest.after(_SHUTDOWN_S, guest.systemd.reboot)
+    guest.after(_SHUTDOWN_S + guest.systemd.begin_shutdown(), guest.systemd.reboot)
     return 0
 
 

@@ -29,6 +29,10 @@ _SECTIONS = {"Description": "Unit", "RequiresMountsFor": "Unit", "WantedBy": "In
 _LOOK_FOR_DEVICE_S = 1.0
 ENDING_S = 0.5
 """How long a program takes to end when it is told to. Source: the recording k3s.restarts.stopping."""
+_SERVER_ENDING_S = 3.0
+"""The same for a k3s server, which closes its datastore."""
+_PODS_ENDING_S = 90.0
+"""How long a shutdown waits for containerd's shims, which do not end when they are told to."""
 
 
 class NoSuchUnit(Exception):
@@ -206,10 +210,11 @@ class Systemd:
             return
         unit.is_counted_anew = unit.is_counted_anew or unit.sub != "auto-restart"
         has_program = unit.run and unit.run.program and not isinstance(unit.run.program, Idle)
+        is_server = unit.run is not None and unit.run.argv[1:2] == ["server"]
         self._end(unit)
         if has_program:
             unit.is_now("deactivating", "stop-sigterm")
-            self.guest.after(ENDING_S, lambda: self._stopped(unit))
+            self.guest.after(_SERVER_ENDING_S if is_server else ENDING_S, lambda: self._stopped(unit))
         else:
             self._stopped(unit)
 
@@ -312,6 +317,15 @@ class Systemd:
         for name in self._wanted():
             if self._path(name):
                 self.start(self.find(name))
+
+    def begin_shutdown(self) -> float:
+        """Returns by how many seconds pods hold it up; k3s is stopped meanwhile."""
+        if not self.guest.has_pods:
+            return 0.0
+        for unit in list(self.units.values()):
+            if unit.name.startswith("k3s"):
+                self.stop(unit)
+        return _PODS_ENDING_S
 
     def halt(self) -> None:
         """The power is gone: everything ends and nobody writes about it."""

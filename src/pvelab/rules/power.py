@@ -61,7 +61,10 @@ async def stop(world: World, node: Node, params: Params, who: Who) -> str:
 
 
 async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
-    """POST status/shutdown: the guest is asked, for as long as the timeout says."""
+    """POST status/shutdown: the guest is asked, for as long as the timeout says.
+
+    Without a timeout the lab waits for a guest that its pods hold up; Proxmox gives up on that one too.
+    """
     only_root(who, params, "skiplock", "keepActive")
     vmid, is_forced = int(params["vmid"]), params.get("forceStop") == "1"
     known = world.vms.get(vmid)
@@ -76,7 +79,11 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
             return
         _check_lock(vm, params)
         obeys = vm.qmp == "running" and world.guests.obeys_acpi(vm) and world.timings.acpi_s <= timeout_s
-        yield world.timings.stop_s if is_paused else world.timings.acpi_s if obeys else timeout_s
+        takes_s = world.timings.acpi_s + (world.guests.begin_shutdown(vm) if obeys else 0.0)
+        if obeys and takes_s > timeout_s and "timeout" in params:
+            obeys, pid = False, vm.pid
+            world.clock.after(takes_s, lambda: switch_off(world, vm) if vm.pid == pid else None)
+        yield world.timings.stop_s if is_paused else takes_s if obeys else timeout_s
         if not (is_paused or obeys or is_forced):
             raise refused("VM quit/powerdown failed - got timeout")
         if not (is_paused or obeys):
