@@ -73,6 +73,20 @@ def test_older_release_that_wants_a_token_at_every_start_gets_the_lasting_one_of
     assert for_agents in lab.shell(NAME, "cat /etc/rancher/k3s/config.yaml")
 
 
+def test_agent_joins_with_the_node_token_where_k3s_is_too_old_to_write_one_for_agents(
+    lab: Lab, homelab: Homelab
+) -> None:
+    use_k3s(lab, "k3s-server", "v1.27.2+k3s1")
+    lab.shell("k3s-server", "rm /var/lib/rancher/k3s/server/agent-token")
+    token = lab.shell("k3s-server", "cat /var/lib/rancher/k3s/server/node-token").strip()
+
+    run = homelab("-v", K3S_ROLE_3="agent", **ONLY_PVE3)
+
+    assert (run.exit_code, ready_members(lab)) == (0, {"k3s-server", NAME}), run.text
+    assert token in lab.shell(NAME, "cat /etc/rancher/k3s/config.yaml")
+    assert token.rpartition(":")[2] not in run.text
+
+
 def test_new_server_has_the_agents_token_that_the_others_get_by_their_environment(lab: Lab, homelab: Homelab) -> None:
     own_agent_token(lab)
     environment = "echo K3S_AGENT_TOKEN=for-agents-only >> /etc/systemd/system/k3s.service.env"

@@ -40,8 +40,8 @@ def short_agent_token(lab: Lab) -> None:
     lab.shell("k3s-server", "echo canary > /var/lib/rancher/k3s/server/agent-token")
 
 
-def no_agent_token(lab: Lab) -> None:
-    lab.shell("k3s-server", "rm /var/lib/rancher/k3s/server/agent-token")
+def only_agent_token(lab: Lab) -> None:
+    lab.shell("k3s-server", "rm /var/lib/rancher/k3s/server/node-token")
 
 
 def no_token(lab: Lab) -> None:
@@ -54,7 +54,7 @@ def no_token(lab: Lab) -> None:
         (other_cluster, "the k3s join token belongs to another cluster", "check K3S_EXISTING_NODE_IP"),
         (short_token, "the k3s join token is not understood", "a full token is needed"),
         (short_agent_token, "agent-token does not hold a token of the form K10", "a full token is needed"),
-        (no_agent_token, "the k3s join token cannot be read", "sudo -n cat /var/lib/rancher/k3s/server/node-token"),
+        (only_agent_token, "the k3s join token cannot be read", "sudo -n cat /var/lib/rancher/k3s/server/node-token"),
         (no_token, "the k3s join token cannot be read", "sudo -n cat /var/lib/rancher/k3s/server/node-token"),
     ],
 )

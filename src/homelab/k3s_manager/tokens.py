@@ -43,11 +43,15 @@ class Tokens(NamedTuple):
 
 
 def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: str = flags.DATA_FOLDER) -> Tokens:
-    """Read both permanent tokens, and check their CA hash against `authority_pem`."""
+    """Read both permanent tokens, and check their CA hash against `authority_pem`.
+
+    Releases before August 2022 write no agent-token: agents get the server token then.
+    """
     files = tuple(f"{data_folder}/{name}" for name in TOKEN_FILES)
     result = server.attempt(["sudo", "-n", "cat", *files])
     _hide(result.stdout, hide)
-    if result.exit_code:
+    lacks_agent_token = result.stdout != "" and f"{files[1]}: No such file" in result.stderr
+    if result.exit_code and not lacks_agent_token:
         raise Refused(
             "the k3s join token cannot be read",
             f"{server.where}: {last_line(result.stderr)}",
@@ -55,7 +59,7 @@ def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: 
             "the user needs sudo without a password, and K3S_EXISTING_NODE_IP has to be a k3s server",
             status=result.exit_code,
         )
-    lines = [*result.stdout.splitlines(), "", ""]
+    lines = result.stdout.splitlines()[:1] * 2 if lacks_agent_token else [*result.stdout.splitlines(), "", ""]
     hashes = authority.hashes(authority_pem)
     for_servers, for_agents = (
         _checked_token(server, file, line, hashes) for file, line in zip(files, lines, strict=False)
