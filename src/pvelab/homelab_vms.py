@@ -53,7 +53,7 @@ rm -f k3s.new
 cmp -s /usr/local/bin/k3s k3s || cp -p /usr/local/bin/k3s k3s.new 2>/dev/null || rm -f k3s.new
 mv k3s.new k3s 2>/dev/null
 ls -d /etc/systemd/system/k3s* /etc/systemd/system/k3s*.d/* /etc/systemd/system/multi-user.target.wants/k3s* /etc/default/k3s* /etc/sysconfig/k3s* /etc/ssh/ssh_host_* /usr/local/bin/k3s-* /usr/local/bin/kubectl /usr/local/bin/crictl /usr/local/bin/ctr >system-files 2>/dev/null
-grep -rohsE "/(etc|opt|root|home|srv)/[^][\"',: ]+" /etc/rancher /etc/systemd/system/k3s* | grep -v '^/etc/rancher' >>system-files
+grep -rohsE "/(etc|opt|root|home|srv)/[^][\"',: ]+" /etc/rancher /etc/systemd/system/k3s* | grep -v -e '^/etc/rancher' -e % >>system-files
 tar --no-recursion --ignore-failed-read -cPf system.tar.new -T system-files && mv system.tar.new system.tar
 sync -f system.tar
 exit 0

@@ -26,7 +26,10 @@ SYSTEM_FILES = (
 )
 """What else k3s needs of a system: its units with their settings, and the host keys by which others know the VM."""
 NAMED_FILE = r"""/(etc|opt|root|home|srv)/[^][\"',: ]+"""
-"""What in the settings of k3s is a file, such as an audit policy. Of a folder, nothing but its name is kept."""
+"""What in the settings of k3s is a file, such as an audit policy. Of a folder, nothing but its name is kept.
+
+A path with `%` is a pattern of systemd, as /etc/default/%N in the unit of k3s; SYSTEM_FILES has those files.
+"""
 BEFORE_K3S = "/var/lib/homelab/before-k3s.sh"
 SCRIPT = f"""# Written by homelab. k3s runs this before it starts.
 grep -q '^{DATA}/' {FSTAB} || exit 0 # its data is still on the system disk
@@ -38,7 +41,7 @@ rm -f k3s.new
 cmp -s {BINARY} k3s || cp -p {BINARY} k3s.new 2>/dev/null || rm -f k3s.new
 mv k3s.new k3s 2>/dev/null
 ls -d {" ".join(SYSTEM_FILES)} >system-files 2>/dev/null
-grep -rohsE "{NAMED_FILE}" /etc/rancher /etc/systemd/system/k3s* | grep -v '^/etc/rancher' >>system-files
+grep -rohsE "{NAMED_FILE}" /etc/rancher /etc/systemd/system/k3s* | grep -v -e '^/etc/rancher' -e % >>system-files
 tar --no-recursion --ignore-failed-read -cPf system.tar.new -T system-files && mv system.tar.new system.tar
 sync -f system.tar
 exit 0

@@ -38,6 +38,8 @@ WantedBy=multi-user.target
 
 [Service]
 Type=notify
+EnvironmentFile=-/etc/default/%N
+EnvironmentFile=-/etc/sysconfig/%N
 EnvironmentFile=-{path}.env
 KillMode=process
 Restart=always

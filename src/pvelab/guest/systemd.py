@@ -386,7 +386,7 @@ class Systemd:
     def _launch(self, unit: Unit) -> None:
         options = self._options(unit)
         argv = shlex.split(options.get("ExecStart", [""])[-1]) or ["/bin/false"]
-        run = Run(self, unit, argv, self._environment(options))
+        run = Run(self, unit, argv, self._environment(unit, options))
         unit.run, unit.main_pid, unit.result = run, self._next_pid, "success"
         unit.invocation = uuid.uuid4().hex
         self._next_pid += 7
@@ -442,10 +442,10 @@ class Systemd:
                     found[name] = [*found.get(name, []), value] if value else []
         return {name: values for name, values in found.items() if values}
 
-    def _environment(self, options: Mapping[str, list[str]]) -> dict[str, str]:
+    def _environment(self, unit: Unit, options: Mapping[str, list[str]]) -> dict[str, str]:
         values: dict[str, str] = {}
         for path in options.get("EnvironmentFile", []):
-            plain = path.removeprefix("-")
+            plain = path.removeprefix("-").replace("%N", unit.name.removesuffix(".service"))
             if self.guest.files.is_file(plain):
                 lines = shlex.split(self.guest.files.read(plain).decode(), comments=True)
                 values |= {name: value for name, _, value in (line.partition("=") for line in lines)}
