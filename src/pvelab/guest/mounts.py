@@ -119,14 +119,20 @@ def reach(guest: GuestMachine, path: str, lines: Sequence[Line]) -> None:
 
 def unit_of(line: Line) -> str:
     """What systemd calls it."""
-    return line.point[1:].replace("-", "\\x2d").replace("/", "-") + ".mount"
+    return f"{_escaped(line.point)}.mount"
+
+
+def _escaped(path: str) -> str:
+    return path[1:].replace("-", "\\x2d").replace("/", "-")
 
 
 def note_failure(guest: GuestMachine, failed: MountFailed) -> None:
     """Write to the journal what systemd says of a mount that failed."""
     point, source, unit = failed.line.point, failed.line.source, unit_of(failed.line)
     if isinstance(failed, SourceMissing):
-        texts = [f"Timed out waiting for device {source}.", f"Dependency failed for {unit} - {point}."]
+        device = f"{_escaped(source)}.device"
+        texts = [f"{device}: Job {device}/start timed out.", f"Timed out waiting for device {device} - {source}."]
+        texts.append(f"Dependency failed for {unit} - {point}.")
     else:
         guest.journal.write(unit, "mount", f"mount: {point}: {failed}")
         texts = [f"{unit}: Mount process exited, code=exited, status=32/n/a", f"Failed to mount {unit} - {point}."]
