@@ -74,6 +74,7 @@ class Joining:
         self.started_uuids: set[str] = set()
         self.joined_as: dict[str, Role] = {}
         self._has_started_k3s = False
+        self._looked_at: set[str] = set()
 
     # --- a VM that has a Node ------------------------------------------------------------------------------------
 
@@ -85,8 +86,11 @@ class Joining:
         name = plan.config.vm_name
         if _has_kept_running(plan, vm):
             plan = plan._replace(action=Action.KEEP)
-        started = self._bring_up_k3s(plan, vm) if is_in_use(vm.config) else ()
-        nodes = self._wait_for_nodes()
+        try:
+            started = self._bring_up_k3s(plan, vm) if is_in_use(vm.config) else ()
+        finally:
+            self._looked_at.add(plan.name)
+        nodes = self._wait_for_nodes(facts)
         node = next((node for node in nodes if node.name == name), None)
         if node and node.system_uuid == vm.config.uuid:
             if lines := self._wait_for_member(plan, vm, node, facts):
@@ -122,7 +126,7 @@ class Joining:
         what = f"{plan.config.vm_name} runs k3s again, which did not come up with the VM"
         return (Outcome(plan.name, Status.CHANGED, what),) if plan.was_running else ()
 
-    def _wait_for_nodes(self) -> tuple[K3sNode, ...]:
+    def _wait_for_nodes(self, facts: K3sFacts) -> tuple[K3sNode, ...]:
         """The current Nodes. Waits for a server that may just be starting, longer if it may be a VM of this run."""
         clock = self._context.clock
         began = clock.now()
@@ -130,7 +134,8 @@ class Joining:
             try:
                 return self._servers.nodes()
             except (*SERVER_FAILURES, Misunderstood):  # one that is just starting may answer in part
-                is_starting = self._roles.has_started_vms or self._has_started_k3s
+                may_be_started = not facts.is_known and bool(self._roles.with_data_disk - self._looked_at)
+                is_starting = may_be_started or self._roles.has_started_vms or self._has_started_k3s
                 if clock.now() >= began + (self._context.config.guest.start_timeout_s if is_starting else RESTART_S):
                     raise
             self._progress("waiting for a k3s server to answer")

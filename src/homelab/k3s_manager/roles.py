@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from homelab.data_disk import is_in_use
 from homelab.errors import Problem
 from homelab.k3s_manager import flags
 from homelab.model import (
@@ -315,6 +316,11 @@ class RoleAssignment:
         """Does this run start any VM that was there? It may be a server that k3s needs to answer."""
         there = (plan for plan in self._plan if plan.action is not Action.CREATE and not plan.facts.is_half_made)
         return any(plan.is_write for plan in there)
+
+    @property
+    def with_data_disk(self) -> set[str]:
+        """The nodes whose VM has its k3s on a data disk."""
+        return {plan.name for plan in self._plan if plan.facts.vm and is_in_use(plan.facts.vm.config)}
 
     @property
     def has_new_server(self) -> bool:
