@@ -112,11 +112,14 @@ class K3sServer(NamedTuple):
         return self.remote.where
 
     def look(self) -> Answer:
-        """Read host name, CA, Nodes and uid in one round trip. Raises HomelabError if one of the last three is missing.
+        """Read host name, CA, Nodes and uid. Raises HomelabError if one of the last three is missing.
 
         Source: GET /cacerts, which needs no authentication; kubectl get nodes -o json.
         """
-        host_name, cacerts, nodes, uid = run_all(self.remote, [["hostname"], CACERTS, NODES, UID])
+        host_name, cacerts = run_all(self.remote, [["hostname"], CACERTS])
+        if cacerts.exit_code:  # without its data, kubectl would unpack k3s on the system disk
+            self._check_data_disk()
+        nodes, uid = run_all(self.remote, [NODES, UID])
         listed = self._nodes_in(self._checked(NODES, nodes))
         uid_text = self._checked(UID, uid).stdout.strip()
         return Answer(host_name.stdout.strip(), self._checked_ca(cacerts.stdout), listed, uid_text)
@@ -265,16 +268,18 @@ class K3sServer(NamedTuple):
             said = (result.stderr or result.stdout).strip()
             why = without_tokens(AROUND_ERROR.sub("", last_line(said))) if said else f"exit code {result.exit_code}"
             cure = self._cure(" ".join(words), result.stderr)
-            if NO_KUBECONFIG in said and self._lacks_data_disk():
-                why, cure = "its data disk is not mounted", f"this mounts it, and starts k3s: {command()}"
+            if NO_KUBECONFIG in said or words == CACERTS:
+                self._check_data_disk()
             raise Refused(f"k3s on {self.where} failed", why, cure, status=result.exit_code)
         return result
 
-    def _lacks_data_disk(self) -> bool:
-        """Is it a VM that has its k3s on a data disk, and does not find that, as after an upgrade of Proxmox?"""
+    def _check_data_disk(self) -> None:
+        """Raise Refused in a VM that has its k3s on a data disk, and does not find that."""
         place = f" {DATA} "
-        mounted = self.remote.run(["cat", "/proc/mounts"]).stdout
-        return place in (get_text(self.remote, FSTAB) or "") and place not in mounted
+        fstab, mounted = run_all(self.remote, [["cat", FSTAB], ["cat", "/proc/mounts"]])
+        if place in fstab.stdout and mounted.exit_code == 0 and place not in mounted.stdout:
+            cure = f"this mounts it and starts k3s, or says what is wrong with the disk: {command()}"
+            raise Refused(f"k3s on {self.where} does not run", "its data disk is not mounted", cure, status=1)
 
     def _cure(self, line: str, message: str) -> str:
         """What to do about a command that failed with this message."""

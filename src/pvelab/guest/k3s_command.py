@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from pvelab.guest.k3s_cluster import PREPARING
 from pvelab.guest.k3s_files import K3sFiles, log_line
 from pvelab.guest.k3s_release import commit_of, release_of
-from pvelab.guest.k3s_service import OTHER_TOKEN
+from pvelab.guest.k3s_service import OTHER_TOKEN, unpack_for_command
 from pvelab.guest.k3s_settings import CONFIG_FILE, DATA_FOLDER, Settings, SettingsProblem, read_settings
 from pvelab.guest.k3s_tokens import ca_hash
 from pvelab.guest.kube_table import short_age
@@ -62,6 +62,7 @@ async def k3s(guest: GuestMachine, process: Process) -> int:
     words = process.argv[1:]
     if words[:1] == ["--version"]:
         return _show_version(guest, process)
+    unpack_for_command(guest, process)
     if words[:1] == ["kubectl"]:
         process.argv = words
         return await kubectl(guest, process)

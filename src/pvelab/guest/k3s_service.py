@@ -19,11 +19,13 @@ from pvelab.guest.k3s_release import commit_of, etcd_in
 from pvelab.guest.k3s_settings import DATA_FOLDER, Settings, SettingsProblem, read_settings, shown_variables
 from pvelab.guest.k3s_tokens import ca_hash
 from pvelab.guest.kube_nodes import Kubelet
+from pvelab.shell.contents import Hole
 
 if TYPE_CHECKING:
     from pvelab.guest.etcd import Etcd
     from pvelab.guest.machine import GuestMachine
     from pvelab.guest.systemd import Program, Run
+    from pvelab.machine import Process
 
 CONTACT_S = 1.0
 CONFIGURED_S = 4.0
@@ -42,6 +44,8 @@ _SLOW_STEPS = (
 )
 UNPACKED_BYTES = 250 << 20
 """What k3s unpacks from itself at its first start."""
+_PROGRAMS_BYTES = 167_000_000
+"""What one of its commands was seen to leave. Source: the recording k3s.data_disk.absent.kubectl."""
 _CRASH = "runtime error: invalid memory address or nil pointer dereference"
 _LEASE_LOST = "unreachable"
 _NO_ROUTE = 'Error: no default routes found in "/proc/net/route" or "/proc/net/ipv6_route"'
@@ -113,6 +117,15 @@ def k3s_program(run: Run) -> Program | None:
 def _unpacked(version: str) -> str:
     """The folder to which k3s unpacks itself at its first start."""
     return f"{DATA_FOLDER}/data/{commit_of(version)}"
+
+
+def unpack_for_command(guest: GuestMachine, process: Process) -> None:
+    """A command of k3s unpacks it as the service does, wherever that has not happened yet; the lab's only for root."""
+    folder = _unpacked(guest.k3s_version(guest.k3s_binary("k3s")) or "")
+    if process.user == "root" and not guest.files.is_folder(folder):
+        for step in (f"Acquiring lock file {DATA_FOLDER}/data/.lock", f"Preparing data dir {folder}"):
+            process.complain(log_line(guest.now(), "info", step))
+        guest.files.provide(f"{folder}/bin/k3s", Hole(_PROGRAMS_BYTES, _PROGRAMS_BYTES), mode=0o755)
 
 
 def _why_not(guest: GuestMachine, version: str) -> str:
