@@ -1,4 +1,4 @@
-"""Stories of a server that joins: its Node is Ready half a minute before k3s says that it is a server."""
+"""Stories of servers that join or start. A new one's Node is Ready half a minute before k3s labels it as a server."""
 
 from __future__ import annotations
 
@@ -108,3 +108,15 @@ def test_server_with_the_tag_of_an_agent_is_kept_while_k3s_cannot_be_asked(
     assert run.exit_code != 0, run.text
     assert "--tags" not in run.text
     assert uuids(lab) == before
+
+
+@pytest.mark.parametrize("command", [(), ("status",), ("doctor",)], ids=" ".join)
+def test_server_that_is_just_starting_is_waited_for(lab: Lab, homelab: Homelab, command: tuple[str, ...]) -> None:
+    lab.reset("self-founded", servers=1, disks=2)
+    lab.shell(FIRST, "systemctl restart --no-block k3s")
+    lab.wait_until(lambda: "apiserver not ready" in lab.shell(FIRST, "k3s kubectl get nodes 2>&1 || true"))
+
+    run = homelab(*command, KUBECONFIG=None)
+
+    assert run.err.count("waiting for k3s, which is just starting") == 1
+    assert "cannot be asked" not in run.text

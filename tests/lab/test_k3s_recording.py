@@ -117,12 +117,15 @@ PLAYED: Mapping[str, Stage] = {
     "k3s.reset.running": ALL,
     "k3s.rebuilt.agent": after(f"{WITHOUT_PASSWORD}; systemctl restart --no-block k3s-agent", on="agent"),
     "k3s.rebuilt.agent_password": after("systemctl restart --no-block k3s-agent", on="agent"),
+    "k3s.starting.apiserver": after("systemctl restart --no-block k3s", seconds=6),
     "k3s.restarts.stopping": restarted_by_itself,
     "k3s.rebuilt.server_bare": after(f"rm {CONFIG}; systemctl restart --no-block k3s", on="joined-server"),
 }
 NOT_PLAYED = {
     "k3s.nodes.json": "a Node of the lab has fewer fields",
     "k3s.nodes.agent": "a Node of the lab has fewer fields",
+    "k3s.joining.node_without_role": "a Node of the lab has fewer fields",
+    "k3s.data_disk.absent.kubectl": "these machines have no data disk; a story of the tool has one",
     "k3s.nodes.three": "ages differ",
     "k3s.rebuilt.agent.secret_deleted": "ages differ",
     "k3s.lease": "a Lease of the lab has fewer fields",

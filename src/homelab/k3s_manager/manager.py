@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from homelab import kubeconfigs
-from homelab.clock import Clock
+from homelab.clock import Clock, Pace, Wait, wait_for
 from homelab.context import Context
 from homelab.data_disk import FOLDERS, drive_of, is_in_use, is_restored, is_use_noted
-from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem
+from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, TimedOut
 from homelab.k3s_manager import authority, flags, vm_notes
 from homelab.k3s_manager.api_reader import ApiReader
 from homelab.k3s_manager.cluster import Servers
@@ -22,7 +22,7 @@ from homelab.k3s_manager.members import Members, address_to_reserve, is_member
 from homelab.k3s_manager.membership import MembershipReader
 from homelab.k3s_manager.objects import without_role
 from homelab.k3s_manager.roles import RoleAssignment, even_voters, making_third, possible_servers
-from homelab.k3s_manager.server import Answer, K3sServer
+from homelab.k3s_manager.server import STARTING, Answer, K3sServer
 from homelab.k3s_manager.server_addresses import ServerAddresses
 from homelab.kubernetes import KubernetesApi, url_at
 from homelab.model import (
@@ -59,6 +59,8 @@ if TYPE_CHECKING:
     from homelab.k3s_manager.joining import Joining
     from homelab.k3s_manager.survivors import Survivors
     from homelab.k3s_manager.upgrading import Upgrading
+
+STARTING_S = 60
 
 
 class K3sManager:
@@ -127,9 +129,15 @@ class K3sManager:
     # --- reading the cluster ---------------------------------------------------------------------------------
 
     def observe(self) -> K3sFacts:
-        """The cluster's Nodes, or the problem why they cannot be read."""
-        self._last_facts = self._read_facts()
-        return self._last_facts
+        """The cluster's Nodes, or the problem why they cannot be read. A server that is just starting gets a minute."""
+        facts = self._read_facts()
+        if _is_starting(facts):
+            self._progress("waiting for k3s, which is just starting")
+            wait = Wait("k3s does not start", STARTING_S, self._context.clock, pace=Pace(first_s=2, longest_s=5))
+            with suppress(TimedOut):
+                facts = wait_for(self._read_facts, lambda seen: not _is_starting(seen), wait)
+        self._last_facts = facts
+        return facts
 
     def _read_facts(self) -> K3sFacts:
         listed = self._config.existing_servers
@@ -632,6 +640,10 @@ class K3sManager:
                 f"make a third VM a server ({making_third(agents)}); if a node has failed, run again once it is well",
             ),
         )
+
+
+def _is_starting(facts: K3sFacts) -> bool:
+    return facts.problem is not None and STARTING in facts.problem.why
 
 
 def _check_data_folder(name: str, node: K3sNode | None) -> None:

@@ -70,6 +70,8 @@ SUDO_PASSWORD = re.compile(r"sudo: (a password|a terminal|interactive authentica
 SUDO_MISSING = re.compile(r"sudo: (command )?not found")
 NOT_RUNNING = re.compile(r"connection to the server \S+ was refused|Failed to connect to 127\.0\.0\.1")
 NO_QUORUM = re.compile(r"\(ServiceUnavailable\)|\(Timeout\)|etcdserver: ")
+STARTING = "apiserver not ready"
+"""What k3s answers from when it listens until its Kubernetes API is up."""
 AROUND_ERROR = re.compile(r"^Error from server( \(\w+\))?: | - did you specify the right host or port\?$")
 """What kubectl adds to an error."""
 NO_KUBECONFIG = "localhost:8080"
@@ -290,6 +292,11 @@ class K3sServer(NamedTuple):
                 "etcd has taken this server out: set K3S_EXISTING_NODE_IP to another one; for this one to join again, "
                 f"its /etc/rancher/k3s/config.yaml needs server: https://OTHER:6443, then: {self.remote.login} "
                 "'sudo systemctl restart k3s'"
+            )
+        if STARTING in message:
+            return (
+                "k3s is still starting: run again in a minute; if it stays so, start the other k3s servers, and read "
+                f"its log: {self.remote.login} 'sudo journalctl -u k3s -n 50'"
             )
         if NO_QUORUM.search(message):
             others = "start the other k3s servers, without which etcd may have no quorum"

@@ -32,7 +32,7 @@ PROMOTION_S = 15.0
 ROLE_S = 35.0
 """From the registration of a joining server's Node, which is Ready 5 s later, until k3s labels it as a server."""
 VOTE_S = 10.0
-"""From then until the Node says that it votes. Source of both: the recordings k3s.joining.*."""
+"""From then until the Node says that it votes. Both as in the recording k3s.joining.node_without_role."""
 EVICTION_S = 300.0
 NODE_LOST_S = 10.0
 """How long it takes a kubelet to notice that its Node was deleted."""
@@ -40,6 +40,8 @@ LEASE_S = 12.0
 """How long a server keeps its leader lease after etcd has lost its quorum."""
 ETCD_STOPPED = "etcdserver: server stopped"
 """What a server answers, and logs, whose etcd was taken out of the cluster."""
+API_NOT_READY = "apiserver not ready"
+"""What a server answers in the first seconds of its start."""
 PREPARING = "starting kubernetes: preparing server: "
 """Before every reason for which a server does not start."""
 _WAITING = "Waiting to retrieve agent configuration; server is not ready: "
@@ -128,6 +130,8 @@ class Cluster:
     """By address."""
     kubelets: dict[str, Running] = field(default_factory=dict)
     """By the name of the Node."""
+    starting: set[str] = field(default_factory=set)
+    """Addresses of servers whose port is open, and whose Kubernetes API is not up yet."""
     cast_out: set[str] = field(default_factory=set)
     """Addresses of servers that etcd has removed and whose k3s goes on, without an etcd of its own."""
     lease_holders: list[Callable[[], None]] = field(default_factory=list)

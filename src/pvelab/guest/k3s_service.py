@@ -389,6 +389,7 @@ class ServerProgram(AgentProgram):
         self.pause()
         if self._cluster:
             self._cluster.cast_out.discard(self.address)
+            self._cluster.starting.discard(self.address)
             if self._removed in self._cluster.etcd.removed:
                 self._cluster.etcd.removed.remove(self._removed)
             if self._lease_lost in self._cluster.lease_holders:
@@ -513,6 +514,7 @@ class ServerProgram(AgentProgram):
     def _come_up(self, cluster: Cluster) -> None:
         self._cluster = cluster
         cluster.etcd.removed.append(self._removed)
+        cluster.starting.add(self.address)
         self._answer(cluster)
         self.run.after(UP_S, partial(self._wait_for_datastore, cluster))
 
@@ -549,6 +551,7 @@ class ServerProgram(AgentProgram):
             self.files.write_data(version)
 
     def _wait_for_datastore(self, cluster: Cluster) -> None:
+        cluster.starting.discard(self.address)
         if cluster.is_available and self.address in cluster.servers:
             self.run.ready()
             self.log("info", "k3s is up and running")

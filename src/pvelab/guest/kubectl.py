@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import yaml
 
 from pvelab.guest import kube_api, kube_pods
-from pvelab.guest.k3s_cluster import ETCD_STOPPED
+from pvelab.guest.k3s_cluster import API_NOT_READY, ETCD_STOPPED
 from pvelab.guest.k3s_files import KUBECONFIG
 from pvelab.guest.kube_nodes import parse_taint
 from pvelab.guest.kube_objects import KINDS, Document, Kind, KubeError, value_at
@@ -99,6 +99,9 @@ async def _connect(guest: GuestMachine, process: Process, patience_s: float) -> 
         raise Complaint("error: You must be logged in to the server (Unauthorized)")
     if endpoint.is_cast_out:
         raise Complaint(f"Error from server: {ETCD_STOPPED}")
+    if endpoint.address in endpoint.cluster.starting:
+        text = f'an error on the server ("{API_NOT_READY}") has prevented the request from succeeding'
+        raise KubeError(500, "InternalError", text)
     if not endpoint.is_available:
         await guest.clock.sleep(min(_NO_QUORUM_S, patience_s or _NO_QUORUM_S))
         raise KubeError(503, "ServiceUnavailable", "the server is currently unable to handle the request")
