@@ -13,7 +13,6 @@ from pvelab.guest import kube_nodes
 from pvelab.guest.k3s_installer import BINARY
 from pvelab.guest.k3s_release import k3s_binary
 from pvelab.machine import Machine
-from pvelab.shell.command_line import run
 from pvelab.spec import NodeSpec
 
 if TYPE_CHECKING:
@@ -87,10 +86,15 @@ class Admin:
         await self.task("PUT", f"{base}/resize", disk="scsi0", size=size)
         await self.task("POST", f"{base}/status/start")
 
-    async def wait_for_boot(self, vm: Vm, *packages: str) -> None:
-        """Wait until cloud-init has finished, then install packages and the guest agent, which the image lacks."""
+    async def wait_for_cloud_init(self, vm: Vm) -> None:
+        """Wait until cloud-init has finished."""
         machine = self.site.guests.machine_in(vm)
         await self._until(lambda: machine.cloud_init.status == "done", f"boot of {vm.name}")
+
+    async def wait_for_boot(self, vm: Vm, *packages: str) -> None:
+        """Wait until cloud-init has finished, then install packages and the guest agent, which the image lacks."""
+        await self.wait_for_cloud_init(vm)
+        machine = self.site.guests.machine_in(vm)
         await self.shell(machine, f"apt-get update && apt-get install -y {' '.join((*packages, 'qemu-guest-agent'))}")
         await self.shell(machine, "systemctl start qemu-guest-agent")
 
@@ -101,7 +105,7 @@ class Admin:
 
     async def shell(self, machine: Machine, line: str, stdin: bytes = b"") -> str:
         """Run a command line as root on a machine; its output. Raises SeedFailed."""
-        result = await run(machine, "root", line, stdin)
+        result = await self.site.guests.run_as_root(machine, line, stdin)
         if result.exit_code:
             raise SeedFailed(f"{machine.hostname}: {line!r} ended with {result.exit_code}: {result.err.decode()}")
         return result.out.decode()

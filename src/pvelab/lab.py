@@ -10,12 +10,13 @@ import time
 from collections.abc import Callable, Coroutine, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar
 
 from pvelab import k3s_servers, seeds
 from pvelab.admin import Admin
 from pvelab.clock import SharedClock
 from pvelab.environment import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
+from pvelab.guest.guests import Guests
 from pvelab.interception import Arrival, Listener
 from pvelab.network import FIRST_PREFIX, Network
 from pvelab.requestlog import Request
@@ -39,8 +40,6 @@ __all__ = [
 """What programs and tests that use a lab need; the rest of the package is its inside."""
 
 T = TypeVar("T")
-_PATIENCE_S = 60.0
-"""Real seconds after which something the lab does on its own loop is taken for stuck."""
 _LEAST_PATIENCE_S = 2.0
 """Real seconds that wait_until waits at least where time is real."""
 _LOOK_EVERY_S = 0.25
@@ -58,6 +57,11 @@ class NotSettled(AssertionError):
 class Lab:
     """An emulated Proxmox VE cluster with its surroundings. Everything is on loopback and in one folder."""
 
+    _guests: ClassVar[type[Guests]] = Guests
+    """What runs in the VMs; the project's tests also put real Linux there."""
+    _patience_s: ClassVar[float] = 60.0
+    """Real seconds after which something the lab does on its own loop is taken for stuck."""
+
     def __init__(
         self,
         spec: LabSpec | None = None,
@@ -71,7 +75,7 @@ class Lab:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="pvelab", daemon=True)
         self._spec = spec or LabSpec()
-        self._site = Site(Setting(self._spec, self.folder, clock, pace))
+        self._site = Site(Setting(self._spec, self.folder, clock, pace, self._guests))
 
     def start(self, seed: str = "fresh", **options: object) -> None:
         """Open every socket and build the seed's world. Raises UnknownChoice, NoNetworkFree, OSError."""
@@ -94,7 +98,7 @@ class Lab:
 
     def _end(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(timeout=_PATIENCE_S)
+        self._thread.join(timeout=self._patience_s)
         self._loop.close()
         if self._own_folder:
             shutil.rmtree(self.folder, ignore_errors=True)
@@ -266,7 +270,11 @@ class Lab:
 
         Returns what it prints. Raises SeedFailed when it fails, KeyError when no such machine is switched on.
         """
-        return self._run(Admin(self._site).shell(self._site.machine(machine), line))
+        return self.as_admin(lambda admin: admin.shell(self._site.machine(machine), line))
+
+    def as_admin(self, work: Callable[[Admin], Coroutine[Any, Any, T]]) -> T:
+        """Do something as the admin who builds the seeds' worlds."""
+        return self._run(work(Admin(self._site)))
 
     @property
     def requests(self) -> list[Request]:
@@ -317,4 +325,4 @@ class Lab:
             time.sleep(seconds * self._pace)
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=_PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout=self._patience_s)

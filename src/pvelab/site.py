@@ -52,6 +52,7 @@ class Setting:
     folder: Path
     shared: SharedClock | None
     pace: float
+    guests: type[Guests] = Guests
 
 
 @dataclass(slots=True, eq=False)
@@ -102,7 +103,7 @@ class Site:
         self._hooks = SshHooks(self.traps.on_ssh, self.log.add_ssh, self._connect)
         self._move_to(self.setting.spec)
         self._exits.push_async_callback(self._close_doors)
-        self.guests = Guests(
+        self.guests = self.setting.guests(
             self.clock, self.network, self.setting.folder / "spool", self._hooks, self.log.add_kubernetes
         )
         self._exits.push_async_callback(self.guests.close)
@@ -123,7 +124,8 @@ class Site:
         self.spec = spec
         self._publish()
         self._renew_world()
-        self.clock.rewind(seeds.BUILT_BEFORE_S)
+        if self.guests.can_live_in_the_past:
+            self.clock.rewind(seeds.BUILT_BEFORE_S)
         try:
             await build(self, **chosen)
             self._write_kubeconfig()

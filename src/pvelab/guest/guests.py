@@ -7,14 +7,14 @@ import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from pvelab.door import Door, Listener
 from pvelab.guest import ubuntu
 from pvelab.guest.agent import Agent
 from pvelab.guest.ailments import ALL, Ailment, Ailments
 from pvelab.guest.boot import Boot
-from pvelab.guest.cloud_init import read_seed
+from pvelab.guest.cloud_init import Seed, read_seed
 from pvelab.guest.clusters import Clusters
 from pvelab.guest.commands import GUEST_COMMANDS, program
 from pvelab.guest.disks import DataDisk, Plugged
@@ -25,11 +25,12 @@ from pvelab.guest.k3s_endpoint import K3sServing, Served
 from pvelab.guest.kubectl import kubectl
 from pvelab.guest.machine import Disk, GuestMachine, Hardware, Nic, Surroundings
 from pvelab.guest.network import Leases
-from pvelab.machine import AgentSilent
+from pvelab.machine import AgentSilent, Machine
 from pvelab.network import SSH_PORT, Network
 from pvelab.rules import cloudinit, drives, filling, power, storages, volume_names, volumes
 from pvelab.rules.drives import Drive
 from pvelab.rules.images import QCOW2_MAGIC
+from pvelab.shell.command_line import Result, run
 from pvelab.shell.coreutils import COMMANDS
 from pvelab.sshd import SshHooks, SshServer
 from pvelab.state import MIB, Vm, Volume, World
@@ -70,6 +71,9 @@ class Outsider:
 @dataclass(slots=True, eq=False)
 class Guests:
     """Implements GuestSide. `stuck`, `stuck_when_new`, `silent`, `crashing` name VMs that a fault has hit, or ALL."""
+
+    can_live_in_the_past: ClassVar[bool] = True
+    """May a seed build its world days ago, where time passes at once?"""
 
     clock: LabClock
     network: Network
@@ -117,8 +121,7 @@ class Guests:
         self._inside[vm.vmid] = inside
         is_stuck = self._is_hit(self.stuck, vm) or (machine.disk.boots == 0 and self._is_hit(self.stuck_when_new, vm))
         if disk is not None and not is_stuck:
-            seed = read_seed(vm.cloudinit_seed) if cloudinit.drive(self.world, vm) else None
-            Boot(machine, seed, self._leases, lambda: self._open(inside)).start()
+            self._boot(vm, inside, read_seed(vm.cloudinit_seed) if cloudinit.drive(self.world, vm) else None)
 
     def power_off(self, vm: Vm) -> None:
         """The power is cut."""
@@ -206,6 +209,10 @@ class Guests:
         """The machine in a VM, None while that is off."""
         inside = self._inside.get(vm.vmid)
         return inside.machine if inside else None
+
+    async def run_as_root(self, machine: Machine, line: str, stdin: bytes = b"") -> Result:
+        """Type a command line on a machine."""
+        return await run(machine, "root", line, stdin)
 
     def data_on(self, volid: str) -> DataDisk:
         """What is on a disk that holds no system. Raises KeyError."""
@@ -310,6 +317,9 @@ class Guests:
         await self.clear()
 
     # --- parts ---
+
+    def _boot(self, _vm: Vm, inside: Inside, seed: Seed | None) -> None:
+        Boot(inside.machine, seed, self._leases, lambda: self._open(inside)).start()
 
     def _new_clusters(self) -> Clusters:
         return Clusters(self.clock, K3sServing(self.folder, self.clock.sleep, self.record), self._doorkeeper)

@@ -110,7 +110,7 @@ class K3sServing:
 
         async def handle(request: web.Request) -> web.StreamResponse:
             login = _login(request.headers.get("Authorization", ""))
-            reply = ask_k3s(endpoint, request.path, login, is_local=request.remote == address)
+            reply = ask_k3s(endpoint, request.path, login, is_local=self._is_local(request, address))
             if reply is None:
                 reply = await self._ask_kubernetes(endpoint, request)
                 self.record(Served(endpoint.node_name, request.method, request.path, reply.status))
@@ -129,12 +129,19 @@ class K3sServing:
         runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1, handler_cancellation=True)
         await runner.setup()
         try:
-            await web.TCPSite(runner, address, port, ssl_context=self._context(endpoint)).start()
+            await self._site(runner, address, port, self._context(endpoint)).start()
         except OSError:
             await runner.cleanup()
             raise
         await asyncio.sleep(0)
         return _Listener(runner)
+
+    def _site(self, runner: web.AppRunner, address: str, port: int, context: ssl.SSLContext) -> web.BaseSite:
+        return web.TCPSite(runner, address, port, ssl_context=context)
+
+    def _is_local(self, request: web.Request, address: str) -> bool:
+        """Does a request come from the server's own machine?"""
+        return request.remote == address
 
     async def _ask_kubernetes(self, endpoint: Endpoint, request: web.Request) -> Reply:
         certificate = request.transport.get_extra_info("peercert") if request.transport else None

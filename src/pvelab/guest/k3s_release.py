@@ -8,7 +8,8 @@ import random
 import re
 
 IMAGES = "k3s-airgap-images-amd64.tar.zst"
-_HEADER = b"\x7fELF\x02\x01\x01" + bytes(9)
+_HEADER = b"#!/usr/lib/pvelab/k3s\n"
+"""By it a real Linux runs the file: see tests/real/image/k3s."""
 _MARK = b"pvelab stand-in for the k3s binary, version "
 _VERSION = re.compile(re.escape(_MARK) + rb"(v\d+\.\d+\.\d+\+k3s\d+)\n")
 _PADDING_BYTES = 256 << 10
