@@ -23,6 +23,12 @@ os.umask(0o077)
 """As somebody has it who writes a `.env`: homelab warns of one that others may read."""
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--real-guests", action="store_true", help="real Linux in the lab's VMs; given by scripts/real-guests"
+    )
+
+
 def pytest_collection_finish() -> None:
     """Keep everything that exists by now out of the garbage collector's rounds, a tenth of all the time otherwise."""
     gc.collect()

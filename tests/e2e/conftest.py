@@ -15,6 +15,8 @@ from crash.processes import KILLED, Tool
 from e2e.interruptions import Killer, killers
 from e2e.two_clusters import leading_elsewhere
 from pvelab.lab import Lab, LabSpec
+from real.lab import RealClock, RealLab
+from real.lines import untried
 from support.clock import SteppingClock
 from support.commands import commands
 from support.homes import with_imports
@@ -154,8 +156,8 @@ def no_names(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
-def shared_clock() -> SteppingClock:
-    return SteppingClock()
+def shared_clock(pytestconfig: pytest.Config) -> SteppingClock:
+    return RealClock() if pytestconfig.getoption("--real-guests") else SteppingClock()
 
 
 @pytest.fixture(scope="session")
@@ -171,8 +173,10 @@ def session_lab(
     shared_clock: SteppingClock,
     processes: Tool,  # noqa: ARG001
     tmp_path_factory: pytest.TempPathFactory,
+    pytestconfig: pytest.Config,
 ) -> Iterator[Lab]:
-    lab = Lab(with_imports(LabSpec()), folder=tmp_path_factory.mktemp("lab"), clock=shared_clock)
+    spec, folder = with_imports(LabSpec()), tmp_path_factory.mktemp("lab")
+    lab = RealLab(spec, folder) if pytestconfig.getoption("--real-guests") else Lab(spec, folder, shared_clock)
     with threads_unwatched():
         lab.start()
     yield lab
@@ -200,6 +204,17 @@ def programs_only(request: pytest.FixtureRequest) -> Iterator[None]:
     asked: Lab | None = request.getfixturevalue("lab") if "lab" in request.fixturenames else None
     yield
     assert shell_findings(asked.requests if asked else ()) == []
+
+
+@pytest.fixture(autouse=True)
+def tried_on_real_linux(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Whatever a test had the tool run in a VM has a line that is typed in a real guest too."""
+    asked: Lab | None = request.getfixturevalue("lab") if "lab" in request.fixturenames else None
+    yield
+    if asked:
+        nodes = {node.name for node in asked.spec.nodes}
+        in_vms = (words for one in asked.requests if one.node not in nodes for words in one.programs)
+        assert untried(in_vms) == [], "add lines with these to tests/real/lines.txt, and run scripts/real-guests lines"
 
 
 @pytest.fixture

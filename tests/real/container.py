@@ -1,0 +1,225 @@
+"""One real guest from outside: a container with systemd as its first process, disks of its own, and a network card.
+
+All of it lies in the namespaces that scripts/real-guests has made, and ends with them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import os
+import re
+import shlex
+import socket
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pvelab.network import SSH_PORT, Network
+from pvelab.shell.command_line import PATH, Result
+
+IMAGE = Path(os.environ.get("REAL_GUESTS_IMAGE", ""))
+"""What image/make has built."""
+REBOOTED = 133
+"""How systemd-nspawn ends when its guest reboots."""
+_CLONE_NEWNET = 0x40000000
+_CGROUPS = Path("/sys/fs/cgroup")
+_AGENT_PORT = 'KERNEL=="null", TAG+="systemd", SYMLINK+="virtio-ports/org.qemu.guest_agent.0"'
+"""The unit of the guest agent wants this device; the agent itself listens at a socket in the shared folder."""
+_numbers = itertools.count()
+
+
+class NoBoot(Exception):
+    """A guest did not come up."""
+
+
+def call(*words: object, check: bool = True) -> str:
+    """Run a program outside of the guests; its output."""
+    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, env={"PATH": PATH})
+    assert not (check and done.returncode), f"{words}: {done.stderr}"
+    return done.stdout.strip()
+
+
+def call_libc(function: str, *arguments: int) -> None:
+    """A system call that Python 3.11 lacks."""
+    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
+        raise OSError(ctypes.get_errno(), function)
+
+
+def make_bridge(network: Network) -> None:
+    """Connect the guests of a lab with one another, and with all that the lab serves on loopback."""
+    if not call("ip", "link", "show", _bridge(network), check=False):
+        call("ip", "link", "add", _bridge(network), "address", "02:00:00:00:00:01", "up", "type", "bridge")
+
+
+def _bridge(network: Network) -> str:
+    return f"br{network.octet}"
+
+
+@dataclass(frozen=True)
+class BlockDevice:
+    """A disk beside that of the system: the file that holds it, and what udev is to say of it, as part of a rule."""
+
+    image: Path
+    size_bytes: int
+    udev: str
+
+
+@dataclass(eq=False)
+class Container:
+    """One power cycle of a guest."""
+
+    disk: Path
+    """What the system has written over the image."""
+    shared: Path
+    """The guest sees it as /run/pvelab."""
+    network: Network
+    uuid: str
+    address: str = ""
+    pid: int = 0
+    """That of its systemd, seen from outside."""
+    _name: str = field(default_factory=lambda: f"vm{os.getpid()}-{next(_numbers)}")
+    _nspawn: subprocess.Popen[bytes] | None = None
+    _groups: list[Path] = field(default_factory=list)
+    _loops: dict[Path, int] = field(default_factory=dict)
+    """Its disks by their files. A loop device goes when this descriptor is closed and nothing is mounted from it."""
+
+    def start(self, address: str, mac: str, seed: Mapping[str, str], disks: Sequence[BlockDevice]) -> None:
+        """Switch it on; `seed` is what cloud-init finds."""
+        self.address = address
+        (self.shared / "seed").mkdir(parents=True)
+        for kind in ("user", "meta", "vendor"):
+            (self.shared / "seed" / f"{kind}-data").write_text(seed.get(kind, ""))
+        self.shared.chmod(0o755)
+        devices = [_announcing("/sys/class/mem/null", _AGENT_PORT), *map(self._attach, disks)]
+        (self.shared / "devices").write_text("\n".join(devices))
+        self._groups = [own / f"homelab-{time.time_ns()}-{self._name}" for own in _own_cgroups()]
+        for group in self._groups:
+            group.mkdir()
+        gateway, bridge = self.network.gateway, _bridge(self.network)
+        call("ip", "route", "replace", address, "dev", bridge, "src", gateway, "table", "local")
+        call("ip", "neighbour", "flush", address)
+        variables = {"SYSTEM": IMAGE / "root", "DISK": self.disk, "SHARED": self.shared, "UUID": self.uuid}
+        variables |= {"ADDRESS": address, "MAC": mac, "GATEWAY": gateway, "BRIDGE": bridge, "PORT": self._name}
+        variables |= {"LAB_PID": os.getpid(), "CGROUPS": " ".join(map(str, self._groups)), "PATH": PATH}
+        with (self.shared / "console").open("wb") as console:
+            self._nspawn = subprocess.Popen(
+                ["unshare", "--mount", "--net", Path(__file__).parent / "image" / "boot"],
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
+                env={name: str(value) for name, value in variables.items()},
+                start_new_session=True,
+                umask=0o022,
+            )
+
+    @property
+    def exit_code(self) -> int | None:
+        """None until a guest that was started has ended by itself."""
+        return self._nspawn.poll() if self._nspawn else None
+
+    def has_systemd(self) -> bool:
+        """Is its first process systemd by now, so that it has its own root folder? Raises NoBoot."""
+        assert self._nspawn
+        if self.exit_code is not None:
+            raise NoBoot((self.shared / "console").read_text()[-1000:])
+        for child in Path(f"/proc/{self._nspawn.pid}/task/{self._nspawn.pid}/children").read_text().split():
+            with suppress(OSError):
+                if re.match(r"Name:\tsystemd\n", Path(f"/proc/{child}/status").read_text()):
+                    self.pid = int(child)
+        return bool(self.pid)
+
+    def has_sshd(self) -> bool:
+        """Does something listen at the port of SSH?"""
+        return f" 00000000:{SSH_PORT:04X} 00000000:0000 0A" in Path(f"/proc/{self.pid}/net/tcp").read_text()
+
+    def stop(self) -> None:
+        """Cut the power. Unlike a VM, it loses nothing that it had written."""
+        if self._nspawn is None:
+            return
+        self.freeze(False)
+        while _kill_all(self._groups[0]) or self.exit_code is None:
+            time.sleep(0.02)
+        for descriptor in self._loops.values():
+            os.close(descriptor)
+        for group in self._groups:
+            for folder, _, _ in os.walk(group, topdown=False):
+                with suppress(OSError):
+                    Path(folder).rmdir()
+        call("ip", "route", "delete", self.address, "table", "local", check=False)
+        self._nspawn, self.pid = None, 0
+
+    def freeze(self, is_frozen: bool) -> None:
+        """Have all its processes stand still, or go on."""
+        if self._nspawn:
+            (self._groups[0] / "cgroup.freeze").write_text(str(int(is_frozen)))
+
+    def run(self, line: str, stdin: bytes = b"") -> Result:
+        """Type a command line as root, in the shell that sshd would give it to."""
+        enter = ["nsenter", "-t", str(self.pid), "-m", "-u", "-i", "-p", "-n", "-C", "-r", "-w", "--"]
+        variables = {"PATH": PATH, "HOME": "/root", "USER": "root", "LC_ALL": "C"}
+        words = [*enter, "sh", "-c", f"cd; {line}"]
+        done = subprocess.run(words, input=stdin, capture_output=True, env=variables, umask=0o022)
+        return Result(done.returncode, done.stdout, done.stderr, ())
+
+    def plug(self, disks: Sequence[BlockDevice]) -> None:
+        """These are its disks from now on, while it runs."""
+        if self._loops.keys() - {disk.image for disk in disks}:
+            raise NotImplementedError("no disk can be taken out of a real guest that runs")
+        for disk in disks:
+            if disk.image not in self._loops:
+                self.run(self._attach(disk))
+
+    def listen(self, port: int) -> socket.socket:
+        """A socket on all the guest's addresses: one stays in the network in which its thread was when it was made."""
+
+        def make() -> socket.socket:
+            with Path(f"/proc/{self.pid}/ns/net").open() as network:
+                call_libc("setns", network.fileno(), _CLONE_NEWNET)
+            return socket.create_server(("", port))
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(make).result()
+
+    def _attach(self, disk: BlockDevice) -> str:
+        """Make a loop device of a disk; the commands by which the guest gets it."""
+        disk.image.parent.mkdir(parents=True, exist_ok=True)
+        disk.image.touch()
+        os.truncate(disk.image, disk.size_bytes)
+        device = call("losetup", "--find", "--show", disk.image)
+        self._loops[disk.image] = os.open(device, os.O_RDWR)
+        call("losetup", "--detach", device)
+        name, number = device.removeprefix("/dev/"), os.fstat(self._loops[disk.image]).st_rdev
+        make_node = f"mknod -m 660 {device} b {os.major(number)} {os.minor(number)}"
+        rule = f'KERNEL=="{name}", {disk.udev}'
+        return f"{make_node}\n{_announcing(f'/sys/block/{name}', rule)}"
+
+
+def _announcing(device: str, rule: str) -> str:
+    """The commands that have a guest's udev find a device, and name it by a rule."""
+    return (
+        f"echo {shlex.quote(rule)} >>/run/udev/rules.d/10-pvelab.rules\n"
+        f"udevadm control --reload && udevadm trigger --settle --action=add {device}"
+    )
+
+
+def _own_cgroups() -> list[Path]:
+    """Where this process is: in the hierarchy of version 2, and in systemd's of version 1 if the machine has both."""
+    own = {kind: path[1:] for _, kind, path in (line.split(":", 2) for line in _text("/proc/self/cgroup").splitlines())}
+    if (_CGROUPS / "cgroup.procs").exists():
+        return [_CGROUPS / own[""]]
+    return [_CGROUPS / "unified" / own[""], _CGROUPS / "systemd" / own["name=systemd"]]
+
+
+def _kill_all(group: Path) -> bool:
+    """Kill the processes in a cgroup and below; were there any?"""
+    (group / "cgroup.kill").write_text("1")
+    return "populated 1" in _text(group / "cgroup.events")
+
+
+def _text(path: str | Path) -> str:
+    return Path(path).read_text()

@@ -1,0 +1,34 @@
+"""A lab with real guests, and the clock for the tool in it: real guests live in real time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from pvelab.lab import Lab, LabSpec
+from real.guests import RealGuests
+from support.clock import SteppingClock
+
+PACE = 0.2
+"""Of what stays emulated: Proxmox' tasks, and k3s."""
+
+
+class RealClock(SteppingClock):
+    def now(self) -> float:
+        return time.time()
+
+    def advance(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+class RealLab(Lab):
+    _guests = RealGuests
+    _patience_s = 600.0
+
+    def __init__(self, spec: LabSpec, folder: Path) -> None:
+        super().__init__(spec, folder, pace=PACE)
+
+    def wait_until(self, condition: Callable[[], object], timeout_s: float = 120.0) -> None:
+        """`timeout_s` is real time."""
+        super().wait_until(condition, timeout_s / PACE)

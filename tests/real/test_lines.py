@@ -1,0 +1,32 @@
+"""The lab's guest answers the lines of lines.txt as a real Linux does."""
+
+import pytest
+
+from pvelab.lab import Lab, LabSpec
+from real.lab import RealLab
+from real.lines import blocks, fresh_vm, typed
+from support.clock import SteppingClock
+
+pytestmark = pytest.mark.real_guests
+
+
+@pytest.fixture(scope="module")
+def labs(tmp_path_factory):
+    emulated = Lab(LabSpec(), tmp_path_factory.mktemp("emulated"), SteppingClock())
+    with emulated, RealLab(LabSpec(), tmp_path_factory.mktemp("real")) as real:
+        yield emulated, real
+
+
+@pytest.mark.parametrize("title", blocks())
+def test_both_guests_answer_the_same(labs, title):
+    for lab in labs:
+        fresh_vm(lab, "8" if title.endswith("Proxmox VE 8") else "9")
+    differences = []
+
+    for line in blocks()[title]:
+        emulated, real = (typed(lab, line) for lab in labs)
+        if emulated.comparable(line) != real.comparable(line):
+            differences.append(f"$ {line}\n  emulated: {emulated}\n  real:     {real}")
+
+    if differences:
+        pytest.fail("\n".join(differences), pytrace=False)

@@ -1,0 +1,20 @@
+"""A command counts as typed in a real guest if its program, verb and options stand in tests/real/lines.txt."""
+
+import pytest
+
+from real.lines import untried
+
+
+@pytest.mark.parametrize(
+    ("command", "missing"),
+    [
+        ("lsblk -dnpo NAME,SERIAL", []),
+        ("lsblk -dJ", ["lsblk -J"]),
+        ("systemctl soft-reboot --when=now", ["systemctl --when", "systemctl soft-reboot"]),
+        ("sudo -n env LC_ALL=C /usr/sbin/wipefs -a /dev/sdb", ["wipefs", "wipefs -a"]),
+        ("find /home -nouser -delete", ["find -nouser"]),
+        ("sudo -n k3s kubectl top nodes --use-protocol-buffers", []),
+    ],
+)
+def test_what_no_line_has_is_named(command, missing):
+    assert untried([command.split()]) == missing
