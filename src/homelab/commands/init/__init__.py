@@ -102,7 +102,7 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
                     end_with_new_nodes(existing, names, report, clock)
                 return ExitCode.OK
             with report.details():
-                path, is_joining = write_first_file(options, report, clock)
+                path, is_joining, is_found = write_first_file(options, report, clock)
             report.say(f"{path} is written.")
             with suppress(ConfigError):  # doctor reports it
                 begin_anew(config.load(path, Via.AUTO))
@@ -111,7 +111,7 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
                 return ExitCode.INTERRUPTED
             with reading(None if config.is_found_by_itself(path) else path):
                 run_doctor(path, report, clock)
-                report.say(next_step(is_joining=is_joining))
+                report.say(next_step(is_joining=is_joining, is_found=is_found))
             return ExitCode.OK
     except ConfigError as error:
         for problem in error.problems:
@@ -128,10 +128,10 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
         return report.abort(error)
 
 
-def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Path, bool]:
+def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Path, bool, bool]:
     """Examine the cluster, ask the questions, and write the file the user agrees to.
 
-    Returns its path, and whether the VMs are to join an existing k3s cluster.
+    Returns its path, whether the VMs are to join an existing k3s cluster, and whether homelab has made VMs before.
     """
     path = config.path_for_new(options.env_file)
     prompts = prompts_for(options, report)
@@ -152,7 +152,8 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
         inventory = Inventory(prompts, general, shells, first)
         nodes = inventory.nodes()
         ip_configs = inventory.ip_configs(nodes)
-        servers = inventory.servers(nodes, environment.get(SERVERS) or inventory.servers_of_homelab())
+        found = "" if environment.get(SERVERS) else inventory.servers_of_homelab()
+        servers = inventory.servers(nodes, environment.get(SERVERS) or found)
         blocks = [
             connection_block(environment),
             servers_block(servers),
@@ -164,7 +165,7 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
             file.confirm_and_write_with_new_token(first.root)
         else:
             file.confirm_and_write(first.token)
-    return path, bool(servers)
+    return path, bool(servers), bool(servers and found)
 
 
 def begin_anew(settings: Config) -> bool:
@@ -204,9 +205,11 @@ def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.A
         report.refuse(error)
 
 
-def next_step(*, is_joining: bool, via: Via = Via.AUTO) -> str:
+def next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) -> str:
     """A sentence with the command to run next."""
     options = ("--via", "ssh") if via is Via.SSH else ()
+    if is_found:
+        return f"homelab has VMs here already. Next, this shows them and what a run would do:\n  {command('status')}"
     if is_joining:
         return f"Next, this makes the VMs, which join your k3s cluster:\n  {command(*options)}"
     return f"Next, this makes the VMs and a k3s cluster on them:\n  {command(cli.CREATE_CLUSTER, *options)}"
