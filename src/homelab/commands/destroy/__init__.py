@@ -94,7 +94,7 @@ def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int
             _forget(context)
         return ExitCode.OK
     shown = list(texts.of_inventory(found))
-    for line in (*shown, *_texts_of_rest(context, token)):
+    for line in (*shown, *_texts_of_rest(context, found, token)):
         report.say(line)
     for problem in found.unread:
         report.problem(problem, "warning")
@@ -281,7 +281,7 @@ def _texts_of_other_tokens(context: Context) -> Iterator[str]:
             yield f"STAYS: the API token {new_token.USER}!{name}, perhaps of another .env; if not, on a node: {remove}"
 
 
-def _texts_of_rest(context: Context, token: ApiToken | None) -> Iterator[str]:
+def _texts_of_rest(context: Context, found: Inventory, token: ApiToken | None) -> Iterator[str]:
     """The token, and what goes on this machine."""
     given = context.config.api.token
     if token:
@@ -291,6 +291,8 @@ def _texts_of_rest(context: Context, token: ApiToken | None) -> Iterator[str]:
     yield from _texts_of_other_tokens(context)
     if schedule.is_scheduled(context.config.file):
         yield "On this machine: the schedule of homelab"
+    if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).is_ours():
+        yield f"On this machine: {kubeconfig.KUBECTL_FILE}, which homelab wrote"
     saved = " with its copies of etcd" if this_machine.has_snapshots(context.folder) else ""
     yield f"On this machine: {context.folder}{saved}, {cache_folder()}"
 
