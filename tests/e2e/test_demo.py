@@ -79,9 +79,10 @@ def test_node_may_be_called_demo(capfd, tmp_path):
     assert str(tmp_path / "missing") in capfd.readouterr().err
 
 
-def test_options_before_the_word_demo_are_refused(capfd):
-    assert main(["--via", "ssh", "demo"]) == 2
-    assert "write demo first" in capfd.readouterr().err
+def test_options_before_the_word_demo_are_refused_unless_they_are_its_own(capfd):
+    assert main(["--via", "ssh", "demo", "--list"]) == 0
+    assert main(["--dry-run", "demo"]) == 2
+    assert "unrecognized arguments: --dry-run" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("via", ["api", "ssh"])

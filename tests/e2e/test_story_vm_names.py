@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from e2e.world import limited_token, twin
+from e2e.world import asked, limited_token, twin
+from pvelab.state import Action
 
 NAMES = ("pve3", "k3s-vm-pve3", "102")
 
@@ -104,3 +105,13 @@ def test_node_with_a_wrong_key_says_which(homelab):
 
     assert run.exit_code == 1
     assert "CPU_RATIO_3" in run.err
+
+
+def test_vmid_is_not_called_unknown_where_the_vms_cannot_be_listed(lab, homelab):
+    broken = Action("altered", alter=lambda _: b"<html>")
+    lab.on_request(lambda arrival: broken if asked(arrival) == "GET /cluster/resources" else None)
+
+    run = homelab("plan", "102")
+
+    assert run.exit_code == 1
+    assert "names no configured node" not in run.err

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -172,6 +173,7 @@ def test_help_of_a_command_has_only_its_options(shown, command, own):
         ("pve1", "pve1 is not a command; --help lists them"),
         ("--dryrun", "unrecognized arguments: --dryrun; did you mean --dry-run?"),
         ("status --xyzzy", "unrecognized arguments: --xyzzy"),
+        ("status --output x", "--output is for the command kubeconfig"),
         ("plan undo pve1", "unrecognized arguments: undo pve1"),
     ],
 )
@@ -204,3 +206,12 @@ def test_command_with_options_of_its_own_may_follow_them_and_is_never_taken_for_
         parse_arguments(["renew"])
 
     assert "renew has options of its own" in capsys.readouterr().err
+
+
+def test_version_is_that_of_the_project_file_in_a_clone_and_of_the_package_elsewhere(shown, monkeypatch, tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[project]\nversion = "9.8.7"\n')
+    monkeypatch.setattr("homelab.program.PROJECT", tmp_path)
+    assert shown("--version") == "homelab 9.8.7\n"
+
+    monkeypatch.setattr("homelab.program.IS_CHECKOUT", False)
+    assert shown("--version") == f"homelab {metadata.version('homelab')}\n"
