@@ -30,7 +30,7 @@ def backup_begins(lab: Lab, seconds: float = 120) -> None:
 
 
 def backups_run(lab: Lab) -> bool:
-    return lab.look(lambda world: any(task.type == "vzdump" and task.is_running for task in world.tasks.values()))
+    return "vzdump" in lab.shell("pve3", "pvesh get /nodes/pve3/tasks --source active --output-format json")
 
 
 def assert_rebuilt(lab: Lab, old: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import time
 from collections.abc import Callable
@@ -11,7 +12,6 @@ import urllib3.util.connection
 
 from e2e.conftest import Homelab
 from e2e.world import before
-from homelab.proxmox import probing
 from pvelab.lab import Lab
 
 PATIENCE = 0.2
@@ -69,15 +69,17 @@ def test_api_whose_first_connection_is_lost_while_the_nodes_are_looked_for_is_us
     lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.reset("healthy")
-    begin, lost = probing.begin_connecting, [(lab.network.node(2), int(lab.env["PROXMOX_PORT"]))]
+    begin, lost = socket.socket.connect_ex, [(lab.network.node(2), int(lab.env["PROXMOX_PORT"]))]
 
-    def begin_or_lose(*place):
+    def begin_or_lose(attempt, place):
         if place not in lost:
-            return begin(*place)
+            return begin(attempt, place)
         lost.clear()
-        return socket.create_server(("127.0.0.1", 0))  # never becomes writable
+        attempt.bind(("127.0.0.1", 0))
+        attempt.listen()  # so that it never becomes writable
+        return errno.EINPROGRESS
 
-    monkeypatch.setattr(probing, "begin_connecting", begin_or_lose)
+    monkeypatch.setattr(socket.socket, "connect_ex", begin_or_lose)
 
     run = homelab()
 

@@ -13,7 +13,6 @@ import pytest
 from e2e.conftest import Homelab
 from e2e.interruptions import Ending, killed_at_command
 from e2e.world import ALL_MEMBERS, before, k3s, power_off, ready_members, servers, until_not_ready, voters
-from pvelab.guest.k3s_command import SNAPSHOT
 from pvelab.lab import Action, Arrival, Lab, LabSpec
 from support.clock import SteppingClock
 from support.homes import with_imports
@@ -258,7 +257,7 @@ def test_saved_etcd_is_new_and_can_be_restored_whatever_snapshots_the_server_mak
 
     assert run.exit_code == 0, run.text
     (saved,) = (homelab.state_folder() / "snapshots").glob("*Z")
-    assert saved.read_bytes() == SNAPSHOT, "neither the old one nor a compressed one"
+    assert saved.read_bytes() == b"pvelab stand-in for an etcd snapshot\n", "neither the old one nor a compressed one"
 
 
 def test_cluster_that_cannot_be_saved_is_not_upgraded(lab: Lab, homelab: Homelab) -> None:

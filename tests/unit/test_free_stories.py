@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-DOORS = {"pvelab.lab", "pvelab.__main__", "homelab.main", "homelab.commands.delete_vm"}
+DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.commands.delete_vm"}
 ALLOWED = {
     "tests/e2e": DOORS,
     "tests/crash": DOORS,
     "scripts": DOORS | {"homelab.process"},
-    "src/pvelab/demo": {"pvelab.lab", "pvelab.installation", "pvelab.demo.stage", "pvelab.demo.stories"},
+    "src/pvelab/demo": {f"pvelab.{name}" for name in ("lab", "account", "installation", "demo.stage", "demo.stories")},
 }
 ABOUT_IMPORTS = "test_promise_python.py"
 """Its subject is what people's scripts import from the tool."""
