@@ -116,7 +116,7 @@ def test_server_that_is_just_starting_is_waited_for(lab: Lab, homelab: Homelab, 
     lab.shell(FIRST, "systemctl restart --no-block k3s")
     lab.wait_until(lambda: "apiserver not ready" in lab.shell(FIRST, "k3s kubectl get nodes 2>&1 || true"))
 
-    run = homelab(*command, KUBECONFIG=None)
+    run = homelab(*command)
 
     assert run.err.count("waiting for k3s, which is just starting") == 1
     assert "cannot be asked" not in run.text

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from pvelab.guest.k3s_cluster import ETCD_STOPPED
+from pvelab.guest.k3s_cluster import API_NOT_READY, ETCD_STOPPED
 from pvelab.guest.kube_api import HEALTH, Request, answer, status_document, watch
 from pvelab.guest.kube_objects import Document, KubeError
 
@@ -151,6 +151,8 @@ class K3sServing:
             return unauthorized()
         if endpoint.is_cast_out:
             return _refusal(500, "", ETCD_STOPPED)
+        if endpoint.address in endpoint.cluster.starting:
+            return Reply(500, "text/plain; charset=utf-8", API_NOT_READY.encode())
         if not endpoint.is_available:
             await self.sleep(_NO_QUORUM_S)
             return _refusal(503, "ServiceUnavailable", "the server is currently unable to handle the request")
