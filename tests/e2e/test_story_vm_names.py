@@ -5,7 +5,7 @@ import json
 import pytest
 
 from e2e.world import asked, limited_token, twin
-from pvelab.state import Action
+from pvelab.lab import Action
 
 NAMES = ("pve3", "k3s-vm-pve3", "102")
 
