@@ -11,6 +11,7 @@ from urllib.parse import quote
 from homelab import data_disk
 from homelab.errors import Misunderstood, NodeFailed
 from homelab.model import (
+    GIB,
     MEMBER_TAGS,
     MIB,
     NET_KEY,
@@ -244,12 +245,16 @@ def _is_called(card: Mapping[str, str], name: str) -> bool:
 
 
 def _is_disk_smaller(config: VmConfig, size_bytes: int) -> bool:
-    """False if a size is missing or cannot be read: a note is not worth stopping the run."""
-    drives = filter(None, (config.system_drive, data_disk.drive_of(config)))
+    """Are the disks smaller than this together, and is the data disk, which is the one to grow, below its share?
+
+    False if a size is missing or cannot be read: a note is not worth stopping the run.
+    """
+    data = data_disk.drive_of(config)
     try:
-        return 0 < sum(parse_size(drive.options.get("size", "")) for drive in drives) < size_bytes
+        sizes = [parse_size(drive.options.get("size", "")) for drive in (config.system_drive, data) if drive]
     except Misunderstood:
         return False
+    return 0 < sum(sizes) < size_bytes and (data is None or sizes[-1] < data_disk.shared(size_bytes).data_gib * GIB)
 
 
 KEPT_KEYS = re.compile(r"description|startup|ipconfig[1-9]\d*")

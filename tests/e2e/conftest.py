@@ -28,6 +28,10 @@ from support.tracing import threads_unwatched
 WIRES = ("api", "ssh")
 over_api_and_ssh = pytest.mark.parametrize("via", WIRES)
 """For a story that changes something in Proxmox as no other does, or that is about the way there."""
+with_two_disks_and_one = pytest.mark.parametrize("disks", [2, 1], ids=["two-disks", "one-disk"])
+"""For a story that takes another way with VMs of earlier versions, whose k3s has its data on the system disk."""
+with_one_disk = pytest.mark.parametrize("disks", [1], ids=["one-disk"])
+"""For a story about such VMs alone, if a fixture makes its home."""
 NOTHING: Mapping[str, str] = MappingProxyType({})
 
 
@@ -231,6 +235,12 @@ def via() -> str:
 
 
 @pytest.fixture
-def other(lab: Lab, homelab: Homelab) -> dict[str, str | None]:
+def disks() -> int:
+    """So many has each VM in a home that a fixture makes, unless the story is marked `with_one_disk`."""
+    return 2
+
+
+@pytest.fixture
+def other(lab: Lab, homelab: Homelab, disks: int) -> dict[str, str | None]:
     """Settings that lead to another k3s cluster than that of the VMs."""
-    return leading_elsewhere(lab, homelab)
+    return leading_elsewhere(lab, homelab, disks)

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from e2e.conftest import Homelab
+from e2e.conftest import Homelab, with_two_disks_and_one
 from e2e.world import (
     ALL_MEMBERS,
     NAME,
@@ -72,7 +72,7 @@ def test_vm_that_never_answers_is_reported_within_bounded_time_and_left_as_it_is
 def test_vm_made_earlier_whose_host_key_nobody_vouches_for_is_not_logged_in_to(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     take_out(lab, NAME)
     lab.fault("agent-missing")
 
@@ -106,8 +106,9 @@ def test_address_that_env_got_after_the_vm_was_made_is_no_reason_to_give_it_up(l
     assert ready_members(lab) == ALL_MEMBERS
 
 
-def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab):
-    lab.reset("healthy")
+@with_two_disks_and_one
+def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab, disks):
+    lab.reset("healthy", disks=disks)
 
     run = homelab(VM_DISK_SIZE="300G")
 

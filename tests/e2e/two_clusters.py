@@ -7,9 +7,9 @@ from e2e.world import trusting
 OUTSIDE = "k3s-server"
 
 
-def leading_elsewhere(lab, homelab):
+def leading_elsewhere(lab, homelab, disks):
     """Settings that lead to another cluster; ours was joined by a run from here."""
-    lab.reset("healthy")
+    lab.reset("healthy", disks=disks)
     assert homelab().exit_code == 0
     lab.fault("other-cluster")
     lab.shell("k3s-other", "sleep 60")
