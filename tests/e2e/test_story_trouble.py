@@ -41,15 +41,18 @@ def test_server_that_has_lost_only_its_unit_keeps_its_place_in_etcd(lab: Lab, ho
     assert uuids(lab) == there
 
 
-def test_guest_that_wants_a_password_for_sudo_is_told_so(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+@pytest.mark.parametrize(
+    ("disks", "said"), [(2, "its data disk cannot be checked"), (1, "/etc/rancher/k3s/config.yaml cannot be written")]
+)
+def test_guest_that_wants_a_password_for_sudo_is_told_so(lab: Lab, homelab: Homelab, disks: int, said: str) -> None:
+    lab.reset("healthy", disks=disks)
     take_out(lab, NAME)
     lab.fault("sudo-password", machine=NAME)
 
     run = homelab()
 
     assert run.exit_code == 3, run.text
-    assert "/etc/rancher/k3s/config.yaml cannot be written" in run.err
+    assert said in run.err
     assert "sudo without a password" in run.err
     assert ready_members(lab) == ALL_MEMBERS - {NAME}
 

@@ -12,6 +12,7 @@ from homelab.k3s_manager.downloads import BINARY
 from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.k3s_manager.fstab import DATA, FSTAB, has_disk_by_uuid, with_disk, with_folders
 from homelab.k3s_manager.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
+from homelab.k3s_manager.server import SUDO_PASSWORD, allowing_sudo
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
 from homelab.remote.files import Sudo, Target, get_text, put_file, put_short_files
 from homelab.remote.ssh import Shell
@@ -86,7 +87,11 @@ def mount_data(shell: Shell, title: str, *, may_format: bool) -> Use:
     Can be repeated. Raises BeingMoved for a moment of `homelab data-disk`, NodeFailed if the disk cannot be used.
     """
     root = Sudo(shell)
-    if are_mounted(shell, DATA, *FOLDERS) and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0:
+    compared = root.run(["cmp", "-s", SYSTEM_ID, DATA_ID])
+    if SUDO_PASSWORD.search(compared.stderr):
+        cure = f"allow sudo without a password in the VM: {allowing_sudo(shell.where)}; then run again"
+        raise UnusableDisk(f"{title}: its data disk cannot be checked", "sudo wants a password", cure)
+    if compared.exit_code == 0 and are_mounted(shell, DATA, *FOLDERS):
         if not has_disk_by_uuid(get_text(shell, FSTAB) or ""):
             _put_uuid_into_fstab(shell, title, mounted_devices(shell)[DATA])
             _do(root, title, ["systemctl", "daemon-reload"])

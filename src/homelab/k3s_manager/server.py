@@ -242,8 +242,7 @@ class K3sServer(NamedTuple):
             raise NodeFailed(
                 "the k3s server cannot be asked",
                 f"{self.where}: sudo wants a password",
-                "allow it on the server K3S_EXISTING_NODE_IP: "
-                f"echo '{self.where.partition('@')[0]} ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab",
+                f"allow it on the server K3S_EXISTING_NODE_IP: {allowing_sudo(self.where)}",
             )
 
     def label_node(self, name: str, labels: Sequence[str]) -> None:
@@ -324,3 +323,8 @@ def parse_version(text: str) -> tuple[int, ...]:
         return (*(int(part) for part in version.partition("-")[0].split(".")), int(build or 0))
     except ValueError as error:
         raise Misunderstood("a k3s version is not understood", repr(text[:80]), LOOK) from error
+
+
+def allowing_sudo(login: str) -> str:
+    """The command that lets the user of `login`, USER@HOST, use sudo without a password there."""
+    return f"echo '{login.partition('@')[0]} ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab"
