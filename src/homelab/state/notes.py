@@ -274,6 +274,7 @@ def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
         image=KnownImage(str(image[0]), None if image[1] is None else float(image[1])) if image else None,
         is_lost=bool(fields["is_lost"]),
         generation=str(fields.get("generation", "")),
+        host_key=str(fields.get("host_key", "")),
     )
 
 

@@ -389,7 +389,7 @@ class Guests:
         begun = notes.rebuild_in(text) if drive_of(vm.config) else None
         known = [self.keys.recall(system) or notes.host_key_in(text, system)]
         if known[0] and begun:  # an earlier run may have given it the keys of the system before
-            known.append(self.keys.recall(f"{vm.config.uuid} on {begun.volume}"))
+            known.append(self.keys.recall(f"{vm.config.uuid} on {begun.volume}") or begun.host_key)
         try:
             return PinnedKey(tuple(HostKey.parse(one) for one in known if one or not known[0]))
         except ValueError:

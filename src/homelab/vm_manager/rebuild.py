@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from homelab.data_disk import is_in_use
+from homelab.data_disk import is_in_use, with_use_noted
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember
 from homelab.guards import must_leave_etcd_before_stop
 from homelab.k3s_manager import K3sManager
@@ -152,6 +152,8 @@ class Rebuilder:
         rebuild = rebuild._replace(settings={**now, **rebuild.settings})
         claim = notes.Claim(self._journal.owner, self._journal.now + notes.CLAIMED_S)
         text = notes.with_claim(notes.with_rebuild(notes.with_replaced_at(text, rebuild.at), rebuild), claim)
+        if is_in_use(config) and notes.data_disk_in(text) is None:  # noted later, it would seem newer than this system
+            text = with_use_noted(text, config, rebuild.at)
         tags = ";".join(sorted(config.tags | {TAG_UNFINISHED}))
         self._pve.set_vm(vm.node, vm.vmid, {"tags": tags, "description": text}, digest=config.digest)
         return rebuild
@@ -174,6 +176,7 @@ class Rebuilder:
             image=disk.image,
             is_lost=self._is_lost(vm, config.volume(drive.key)),
             generation=config.generation,
+            host_key=notes.host_key_in(config.notes, notes.system_id(config)),
         )
 
     def _is_lost(self, vm: VmFacts, volume: str) -> bool:
