@@ -43,6 +43,7 @@ FAULT_STORIES = (
     ("led-elsewhere", "auto"),
     ("stuck", "auto"),
     ("stuck", "ssh"),
+    ("stuck-one-disk", "auto"),
     ("fresh", "auto"),
 )
 

@@ -23,7 +23,7 @@ VOTERS = 3
 """So many servers a healthy cluster has, those outside counted; VMs on further nodes are agents."""
 ONE_OUTSIDE = K3sServers()
 BUILT_BEFORE_S = 3 * DAY_S
-DISKS = 1
+DISKS = 2
 """So many has each VM; with 1, as earlier versions of homelab made it, k3s has its data on the system's disk."""
 
 
@@ -82,6 +82,7 @@ async def healthy(site: Site, plan: Healthy = ON_EVERY_NODE) -> None:
     """Every node has its VM, each a Ready member: servers up to three voters in all, the others agents.
 
     without: nodes with no VM, + between them; the k3s servers that were there before as for fresh.
+    disks, here and below: 2 gives each VM a disk for the data of k3s; 1 makes VMs as earlier versions of homelab did.
     """
     left_out = plan.without.split("+") if plan.without else []
     for name in left_out:

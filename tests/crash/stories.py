@@ -11,6 +11,8 @@ from crash.processes import Ended
 
 WIRES = ("api", "ssh")
 AGENT_NODE, AGENT_VMID = "pve3", "102"
+ONE_DISK = {"disks": 1}
+"""VMs of earlier versions: with a new system they leave the k3s cluster, and join it anew."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,14 +65,16 @@ NO_KVM = {"text": "start failed: QEMU exited with code 1", "log": "kvm: CPU mode
 _ALL = (
     Story("stuck", "stopped"),
     Story("stuck-server", "stopped-server"),
+    Story("stuck-one-disk", "stopped", ONE_DISK),
+    Story("stuck-server-one-disk", "stopped-server", ONE_DISK),
     Story("fresh", "fresh"),
     Story("paused", "paused"),
     Story("power-cut", "power-cut"),
     Story("new-node", "healthy", {"without": "pve3"}),
     Story("half-built", "half-built", keeps_macs=False),
     Story("delete", "healthy", is_deletion=True, ends_in=(0, 3)),
-    Story("data-disk", "healthy", command="data-disk k3s-vm-pve3"),
-    Story("same-member", "healthy", first="data-disk k3s-vm-pve3", typed="qm stop 102"),
+    Story("data-disk", "healthy", ONE_DISK, command="data-disk k3s-vm-pve3"),
+    Story("same-member", "healthy", ONE_DISK, first="data-disk k3s-vm-pve3", typed="qm stop 102"),
     Story("renew", "healthy", settings=dict.fromkeys(("NODE_ENABLED_1", "NODE_ENABLED_2"), "0"), command="renew"),
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
     Story("create-cluster", "bare", command="create-cluster", ends_in=(0, 1)),

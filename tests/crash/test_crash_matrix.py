@@ -15,13 +15,18 @@ from crash.stories import STORIES, WIRES
 KNOWN = known_failures()
 ELSEWHERE = (
     *("stuck-server", "fresh", "paused", "power-cut", "new-node", "half-built", "delete", "join-fails"),
-    *("data-disk", "same-member"),
+    *("stuck-one-disk", "stuck-server-one-disk", "data-disk", "same-member"),
 )
 
 PARTS = 3
 """The longest test is split, so that no core is left with it at the end."""
 EACH_WHILE_BROKEN = 9
 """Every so-many-th point of a story in which something stays broken; `scripts/bench --crash-matrix` has all."""
+
+
+def _is_tried(point: CrashPoint, via: str) -> bool:
+    """Writes to guests and to k3s go the same way whatever the wire to Proxmox, so that one wire is enough for them."""
+    return via == "api" or point.write.is_on_proxmox
 
 
 def _unhealed(arena: Arena, points: Iterable[tuple[Reference, CrashPoint]], *, is_other_machine: bool = False) -> str:
@@ -42,7 +47,7 @@ def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
 ) -> None:
     """At each moment every third write, so that each has its turn; `scripts/bench --crash-matrix` tries them all."""
     reference = without_crash(arena, STORIES["stuck"], via)
-    points = [(reference, point) for point in reference.points if point.moment is moment]
+    points = [(reference, point) for point in reference.points if point.moment is moment and _is_tried(point, via)]
     first = list(Moment).index(moment)
 
     assert points
@@ -54,9 +59,8 @@ def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
 def test_stories_that_were_killed_at_one_write_of_each_kind_end_as_if_they_had_not_been(
     arena: Arena, via: str, part: int
 ) -> None:
-    """Writes to guests and to k3s go the same way whatever the wire to Proxmox, so that one wire is enough for them."""
     references = [without_crash(arena, STORIES[name], via) for name in ELSEWHERE]
-    points = [(one, point) for one, point in one_of_each_kind(references) if via == "api" or point.write.is_on_proxmox]
+    points = [(one, point) for one, point in one_of_each_kind(references) if _is_tried(point, via)]
 
     assert len(points) > len(ELSEWHERE)
     assert not (wrong := _unhealed(arena, points[part::PARTS])), wrong

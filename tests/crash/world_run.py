@@ -242,7 +242,7 @@ def build(arena: Arena, setting: Setting) -> None:
     """Bring a lab to where the setting begins."""
     has_vm = [node for node, condition in setting.condition.items() if condition is not Condition.ABSENT]
     without = "+".join(node.name for node in arena.lab.spec.nodes if node.name not in has_vm)
-    arena.begin("healthy", {"without": without})
+    arena.begin("healthy", {"without": without, "disks": setting.disks})
     taken = arena.lab.snapshot()["vms"]
     for foreign in (one for one in setting.foreign if one.vmid not in taken):
         tags = f"--tags '{foreign.tags}'" if foreign.tags else ""

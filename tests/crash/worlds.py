@@ -98,12 +98,16 @@ Step = Run | Reboot | Wait | Switch
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """A cluster of four nodes, of which the first `len(conditions)` are configured, and what happens in it."""
+    """A cluster of four nodes, of which the first `len(conditions)` are configured, and what happens in it.
+
+    `disks`: so many has each VM that is there at the beginning.
+    """
 
     conditions: tuple[Condition, ...]
     foreign: tuple[Foreign, ...]
     joins: bool
     steps: tuple[Step, ...]
+    disks: int
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -177,5 +181,6 @@ _foreign = st.lists(
 
 
 def settings_of_worlds() -> st.SearchStrategy[Setting]:
-    """One in three worlds has a k3s cluster that VMs are to join."""
-    return st.builds(Setting, _conditions, _foreign, st.sampled_from((True, False, False)), _steps)
+    """One in three worlds has a k3s cluster that VMs are to join, and one in three has VMs of earlier versions."""
+    joins, disks = st.sampled_from((True, False, False)), st.sampled_from((2, 2, 1))
+    return st.builds(Setting, _conditions, _foreign, joins, _steps, disks)

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from e2e.interruptions import killed
-from e2e.world import NO_JOIN, ONLY_PVE3
+from e2e.world import NAME, NO_JOIN, ONLY_PVE3, ready_members, until_not_ready
 
 OWN = (
     (r"\b[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}\b", "UUID"),
@@ -87,7 +87,7 @@ def test_ready_home_is_as_homelab_makes_it(lab, homelab, begin, make, seed):
     make(lab, homelab)
     made = home(lab)
 
-    lab.reset(seed, disks=2)
+    lab.reset(seed)
 
     ready = home(lab)
     assert {what: (made.get(what), ready.get(what)) for what in made | ready if made.get(what) != ready.get(what)} == {}
@@ -95,10 +95,27 @@ def test_ready_home_is_as_homelab_makes_it(lab, homelab, begin, make, seed):
 
 @pytest.mark.parametrize("seed", ["healthy", "self-founded"])
 def test_run_has_nothing_to_do_in_a_ready_home(lab, homelab, via, seed):
-    lab.reset(seed, disks=2)
+    lab.reset(seed)
 
     run = homelab("--via", via)
 
     assert run.exit_code == 0, run.text
     assert "0 changed, 0 failed" in run.out
     assert lab.writes == []
+
+
+def test_data_disk_has_the_name_of_its_host_s_release_from_the_next_start_and_k3s_finds_it(lab):
+    def names():
+        return lab.shell(NAME, "ls /dev/disk/by-id").split()
+
+    on_8, on_9 = "scsi-0QEMU_QEMU_HARDDISK_homelab-data", "scsi-0QEMU_QEMU_HARDDISK_drive-scsi20"
+    lab.reset("healthy")
+
+    for release, old, new in (("8.4", on_9, on_8), ("9.2", on_8, on_9)):
+        lab.fault("hosts-upgraded", to=release)
+        assert (old in names(), new in names()) == (True, False)
+        lab.shell("pve3", "qm shutdown 102")
+        until_not_ready(lab, NAME)
+        lab.shell("pve3", "qm start 102")
+        lab.wait_until(lambda: NAME in ready_members(lab))
+        assert (old in names(), new in names()) == (False, True)

@@ -202,7 +202,7 @@ def test_cron_leaves_k3s_alone_that_a_person_has_stopped(lab, homelab):
 
 def test_disk_that_holds_volumes_of_the_clusters_own_storage_is_not_deleted(lab, homelab, shared_clock):
     """Drained and shut down for maintenance, the Node has only the pods of DaemonSets left."""
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     before = uuids(lab)
     manager = a_pod("longhorn-manager-x1", volumes=[{"name": "disk", "hostPath": {"path": "/var/lib/longhorn/"}}])
     manager["metadata"]["ownerReferences"] = [{"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "m", "uid": "1"}]
@@ -233,7 +233,7 @@ def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_c
 
 
 def test_server_gets_the_version_of_the_cluster_whatever_agents_are_to_get(lab, homelab):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
 
     run = homelab("--replace", "pve1", K3S_VERSION="v1.32.9+k3s1")
 

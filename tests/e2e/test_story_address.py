@@ -157,7 +157,8 @@ def test_vm_moves_to_a_vlan_with_its_next_system(lab, homelab):
 
 
 def test_vm_that_this_machine_has_never_logged_in_to_is_waited_for_through_its_agent(lab, homelab):
-    lab.reset("healthy")
+    """Earlier versions wrote no host key into its notes."""
+    lab.reset("healthy", disks=1)
     take_out(lab, NAME)
     lab.shell("pve3", "qm stop 102 && qm start 102")
 

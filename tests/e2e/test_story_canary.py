@@ -185,12 +185,17 @@ def goes_down(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(
-    ("happens", "told"), [(loses_its_node, "joined cluster again as agent"), (goes_down, "joined cluster as agent")]
+    ("happens", "disks", "told"),
+    [
+        (loses_its_node, 2, "joined cluster again as agent"),
+        (goes_down, 2, "is Ready again"),
+        (goes_down, 1, "joined cluster as agent"),
+    ],
 )
 def test_no_secret_is_left_by_a_member_that_joins_again_or_is_replaced(
-    lab: Lab, homelab: Homelab, made: list[str], happens: Callable[[Lab], None], told: str
+    lab: Lab, homelab: Homelab, made: list[str], happens: Callable[[Lab], None], disks: int, told: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=disks)
     happens(lab)
     note_tokens(lab, made)
     secrets = [*passwords(lab), *of_kubeconfig(lab.env["KUBECONFIG"])]
@@ -208,7 +213,7 @@ def test_what_the_guest_agent_reads_is_not_left_on_the_node_either(
     lab: Lab, homelab: Homelab, made: list[str], via: str
 ) -> None:
     lab.reset("healthy")
-    lab.shell(NAME, "systemctl disable --now k3s-agent; rm -r /etc/rancher /var/lib/rancher /etc/systemd/system/k3s*")
+    lab.shell(NAME, "k3s-agent-uninstall.sh")
     lab.shell("k3s-server", f"kubectl delete node {NAME}")
     address = address_of(lab, "pve1")
     folder = homelab.home / ".ssh"

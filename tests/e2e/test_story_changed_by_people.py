@@ -42,7 +42,7 @@ def test_vm_that_a_person_is_restoring_under_the_vmid_of_a_cut_off_creation_stay
 
 
 def test_vm_that_a_person_restored_after_it_was_deleted_follows_the_rules_again(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     vmid, vm = vm_on(lab, "pve3")
     begin_to_replace(lab, homelab, vmid)
     create_like(lab, vmid, vm["config"])
@@ -96,7 +96,7 @@ def test_vm_that_never_ran_is_not_made_again_when_a_second_one_of_its_name_has_c
 
 
 def test_disks_of_whoever_has_the_vmid_now_are_not_named_as_left_over(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     begin_to_replace(lab, homelab, 102)
     lab.shell("pve3", "qm create 102 --name theirs --scsi0 vmdata:4")
 
@@ -133,7 +133,7 @@ def test_temporary_file_of_a_person_stays(lab: Lab, homelab: Homelab) -> None:
 
 
 def test_vm_that_was_restored_after_its_deletion_had_failed_is_started(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     vmid, vm = vm_on(lab, "pve3")
     begin_to_replace(lab, homelab, vmid, is_deleted=False)
     lab.shell("pve3", f"qm destroy {vmid}")

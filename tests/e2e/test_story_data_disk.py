@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 from typing import Any
 
 import pytest
 
 from e2e.conftest import Homelab, over_api_and_ssh
-from e2e.interruptions import left_over
+from e2e.interruptions import killed_at_command, left_over
 from e2e.world import ALL_MEMBERS, address_of, before, k3s, ready_members, servers, system_disk, vm_on
 from pvelab.lab import Lab
 
@@ -49,8 +50,7 @@ def test_new_vm_has_its_k3s_data_on_a_disk_of_its_own(lab: Lab, homelab: Homelab
 @pytest.mark.parametrize("node", ["pve1", "pve3"])
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
 def test_new_system_is_the_same_member(lab: Lab, homelab: Homelab, via: str, node: str, is_running: bool) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     name, (vmid, vm) = f"k3s-vm-{node}", vm_on(lab, node)
     add_volume(lab, name)
     lab.shell("k3s-server", f"kubectl label node {name} rack=2")
@@ -70,9 +70,25 @@ def test_new_system_is_the_same_member(lab: Lab, homelab: Homelab, via: str, nod
     assert "nothing to do" in homelab("status").out
 
 
+def test_new_system_that_got_the_old_host_keys_just_before_the_run_was_killed_is_finished_by_another_machine(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("stopped")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    with killed_at_command("sh /var/lib/homelab/before-k3s.sh"):
+        homelab()
+    shutil.rmtree(homelab.home / "state")
+    lab.shell("pve3", "sleep 1900")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert (vm_on(lab, "pve3")[1]["config"].get("unused0"), ready_members(lab)) == (old, ALL_MEMBERS), run.text
+
+
 @over_api_and_ssh
 def test_vm_of_an_earlier_version_gets_a_data_disk_while_it_runs(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     add_volume(lab, PVE3)
     there, members = identity(lab, PVE3), membership(lab)
 
@@ -92,7 +108,7 @@ def test_vm_of_an_earlier_version_gets_a_data_disk_while_it_runs(lab: Lab, homel
 def test_vm_that_is_down_is_brought_up_as_it_is_before_it_gets_a_data_disk(
     lab: Lab, homelab: Homelab, switch_off: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     vmid, vm = vm_on(lab, "pve3")
     lab.shell("pve3", f"{switch_off} {vmid}")
 
@@ -105,8 +121,7 @@ def test_vm_that_is_down_is_brought_up_as_it_is_before_it_gets_a_data_disk(
 
 
 def test_k3s_that_was_uninstalled_does_not_come_back_with_a_new_system(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     lab.shell(PVE3, "k3s-agent-uninstall.sh || k3s-uninstall.sh")
 
     run = homelab("--replace", "pve3")
@@ -135,8 +150,7 @@ def test_only_server_of_a_home_comes_back_with_its_cluster(lab: Lab, homelab: Ho
 
 
 def test_old_system_comes_back_with_the_k3s_of_today(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     old = system_disk(vm_on(lab, "pve3")[1])
     homelab("--replace", PVE3)
     add_volume(lab, PVE3)
@@ -175,8 +189,7 @@ def test_vm_with_another_role_joins_anew_and_keeps_its_volumes(lab: Lab, homelab
 def test_data_disk_that_is_not_in_place_is_named_with_the_command_that_helps(
     lab: Lab, homelab: Homelab, plug: str, state: str
 ) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     add_volume(lab, PVE3)
     there, members = identity(lab, PVE3), membership(lab)
     vmid, vm = vm_on(lab, "pve3")
@@ -198,8 +211,7 @@ def test_data_disk_that_is_not_in_place_is_named_with_the_command_that_helps(
 
 @pytest.mark.parametrize("node", ["pve1", "pve3"], ids=["server", "agent"])
 def test_vm_from_a_backup_undoes_nothing_in_the_cluster(lab: Lab, homelab: Homelab, via: str, node: str) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     name, vmid = f"k3s-vm-{node}", vm_on(lab, node)[0]
     add_volume(lab, name)
     lab.shell(node, f"vzdump {vmid} --storage local --mode stop")
@@ -224,8 +236,7 @@ def test_vm_from_a_backup_undoes_nothing_in_the_cluster(lab: Lab, homelab: Homel
 
 @pytest.mark.parametrize("node", ["pve1", "pve3"], ids=["server", "agent"])
 def test_backup_made_during_a_renewal_is_like_any_other(lab: Lab, homelab: Homelab, via: str, node: str) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     name, vmid = f"k3s-vm-{node}", vm_on(lab, node)[0]
     add_volume(lab, name)
     backup = f"vzdump {vmid} --storage local --mode stop"
@@ -248,8 +259,7 @@ def test_backup_made_during_a_renewal_is_like_any_other(lab: Lab, homelab: Homel
 
 
 def test_agent_from_such_a_backup_goes_on_once_a_person_has_started_it(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     vmid = vm_on(lab, "pve3")[0]
     before(lab, f"POST /nodes/pve3/qemu/{vmid}/config", lambda: lab.shell("pve3", f"vzdump {vmid} --storage local"))
     homelab("--replace", "pve3")
@@ -280,8 +290,7 @@ def test_plan_for_the_only_server_says_that_k3s_comes_back_with_it(lab: Lab, hom
 
 
 def test_data_disk_that_cannot_be_read_is_named_and_not_formatted(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     add_volume(lab, PVE3)
     vmid, vm = vm_on(lab, "pve3")
     lab.shell("pve3", f"qm stop {vmid}")
@@ -300,7 +309,7 @@ def test_data_disk_that_cannot_be_read_is_named_and_not_formatted(lab: Lab, home
 def test_data_disk_goes_where_there_is_room_and_a_restart_shows_it_to_the_vm(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     add_volume(lab, PVE3)
     lab.shell("pve3", "mkdir -p /srv/roomy && pvesm add dir roomy --path /srv/roomy --content images")
     lab.fault("no-disk-hotplug")
@@ -318,7 +327,7 @@ def test_data_disk_goes_where_there_is_room_and_a_restart_shows_it_to_the_vm(
 
 
 def test_data_disk_without_room_for_the_data_is_refused_before_it_begins(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.fault("storage-full", node="pve3", storage="vmdata")
 
     run = homelab("data-disk", PVE3)
@@ -328,7 +337,7 @@ def test_data_disk_without_room_for_the_data_is_refused_before_it_begins(lab: La
 
 
 def test_vm_that_does_not_say_how_much_data_it_has_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.fault("on", do="error", command="du -sxB1", node=PVE3, text="du: cannot allocate memory")
 
     run = homelab("data-disk", PVE3)
@@ -338,7 +347,7 @@ def test_vm_that_does_not_say_how_much_data_it_has_gets_no_data_disk(lab: Lab, h
 
 
 def test_long_copy_is_foretold_and_shows_how_far_it_is(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.fault("pod-data", machine=PVE3, gib=10)
     lab.fault("slow-disk", machine=PVE3, mb_per_s=20)
 
@@ -364,7 +373,7 @@ def is_use_known(lab: Lab, node: str) -> bool:
 
 
 def test_data_that_has_moved_already_is_not_copied_again(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     homelab("data-disk", PVE3)
     forget_use(lab, "pve3")
     began = len(lab.requests)
@@ -377,7 +386,7 @@ def test_data_that_has_moved_already_is_not_copied_again(lab: Lab, homelab: Home
 
 
 def test_next_run_notes_the_use_of_a_data_disk(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     homelab("data-disk", PVE3)
     forget_use(lab, "pve3")
 
@@ -386,7 +395,7 @@ def test_next_run_notes_the_use_of_a_data_disk(lab: Lab, homelab: Homelab) -> No
 
 
 def test_member_that_lets_nobody_log_in_is_not_said_to_be_outside_of_the_cluster(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     homelab("data-disk", PVE3)
     forget_use(lab, "pve3")
     lab.shell(PVE3, "rm /home/ubuntu/.ssh/authorized_keys")
@@ -401,7 +410,7 @@ def test_member_that_lets_nobody_log_in_is_not_said_to_be_outside_of_the_cluster
 def test_vm_that_may_have_its_data_on_either_disk_is_started_and_not_rebuilt(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     homelab("data-disk", PVE3)
     there, system = membership(lab), system_disk(vm_on(lab, "pve3")[1])
     forget_use(lab, "pve3")
@@ -420,7 +429,7 @@ def test_vm_that_may_have_its_data_on_either_disk_is_started_and_not_rebuilt(
 
 
 def test_k3s_with_its_data_elsewhere_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.shell(PVE3, "echo 'data-dir: /srv/k3s' >> /etc/rancher/k3s/config.yaml; systemctl restart k3s-agent")
 
     run = homelab("data-disk", PVE3)
@@ -430,7 +439,7 @@ def test_k3s_with_its_data_elsewhere_gets_no_data_disk(lab: Lab, homelab: Homela
 
 
 def test_folder_on_a_disk_that_a_person_has_added_is_left_there(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.shell("pve3", f"qm set {vm_on(lab, 'pve3')[0]} --scsi1 vmdata:8")
     disk = "/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_drive-scsi1"
     lab.shell(PVE3, f"mkfs.ext4 -q {disk}; echo '{disk} /var/lib/longhorn ext4 nofail 0 2' >> /etc/fstab")
@@ -443,8 +452,7 @@ def test_folder_on_a_disk_that_a_person_has_added_is_left_there(lab: Lab, homela
 
 
 def test_files_that_the_unit_of_k3s_names_are_there_on_a_new_system(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     folder = "/etc/systemd/system/k3s-agent.service.d"
     lab.shell(PVE3, "mkdir -p /etc/k3s; echo mine > /etc/k3s/kubelet.yaml")
     lab.shell(PVE3, f"printf \"[Service]\\nEnvironment='CONFIG=/etc/k3s/kubelet.yaml'\\n\" > {folder}/mine.conf")

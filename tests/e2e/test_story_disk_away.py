@@ -32,15 +32,15 @@ def test_vm_stays_until_its_storage_is_mounted_again(lab, homelab, via, seed):
 
 @over_api_and_ssh
 @pytest.mark.parametrize(
-    ("seed", "node", "loss", "volume"),
+    ("seed", "disks", "node", "loss", "volume"),
     [
-        ("stopped", "pve3", f"rm -r {DISKS}", "vmdata:102/vm-102-disk-0.raw"),
-        ("stopped-server", "pve1", f"pvesm free {THIN_DISK}", THIN_DISK),
+        ("stopped", 1, "pve3", f"rm -r {DISKS}", "vmdata:102/vm-102-disk-0.raw"),
+        ("stopped-server", 2, "pve1", f"pvesm free {THIN_DISK}", THIN_DISK),
     ],
     ids=["directory", "lvm-thin"],
 )
-def test_vm_whose_disk_is_lost_is_replaced_when_a_person_says_so(lab, homelab, via, seed, node, loss, volume):
-    lab.reset(seed)
+def test_vm_whose_disk_is_lost_is_replaced_when_a_person_says_so(lab, homelab, via, seed, disks, node, loss, volume):
+    lab.reset(seed, disks=disks)
     lab.shell(node, loss)
 
     run = homelab("--via", via, "--force-replace", node)

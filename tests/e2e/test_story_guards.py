@@ -236,7 +236,7 @@ def test_guarded_vm_that_was_started_is_as_wanted_once_it_is_a_member_again(
 
 
 def test_vm_that_was_joined_keeps_its_system_where_no_cluster_is_named(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="homelab;homelab-agent")
     before = uuids(lab)

@@ -11,7 +11,7 @@ ALL = {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
 
 def one_server_and_two_agents(lab):
     """In VMs of an earlier version, which have one disk."""
-    lab.reset("self-founded", servers=1)
+    lab.reset("self-founded", servers=1, disks=1)
     lab.shell("k3s-vm-pve2", f"echo {WORDS.strip()} > {FILE}")
 
 
@@ -33,7 +33,7 @@ def test_agent_that_became_the_second_server_has_its_files_back_by_the_command_t
 
 
 def test_one_of_two_servers_is_made_an_agent_by_the_command_that_is_told(lab, homelab):
-    lab.reset("self-founded", servers=2)
+    lab.reset("self-founded", servers=2, disks=1)
     refused = homelab("--replace", "k3s-vm-pve2")
     assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
     assert "delete-vm" not in refused.err

@@ -26,10 +26,14 @@ def break_host(lab, cause=CAUSES["no-bus"]):
 
 
 def vms_and_disks(lab):
-    """Every VM as it is configured, but for the time of its last rebuild, and every volume that one of them names."""
+    """Every VM as it is configured, and every volume that one of them names.
+
+    Left out are the time of its last rebuild, and how it mounts its data disk: a system that comes back is asked anew.
+    """
+    passing = r"\s*homelab: (replaced \S+|data disk mounted by UUID)"
     seen = lab.snapshot()
     for vm in seen["vms"].values():
-        vm["config"]["description"] = re.sub(r"\s*homelab: replaced \S+", "", vm["config"].get("description", ""))
+        vm["config"]["description"] = re.sub(passing, "", vm["config"].get("description", ""))
     named = str(seen["vms"])
     return seen["vms"], {volume for volumes in seen["volumes"].values() for volume in volumes if volume in named}
 

@@ -275,6 +275,7 @@ def test_node_says_where_its_vm_stands_and_bears_the_labels_asked_for(lab: Lab, 
 
 def test_member_is_given_the_labels_that_it_lacks_once(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
+    lab.shell("k3s-server", f"kubectl label node {NAME} {ZONE}-")
 
     assert f"{NAME} gets the labels disk=ssd, gpu=" in homelab("--dry-run", K3S_LABELS_3="disk=ssd,gpu=").out
     assert "pve3: a run would set the labels disk=ssd, gpu=" in homelab("status", K3S_LABELS_3="disk=ssd,gpu=").out
@@ -330,7 +331,7 @@ def test_member_keeps_its_role_until_it_is_made_anew_whatever_is_configured_now(
 def test_running_member_stays_and_is_told_to_run_where_its_replacement_could_not_join(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     before = uuids(lab)
 
     run = homelab("--via", via, "--replace", "pve3", K3S_VERSION="v1.34.1+k3s1")
@@ -379,7 +380,7 @@ def test_vm_that_answers_under_the_name_in_k3s_existing_node_ip_is_not_deleted(
 
 
 def test_vm_is_not_replaced_by_one_whose_k3s_would_be_too_old_for_the_cluster(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     before = uuids(lab)
 
     run = homelab(K3S_VERSION="v1.27.16+k3s1")

@@ -76,7 +76,7 @@ def test_token_that_does_not_fit_is_refused_and_not_shown(
 def test_member_is_started_not_replaced_while_the_new_machine_could_not_join(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     other_cluster(lab)
     before = uuids(lab)
 
@@ -98,7 +98,7 @@ def test_member_is_started_not_replaced_while_the_new_machine_could_not_join(
 def test_member_is_started_not_replaced_while_k3s_of_its_version_is_not_at_hand(
     lab: Lab, homelab: Homelab, via: str, folder: str, said: str
 ) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     before = uuids(lab)
     base = lab.env["ISO_URL"].partition("/images/")[0]
     lab.publish("/no-release/v1.32.9+k3s1/sha256sum-amd64.txt", b"0" * 64 + b"  k3s-arm64\n")
@@ -208,7 +208,7 @@ def test_agent_that_is_named_as_the_server_is_told_from_a_server_that_is_stopped
 
 def test_member_is_not_replaced_while_the_program_of_k3s_cannot_be_downloaded(lab: Lab, homelab: Homelab) -> None:
     """The list of its checksums can."""
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     before = uuids(lab)
     base = lab.env["ISO_URL"].partition("/images/")[0]
     lab.publish("/half/v1.33.5+k3s1/sha256sum-amd64.txt", b"0" * 64 + b"  k3s\n")
@@ -240,7 +240,7 @@ def test_what_keeps_k3s_from_a_vm_is_seen_from_inside_before_anything_is_install
     assert f"{NAME} is not joined: " in run.err
     assert said in run.err
     assert cure in run.err
-    assert lab.shell(NAME, "ls /etc/rancher /usr/local/bin/k3s 2>/dev/null || true") == ""
+    assert lab.shell(NAME, "ls -d /etc/rancher/* /usr/local/bin/k3s 2>/dev/null || true") == ""
 
 
 def test_server_whose_etcd_the_others_could_not_reach_is_not_begun(lab: Lab, homelab: Homelab) -> None:
@@ -251,7 +251,7 @@ def test_server_whose_etcd_the_others_could_not_reach_is_not_begun(lab: Lab, hom
 
     assert run.exit_code == 3, run.text
     assert f"{NAME} is not joined: its etcd could not be reached from the other servers" in run.err
-    assert lab.shell(NAME, "ls /etc/rancher /usr/local/bin/k3s 2>/dev/null || true") == ""
+    assert lab.shell(NAME, "ls -d /etc/rancher/* /usr/local/bin/k3s 2>/dev/null || true") == ""
 
 
 def test_vm_that_calls_itself_otherwise_is_not_joined_under_a_wrong_name(lab: Lab, homelab: Homelab) -> None:

@@ -17,7 +17,9 @@ from e2e.world import vm_on
 from pvelab.lab import Lab
 
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
-MEMBER = re.compile(r"(\S+) (?:joined cluster(?: again)? as (?:server|agent)|already in cluster, skipping)")
+MEMBER = re.compile(
+    r"(\S+) (?:joined cluster(?: again)? as (?:server|agent)|is Ready again|already in cluster, skipping)"
+)
 JOINED = re.compile(r"(\S+) joined cluster(?: again)? as (server|agent)")
 OUTSIDE = "k3s-server"
 PATIENCE_S = 30
@@ -73,12 +75,14 @@ def assert_seen_as_told(lab: Lab, run: Run) -> dict[str, Seen]:
 
 
 @pytest.mark.parametrize(
-    ("seed", "joined"), [("fresh", 3), ("stopped", 1), ("stopped-server", 1)], ids=["fresh", "stuck", "stuck-server"]
+    ("seed", "options", "joined"),
+    [("fresh", {}, 3), ("stopped", {"disks": 1}, 1), ("stopped-server", {"disks": 1}, 1)],
+    ids=["fresh", "stuck", "stuck-server"],
 )
 def test_members_that_the_report_names_are_those_that_kubectl_shows(
-    lab: Lab, homelab: Homelab, seed: str, joined: int
+    lab: Lab, homelab: Homelab, seed: str, options: dict[str, int], joined: int
 ) -> None:
-    lab.reset(seed)
+    lab.reset(seed, **options)
     before = {} if seed == "fresh" else nodes(lab)
 
     run = homelab("--json")
@@ -88,6 +92,17 @@ def test_members_that_the_report_names_are_those_that_kubectl_shows(
     found = assert_seen_as_told(lab, run)
     changed = {name for name in found if name != OUTSIDE and found[name] != before.get(name)}
     assert changed == {name for name, _ in JOINED.findall(told(run))}
+
+
+def test_server_with_a_new_system_is_the_node_that_kubectl_showed_before(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped-server")
+    uid = kubectl(lab, "get", "node", "k3s-vm-pve1")["metadata"]["uid"]
+
+    run = homelab("--json")
+
+    assert (run.exit_code, "k3s-vm-pve1 is Ready again" in told(run)) == (0, True), run.text
+    assert assert_seen_as_told(lab, run)["k3s-vm-pve1"].role == "server"
+    assert kubectl(lab, "get", "node", "k3s-vm-pve1")["metadata"]["uid"] == uid
 
 
 def test_deleted_vm_leaves_nothing_that_kubectl_shows_and_comes_back(lab: Lab, homelab: Homelab) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from e2e.conftest import Homelab
+from e2e.conftest import Homelab, with_two_disks_and_one
 from e2e.interruptions import killed
 from e2e.world import (
     ALL_MEMBERS,
@@ -80,7 +80,7 @@ def is_cordoned(lab: Lab, name: str = AGENT) -> bool:
 
 
 def test_running_member_is_emptied_before_it_is_replaced(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     create(lab, a_replica("web"))
     there = uuids(lab)
 
@@ -113,16 +113,16 @@ def test_member_that_a_killed_run_had_drained_takes_pods_again(lab: Lab, homelab
 
 
 @pytest.mark.parametrize(
-    ("wire", "kind", "said", "cure"),
+    ("wire", "disks", "kind", "said", "cure"),
     [
-        ("api", "budget", "a disruption budget keeps default/web-0", "kubectl get pdb -A"),
-        ("ssh", "stuck", "default/web-0 did not end within 300 s", f"--field-selector spec.nodeName={AGENT}; end"),
+        ("api", 1, "budget", "a disruption budget keeps default/web-0", "kubectl get pdb -A"),
+        ("ssh", 2, "stuck", "default/web-0 did not end within 300 s", f"--field-selector spec.nodeName={AGENT}; end"),
     ],
 )
 def test_member_whose_pods_do_not_go_in_time_is_kept_and_the_pod_is_named(
-    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, wire: str, kind: str, said: str, cure: str
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, wire: str, disks: int, kind: str, said: str, cure: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=disks)
     lab.fault("pod-on", node=AGENT, kind=kind)
     there, began = uuids(lab), shared_clock.now()
 
@@ -141,7 +141,7 @@ def test_member_whose_pods_do_not_go_in_time_is_kept_and_the_pod_is_named(
 
 
 def test_guard_that_appears_during_the_drain_keeps_the_vm(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     there = uuids(lab)
     before(lab, ".*kubectl drain.*", lambda: create(lab, a_volume()))
 
@@ -185,7 +185,7 @@ def test_member_that_is_not_ready_is_not_drained_in_vain(lab: Lab, homelab: Home
 def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     create(lab, a_volume())
     there = uuids(lab)
 
@@ -241,8 +241,9 @@ def test_deleting_by_hand_needs_the_same_word(lab: Lab, homelab: Homelab) -> Non
     assert 102 not in lab.snapshot()["vms"]
 
 
-def test_data_that_cannot_be_read_is_not_taken_for_none(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+@with_two_disks_and_one
+def test_data_that_cannot_be_read_is_not_taken_for_none(lab: Lab, homelab: Homelab, disks: int) -> None:
+    lab.reset("healthy", disks=disks)
     odd = a_volume()
     odd["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0]["operator"] = "Near"
     create(lab, odd)
@@ -257,7 +258,7 @@ def test_data_that_cannot_be_read_is_not_taken_for_none(lab: Lab, homelab: Homel
 
 
 def test_server_is_started_not_deleted_when_etcd_cannot_be_saved(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     there = uuids(lab)
     text = "level=fatal msg=no space left on device"
     lab.fault("on", do="error", command="k3s etcd-snapshot", node="k3s-server", status=1, text=text)
@@ -274,7 +275,7 @@ def test_server_is_started_not_deleted_when_etcd_cannot_be_saved(lab: Lab, homel
 
 def test_server_that_the_others_turn_out_to_need_has_its_old_system_back(lab: Lab, homelab: Homelab, via: str) -> None:
     """Another server goes down just as this one has been switched off."""
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     there = uuids(lab)
     before(lab, "POST /nodes/pve1/qemu/100/status/shutdown", lambda: power_off(lab, "pve2"))
 
@@ -294,7 +295,7 @@ def test_server_that_the_others_turn_out_to_need_has_its_old_system_back(lab: La
 
 
 def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     lab.fault("ghost-member", node="gone", ending="deadbeef", up=1)
     there = uuids(lab)
 
@@ -307,7 +308,7 @@ def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Ho
 
 def test_server_with_a_new_system_joins_when_its_old_member_has_left_etcd(lab: Lab, homelab: Homelab) -> None:
     """The removal is lost again, as k3s may lose it where another server restarts right after it."""
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     old = system_disk(vm_on(lab, "pve1")[1])
     name = "k3s-vm-pve1"
 
@@ -358,7 +359,7 @@ def test_second_new_server_begins_when_the_first_has_its_vote_and_has_settled(
 
 @pytest.mark.parametrize("trouble", ["refuse", "reset"])
 def test_vm_whose_node_cannot_be_removed_is_started_again(lab: Lab, homelab: Homelab, trouble: str) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     there = uuids(lab)
     lab.fault("on", do=trouble, times=1, node="k3s-server", command="k3s kubectl delete")
 

@@ -97,7 +97,7 @@ def test_file_that_a_killed_run_was_writing_is_removed(lab: Lab, homelab: Homela
 
 def test_disk_that_proxmox_could_not_remove_with_the_vm_is_named(lab: Lab, homelab: Homelab, via: str) -> None:
     """An earlier version deleted the VM, and was killed before it made another."""
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     never_joined(lab)
     lab.fault("disk-stays", volume=system_disk(lab.snapshot()["vms"][102]))
     begin_to_replace(lab, homelab, 102)

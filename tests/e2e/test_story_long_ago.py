@@ -24,7 +24,7 @@ def let_time_pass(homelab):
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["rebuilt", "deleted-by-an-earlier-version"])
 def test_replacement_that_was_cut_off_long_ago_ends_with_what_the_vm_had(lab, homelab, via, is_deleted):
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1 if is_deleted else 2)
     change(lab, 102, tags="homelab;homelab-agent;mine", startup="order=3")
     _, before = vm_on(lab, "pve3")
     if is_deleted:

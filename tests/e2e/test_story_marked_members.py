@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from e2e.conftest import with_one_disk
 from e2e.two_clusters import OUTSIDE, hash_of, noted_clusters, vms_in_the_other
 from e2e.world import (
     ALL_MEMBERS,
@@ -36,6 +37,7 @@ def take_away_node(lab):
 
 
 @pytest.mark.parametrize("left", [None, as_left_by_an_earlier_version], ids=["noted", "only tagged"])
+@with_one_disk
 def test_machine_that_knows_no_cluster_goes_by_what_the_vms_say(lab, homelab, other, left):
     lose_memory(homelab)
     if left:
@@ -63,7 +65,7 @@ def test_machine_that_knows_no_cluster_goes_by_what_the_vms_say(lab, homelab, ot
     ids=["noted", "only tagged"],
 )
 def test_vm_that_may_be_a_member_elsewhere_is_started_not_deleted(lab, homelab, via, notes, tags, said):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     take_away_node(lab)
     change(lab, 102, description=notes, tags=tags)
     before = uuids(lab)
@@ -96,7 +98,7 @@ def test_member_of_our_cluster_whose_node_was_deleted_is_replaced(lab, homelab, 
 
 
 def test_member_that_lacks_the_note_gets_it_once(lab, homelab, via):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     as_left_by_an_earlier_version(lab)
     change(lab, 100, description="rack 2")
 

@@ -185,17 +185,18 @@ def test_vm_that_is_to_be_kept_runs_on_though_a_person_names_it(lab: Lab, homela
     assert lab.writes == []
 
 
+@pytest.mark.parametrize(("disks", "said"), [(2, "try: start it first"), (1, "it is or was a k3s server")])
 def test_server_is_not_replaced_by_name_while_k3s_says_no_however_much_a_person_insists(
-    lab: Lab, homelab: Homelab
+    lab: Lab, homelab: Homelab, disks: int, said: str
 ) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=disks)
     before = uuids(lab)
 
     run = homelab("--node", "pve2", "--force-replace", "pve2")
 
     assert run.exit_code == 3, run.text
     assert uuids(lab) == before
-    assert "it is or was a k3s server" in run.err
+    assert said in run.err
 
 
 def test_room_that_is_missing_leaves_the_vm_running(lab: Lab, homelab: Homelab) -> None:

@@ -13,9 +13,9 @@ OTHERS = {"k3s-vm-pve1", "k3s-vm-pve2"}
 
 
 @pytest.fixture
-def standstill(lab: Lab) -> None:
+def standstill(lab: Lab, disks: int) -> None:
     """Two of three servers are off, and the third hangs in its boot: etcd has no quorum."""
-    lab.reset("self-founded")
+    lab.reset("self-founded", disks=disks)
     lab.shell("pve1", "qm stop 100")
     lab.shell("pve2", "qm stop 101")
     lab.shell("pve3", "qm stop 102")
@@ -24,14 +24,15 @@ def standstill(lab: Lab) -> None:
 
 
 @pytest.mark.usefixtures("standstill")
+@pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
 def test_vm_that_hangs_is_no_member_once_a_run_has_started_the_other_servers(
-    lab: Lab, homelab: Homelab, via: str
+    lab: Lab, homelab: Homelab, via: str, said: str
 ) -> None:
     run = homelab("--via", via)
 
     assert run.exit_code == 3, run.text
     assert f"{NAME} already in cluster" not in run.out
-    assert f"{NAME} is not joined" in run.err
+    assert f"{NAME} {said}" in run.err
     assert ready_members(lab) == OTHERS
 
 

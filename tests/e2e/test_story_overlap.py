@@ -117,17 +117,18 @@ def test_mark_that_cannot_be_read_counts(lab: Lab, homelab: Homelab, comment: st
     assert lab.writes == []
 
 
+@pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
 def test_vm_that_cannot_join_since_the_cluster_does_not_answer_makes_no_mark(
-    lab: Lab, homelab: Homelab, via: str
+    lab: Lab, homelab: Homelab, via: str, disks: int, said: str
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=disks)
     take_out(lab, "k3s-vm-pve3")
     lab.fault("join-fails", how="server-down")
 
     run = homelab("--via", via)
 
     assert run.exit_code == 3, run.text
-    assert "VM is not joined: " in run.err
+    assert f"VM {said}: " in run.err
     assert lab.writes == []
 
 

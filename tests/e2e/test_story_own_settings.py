@@ -95,7 +95,7 @@ def test_new_vm_is_an_agent_where_a_server_would_lack_a_file(lab: Lab, homelab: 
 
 
 def test_server_is_not_replaced_where_a_new_one_would_lack_a_file(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("self-founded")
+    lab.reset("self-founded", disks=1)
     before = uuids(lab)
     for number in (1, 2, 3):
         own = f"kube-apiserver-arg: [encryption-provider-config={CONFIG}/encryption.yaml]\\n"
@@ -109,7 +109,7 @@ def test_server_is_not_replaced_where_a_new_one_would_lack_a_file(lab: Lab, home
 
 
 def test_server_is_replaced_while_the_s3_of_its_etcd_backups_is_off(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("self-founded")
+    lab.reset("self-founded", disks=1)
     for number in (1, 2, 3):
         write(lab, f"{CONFIG}/config.yaml.d/s3.yaml", "etcd-s3: true\\n", f"k3s-vm-pve{number}")
 

@@ -43,7 +43,7 @@ def test_new_vm_has_what_volumes_need_and_is_not_logged_in_to_again(lab: Lab, ho
 def test_recreated_vm_has_them_and_one_that_is_only_started_or_gone_back_to_is_left_alone(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     systems = uuids(lab)
 
     assert homelab("--via", via).exit_code == 0

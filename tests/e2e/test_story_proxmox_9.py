@@ -139,8 +139,7 @@ def test_earlier_system_from_before_the_upgrade_comes_back_by_undo(lab: Lab, hom
 
 
 def test_data_disk_on_another_bus_is_found(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     vmid, vm = vm_on(lab, "pve3")
     volume = vm["config"]["scsi20"].partition(",")[0]
     as_made_by_1_0_0(lab, VMS[2])
@@ -154,8 +153,7 @@ def test_data_disk_on_another_bus_is_found(lab: Lab, homelab: Homelab, via: str)
 
 
 def test_of_two_disks_that_call_themselves_the_data_disk_none_is_taken(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     vmid, _ = vm_on(lab, "pve3")
     as_made_by_1_0_0(lab, VMS[2])
     lab.shell("pve3", f"qm shutdown {vmid}; qm set {vmid} --scsi21 vmdata:1,serial=homelab-data; qm start {vmid}")
@@ -169,8 +167,7 @@ def test_of_two_disks_that_call_themselves_the_data_disk_none_is_taken(lab: Lab,
 
 
 def test_k3s_that_somebody_has_stopped_stays_stopped_under_cron(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("fresh")
-    homelab()
+    lab.reset("healthy")
     unit = "k3s-agent" if "agent" in vm_on(lab, "pve3")[1]["config"]["tags"] else "k3s"
     lab.shell(VMS[2], f"systemctl stop {unit}")
     lab.wait_until(lambda: VMS[2] not in ready_members(lab))

@@ -45,7 +45,7 @@ def replaced(lab: Lab, before: dict[int, str]) -> list[int]:
 
 def test_one_of_two_servers_is_started_and_never_deleted(lab: Lab, homelab: Homelab, via: str) -> None:
     """Without it etcd has no quorum, and the cluster cannot even be asked."""
-    lab.reset("healthy", without="pve2+pve3")
+    lab.reset("healthy", without="pve2+pve3", disks=1)
     before = uuids(lab)
     down(lab, "pve1")
 
@@ -59,7 +59,7 @@ def test_one_of_two_servers_is_started_and_never_deleted(lab: Lab, homelab: Home
 
 
 def test_one_of_two_servers_is_not_replaced_although_a_person_names_it(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", without="pve2+pve3")
+    lab.reset("healthy", without="pve2+pve3", disks=1)
 
     run = homelab("--force-replace", "pve1", NODE_ENABLED_2="0", NODE_ENABLED_3="0")
 
@@ -82,7 +82,7 @@ CUTS = [
 def test_replacement_of_a_server_that_was_killed_goes_on_and_ends_with_as_many_voters(
     lab: Lab, homelab: Homelab, via: str, method: str, path: str, after: bool
 ) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     vmid, before = vm_on(lab, "pve1")
     with killed(method, path, after=after):
         homelab("--via", via)
@@ -101,7 +101,7 @@ def test_replacement_of_a_server_that_was_killed_goes_on_and_ends_with_as_many_v
 
 
 def test_server_that_an_earlier_version_had_deleted_is_a_server_again(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     vmid, before = vm_on(lab, "pve1")
     begin_to_replace(lab, homelab, vmid)
 
@@ -119,7 +119,7 @@ def test_first_server_that_is_made_anew_joins_the_survivors_and_founds_no_cluste
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     """k3s-vm-pve1 founded the cluster; K3S_EXISTING_NODE_IP names it first, and the other servers behind it."""
-    lab.reset("self-founded")
+    lab.reset("self-founded", disks=1)
     trusting(homelab.home)
     addresses = ", ".join(lab.k3s_servers.values())
     assert homelab("--via", via, K3S_EXISTING_NODE_IP=addresses, SSH_KNOWN_HOSTS=None).exit_code == 0
@@ -156,7 +156,7 @@ def test_first_server_that_is_made_anew_joins_the_survivors_and_founds_no_cluste
 def test_first_server_that_is_cut_off_while_it_is_made_anew_founds_no_cluster_and_ends_among_the_survivors(
     lab: Lab, homelab: Homelab, wire: str, cut: AbstractContextManager[None]
 ) -> None:
-    lab.reset("self-founded")
+    lab.reset("self-founded", disks=1)
     trusting(homelab.home)
     own, *others = lab.k3s_servers.values()
     settings = {"K3S_EXISTING_NODE_IP": ", ".join([own, *others]), "SSH_KNOWN_HOSTS": None}

@@ -75,7 +75,8 @@ def test_replacement_that_was_killed_goes_on_where_it_was(
         key: old[key] for key in ("smbios1", "net0", "startup")
     }
     assert config["tags"] == "homelab;homelab-agent;mine"
-    assert config["description"].startswith("rack 2\n\nhomelab: replaced 20")
+    assert config["description"].startswith("rack 2\n\nhomelab: ")
+    assert "\n\nhomelab: replaced 20" in config["description"]
     assert config["unused0"] == old["scsi0"].partition(",")[0] != system_disk(vm)
     assert pool_members(lab, "lab") == {vmid}
     assert ready_members(lab) == ALL_MEMBERS
@@ -88,7 +89,7 @@ def test_replacement_that_was_killed_goes_on_where_it_was(
 def test_replacement_that_an_earlier_version_had_begun_is_finished(
     lab: Lab, homelab: Homelab, via: str, is_deleted: bool
 ) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     vmid, old = dress(lab)
     begin_to_replace(lab, homelab, vmid, is_deleted=is_deleted)
 
@@ -178,7 +179,7 @@ def test_vm_that_is_gone_is_made_as_noted_even_if_its_storage_is_gone_too(lab: L
 def test_server_that_was_taken_out_of_the_cluster_and_not_deleted_yet_is_replaced_by_a_server(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     vmid, old = vm_on(lab, "pve1")
     begin_to_replace(lab, homelab, vmid, is_deleted=False)
 
@@ -192,7 +193,7 @@ def test_server_that_was_taken_out_of_the_cluster_and_not_deleted_yet_is_replace
 
 
 def test_replacement_whose_vmid_somebody_took_meanwhile_gets_another(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     vmid, old = dress(lab)
     begin_to_replace(lab, homelab, vmid)
     lab.shell("pve1", f"qm create {vmid} --name theirs")
@@ -222,7 +223,7 @@ def test_network_card_that_a_person_has_added_stays_with_its_address(lab: Lab, h
 def test_new_member_has_the_labels_and_taints_that_people_gave_the_old_one(
     lab: Lab, homelab: Homelab, is_refused: bool
 ) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     given = "zigbee=true node-role.kubernetes.io/worker=worker"
     lab.shell("k3s-server", f"sudo k3s kubectl label node k3s-vm-pve3 {given}")
     lab.shell("k3s-server", "sudo k3s kubectl taint node k3s-vm-pve3 weak=yes:PreferNoSchedule")
@@ -247,7 +248,7 @@ def test_new_member_has_the_labels_and_taints_that_people_gave_the_old_one(
 
 
 def test_labels_come_back_if_the_run_is_killed_before_the_new_system_has_joined(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
     with killed_at_command("sh /var/lib/homelab/install-k3s.sh"):
         homelab("--replace", "pve3")
@@ -260,7 +261,7 @@ def test_labels_come_back_if_the_run_is_killed_before_the_new_system_has_joined(
 
 
 def test_node_that_could_not_leave_the_cluster_is_given_no_labels(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
     lab.fault("on", do="error", command="k3s kubectl delete node", node="k3s-server", text="no answer")
 
@@ -285,7 +286,7 @@ def test_server_that_is_made_anew_as_an_agent_takes_pods(lab: Lab, homelab: Home
 
 
 def test_label_that_is_taken_out_of_env_does_not_come_back_from_the_old_vm(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     homelab(K3S_LABELS_3="disk=ssd")
     assert homelab("--replace", "pve3", K3S_LABELS_3="disk=ssd").exit_code == 0
     lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 disk-")
@@ -373,7 +374,7 @@ def test_vm_that_is_given_to_ha_while_its_image_comes_is_left_to_ha(lab: Lab, ho
 
 
 def test_notes_that_a_person_writes_while_the_vm_leaves_the_cluster_stay(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     before(lab, ".*delete node.*", lambda: change_notes(lab))
 
     run = homelab("--via", via)
@@ -443,7 +444,7 @@ def test_running_vms_are_replaced_in_turn_and_after_a_failure_no_more(lab: Lab, 
 
 
 def test_member_that_a_disruption_budget_keeps_does_not_stop_the_next_replacement(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", datastore="sqlite")
+    lab.reset("healthy", datastore="sqlite", disks=1)
     lab.fault("pod-on", node="k3s-vm-pve1", kind="budget")
     old = uuids(lab)
 

@@ -213,7 +213,7 @@ def test_password_of_the_guest_is_set_and_never_shown(lab: Lab, homelab: Homelab
 def test_vm_stays_where_a_zfs_pool_that_takes_whole_disks_has_no_room_for_the_new_one(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     there = uuids(lab)
     lab.shell("pve3", "pvesh create /storage --storage tank --type zfspool --pool tank --content images")
 

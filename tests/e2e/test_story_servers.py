@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from e2e.conftest import Homelab, over_api_and_ssh
+from e2e.conftest import Homelab, over_api_and_ssh, with_one_disk
 from e2e.world import (
     ALL_MEMBERS,
     NAME,
@@ -311,9 +311,9 @@ def test_address_that_is_not_in_the_certificate_is_no_place_to_join_at(lab: Lab,
 
 
 @pytest.fixture
-def remembered(lab: Lab, homelab: Homelab) -> list[str]:
+def remembered(lab: Lab, homelab: Homelab, disks: int) -> list[str]:
     """The addresses of three servers that a run has seen; K3S_EXISTING_NODE_IP lists only the first."""
-    lab.reset("self-founded")
+    lab.reset("self-founded", disks=disks)
     trusting(homelab.home)
     assert homelab(SSH_KNOWN_HOSTS=None).exit_code == 0
     return list(lab.k3s_servers.values())
@@ -348,6 +348,7 @@ def test_unlisted_servers_with_an_unknown_host_key_are_offered_and_not_blamed(la
 
 
 @pytest.mark.parametrize("listed", ["address", "name"])
+@with_one_disk
 def test_vm_of_the_only_server_listed_is_started_and_not_replaced(
     lab: Lab, homelab: Homelab, remembered: list[str], listed: str
 ) -> None:

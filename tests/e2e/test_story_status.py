@@ -49,9 +49,9 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
     assert (run.exit_code, run.err) == (0, "")
     assert without_commands(run.out).splitlines() == [
         f"node  VM           {'address':<{len(first)}}  CPU  memory  k3s                  image  state",
-        f"pve1  k3s-vm-pve1  {first}    2   8 GiB  server v1.33.5+k3s1  >2d    Ready",
-        f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.33.5+k3s1  >2d    Ready",
-        f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5+k3s1   >2d    Ready",
+        f"pve1  k3s-vm-pve1  {first}    2   8 GiB  server v1.33.5+k3s1  40d    Ready",
+        f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.33.5+k3s1  40d    Ready",
+        f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5+k3s1   40d    Ready",
         "",
         "pve1, pve2, pve3: nothing to do",
         "k3s v1.33.10+k3s1 is there: homelab upgrade; v1.34.9+k3s1: homelab upgrade --to v1.34",

@@ -52,7 +52,7 @@ def put_back(lab, homelab):
 
 
 def test_replacement_and_cordon_of_an_earlier_version_are_ended(lab, homelab, via):
-    lab.reset("healthy", datastore=AGENTS)
+    lab.reset("healthy", datastore=AGENTS, disks=1)
     lab.shell("pve3", "qm stop 102 && sleep 5 && qm destroy 102")
     lab.shell(OUTSIDE, "kubectl delete node k3s-vm-pve3; kubectl cordon k3s-vm-pve2")
     place = put_back(lab, homelab)

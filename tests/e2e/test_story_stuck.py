@@ -63,10 +63,10 @@ def test_other_vms_are_untouched_by_a_replacement(lab: Lab, homelab: Homelab, vi
     assert {vmid: lab.snapshot()["vms"][vmid] for vmid in before} == before
 
 
-def test_server_vm_that_is_down_is_replaced_and_votes_again_and_etcd_is_saved_before(
+def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_etcd_is_saved_before(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     before = uuids(lab)
 
     run = homelab("--via", via)
@@ -83,10 +83,10 @@ def test_server_vm_that_is_down_is_replaced_and_votes_again_and_etcd_is_saved_be
 
 @pytest.mark.parametrize(("command", "state"), [("qm stop", "stopped"), ("qm suspend", "paused")])
 @pytest.mark.parametrize("is_first_run", [False, True], ids=["known", "first-run"])
-def test_only_k3s_server_is_started_and_that_no_k3s_answers_meanwhile_is_no_problem(
+def test_only_k3s_server_with_one_disk_is_started_and_that_no_k3s_answers_meanwhile_is_no_problem(
     lab: Lab, homelab: Homelab, command: str, state: str, is_first_run: bool
 ) -> None:
-    lab.reset("self-founded", servers=1)
+    lab.reset("self-founded", servers=1, disks=1)
     if not is_first_run:
         assert homelab("--cron").exit_code == 0
     before = uuids(lab)
@@ -103,10 +103,10 @@ def test_only_k3s_server_is_started_and_that_no_k3s_answers_meanwhile_is_no_prob
     assert uuids(lab) == before
 
 
-def test_server_vm_that_is_down_while_another_voter_is_down_too_is_started(
+def test_server_vm_with_one_disk_that_is_down_while_another_voter_is_down_too_is_started(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
-    lab.reset("stopped-server")
+    lab.reset("stopped-server", disks=1)
     lab.shell("k3s-vm-pve2", "systemctl stop k3s")
     lab.shell("k3s-server", "sleep 60")
     before = uuids(lab)

@@ -55,15 +55,15 @@ def test_who_switched_a_vm_off_is_said_before_it_is_replaced_and_how_to_keep_it(
 
 
 @pytest.mark.parametrize(
-    ("fault", "options"),
+    ("disks", "fault", "options"),
     [
-        ("image-broken", {"how": "missing"}),
-        ("on", {"do": "error", "command": "k3s kubectl delete node", "node": "k3s-server", "text": "no answer"}),
+        (2, "image-broken", {"how": "missing"}),
+        (1, "on", {"do": "error", "command": "k3s kubectl delete node", "node": "k3s-server", "text": "no answer"}),
     ],
     ids=["no-image", "stays-member"],
 )
-def test_vm_that_is_to_stay_off_is_not_started_where_its_forced_replacement_fails(lab, homelab, fault, options):
-    lab.reset("healthy", datastore="sqlite")
+def test_vm_that_is_to_stay_off_is_not_started_where_its_forced_replacement_fails(lab, homelab, disks, fault, options):
+    lab.reset("healthy", datastore="sqlite", disks=disks)
     lab.shell("pve3", "qm stop 102 && qm set 102 --tags 'homelab;homelab-keep'")
     before = uuids(lab)
     lab.fault(fault, **options)

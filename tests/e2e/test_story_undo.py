@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from e2e.conftest import Homelab, Run, over_api_and_ssh
+from e2e.conftest import Homelab, Run, over_api_and_ssh, with_two_disks_and_one
 from e2e.interruptions import killed, left_over, tags
 from e2e.world import (
     ALL_MEMBERS,
@@ -18,6 +18,7 @@ from e2e.world import (
     never_joined,
     ready_members,
     system_disk,
+    until_not_ready,
     uuids,
     vm_on,
     voters,
@@ -38,10 +39,11 @@ def seen(lab: Lab, node: str = "pve3") -> tuple[str, set[str], dict[str, Any]]:
 
 @over_api_and_ssh
 @pytest.mark.parametrize(("seed", "node"), [("stopped", "pve3"), ("stopped-server", "pve1")], ids=["agent", "server"])
+@with_two_disks_and_one
 def test_recreated_vm_has_its_old_system_back_and_goes_forward_again(
-    lab: Lab, homelab: Homelab, via: str, seed: str, node: str
+    lab: Lab, homelab: Homelab, via: str, seed: str, node: str, disks: int
 ) -> None:
-    lab.reset(seed)
+    lab.reset(seed, disks=disks)
     name = f"k3s-vm-{node}"
     old, _, _ = seen(lab, node)
     said = homelab("--via", via).out
@@ -98,8 +100,11 @@ def test_undo_where_there_is_nothing_to_go_back_to_says_so(lab: Lab, homelab: Ho
     assert ("names no configured node" if name == "pve9" else "no disk of an earlier system is left in it") in run.err
 
 
-def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped")
+@with_two_disks_and_one
+def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(
+    lab: Lab, homelab: Homelab, disks: int
+) -> None:
+    lab.reset("stopped", disks=disks)
     lab.shell("pve3", "qm snapshot 102 before")
     old, _, _ = seen(lab)
     homelab()
@@ -109,7 +114,11 @@ def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(lab: 
 
     assert homelab("undo", PVE3, "--yes").exit_code == 3
     assert seen(lab)[:2] == (old, {new})
+    until_not_ready(lab, PVE3)
     lab.shell("pve3", "qm start 102")
+    if disks == 2:  # the data of k3s has gone back in time too
+        assert "it has old k3s data" in homelab().err
+        lab.wait_until(lambda: PVE3 in ready_members(lab))
 
     run = homelab()
 
@@ -168,7 +177,7 @@ def test_node_that_goes_down_while_the_new_disk_is_written_leaves_no_half_of_it(
 
     assert run.exit_code == 0, run.text
     assert seen(lab)[:2] == (old, set())
-    assert tags(lab)[102] == "homelab"
+    assert tags(lab)[102] == "homelab;homelab-agent"
     assert left_over(lab) == {}
 
 
@@ -261,10 +270,10 @@ def test_old_disks_are_shown_with_the_command_that_deletes_them(lab: Lab, homela
 
     status = homelab("status")
 
-    assert f"({old}, 20G)" in status.out
+    assert f"({old}, 10G)" in status.out
     assert "to delete it, on pve3: qm set 102 --delete unused0" in status.out
     (row,) = (row for row in json.loads(homelab("status", "--json").out)["nodes"] if row["node"] == "pve3")
-    assert [(one["drive"], one["volume"], one["size"]) for one in row["old_systems"]] == [("unused0", old, "20G")]
+    assert [(one["drive"], one["volume"], one["size"]) for one in row["old_systems"]] == [("unused0", old, "10G")]
     lab.shell("pve3", told_deletion(status))
     assert old not in homelab("status").out
     assert homelab("undo", PVE3, "--yes").exit_code == 3
@@ -293,13 +302,16 @@ def told_deletion(status: Run) -> str:
 
 
 def test_vm_without_k3s_is_recreated_and_comes_back_too(lab: Lab, homelab: Homelab) -> None:
+    """Its notes are empty, so that they do not tell since when it has its data disk."""
     lab.reset("stopped")
     never_joined(lab)
     old, _, _ = seen(lab)
 
     assert homelab(**NO_JOIN).exit_code == 0
     assert seen(lab)[1] == {old}
-    assert homelab("undo", PVE3, "--yes", **NO_JOIN).exit_code == 0
+    run = homelab("undo", PVE3, "--yes", **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
     assert seen(lab)[0] == old
 
 

@@ -106,8 +106,13 @@ def test_member_that_restarted_itself_five_times_last_week_is_upgraded_like_any_
     lab.reset("healthy")
     unit = "k3s" if name in servers(lab) else "k3s-agent"
     lab.shell(name, f"mv /usr/local/bin/k3s /root/k3s; systemctl restart --no-block {unit}")
-    lab.shell(name, "; ".join(["sleep 6"] * 5))
-    lab.shell(name, "; ".join(["mv /root/k3s /usr/local/bin/k3s", *["sleep 10"] * 9, f"sleep {7 * 24 * 3600}"]))
+    about_to_restart = {"NRestarts=4", "SubState=auto-restart"}
+    lab.wait_until(
+        lambda: set(lab.shell(name, f"systemctl show -p SubState,NRestarts {unit}").split()) == about_to_restart
+    )
+    lab.shell(name, "mv /root/k3s /usr/local/bin/k3s")
+    lab.wait_until(lambda: lab.shell(name, f"systemctl is-active {unit} || true") == "active\n")
+    lab.shell(name, "; ".join([*["sleep 10"] * 9, f"sleep {7 * 24 * 3600}"]))
     assert lab.shell(name, f"systemctl show -p ActiveState,NRestarts {unit}") == "NRestarts=5\nActiveState=active\n"
 
     run = homelab("upgrade", "--yes")

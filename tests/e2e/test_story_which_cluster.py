@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from e2e.conftest import Homelab
+from e2e.conftest import Homelab, with_one_disk
 from e2e.two_clusters import (
     OUTSIDE,
     hashes,
@@ -34,6 +34,7 @@ from pvelab.lab import Lab
 
 @pytest.mark.parametrize("is_silent", [True, False], ids=["ours is silent", "ours answers"])
 @pytest.mark.parametrize("has_kubeconfig", [True, False])
+@with_one_disk
 def test_vm_of_our_cluster_is_not_replaced_for_another_one(lab, homelab, other, is_silent, has_kubeconfig):
     ours, theirs = hashes(lab)
     power_off(lab, "pve3")
@@ -52,6 +53,21 @@ def test_vm_of_our_cluster_is_not_replaced_for_another_one(lab, homelab, other, 
     assert "lab.env forget-cluster" in run.err
     assert uuids(lab) == before
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+    assert vms_in_the_other(lab) == set()
+
+
+def test_vm_with_a_data_disk_goes_on_in_our_cluster_while_another_one_is_named(lab, homelab, other):
+    def is_ready():
+        return lab.snapshot()["k3s"][0]["nodes"][NAME]["ready"]
+
+    power_off(lab, "pve3")
+    lab.wait_until(lambda: not is_ready())
+
+    run = homelab(**other)
+
+    assert run.exit_code == 3, run.text
+    assert "K3S_EXISTING_NODE_IP leads to another k3s cluster: " in run.err
+    lab.wait_until(is_ready)
     assert vms_in_the_other(lab) == set()
 
 
@@ -128,7 +144,7 @@ def test_shared_address_that_leads_to_another_cluster_is_not_joined(lab: Lab, ho
         f"{NAME} is not joined: another cluster answers in the VM at {shared}: the CA that it shows there is not that"
         in run.err
     )
-    assert lab.shell(NAME, "ls /etc/rancher /usr/local/bin/k3s 2>/dev/null || true") == ""
+    assert lab.shell(NAME, "ls -d /etc/rancher/* /usr/local/bin/k3s 2>/dev/null || true") == ""
 
 
 def test_servers_of_two_clusters_are_not_mixed(lab: Lab, homelab: Homelab) -> None:

@@ -21,6 +21,7 @@ ONLY_PVE3 = {"NODE_ENABLED_1": "0", "NODE_ENABLED_2": "0"}
 NAME = "k3s-vm-pve3"
 
 ALL_MEMBERS = {"k3s-server", "k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
+ROLE_TAGS = ("homelab-server", "homelab-agent")
 
 
 def k3s(lab: Lab) -> dict[str, Any]:
@@ -150,7 +151,8 @@ def never_joined(lab: Lab) -> None:
     """No VM says that it is a member of a k3s cluster, as in a home without one."""
     for vmid, vm in lab.snapshot()["vms"].items():
         if "description" in vm["config"]:
-            lab.shell(vm["node"], f"qm set {vmid} --delete description")
+            tags = [tag for tag in vm["config"].get("tags", "").split(";") if tag not in ROLE_TAGS]
+            change(lab, vmid, description="", tags=";".join(tags))
 
 
 def until_not_ready(lab: Lab, name: str) -> None:

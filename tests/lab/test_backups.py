@@ -7,7 +7,7 @@ from lab.lab_clients import api, ended, token_of
 
 VM = "k3s-vm-pve3"
 DISK = "vmdata:102/vm-102-disk-0.raw"
-NEWER = "vmdata:102/vm-102-disk-1.raw"
+NEWER = "vmdata:102/vm-102-disk-2.raw"
 
 
 @pytest.fixture

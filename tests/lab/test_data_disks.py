@@ -22,8 +22,8 @@ MORE = "       dmesg(1) may have more information after failed mount system call
 
 @pytest.fixture
 def vm(lab):
-    """A VM that runs and is no member of k3s, with an empty data disk."""
-    lab.reset("unjoined")
+    """A VM that runs and is no member of k3s, with an empty data disk that a person has added."""
+    lab.reset("unjoined", disks=1)
     lab.shell("pve3", "qm set 100 --scsi20 vmdata:32,serial=homelab-data")
     return lab
 

@@ -72,7 +72,7 @@ def membership(lab, vm):
     ids=["server of three", "only server", "first server of three", "agent"],
 )
 def test_member_with_a_new_system_is_the_same_member(lab, seed, options, node, unit):
-    lab.reset(seed, **options)
+    lab.reset(seed, disks=1, **options)
     vm, vmid = move_to_data_disk(lab, node, unit)
     before = membership(lab, vm)
     config = lab.shell(vm, "cat /etc/rancher/k3s/config.yaml || true")
@@ -86,7 +86,7 @@ def test_member_with_a_new_system_is_the_same_member(lab, seed, options, node, u
 
 
 def test_agent_without_its_node_password_is_refused(lab):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     vm, vmid = move_to_data_disk(lab, "pve3", "k3s-agent")
     lab.shell(vm, "cp /etc/rancher/k3s/config.yaml /var/lib/rancher/config.yaml")
     renew_system(lab, "pve3", vmid)
@@ -100,7 +100,7 @@ def test_agent_without_its_node_password_is_refused(lab):
 
 
 def test_disk_is_busy_until_the_pods_have_ended(lab):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     vm, _ = move_to_data_disk(lab, "pve3", "k3s-agent")
     busy = "umount: /var/lib/rancher: target is busy.\n"
     assert lab.shell(vm, "systemctl stop k3s-agent; umount /var/lib/rancher 2>&1 || true") == busy

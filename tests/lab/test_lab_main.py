@@ -17,7 +17,8 @@ from pvelab.__main__ import main
 def test_the_list_names_every_seed_and_fault_with_its_options(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--list"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert "  power-cut:host_uptime_s=1200.0,disks=1" in lines
+    assert "  power-cut:host_uptime_s=1200.0,disks=2" in lines
+    assert "1 makes VMs as earlier versions of homelab did" in " ".join(" ".join(lines).split())
     assert "  node-down:node=...,mode=refused" in lines
     assert "Seeds:" in lines
     assert "Faults:" in lines

@@ -12,8 +12,8 @@ OLD, NEW = "vmdata:102/vm-102-disk-0.raw", "vmdata:102/vm-102-disk-1.qcow2"
 
 @pytest.fixture
 def cluster(lab):
-    """Every VM is a member of k3s; pve3 has Ubuntu's image where a token may import it from."""
-    lab.reset("healthy")
+    """Every VM has one disk and is a member of k3s; pve3 has Ubuntu's image where a token may import it from."""
+    lab.reset("healthy", disks=1)
     lab.shell("pve3", "pvesm set local --content iso,vztmpl,backup,import")
     download = "pvesh create /nodes/pve3/storage/local/download-url --content import --filename noble.qcow2"
     lab.shell("pve3", f"{download} --url {lab.env['ISO_URL']}")

@@ -65,13 +65,18 @@ def test_healthy_has_two_servers_and_an_agent_all_ready(lab: Lab) -> None:
     }
 
 
-def test_healthy_vms_are_ordinary_cloud_init_vms_and_their_nodes_are_really_they(lab: Lab) -> None:
-    lab.reset("healthy")
+@pytest.mark.parametrize(("disks", "sizes"), [(2, {"scsi0": "10G", "scsi20": "10G"}), (1, {"scsi0": "20G"})])
+def test_healthy_vms_are_ordinary_cloud_init_vms_and_their_nodes_are_really_they(
+    lab: Lab, disks: int, sizes: dict[str, str]
+) -> None:
+    lab.reset("healthy", disks=disks)
     nodes = lab.snapshot()["k3s"][0]["nodes"]
     for name, vm in vms(lab).items():
         config = vm["config"]
-        assert (config["tags"], config["onboot"], config["agent"]) == ("homelab", 1, "1")
-        assert "size=20G" in config["scsi0"]
+        role = "agent" if name == "k3s-vm-pve3" else "server"
+        tags = f"homelab;homelab-{role}" if disks == 2 else "homelab"
+        assert (config["tags"], config["onboot"], config["agent"]) == (tags, 1, "1")
+        assert {key: config[key].rpartition("size=")[2] for key in config if re.fullmatch(r"scsi\d+", key)} == sizes
         assert "cicustom" not in config
         assert config["smbios1"] == f"uuid={nodes[name]['uuid']}"
 
@@ -208,10 +213,12 @@ def test_notes_of_each_vm_with_the_tag_homelab_say_that_homelab_has_made_it(lab:
 
 def test_a_seed_is_the_same_every_time_but_for_secrets(lab: Lab) -> None:
     def vms():
-        """Their notes name the cluster by the hash of its CA, which is new each time."""
+        """Their notes have the hash of the cluster's CA, a host key and the time, which are new each time."""
         found = lab.snapshot()["vms"]
         for vm in found.values():
-            vm["config"]["description"] = re.sub(r"k3s cluster [0-9a-f]+", "k3s cluster", vm["config"]["description"])
+            vm["config"]["description"] = re.sub(
+                r"(k3s cluster|ssh-ed25519|in use since) \S+", r"\1", vm["config"]["description"]
+            )
         return found
 
     lab.reset("healthy")

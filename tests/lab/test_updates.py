@@ -74,7 +74,7 @@ def test_packages_that_others_need_are_not_called_manual_and_own_their_files(vm)
 
 
 def test_folder_of_a_package_stays_as_old_as_the_image_when_the_package_is_updated(vm):
-    times = "stat -c '%W %Z' /usr/share/doc/openssl /usr/share/doc/curl /etc/fstab"
+    times = "stat -c '%W %Z' /usr/share/doc/openssl /usr/share/doc/curl /etc/os-release"
     before = said(vm, times)
     assert len(set(before[0])) == 1
 
