@@ -54,7 +54,7 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
         f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5+k3s1   40d    Ready",
         "",
         "pve1, pve2, pve3: nothing to do",
-        "k3s v1.33.10+k3s1 is there: homelab upgrade; v1.34.9+k3s1: homelab upgrade --to v1.34",
+        "k3s v1.33.13+k3s1 is there: homelab upgrade; v1.34.9+k3s1: homelab upgrade --to v1.34",
     ]
     assert lab.writes == []
     assert not (homelab.home / "state").exists()
@@ -306,7 +306,7 @@ def test_newer_image_and_releases_are_told_and_asked_for_once_a_day(homelab, lab
         re.MULTILINE,
     )
     newer = json.loads(homelab("status", "--json").out)["newer"]
-    assert [one["release"] for one in newer["k3s"]] == ["v1.33.10+k3s1", "v1.34.9+k3s1"]
+    assert [one["release"] for one in newer["k3s"]] == ["v1.33.13+k3s1", "v1.34.9+k3s1"]
     assert {one["vm"] for one in newer["images"]} == {"k3s-vm-pve2", "k3s-vm-pve3"}
     assert len(downloads(lab)) == 3
     lab.shell("k3s-server", f"sleep {25 * 3600}")

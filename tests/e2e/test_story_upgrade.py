@@ -19,6 +19,9 @@ from support.homes import with_imports
 from support.tracing import threads_unwatched
 
 PRESENT, PATCH, NEXT_LINE = "v1.33.5+k3s1", "v1.33.10+k3s1", "v1.34.9+k3s1"
+NEWEST_PATCH = "v1.33.13+k3s1"
+"""It has a newer etcd than PATCH, and takes a second round."""
+TO_PATCH = ("upgrade", "--to", PATCH)
 
 
 def releases(lab: Lab) -> dict[str, str]:
@@ -36,7 +39,7 @@ def create(lab: Lab, version: str, kind: str, name: str, **fields: object) -> No
     lab.shell("k3s-server", f"echo '{json.dumps(document)}' | kubectl -n kube-system create -f -")
 
 
-def test_all_members_get_the_newest_patch_servers_first(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_all_members_get_a_patch_servers_first(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("fresh")
     homelab()
     members = k3s(lab)["members"]
@@ -45,7 +48,7 @@ def test_all_members_get_the_newest_patch_servers_first(lab: Lab, homelab: Homel
     for year in range(2010, 2020):
         (saved / f"v1.{year}.0+k3s1-{year}-01-01T00-00-00Z").write_text("old")
 
-    run = homelab("upgrade", "--yes", "--via", via)
+    run = homelab(*TO_PATCH, "--yes", "--via", via)
 
     assert run.exit_code == 0, run.text
     assert f"{PRESENT} -> {PATCH}\n" in run.out
@@ -59,8 +62,21 @@ def test_all_members_get_the_newest_patch_servers_first(lab: Lab, homelab: Homel
     assert sorted({file.name[-20:-16] for file in saved.glob("*Z")})[:-1] == [str(year) for year in range(2011, 2020)]
     assert homelab("--replace", "pve3").exit_code == 0
     assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PATCH), ALL_MEMBERS)
-    again = homelab("upgrade")
+    again = homelab(*TO_PATCH)
     assert (again.exit_code, f"all members have k3s {PATCH}" in again.out) == (0, True), again.text
+
+
+def test_upgrade_ends_at_the_newest_patch_although_etcd_changes_on_the_way(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    members = k3s(lab)["members"]
+
+    run = homelab("upgrade", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert f"{PRESENT} -> {PATCH} -> {NEWEST_PATCH}\n" in run.out
+    assert (releases(lab), k3s(lab)["members"]) == (dict.fromkeys(ALL_MEMBERS, NEWEST_PATCH), members)
+    missing = homelab("upgrade", "--to", "v1.33.99+k3s1", "--yes")
+    assert (missing.exit_code, "v1.33.99+k3s1" in missing.err) == (1, True), missing.text
 
 
 def test_next_line_is_reached_by_way_of_the_last_release_with_the_old_etcd(lab: Lab, homelab: Homelab) -> None:
@@ -83,7 +99,7 @@ def test_release_that_does_not_start_is_taken_back_and_the_rest_is_left_alone(la
     lab.reset("healthy")
     lab.fault("bad-release", version=PATCH, machine="k3s-vm-pve1")
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 1, run.text
     assert f"k3s-vm-pve1: k3s {PATCH} does not start: " in run.err
@@ -92,7 +108,7 @@ def test_release_that_does_not_start_is_taken_back_and_the_rest_is_left_alone(la
     assert ready_members(lab) == ALL_MEMBERS
     lab.clear_faults()
 
-    again = homelab("upgrade", "--yes")
+    again = homelab(*TO_PATCH, "--yes")
 
     assert again.exit_code == 0, again.text
     assert set(upgraded(again.out, PATCH)) == ALL_MEMBERS - {"k3s-server"}
@@ -115,7 +131,7 @@ def test_member_that_restarted_itself_five_times_last_week_is_upgraded_like_any_
     lab.shell(name, "; ".join([*["sleep 10"] * 9, f"sleep {7 * 24 * 3600}"]))
     assert lab.shell(name, f"systemctl show -p ActiveState,NRestarts {unit}") == "NRestarts=5\nActiveState=active\n"
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 0, run.text
     assert set(upgraded(run.out, PATCH)) == ALL_MEMBERS
@@ -130,7 +146,7 @@ def test_way_back_to_the_saved_etcd_is_named_only_where_no_server_answers(
     trouble = {"kind": "memory-cgroup", "machine": "k3s-vm-pve1"}
     before(lab, lambda arrival: "k3s.before" in arrival.command_line, lambda: lab.fault("k3s-trouble", **trouble))
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 1, run.text
     assert f"k3s-vm-pve1: neither k3s {PATCH} nor {PRESENT} starts: " in run.err
@@ -174,10 +190,10 @@ def test_ctrl_c_ends_the_upgrade_after_the_member_that_was_begun(lab: Lab, homel
     lab.reset("healthy")
     before(lab, lambda arrival: "-p NRestarts" in arrival.command_line, Ending(signal.SIGINT).give)
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 130, run.text
-    assert run.err.splitlines()[-1].endswith(" upgrade"), "it names the command that goes on"
+    assert run.err.splitlines()[-1].endswith(f" upgrade --to {PATCH}"), "it names the command that goes on"
     assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT) | {"k3s-server": PATCH}
     assert ready_members(lab) == ALL_MEMBERS
 
@@ -185,10 +201,10 @@ def test_ctrl_c_ends_the_upgrade_after_the_member_that_was_begun(lab: Lab, homel
 def test_upgrade_that_was_killed_goes_on(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     with killed_at_command("systemctl restart --no-block k3s"):
-        homelab("upgrade", "--yes")
+        homelab(*TO_PATCH, "--yes")
     assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 0, run.text
     assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PATCH), ALL_MEMBERS)
@@ -200,10 +216,10 @@ def test_release_that_did_not_start_before_the_upgrade_was_killed_is_taken_back(
     homelab()
     lab.fault("bad-release", version=PATCH, machine="k3s-server")
     with killed_at_command("systemctl show -p NRestarts"):
-        homelab("upgrade", "--yes")
+        homelab(*TO_PATCH, "--yes")
     until_not_ready(lab, "k3s-server")
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert (run.exit_code, f"k3s-server: k3s {PATCH} does not start: " in run.err) == (1, True), run.text
     assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PRESENT), ALL_MEMBERS)
@@ -243,7 +259,7 @@ def test_cluster_that_is_not_complete_is_not_upgraded(
     lab.reset("healthy")
     lab.fault(fault[0], **fault[1])
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert (run.exit_code, f"k3s is not upgraded now: {said}" in run.err) == (1, True), run.text
     assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
@@ -258,7 +274,7 @@ def test_saved_etcd_is_new_and_can_be_restored_whatever_snapshots_the_server_mak
     for line in ("etcd-snapshot-compress: true", f"etcd-snapshot-dir: {folder}"):
         lab.shell("k3s-server", f"echo '{line}' >> /etc/rancher/k3s/config.yaml")
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 0, run.text
     (saved,) = (homelab.state_folder() / "snapshots").glob("*Z")
@@ -269,7 +285,7 @@ def test_cluster_that_cannot_be_saved_is_not_upgraded(lab: Lab, homelab: Homelab
     lab.reset("healthy")
     lab.fault("on", do="error", command="k3s etcd-snapshot save", node="k3s-server", text="no space left on device")
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 1, run.text
     assert re.search(
@@ -293,7 +309,7 @@ def test_server_that_the_upgrade_itself_restarts_is_no_warning(lab: Lab, homelab
     lab.reset("self-founded")
     homelab()  # remembers the other servers
 
-    run = homelab("upgrade")
+    run = homelab(*TO_PATCH)
 
     assert (run.exit_code, "warning" in run.err) == (0, False), run.text
     assert set(releases(lab).values()) == {PATCH}
@@ -416,7 +432,7 @@ def test_chart_that_k3s_cannot_install_again_is_told_and_is_no_failure_of_the_me
     lab.shell("k3s-server", "kubectl -n kube-system delete job helm-install-traefik")
     create(lab, "batch/v1", "Job", "helm-install-traefik", status={"active": 1})
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 0, run.text
     assert "last seen: helm-install-traefik; to see why: kubectl -n kube-system logs " in run.err
@@ -435,7 +451,7 @@ def test_server_counts_as_upgraded_only_when_its_api_server_is_ready(lab: Lab, h
 
     lab.on_request(refuse)
 
-    run = homelab("upgrade", "--yes")
+    run = homelab(*TO_PATCH, "--yes")
 
     assert run.exit_code == 0, run.text
     assert asked[:4] == ["k3s-server"] * 4

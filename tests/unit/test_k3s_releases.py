@@ -76,9 +76,12 @@ NEWEST = {line_of(release): release for release in [*RELEASES, "v1.37.1+k3s1"]}
 @pytest.mark.parametrize(
     ("servers", "line", "stops"),
     [
-        # the newest patch of the present line, as long as etcd stays what it is
-        ("33.5+k3s1", "", "33.10+k3s1"),
-        ("33.10+k3s1", "", ""),
+        # the newest patch of the present line, or the release that is named
+        ("33.5+k3s1", "", "33.10+k3s1 33.13+k3s1"),
+        ("33.10+k3s1", "", "33.13+k3s1"),
+        ("33.5+k3s1", "v1.33.10+k3s1", "33.10+k3s1"),
+        ("33.10+k3s1", "v1.33.10+k3s1", ""),
+        ("33.5+k3s1", "v1.34.1+k3s1", "33.10+k3s1 34.1+k3s1"),
         ("33.11+k3s1", "", "33.13+k3s1"),
         ("34.1+k3s1", "", "34.9+k3s1"),
         ("34.10+k3s1", "", ""),
@@ -94,7 +97,7 @@ NEWEST = {line_of(release): release for release in [*RELEASES, "v1.37.1+k3s1"]}
         ("36.0+k3s1", "v1.37", "36.3+k3s1 37.1+k3s1"),
         ("36.2+k3s1", "v1.37", "37.1+k3s1"),
         # an upgrade that was broken off goes on
-        ("33.5+k3s1 33.10+k3s1", "", "33.10+k3s1"),
+        ("33.5+k3s1 33.10+k3s1", "", "33.10+k3s1 33.13+k3s1"),
         ("33.10+k3s1 34.9+k3s1", "", "34.9+k3s1"),
         ("33.5+k3s1 34.1+k3s1", "", "33.10+k3s1 34.9+k3s1"),
     ],
@@ -125,8 +128,8 @@ def test_list_that_lacks_a_release_on_the_way_is_named():
 @pytest.mark.parametrize(
     ("members", "offered"),
     [
-        (["v1.33.5+k3s1"], {"v1.33.10+k3s1": "upgrade", "v1.34.9+k3s1": "upgrade --to v1.34"}),
-        (["v1.33.10+k3s1"], {"v1.33.13+k3s1": "upgrade --to v1.33", "v1.34.9+k3s1": "upgrade --to v1.34"}),
+        (["v1.33.5+k3s1"], {"v1.33.13+k3s1": "upgrade", "v1.34.9+k3s1": "upgrade --to v1.34"}),
+        (["v1.33.10+k3s1"], {"v1.33.13+k3s1": "upgrade", "v1.34.9+k3s1": "upgrade --to v1.34"}),
         (["v1.34.9+k3s1", "v1.34.1+k3s1"], {"v1.34.9+k3s1": "upgrade", "v1.35.6+k3s1": "upgrade --to v1.35"}),
         (["v1.36.3+k3s1"], {"v1.37.1+k3s1": "upgrade --to v1.37"}),
         (["v1.37.1+k3s1"], {}),

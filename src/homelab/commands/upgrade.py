@@ -88,17 +88,17 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab upgrade") -
     parser = argparse.ArgumentParser(
         prog=prog,
         description="Bring a newer k3s to all members of the cluster, one after the other: by default the newest patch "
-        "of the present line that has the present etcd. If it is broken off, the same command goes on.",
+        "of the present line, by way of any release that etcd needs. If it is broken off, the same command goes on.",
     )
-    parser.add_argument("--to", type=_line, metavar="v1.N", help="the newest release of this line")
+    parser.add_argument("--to", type=_goal, metavar="v1.N", help="the newest of this line, or a release: v1.33.10+k3s1")
     parser.add_argument("--dry-run", action="store_true", help="show by which releases it would go, and change nothing")
     parser.add_argument("--yes", action="store_true", help="do not ask about members outside of the VMs")
     cli.add_usual_options(parser)
     return parser.parse_args(argv)
 
 
-def _line(text: str) -> str:
-    """A line of releases, with or without the v. Raises ArgumentTypeError."""
-    if not re.fullmatch(r"v?1\.\d+", text):
-        raise argparse.ArgumentTypeError(f"{text!r} is not like v1.34")
+def _goal(text: str) -> str:
+    """A line of releases or one release, with or without the v. Raises ArgumentTypeError."""
+    if not re.fullmatch(r"v?1\.\d+(\.\d+\+k3s\d+)?", text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not like v1.34 or v1.33.10+k3s1")
     return f"v{text.removeprefix('v')}"

@@ -78,15 +78,17 @@ def line_after(line: str) -> str:
     return f"{major}.{int(minor) + 1}"
 
 
-def goal_of(servers: Collection[str], newest: Mapping[str, str], line: str = "") -> str:
-    """The release to upgrade to: the newest of the wanted `line`, else of the present one with the present etcd.
+def goal_of(servers: Collection[str], newest: Mapping[str, str], wanted: str = "") -> str:
+    """The release to upgrade to: the `wanted` one, or the newest of that line; by default of the present line.
 
     `servers` are the releases that run, `newest` has the newest release of each line. Raises NodeFailed.
     """
     highest = max(servers, key=parse_version)
-    goal = newest.get(line, "") if line else _last_with_same_etcd(highest, newest)
+    if not wanted:
+        return max(newest.get(line_of(highest), highest), highest, key=parse_version)
+    goal = newest.get(wanted, "") if wanted == line_of(wanted) else wanted
     if not goal:
-        raise NodeFailed(f"there is no k3s {line}", f"there are {', '.join(newest)}", "give one of these")
+        raise NodeFailed(f"there is no k3s {wanted}", f"there are {', '.join(newest)}", "give one of these")
     if parse_version(goal) < parse_version(highest):
         why = f"a server runs {highest}, and what a newer k3s has written an older one may not read"
         raise NodeFailed(
@@ -101,14 +103,13 @@ def offers(members: Collection[str], servers: Collection[str], newest: Mapping[s
     `members` and `servers` are the releases that run.
     """
     goal = goal_of(servers, newest)
-    line = line_of(goal)
-    found = {goal: "upgrade"} if any(parse_version(one) < parse_version(goal) for one in members) else {}
-    further = {line: "" if found else newest.get(line, ""), line_after(line): newest.get(line_after(line), "")}
-    for wanted, release in further.items():
-        if release and parse_version(release) > parse_version(goal):
+    line = line_after(line_of(goal))
+    found = {}
+    for release, words in ((goal, "upgrade"), (newest.get(line), f"upgrade --to {line}")):
+        if release and any(parse_version(one) < parse_version(release) for one in members):
             with suppress(NodeFailed):
                 upgrade_path(servers, release, newest)
-                found[release] = f"upgrade --to {wanted}"
+                found[release] = words
     return found
 
 

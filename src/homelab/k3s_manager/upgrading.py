@@ -110,11 +110,11 @@ class Upgrading:
 
     # --- planning --------------------------------------------------------------------------------------------
 
-    def plan(self, line: str = "") -> UpgradePlan:
-        """The path to the newest release of a line such as v1.35. Raises HomelabError if there is none now."""
+    def plan(self, wanted: str = "") -> UpgradePlan:
+        """The path to a release, or to the newest of a line such as v1.35. Raises HomelabError if there is none now."""
         nodes, newest = self._servers.nodes(), self._joining.releases.newest()
         servers = [node.version for node in nodes if node.is_server]
-        goal = goal_of(servers, newest, line)
+        goal = goal_of(servers, newest, wanted)
         stops = upgrade_path(servers, goal, newest)
         if not stops and any(_is_older(node, goal) for node in nodes):
             stops = (goal,)
