@@ -340,6 +340,7 @@ class World:
     options: dict[str, str] = field(default_factory=dict)
     """datacenter.cfg."""
     ha: dict[str, dict[str, str]] = field(default_factory=dict)
+    backup_jobs: dict[str, dict[str, str]] = field(default_factory=dict)
     replications: dict[str, dict[str, str]] = field(default_factory=dict)
     shares: dict[str, FileSystem] = field(default_factory=dict)
     held: set[int] = field(default_factory=set)

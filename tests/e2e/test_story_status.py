@@ -54,6 +54,10 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
         f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5+k3s1   40d    Ready",
         "",
         "pve1, pve2, pve3: nothing to do",
+        "backup: the last one: k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3 none",
+        "backup: no job saves k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3",
+        "        try: on a node: pvesh create /cluster/backup --vmid 100,101,102 --storage local --schedule 01:00 "
+        "--mode snapshot --compress zstd --prune-backups keep-last=3",
         "k3s v1.33.13+k3s1 is there: homelab upgrade; v1.34.9+k3s1: homelab upgrade --to v1.34",
     ]
     assert lab.writes == []
@@ -62,7 +66,7 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
 
 
 @pytest.mark.parametrize("settings", [{}, NO_JOIN], ids=["with-k3s", "without"])
-def test_no_more_is_read_than_by_a_run_with_nothing_to_do(homelab, lab, settings):
+def test_but_for_backups_no_more_is_read_than_by_a_run_with_nothing_to_do(homelab, lab, settings):
     def at_home():
         return sum(request.via != "http" for request in lab.requests)
 
@@ -74,7 +78,7 @@ def test_no_more_is_read_than_by_a_run_with_nothing_to_do(homelab, lab, settings
 
     homelab("status", **settings)
 
-    assert at_home() - before - by_run <= by_run
+    assert at_home() - before - by_run <= by_run + 3 * len(NODES) + 1
 
 
 def cordoned(lab):
@@ -231,8 +235,9 @@ def test_only_the_node_that_is_named_is_shown(homelab, lab):
 
     run = homelab("status", "--node", "pve1")
 
-    assert (run.exit_code, below(run)) == (0, "pve1: nothing to do")
-    assert len(run.out.splitlines()) == 4
+    assert (run.exit_code, below(run).partition(" backup: ")[0]) == (0, "pve1: nothing to do")
+    assert "pve2" not in run.out
+    assert len(run.out.partition("backup: ")[0].splitlines()) == 4
 
 
 def test_warnings_of_a_run_are_told_too(homelab, lab):

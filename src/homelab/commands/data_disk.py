@@ -8,7 +8,12 @@ from collections.abc import Sequence
 from homelab import cli
 from homelab import main as run
 from homelab.clock import Clock
+from homelab.commands import last_backups
 from homelab.commands.starting import exit_code_with_vms
+from homelab.context import Context
+from homelab.data_disk import is_in_use
+from homelab.health_checker import VMHealthChecker
+from homelab.k3s_manager import K3sManager
 from homelab.settings import RequestByName
 
 
@@ -16,10 +21,19 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
     """Run for this VM alone; returns the exit code of a run."""
     return exit_code_with_vms(
         lambda: parse_arguments(argv, prog),
-        lambda context, _: run.run(context),
+        lambda context, _: _move(context),
         clock,
         lambda given: RequestByName(moved=(given.name,), data_storage=given.storage),
     )
+
+
+def _move(context: Context) -> int:
+    found = VMHealthChecker(context, K3sManager(context)).observe().nodes
+    named = [node.vm for node in found if node.vm and node.config.number in context.config.request.moved]
+    if vms := [vm for vm in named if vm.is_running and not is_in_use(vm.config)]:
+        away = "The apps in this VM are away for about a minute, after the copy"
+        last_backups.announce(context, vms, away, "if the copy fails, k3s goes on with its data on the system disk")
+    return run.run(context)
 
 
 def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab data-disk") -> argparse.Namespace:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from homelab import cli
 from homelab import main as run
 from homelab.clock import Clock, Pace, Wait, minute_of_day, wait_for
+from homelab.commands import last_backups
 from homelab.commands.starting import exit_code_with_vms
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
@@ -54,6 +55,9 @@ def _renew(context: Context, names: Sequence[str]) -> int:
         steps = list(pool.map(lambda step: _looked_into(report, k3s, step), steps))
     for step in steps:
         report.say(step.description)
+    wanted = [step for step in steps if step.work is not Work.NOTHING]
+    if wanted:
+        _announce(context, wanted)
     if context.is_dry_run:
         return ExitCode.OK
     report.note_plan(plan)
@@ -63,9 +67,21 @@ def _renew(context: Context, names: Sequence[str]) -> int:
         if step.work is Work.NOTHING:
             status = Status.FAILED if step.is_named else Status.SKIPPED if step.cure else Status.OK
             report.add([Outcome(step.node.name, status, f"{step.name} is not renewed", step.why, step.cure)])
-    wanted = [step for step in steps if step.work is not Work.NOTHING]
     context.journal.interruption.run_to_its_end(lambda: _work_on(context, k3s, wanted), report.on_interrupt)
     return report.finish()
+
+
+def _announce(context: Context, steps: Sequence[Step]) -> None:
+    ways = {
+        Work.FRESH: f"for a fresh Ubuntu {command('undo NAME')}",
+        Work.UPDATES: "for updates only a backup",
+    }
+    last_backups.announce(
+        context,
+        [step.node.facts.found for step in steps],
+        "Apps that cannot move to another VM are away for up to about 8 minutes, one VM after the other",
+        ", ".join(dict.fromkeys(ways[step.work] for step in steps)),
+    )
 
 
 def renew_one_that_is_due(context: Context) -> None:

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from homelab import context, main
 from homelab.clock import Clock, duration
-from homelab.commands import create_cluster, published
+from homelab.commands import create_cluster, last_backups, published
+from homelab.commands.last_backups import Saved
 from homelab.commands.published import Published
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
@@ -50,6 +51,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     answer = published.ask(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         plan, addresses = observe(opened)
+        saved = last_backups.read(opened, [node.facts.vm for node in plan.nodes if node.facts.vm], with_jobs=True)
         begun = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
         plan = plan._replace(warnings=(*plan.warnings, *begun))
         if refusal := refusal_after_destroy(opened):
@@ -57,7 +59,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
     rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}
     newer = newer_than(plan, answer())
-    status = Status(tuple(rows[number] for number in sorted(rows)), plan.k3s, plan.warnings, clock.now(), newer)
+    status = Status(tuple(rows[number] for number in sorted(rows)), plan.k3s, plan.warnings, clock.now(), newer, saved)
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
@@ -313,6 +315,7 @@ class Status(NamedTuple):
     warnings: tuple[str, ...]
     now: float
     newer: Newer = Newer()
+    backups: Sequence[Saved] = ()
 
     @property
     def exit_code(self) -> ExitCode:
@@ -322,11 +325,11 @@ class Status(NamedTuple):
 
 def as_json(status: Status) -> dict[str, object]:
     """The same data as the table, with exact times and sizes."""
-    problem = status.k3s.problem
+    problem, backups = status.k3s.problem, last_backups.as_json(status.backups)
     return {
         "exit_code": int(status.exit_code),
         "time": stamp(status.now),
-        "nodes": [_row_as_json(row) for row in status.rows],
+        "nodes": [{**_row_as_json(row), "backup": backups.get(row.vmid or 0)} for row in status.rows],
         "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem._asdict() if problem else None},
         "warnings": list(status.warnings),
         "newer": {
@@ -371,15 +374,21 @@ def show(status: Status, report: Report) -> None:
         report.say_row(*((text, "bold" if line is table[0] else "") for text in before), (state.rstrip(), style))
     report.say("")
     for nodes, text, cures in next_steps(status):
-        label = f"{', '.join(nodes)}: "
-        report.say_row((label, ""), (text, ""))
-        for cure in cures:
-            report.say(f"{'':<{len(label)}}try: {cure}")
+        _say_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
     for row in status.rows:
         for text in old_system_lines(row, status.now):
             report.say(f"{row.node}: {text}")
+    for text, cure in last_backups.findings(status.backups, status.now):
+        _say_with_cures(report, "backup: ", text, [cure] if cure else [])
     for text in newer_lines(status.newer):
         report.say(text)
+
+
+def _say_with_cures(report: Report, label: str, text: str, cures: Sequence[str]) -> None:
+    """The text is wrapped; the cures are not, so that their commands can be pasted."""
+    report.say_row((label, ""), (text, ""))
+    for cure in cures:
+        report.say(f"{'':<{len(label)}}try: {cure}")
 
 
 def old_system_lines(row: Row, now: float) -> list[str]:

@@ -8,14 +8,16 @@ from collections.abc import Sequence
 
 from homelab import cli
 from homelab.clock import Clock, SystemClock
+from homelab.commands import last_backups
 from homelab.commands.starting import Ask, agrees, exit_code_with_vms
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.releases import line_of
+from homelab.k3s_manager.releases import line_of, may_return
 from homelab.k3s_manager.removals import unchecked_lines
 from homelab.k3s_manager.server import parse_version
+from homelab.model import K3sFacts
 from homelab.program import command
 
 
@@ -62,6 +64,9 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
             f"the settings of the members are not checked against what Kubernetes {', '.join(lines)} removed; a member "
             "that does not start for one of them stops the upgrade"
         )
+    members = {node.system_uuid for node in facts.k3s.nodes}
+    vms = [node.vm for node in facts.nodes if node.vm and node.vm.config.uuid in members]
+    last_backups.announce(context, vms, _away(running, plan.goal), _way_back(facts.k3s, running, plan.goal))
     if given.dry_run:
         upgrading.check()
         return ExitCode.OK
@@ -81,6 +86,21 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
 
     context.journal.interruption.run_to_its_end(upgrade_all, report.on_interrupt)
     return ExitCode.OK
+
+
+def _away(running: str, goal: str) -> str:
+    if line_of(running) == line_of(goal):
+        return "Apps go on while k3s restarts, but for those that k3s brings, such as Traefik, which may restart too"
+    return "Apps restart; those that cannot move to another member are away for a few minutes at each new line"
+
+
+def _way_back(k3s: K3sFacts, running: str, goal: str) -> str:
+    by_itself = "a member that does not start gets its old k3s back"
+    if not any(node.is_etcd for node in k3s.nodes):
+        return f"{by_itself}; else only a backup"
+    if may_return(running, (goal,)):
+        return f"{by_itself}, and etcd is saved here first"
+    return f"{by_itself}; once all servers have the newer etcd, only the copy of etcd that is saved here first"
 
 
 def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab upgrade") -> argparse.Namespace:

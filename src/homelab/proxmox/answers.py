@@ -257,6 +257,33 @@ def volumes(data: Any, storage: str) -> tuple[VolumeRow, ...]:
     )
 
 
+class BackupJob(NamedTuple):
+    """It saves the VMs of `pool`, else `vmids`, else all but `excluded`; with a `node` only those that are there."""
+
+    id: str
+    is_enabled: bool
+    node: str
+    pool: str
+    vmids: tuple[str, ...]
+    is_of_all: bool
+    excluded: tuple[str, ...]
+
+
+def backup_jobs(data: Any) -> tuple[BackupJob, ...]:
+    return tuple(
+        BackupJob(
+            id=text(row, "id"),
+            is_enabled="enabled" not in row or flag(row, "enabled"),
+            node=text(row, "node"),
+            pool=text(row, "pool"),
+            vmids=tuple(re.findall(r"\d+", text(row, "vmid"))),
+            is_of_all=flag(row, "all"),
+            excluded=tuple(re.findall(r"\d+", text(row, "exclude"))),
+        )
+        for row in rows(data, "GET /cluster/backup")
+    )
+
+
 def bridges(data: Any, node: str) -> tuple[BridgeState, ...]:
     found = rows(data, f"GET /nodes/{node}/network")
     return tuple(

@@ -191,6 +191,9 @@ class Reads:
         jobs = self._optional(node, "/cluster/replication")
         return tuple(text(job, "id") for job in jobs if text(job, "guest") == str(vmid))
 
+    def backup_jobs(self) -> tuple[answers.BackupJob, ...]:
+        return answers.backup_jobs(self._read("", "/cluster/backup"))
+
     def vm_acl_paths(self, vmid: int) -> tuple[str, ...]:
         """`/vms/VMID`, once for each ACL entry on exactly that path."""
         entries = self._optional("", "/access/acl")

@@ -1,6 +1,18 @@
 """The API's methods by area; importing this package declares them all."""
 
-from pvelab.routes import access, cluster, content, guests, nodes, pools, resources, storage, tasks, transfer
+from pvelab.routes import (
+    access,
+    backup_jobs,
+    cluster,
+    content,
+    guests,
+    nodes,
+    pools,
+    resources,
+    storage,
+    tasks,
+    transfer,
+)
 from pvelab.routes.call import ROUTES, Call, Route
 
 __all__ = [
@@ -8,6 +20,7 @@ __all__ = [
     "Call",
     "Route",
     "access",
+    "backup_jobs",
     "cluster",
     "content",
     "guests",

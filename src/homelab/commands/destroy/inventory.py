@@ -89,7 +89,7 @@ def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
         vms, made = [vm for vm in found if vm not in copies], [vm for vm in made if vm not in copies]
         own = list(pool.map(lambda vm: _examined(context, k3s, vm, facts, known), made))
         own = [one._replace(reasons=(*one.reasons, *decisions.shared_disks(one.vm, found))) for one in own]
-        backups = list(pool.map(lambda vm: storages.newest_backup(context, vm, usable.get(vm.node, ())), made))
+        backups = list(pool.map(lambda vm: storages.newest_backup(context, vm), made))
     seen = decisions.with_machines_off(facts, machines_off(context, vms)) if facts.is_known else facts
     going = [one for one in own if not one.reasons]
     staying = {vm.config.name.lower() for vm in vms} - {one.vm.config.name.lower() for one in going}

@@ -11,6 +11,7 @@ from homelab.commands.destroy import decisions
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem
 from homelab.model import StorageState, VmFacts
+from homelab.proxmox.backups import last_backup
 
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")
 UBUNTU = "cloudimg"
@@ -58,17 +59,10 @@ def files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> I
                     yield File(node, row.volume, row.size_bytes)
 
 
-def newest_backup(context: Context, vm: VmFacts, states: Sequence[StorageState]) -> str | None:
+def newest_backup(context: Context, vm: VmFacts) -> str | None:
     """See decisions.newest_backup; None if there may be one that cannot be seen."""
-    pve = context.pve
-    try:
-        places = [one.name for one in states if "backup" in one.content]
-        rows = [row for name in places for row in pve.storage_content(vm.node, name, content="backup", vmid=vm.vmid)]
-        found = decisions.newest_backup(row.volume for row in rows)
-        is_visible = found or pve.uses_ssh(vm.node) or "VM.Backup" in pve.granted(f"/vms/{vm.vmid}", node=vm.node)
-    except HomelabError:
-        return None
-    return found if is_visible else None
+    last = last_backup(context.pve, vm)
+    return decisions.newest_backup([last.volume]) or last.volume or (None if last.doubt else "")
 
 
 def _unread(node: str, error: HomelabError) -> Problem:
