@@ -73,8 +73,8 @@ def _renew(context: Context, names: Sequence[str]) -> int:
 
 def _announce(context: Context, steps: Sequence[Step]) -> None:
     ways = {
-        Work.FRESH: f"for a fresh Ubuntu {command('undo NAME')}",
-        Work.UPDATES: "for updates only a backup",
+        Work.FRESH: f"to the old system with {command('undo NAME')}",
+        Work.UPDATES: "after updates only a backup",
     }
     last_backups.announce(
         context,

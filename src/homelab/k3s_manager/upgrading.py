@@ -119,7 +119,10 @@ class Upgrading:
         if not stops and any(_is_older(node, goal) for node in nodes):
             stops = (goal,)
         for release in stops:
-            self._joining.releases.check(release)
+            try:
+                self._joining.releases.check(release)
+            except HomelabError as error:
+                raise error.reworded(error.what, error.why, error.cure.replace("K3S_VERSION", "--to")) from error
         further = newest.get(line_of(goal), goal)
         if further == goal:
             further = newest.get(line_after(line_of(goal)), goal)
