@@ -15,7 +15,7 @@ from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
-from homelab.model import Outcome, Plan, Status
+from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Status, without_name
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
 from homelab.renewal import Step, Work, in_order, is_due, step_for, with_belongings
@@ -24,6 +24,7 @@ from homelab.settings import Request, RequestByName
 from homelab.ubuntu.apt import AGENT
 from homelab.ubuntu.belongings import on_system_disk
 from homelab.ubuntu.packages import FOR_VOLUMES
+from homelab.vm_manager.adding import check_room_with_new_system
 from homelab.workers import Workers
 
 STEADY_S = 60
@@ -53,6 +54,7 @@ def _renew(context: Context, names: Sequence[str]) -> int:
         raise HomelabError(*plan.k3s.problem)
     with report.at_work(text="looking at what is on the system disks"), Workers() as pool:
         steps = list(pool.map(lambda step: _looked_into(report, k3s, step), steps))
+        steps = list(pool.map(lambda step: _if_all_steps_can_follow(context, k3s, step, plan.k3s), steps))
     for step in steps:
         report.say(step.description)
     wanted = [step for step in steps if step.work is not Work.NOTHING]
@@ -140,6 +142,28 @@ def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
         raise
     except HomelabError as error:
         return step._replace(work=Work.NOTHING, why=f"what is on its system disk cannot be seen: {error}")
+
+
+def _if_all_steps_can_follow(context: Context, k3s: K3sManager, step: Step, cluster: K3sFacts) -> Step:
+    """The k3s data of a VM is not copied to a data disk unless the new system after it has all that it needs."""
+    if not step.moves_data:
+        return step
+    from homelab.preflight.checks import Preflight  # only a run that makes VMs needs it
+
+    try:
+        with context.report.at_work(step.node.name):
+            check_room_with_new_system(context, k3s, step.node)
+            rebuilt = NodePlan(step.node.facts, Action.REPLACE, step.node.reason)
+            obstacles = Preflight(context, ImageManager(context)).check_node(rebuilt, cluster).obstacles
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        obstacles = (error.problem,)
+    if not obstacles:
+        return step
+    work = Work.NOTHING if step.is_named else Work.UPDATES
+    why = without_name(str(obstacles[0]), step.node.name)
+    return step._replace(work=work, moves_data=False, why=why, cure=obstacles[0].cure)
 
 
 # --- doing it ---------------------------------------------------------------------------------------------------------

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from math import ceil
 
-from homelab.data_disk import size_of_system
+from homelab.data_disk import shared, size_of_system
 from homelab.errors import HomelabError, NodeFailed, Problem
 from homelab.image_manager.places import can_take_files
 from homelab.model import GIB, StorageState, VmFacts
@@ -109,15 +110,17 @@ def check_space(
     image_bytes: int = 0,
     *,
     rebuilt: VmFacts | None = None,
+    data_bytes: int | None = None,
 ) -> Problem | None:
     """Raise NodeFailed if the VM's disks have no room; warns if thin-provisioned ones may outgrow the storage.
 
     The VM `deleted` goes first; one that is `rebuilt` keeps its disks, and gets only another system disk. `image_bytes`
-    is the virtual size of the image, 0 if unknown.
+    is the virtual size of the image, 0 if unknown. `data_bytes` is taken by a data disk that it gets before that.
     """
     size_bytes = size_of_system(rebuilt.config, node.disk_bytes) if rebuilt else node.disk_bytes
+    size_bytes = size_bytes if data_bytes is None else shared(node.disk_bytes).system_bytes
     grows = is_thin(pve, node.name, storage)
-    needed = int(image_bytes * SPARE) or UNSEEN_IMAGE_BYTES if grows else size_bytes
+    needed = (int(image_bytes * SPARE) or UNSEEN_IMAGE_BYTES if grows else size_bytes) + (data_bytes or 0)
     free = storage.free_bytes + (_reclaimed_bytes(pve, storage, deleted, is_thin=grows) if deleted else 0)
     if free < needed:
         smaller = "" if grows else f"set {node.key('VM_DISK_SIZE')} to less, "
@@ -128,11 +131,7 @@ def check_space(
         )
     used = storage.total_bytes - free + needed
     if rebuilt and storage.kind in THIN_POOLS and used > MOST_USED * storage.total_bytes > 0:
-        raise NodeFailed(
-            f"{node.name}: storage {storage.name} would be {used / storage.total_bytes:.0%} full",
-            f"a new system disk beside the old one may take {MOST_USED:.0%} of a thin pool at most",
-            f"delete old system disks ({command('status')} shows how), or free some space on it",
-        )
+        raise _too_full(node, storage, rebuilt, used, is_data_copied=bool(data_bytes))
     if not grows or size_bytes <= free:
         return None
     return Problem(
@@ -140,6 +139,20 @@ def check_space(
         f"{free / GIB:.1f} GiB free",
         "a VM whose storage is full stops",
         f"set {node.key('VM_DISK_SIZE')} to less, free some space, or set {node.key('IMG_STORAGE')} to another storage",
+    )
+
+
+def _too_full(
+    node: NodeConfig, pool: StorageState, vm: VmFacts, used_bytes: int, *, is_data_copied: bool
+) -> NodeFailed:
+    added = "a copy of the k3s data and a new system disk" if is_data_copied else "a new system disk beside the old one"
+    unused = ", ".join(drive.volume for drive in vm.config.unused_drives if drive.volume.startswith(f"{pool.name}:"))
+    hint = unused and f" (the VM does not use {unused}; {command('status')} shows how to delete old system disks)"
+    return NodeFailed(
+        f"{node.name}: storage {pool.name} would be {used_bytes / pool.total_bytes:.0%} full",
+        f"{added} may fill a thin pool to {MOST_USED:.0%} at most, since a full one stops every VM on it",
+        f"free {ceil((used_bytes - MOST_USED * pool.total_bytes) / GIB)} GiB on it{hint}, "
+        f"or set {node.key('IMG_STORAGE')} to another storage",
     )
 
 

@@ -8,8 +8,8 @@ from homelab import data_disk
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import K3sManager
-from homelab.model import GIB, NodePlan, Outcome, Status, VmFacts
-from homelab.preflight.storages import is_thin, takes_disks
+from homelab.model import GIB, NodePlan, Outcome, Status, StorageState, VmFacts
+from homelab.preflight.storages import check_space, is_thin, takes_disks
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
 from homelab.vm_manager.create import note_new_disk
@@ -35,6 +35,28 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
     return Outcome(node.name, Status.CHANGED, what, left)
 
 
+def check_room_with_new_system(context: Context, k3s: K3sManager, node: NodePlan) -> None:
+    """Raise NodeFailed unless the storage takes both the copy of the VM's k3s data and a new system disk after it."""
+    vm, pve = node.facts.found, context.pve
+    if data_disk.drive_of(vm.config) is None:  # else an earlier run has begun to copy
+        used_bytes = k3s.size_of_data(node)
+        size_gib = _size_gib(node, used_bytes)
+        storage = _storage(
+            pve,
+            node,
+            node.config.disk_storage,
+            size_gib,
+            used_bytes,
+            f"set {node.config.key('IMG_STORAGE')} to another",
+        )
+        data_bytes = used_bytes if is_thin(pve, vm.node, storage) else size_gib * GIB
+        check_space(pve, node.config, storage, rebuilt=vm, data_bytes=data_bytes)
+
+
+def _size_gib(node: NodePlan, used_bytes: int) -> int:
+    return max(data_disk.shared(node.config.disk_bytes).data_gib, ceil(used_bytes * ROOM_TO_GROW / GIB))
+
+
 def _with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts:
     """Add a data disk if the VM has none.
 
@@ -43,9 +65,9 @@ def _with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFact
     vm, pve = node.facts.found, context.pve
     config = pve.vm_config(vm.node, vm.vmid)
     if data_disk.drive_of(config) is None:
-        size_gib = max(data_disk.shared(node.config.disk_bytes).data_gib, ceil(used_bytes * ROOM_TO_GROW / GIB))
+        size_gib = _size_gib(node, used_bytes)
         name = context.config.request.data_storage or node.config.disk_storage
-        storage = _storage(pve, node, name, size_gib, used_bytes)
+        storage = _storage(pve, node, name, size_gib, used_bytes, "name another with --storage").name
         text = notes.with_new_data_disk(config.notes)
         config = pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest)
         note_new_disk(pve, context.journal, vm.node, vm.vmid, storage)
@@ -66,12 +88,12 @@ def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -
     return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
 
-def _storage(pve: Proxmox, node: NodePlan, name: str, size_gib: int, used_bytes: int) -> str:
-    """The storage of this name; raises NodeFailed if it cannot take the disk."""
+def _storage(pve: Proxmox, node: NodePlan, name: str, size_gib: int, used_bytes: int, other_way: str) -> StorageState:
+    """The storage of this name; raises NodeFailed if it cannot take the disk. `other_way` is how to choose another."""
     there = {one.name: one for one in pve.storages(node.facts.found.node) if takes_disks(one)}
     storage = there.get(name)
     others = ", ".join(sorted(there.keys() - {name})) or "none"
-    cure = f"name another with --storage; others there: {others}"
+    cure = f"{other_way}; others there: {others}"
     title = f"{node.facts.vm_title} gets no data disk"
     if storage is None:
         raise NodeFailed(title, f"{name} takes no disks of VMs there", cure)
@@ -80,4 +102,4 @@ def _storage(pve: Proxmox, node: NodePlan, name: str, size_gib: int, used_bytes:
     if storage.free_bytes < needed:
         why = f"{needed / GIB:.1f} GiB are needed on {name}, {storage.free_bytes / GIB:.1f} GiB are free"
         raise NodeFailed(title, why, f"free some space on it, or {cure}")
-    return name
+    return storage
