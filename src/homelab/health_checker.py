@@ -177,7 +177,9 @@ class VMHealthChecker:
         if problem := self._unreached.get(node.name):
             is_off = node.is_often_off and node.name in self._silent
             reason = f"the node is off, as {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)
-            return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, may_be_off=is_off)
+            vm = _or_none(lambda: self._vm_elsewhere(node, inventory))
+            reason += f"; its VM {'runs' if vm.is_running else 'is down'} on {vm.node}" if vm else ""
+            return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, vm, may_be_off=is_off)
         if inventory.problem:
             return _unknown(node, Problem("the VMs cannot be listed", str(inventory.problem), inventory.problem.cure))
         try:
@@ -185,6 +187,13 @@ class VMHealthChecker:
             return self._observe_vm(node, row) if row else self._observe_absence(node, inventory)
         except HomelabError as error:
             return _unknown(node, error.problem)
+
+    def _vm_elsewhere(self, node: NodeConfig, inventory: Inventory) -> VmFacts | None:
+        """The VM of a node that is not reached, if it has been migrated to one that is."""
+        row = vm_of_node(node, inventory)
+        if row is None or row.node in self._unreached:
+            return None
+        return VmFacts(row.node, row.vmid, *self._status_and_config(row), row.pool)
 
     def _observe_absence(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
         """A VM that is not listed counts as absent only if the list is complete and the cluster has quorum.
@@ -560,6 +569,8 @@ def _on_another_node(facts: NodeFacts, where: str) -> NodeFacts:
     reason = f"{facts.reason}, but it is on {where}, not on {facts.name}: left alone"
     online = " --online" if facts.found.status.status == "running" else ""
     move = f"on {where}, qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
+    system, storage = facts.found.config.system_drive, facts.config.disk_storage
+    move += f" --targetstorage {storage}" if system and not system.volume.startswith(f"{storage}:") else ""
     cure = f"move it back ({move}){'' if online else ' or start it there'}"
     return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
 
