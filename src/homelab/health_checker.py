@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from homelab import data_disk, guards
+from homelab import data_disk, guards, lost_storage
 from homelab.context import Context
 from homelab.errors import HomelabError, NotThere, Problem
 from homelab.k3s_manager import K3sManager
@@ -240,6 +240,8 @@ class VMHealthChecker:
             reason = f"a Proxmox task is running on it ({running[0].kind})"
             cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --vmid {vm.vmid} --source active"
             return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
+        if facts.verdict not in (Verdict.PAUSED, Verdict.UNKNOWN) and (lost := lost_storage.trouble(self._pve, vm)):
+            return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}, but {lost}", cure=lost.cure)
         return facts._replace(power=self.power_history(vm), is_changeable=True)
 
     def _is_replacement_requested(self, node: NodeConfig) -> bool:

@@ -47,6 +47,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "renewal": EVERYWHERE | {"data_disk", "guards", "state"},
     "run_marker": EVERYWHERE | {"clock", "proxmox", "state"},
     "network_validator": EVERYWHERE | {"proxmox"},
+    "lost_storage": EVERYWHERE | {"proxmox"},
     "vm_ownership": EVERYWHERE | {"proxmox"},
     "identities": EVERYWHERE | {"clock", "remote", "report", "state"},
     "context": EVERYWHERE
@@ -70,13 +71,24 @@ ROOMS: dict[str, frozenset[str]] = {
     }
     | {"data_disk", "state", "ubuntu", "vm_spec"},
     "health_checker": EVERYWHERE
-    | {"context", "data_disk", "guards", "k3s_manager", "power_history", "proxmox", "state", "vm_ownership"},
+    | {
+        "context",
+        "data_disk",
+        "guards",
+        "k3s_manager",
+        "lost_storage",
+        "power_history",
+        "proxmox",
+        "state",
+        "vm_ownership",
+    },
     "preflight": EVERYWHERE
     | {
         "clock",
         "context",
         "data_disk",
         "image_manager",
+        "lost_storage",
         "network_validator",
         "proxmox",
         "remote",

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from homelab import network_validator, vm_spec
+from homelab import lost_storage, network_validator, vm_spec
 from homelab.context import Context
 from homelab.errors import FORBIDDEN, ChangedIdentity, HomelabError, Interrupted, NodeFailed, Problem, Refused
 from homelab.image_manager import ImageManager
@@ -235,6 +235,8 @@ class Preflight:
         if trouble := self.pve.link(node.name).trouble:
             what = f"{node.name}: its API is not used, but SSH"
             seen.findings.insert(0, Finding(node.name, Problem(what, str(trouble), trouble.cure), Severity.WARNING))
+        if (vm := node.facts.vm) and vm.is_running and (lost := lost_storage.trouble(self.pve, vm)):
+            seen.add(lost._replace(what=f"{node.name}: {vm.title} would not start again: {lost.what}"))
         check_ssh(self.pve, seen)
         if seen.has_place:
             check_image_access(self.pve, seen, self.images)

@@ -29,7 +29,7 @@ from homelab.proxmox import answers
 from homelab.proxmox.answers import AgentFileSystem, AgentInterface, flag, number, rows, table, text
 from homelab.proxmox.link import Link, Params, Record, TargetUnreachable, node_of, unrecorded
 from homelab.proxmox.over_ssh import Ssh, output
-from homelab.proxmox.refusals import lacks_cluster_files
+from homelab.proxmox.refusals import is_unknown_storage, lacks_cluster_files
 from homelab.proxmox.tls import fingerprints_in
 from homelab.remote.ssh import Result, Shell
 from homelab.workers import Workers
@@ -352,7 +352,13 @@ class Reads:
         It lists them by the VMID in their names, which is another one for a volume of a CSI driver.
         """
         places = {(volume.partition(":")[0], _owner(volume) or vmid) for volume in volumes}
-        found = [self.disks_of_vm(node, *place) for place in places]
+        found = []
+        for place in places:
+            try:
+                found.append(self.disks_of_vm(node, *place))
+            except Refused as error:
+                if not is_unknown_storage(error):  # a storage that was removed lists nothing
+                    raise
         if None in found:
             return None
         there = {_volume_name(row.volume) for rows in found for row in rows or ()}

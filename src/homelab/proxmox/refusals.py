@@ -29,6 +29,7 @@ LOCK_TIMEOUT = re.compile(
 QEMU_FAILED = "QEMU exited with code"
 QEMU_SAYS = re.compile(r"(?:kvm|qemu[\w-]*): ")
 NO_CLUSTER_FILES = r"ipcc_send_rec|Connection refused.*pve-cluster|[Uu]nable to load access control"
+UNKNOWN_STORAGE = r"storage '([^']+)' does not exist"
 CURES: tuple[tuple[str, str], ...] = (
     (LOCKED, "wait until that {0} is over; if nothing runs any more: qm unlock VMID on the node"),
     (
@@ -39,7 +40,12 @@ CURES: tuple[tuple[str, str], ...] = (
         r"bridge '([^']+)' does not exist",
         "make {0} on the node, or set NETWORK_IFACES_n, and for this VM its network card, to a bridge that it has",
     ),
-    (r"storage '([^']+)' does not exist", "set STORAGE_n and IMG_STORAGE_n to storages that `pvesm status` lists"),
+    (
+        UNKNOWN_STORAGE,
+        "in place of {0}, name a storage that `pvesm status` lists: in STORAGE_n and IMG_STORAGE_n, and in the disks "
+        "that `qm config VMID` shows",
+    ),
+    (r"non-replicatable volume", "set IMG_STORAGE_n to a ZFS storage, or end the VM's replication: see pvesr list"),
     (r"storage '([^']+)' does not support '(\w+)' content", "pvesm set {0} --content with {1} added to its list"),
     (r"storage '([^']+)' is disabled", "pvesm set {0} --disable 0"),
     (r"storage '([^']+)' is not online", "switch on the server of {0}, then run again"),
@@ -65,6 +71,7 @@ CURES: tuple[tuple[str, str], ...] = (
         "free space on that storage, or choose another",
     ),
     (r"MAX (\d+) vcpus allowed", "qm set VMID --cores {0} on the node"),
+    (r"maxcpus must be equal to or greater than smp", "qm set VMID --delete vcpus on the node"),
     (r"requires KVM", "switch virtualisation on in the node's BIOS, or set VM_CPU_TYPE"),
     (r"KVM virtualisation configured, but not available", "switch virtualisation on in the node's BIOS"),
     (
@@ -127,6 +134,11 @@ def is_locked(error: HomelabError) -> bool:
 def is_lock_timeout(error: HomelabError) -> bool:
     """Did the change fail before it began, because another task held the VM's lock? A creation may have begun."""
     return LOCK_TIMEOUT.search(error.why) is not None
+
+
+def is_unknown_storage(error: HomelabError) -> bool:
+    """Has Proxmox no storage of the name that was asked for?"""
+    return re.search(UNKNOWN_STORAGE, error.why) is not None
 
 
 def is_impatient(error: HomelabError) -> bool:

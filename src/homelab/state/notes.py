@@ -237,6 +237,7 @@ def data_disk_in(notes: str) -> DataDisk | None:
 
 
 REBUILD_LINE = _line(r"rebuilding (?P<fields>\{.*\})")
+DISK_NUMBER = re.compile(r"vm-\d+-disk-\d+")
 OLD_SYSTEM_LINE = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
 
 
@@ -303,10 +304,11 @@ def of_finished_vm(config: VmConfig) -> str:
     if (rebuild := rebuild_in(notes)) is None:
         return notes
     old, present = rebuild.old_system, config.volume(rebuild.drive)
-    before, image = image_in(notes), rebuild.image or image_on(notes, present)
+    noted = next((one.volume for one in old_systems(notes) if _name_now(config, one.volume) == present), present)
+    before, image = image_in(notes), rebuild.image or image_on(notes, noted)
     for line in (REBUILD_LINE, REFUSED_IMAGE_LINE, UPDATED_LINE, IMAGE_LINE):
         notes = _without(notes, line)
-    notes = without_old_systems(notes, {present, old.volume})
+    notes = without_old_systems(notes, {present, noted, old.volume})
     lines = [f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"]
     lines += [f"{_words_of(before)} is on {old.volume}"] if before else []
     notes = "\n\n".join([notes, *(f"homelab: {line}" for line in lines)]).strip()
@@ -368,8 +370,24 @@ def old_system_in(config: VmConfig) -> OldSystem | None:
     """
     text, unused = config.notes, {drive.volume for drive in config.unused_drives}
     data = data_disk_in(text)
-    olds = (old for old in old_systems(text) if old.volume in unused)
+    renamed = (old._replace(volume=_name_now(config, old.volume)) for old in old_systems(text))
+    olds = (old for old in renamed if old.volume in unused)
     return next((old for old in olds if data is None or old.replaced_at >= data.since), None)
+
+
+def _name_now(config: VmConfig, noted: str) -> str:
+    """What a noted disk is called once the VM has left its storage, which was renamed, or by a migration.
+
+    Its number stays then. That is good enough to try to boot from it, and not to delete it.
+    """
+    system, number = config.system_drive, DISK_NUMBER.search(noted)
+    storages = {drive.volume.partition(":")[0] for drive in config.drives}
+    if system is None or number is None or noted.partition(":")[0] in storages:
+        return noted
+    same = re.compile(rf"{re.escape(system.volume.partition(':')[0])}:(?:\d+/)?{number[0]}(?:\.\w+)?")
+    others = {old.volume for old in old_systems(config.notes)}
+    volumes = (drive.volume for drive in (*config.unused_drives, system) if drive.volume not in others)
+    return next(filter(same.fullmatch, volumes), noted)
 
 
 def system_id(config: VmConfig) -> str:
