@@ -3,12 +3,12 @@
 from e2e.world import NAME, vm_on
 
 
-def test_k3s_says_that_there_is_no_space_and_the_run_fails(lab, homelab):
+def test_k3s_says_that_there_is_no_space_and_the_run_tells_it(lab, homelab):
     lab.reset("healthy", disks=2)
     lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0])
 
     run = homelab("--replace", "pve3")
 
     assert run.exit_code == 3, run.text
-    assert "defect" not in run.text
+    assert f"{NAME} is not joined: its disk is full" in run.err
     assert "no space left on device" in lab.shell(NAME, "journalctl -u k3s-agent -n 50")

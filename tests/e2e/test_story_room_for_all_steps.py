@@ -3,7 +3,6 @@
 import pytest
 
 from e2e.world import change
-from pvelab.spec import GIB
 
 VM = "k3s-vm-pve1"
 
@@ -12,6 +11,7 @@ VM = "k3s-vm-pve1"
 def with_volumes(lab):
     lab.reset("healthy", disks=1)
     lab.fault("pod-data", machine=VM, gib=9)
+    lab.shell("pve1", "qm create 500 --name nas --scsi0 local-lvm:320")
 
 
 def volumes(lab):
@@ -20,7 +20,7 @@ def volumes(lab):
 
 def others_take(lab, gib):
     """Of the 340 GiB in the thin pool of pve1."""
-    lab.look(lambda world: setattr(world.capacities["pve1", "local-lvm"], "other_bytes", gib * GIB))
+    lab.fault("disks-filled", vmid=500, gib=gib)
 
 
 @pytest.mark.parametrize(("gib", "full", "to_free"), [(307, "97%", 58), (255, "81%", 6)])
