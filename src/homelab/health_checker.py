@@ -184,6 +184,8 @@ class VMHealthChecker:
             return _unknown(node, Problem("the VMs cannot be listed", str(inventory.problem), inventory.problem.cure))
         try:
             row = vm_of_node(node, inventory)
+            if row and (problem := self._unreached.get(row.node)):
+                return _unknown(node, Problem(f"its VM is on {row.node}, which is not reached", "", problem.cure))
             return self._observe_vm(node, row) if row else self._observe_absence(node, inventory)
         except HomelabError as error:
             return _unknown(node, error.problem)

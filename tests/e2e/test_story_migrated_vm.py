@@ -52,3 +52,13 @@ def test_vm_that_is_down_on_another_storage_of_another_node_comes_back_by_the_co
     lab.shell("pve1", cure)
     again = homelab()
     assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+
+
+def test_vm_on_another_node_that_is_off_is_told_so(lab, homelab):
+    migrate(lab)
+    lab.fault("node-down", node="pve1")
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    assert "pve3: nothing done: its VM is on pve1, which is not reached\n  try: switch the node on" in run.err

@@ -94,3 +94,13 @@ def test_vm_whose_disks_were_moved_while_it_ran_stays_a_member_and_can_go_back(l
 
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
     assert system_disk(vm_on(lab, "pve3")[1]) == old
+
+
+def test_vm_whose_storage_was_limited_to_other_nodes_is_kept(lab, homelab):
+    lab.shell("pve3", f"qm stop 102; {NEW_SSD}; pvesm set vmdata --nodes pve1")
+    before = uuids(lab)
+
+    run = homelab(**ON_SSD)
+
+    assert (run.exit_code, uuids(lab)) == (3, before), run.text
+    assert "try: pvesm set vmdata --nodes with pve3 added to its list" in run.err

@@ -48,6 +48,7 @@ CURES: tuple[tuple[str, str], ...] = (
     (r"non-replicatable volume", "set IMG_STORAGE_n to a ZFS storage, or end the VM's replication: see pvesr list"),
     (r"storage '([^']+)' does not support '(\w+)' content", "pvesm set {0} --content with {1} added to its list"),
     (r"storage '([^']+)' is disabled", "pvesm set {0} --disable 0"),
+    (r"storage '([^']+)' is not available on node '([^']+)'", "pvesm set {0} --nodes with {1} added to its list"),
     (r"storage '([^']+)' is not online", "switch on the server of {0}, then run again"),
     (r"storage '([^']+)' - directory is expected to be a mount point", "mount {0} on the node, then run again"),
     (r"protection mode enabled", "qm set VMID --protection 0, if the VM may really go"),
@@ -89,7 +90,7 @@ CURES: tuple[tuple[str, str], ...] = (
 
 IMPATIENT = r"got timeout|timeout waiting on systemd|no zvol device link"
 OUTSIDE_VM = (
-    r"storage '[^']+' (?:does not exist|is (?:not online|disabled))|expected to be a mount point",
+    r"storage '[^']+' (?:does not exist|is (?:not online|not available|disabled))|expected to be a mount point",
     r"volume '[^']+' does not exist|no such (?:logical )?volume|No such file or directory|Input/output error",
     r"No space left|not enough (?:free )?space|out of space|[Rr]ead-only file system",
     r"bridge '[^']+' does not exist|could not configure /dev/net/tun",
