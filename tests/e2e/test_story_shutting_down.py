@@ -2,34 +2,31 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from datetime import datetime
 
 import pytest
 
 from e2e.conftest import Homelab
 from e2e.interruptions import killed, killed_at_command
-from e2e.world import ALL_MEMBERS, NAME, ONLY_PVE3, ready_members, system_disk, until_not_ready, vm_on
+from e2e.world import ALL_MEMBERS, NAME, ONLY_PVE3, before, ready_members, system_disk, until_not_ready, vm_on
 from pvelab.lab import Lab
+from support.clock import SteppingClock
 
 WAIT_FOR_PODS_S = 90
 
 
-def seconds_without_k3s(lab: Lab, name: str) -> Callable[[], float]:
-    """From now on: how long k3s of this member is away, the first time that it does not report to the cluster."""
-    (cluster,) = lab.look(lambda world: world.guests.clusters.left)
-    times: list[float] = []
-
-    def look() -> None:
-        if (name in cluster.kubelets) == bool(times):
-            times.append(cluster.timer.now())
-        if len(times) < 2:
-            cluster.timer.after(1, look)
+def seconds_without_k3s(lab: Lab, clock: SteppingClock, name: str) -> Callable[[], float]:
+    """From now on: how long it takes from the first thing that stops k3s of this member until it is up again."""
+    stopped: list[float] = []
+    before(lab, r".*(k3s-killall\.sh|systemctl reboot|/status/shutdown)", lambda: stopped.append(clock.now()))
 
     def seconds() -> float:
-        lab.wait_until(lambda: len(times) == 2)
-        return times[1] - times[0]
+        log = lab.shell(name, f"journalctl -u k3s -u k3s-agent --since @{int(stopped[0])} -o cat")
+        up = re.findall(r'time="(\S+)" .* is up and running', log)[0]
+        return datetime.fromisoformat(up).timestamp() - stopped[0]
 
-    lab.look(lambda _: look())
     return seconds
 
 
@@ -39,9 +36,11 @@ def with_update_of_kernel(lab: Lab) -> None:
     lab.fault("image-renewed", days=30)
 
 
-def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(lab: Lab, homelab: Homelab) -> None:
+def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
     lab.reset("healthy", disks=2)
-    away_s = seconds_without_k3s(lab, "k3s-vm-pve1")
+    away_s = seconds_without_k3s(lab, shared_clock, "k3s-vm-pve1")
 
     run = homelab("renew", "pve1")
 
@@ -49,10 +48,12 @@ def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(lab: Lab, home
     assert away_s() < WAIT_FOR_PODS_S
 
 
-def test_member_that_restarts_for_its_updates_does_not_wait_for_its_pods(lab: Lab, homelab: Homelab) -> None:
+def test_member_that_restarts_for_its_updates_does_not_wait_for_its_pods(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
     lab.reset("healthy", disks=2)
     with_update_of_kernel(lab)
-    away_s = seconds_without_k3s(lab, NAME)
+    away_s = seconds_without_k3s(lab, shared_clock, NAME)
 
     run = homelab("renew", **ONLY_PVE3)
 
@@ -60,10 +61,12 @@ def test_member_that_restarts_for_its_updates_does_not_wait_for_its_pods(lab: La
     assert away_s() < WAIT_FOR_PODS_S
 
 
-def test_member_that_restarts_to_see_its_data_disk_does_not_wait_for_its_pods(lab: Lab, homelab: Homelab) -> None:
+def test_member_that_restarts_to_see_its_data_disk_does_not_wait_for_its_pods(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
     lab.reset("healthy", disks=1)
     lab.fault("no-disk-hotplug")
-    away_s = seconds_without_k3s(lab, NAME)
+    away_s = seconds_without_k3s(lab, shared_clock, NAME)
 
     run = homelab("data-disk", NAME)
 
