@@ -91,6 +91,7 @@ def rebuild_guards(
         *_state_guards(vm, expected_name, attached),
         *plugged_in_twice(vm),
         *_missing_disk_guards(vm, None if missing is None else tuple(one for one in missing if one in in_use)),
+        *_lost_data_disk_guards(vm, missing or ()),
     ]
     if not is_named:
         found += [] if attached.current_config else [_unreadable_config(vm)]
@@ -204,6 +205,18 @@ def _missing_disk_guards(vm: VmFacts, missing: tuple[str, ...] | None) -> Iterat
             f"check that its storage is mounted on {vm.node}; "
             "if the disk is lost for good: " + command(f"--force-replace {vm.config.name}"),
             is_missing_disk=True,
+        )
+
+
+def _lost_data_disk_guards(vm: VmFacts, missing: tuple[str, ...]) -> Iterator[Guard]:
+    """A new system takes the place of the system disk alone: the VM would not start with it."""
+    drive = drive_of(vm.config)
+    if drive and drive.volume in missing:
+        without = f"qm set {vm.vmid} --delete {drive.key}; then {command(f'--force-replace {vm.config.name}')}"
+        yield Guard(
+            "its k3s data is on a disk that is missing",
+            f"restore the VM from a backup; or, to do without that data, on {vm.node}: {without}",
+            is_absolute=True,
         )
 
 

@@ -1,5 +1,7 @@
 """Stories of a VM whose disk is not there: its storage may only not be mounted."""
 
+import re
+
 import pytest
 
 from e2e.conftest import over_api_and_ssh
@@ -58,3 +60,18 @@ def test_vm_whose_disk_is_lost_is_replaced_when_a_person_says_so(lab, homelab, v
     undo = homelab("undo", node, "--yes")
     assert f"(vmid={vmid}) cannot go back: no disk of an earlier system is left in it" in undo.err
     assert vm_on(lab, node)[1] == running
+
+
+def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_person_gives_up_its_data(lab, homelab):
+    lab.reset("stopped")
+    lab.shell("pve3", f"rm -r {DISKS}")
+    before = vm_on(lab, "pve3")
+
+    refused = homelab("--force-replace", "pve3")
+
+    assert (refused.exit_code, vm_on(lab, "pve3")) == (3, before), refused.text
+    (told,) = re.findall(r"to do without that data, on pve3: (.*); then .* --force-replace k3s-vm-pve3", refused.err)
+    lab.shell("pve3", told)
+    run = homelab("--force-replace", "pve3")
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert homelab().exit_code == 0
