@@ -5,12 +5,14 @@ import shutil
 
 import pytest
 
+from e2e.conftest import with_one_disk
 from e2e.two_clusters import OUTSIDE, hashes, memory_of, silence, vms_in_the_other
 from e2e.world import ALL_MEMBERS, NAME, address, change, power_off, ready_members
 
 STOP = "sudo systemctl disable --now k3s"
 
 
+@with_one_disk
 def test_cluster_that_was_rebuilt_is_joined_once_a_person_confirms_that(lab, homelab, other):
     ours, theirs = hashes(lab)
     silence(lab)
@@ -30,6 +32,7 @@ def test_cluster_that_was_rebuilt_is_joined_once_a_person_confirms_that(lab, hom
     assert vms_in_the_other(lab) == {NAME, "k3s-vm-pve1", "k3s-vm-pve2"}
 
 
+@with_one_disk
 def test_other_machines_see_that_the_cluster_was_given_up(lab, homelab, other):
     silence(lab)
     power_off(lab, "pve3")
