@@ -151,7 +151,8 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, rep
     """
     from homelab.errors import HomelabError
 
-    result = vms.apply(node)  # its VM is kept, started, made, or gets a fresh system
+    with k3s.working_on(node):
+        result = vms.apply(node)  # its VM is kept, started, made, or gets a fresh system
     report.add(result.outcomes)
     vm = result.running
     if vm is None:

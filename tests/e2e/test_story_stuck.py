@@ -103,6 +103,18 @@ def test_only_k3s_server_with_one_disk_is_started_and_that_no_k3s_answers_meanwh
     assert uuids(lab) == before
 
 
+def test_agents_wait_for_their_only_server_however_long_its_new_system_takes(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    lab.fault("slow-imports", seconds=240)
+    lab.shell("pve1", "qm stop 100")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve1 (vmid=100) recreated" in run.out
+    assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
+
+
 def test_server_vm_with_one_disk_that_is_down_while_another_voter_is_down_too_is_started(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
@@ -118,6 +130,21 @@ def test_server_vm_with_one_disk_that_is_down_while_another_voter_is_down_too_is
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
     assert "VM k3s-vm-pve1 (vmid=100) started" in run.out
     assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_server_vm_that_is_down_while_another_voter_is_down_too_comes_back_as_the_same_voter(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("stopped-server")
+    lab.shell("k3s-vm-pve2", "systemctl stop k3s")
+    lab.shell("k3s-server", "sleep 60")
+    members = k3s(lab)["members"]
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve1 (vmid=100) recreated" in run.out
+    assert (k3s(lab)["members"], k3s(lab)["lost_writes"], ready_members(lab)) == (members, [], ALL_MEMBERS)
 
 
 @pytest.mark.parametrize("state", ["io-error", "internal-error", "guest-panicked", "prelaunch"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -58,6 +59,7 @@ class Joining:
 
     `started_uuids` are the system UUIDs of the VMs in which an installation was started, `joined_as` the roles that
     were installed in those that have joined.
+    Each of `server_vms_done` is set once a server's VM is up, or has failed.
     """
 
     def __init__(self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment) -> None:
@@ -73,6 +75,7 @@ class Joining:
         self.orders = JoinOrders(context, servers, self.releases)
         self.started_uuids: set[str] = set()
         self.joined_as: dict[str, Role] = {}
+        self.server_vms_done: list[threading.Event] = []
         self._has_started_k3s = False
         self._looked_at: set[str] = set()
 
@@ -134,6 +137,10 @@ class Joining:
             try:
                 return self._servers.nodes()
             except (*SERVER_FAILURES, Misunderstood):  # one that is just starting may answer in part
+                for done in [one for one in self.server_vms_done if not one.is_set()]:
+                    self._progress("waiting for a k3s server to answer")
+                    done.wait()
+                    began = clock.now()
                 may_be_started = not facts.is_known and bool(self._roles.with_data_disk - self._looked_at)
                 is_starting = may_be_started or self._roles.has_started_vms or self._has_started_k3s
                 if clock.now() >= began + (self._context.config.guest.start_timeout_s if is_starting else RESTART_S):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -480,6 +480,20 @@ class K3sManager:
     def prepare(self, plan: Plan) -> None:
         """Pass the plan to the role assignment, which decides about all VMs together."""
         self._roles.prepare(plan)
+
+    @contextmanager
+    def working_on(self, node: NodePlan) -> Iterator[None]:
+        """While a server's VM is started or gets a new system, the time that others wait for k3s does not count."""
+        vm = node.facts.vm
+        if not (vm and TAG_SERVER in vm.config.tags and node.is_write):
+            yield
+            return
+        done = threading.Event()
+        self._joining.server_vms_done.append(done)
+        try:
+            yield
+        finally:
+            done.set()
 
     def exclude(self, node: NodePlan) -> None:
         """Leave the node out of the role assignment: it has no running VM. No effect once roles are assigned."""
