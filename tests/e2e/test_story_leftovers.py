@@ -29,7 +29,7 @@ def with_old_snippet(lab: Lab, vmid: int, name: str = SNIPPET) -> None:
 @over_api_and_ssh
 @pytest.mark.parametrize("state", ["member", "unfinished", "stopped"])
 def test_snippet_that_an_earlier_version_gave_a_vm_is_taken_away(lab, homelab, via, state):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     if state == "unfinished":
         lab.shell("pve3", "qm set 102 --tags 'homelab;homelab-unfinished'")
@@ -47,7 +47,7 @@ def test_snippet_that_an_earlier_version_gave_a_vm_is_taken_away(lab, homelab, v
 
 
 def test_snippet_that_another_vm_names_or_that_a_person_gave_stays(lab, homelab, via):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     lab.shell("pve3", f"qm create 300 --name theirs --cicustom vendor={SNIPPET}")
     lab.shell("pve1", "qm set 100 --cicustom user=local:snippets/mine.yaml")
@@ -61,7 +61,7 @@ def test_snippet_that_another_vm_names_or_that_a_person_gave_stays(lab, homelab,
 
 
 def test_snippet_that_cannot_be_removed_is_named_and_its_vm_does_without(lab, homelab, via):
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     with_old_snippet(lab, 102)
     lab.fault("on", do="error", command="pvesm free")
 

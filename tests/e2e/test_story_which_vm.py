@@ -88,7 +88,7 @@ def test_stopped_vm_on_another_node_is_left_alone_and_reported(lab: Lab, homelab
 
 
 def test_healthy_vm_of_the_old_script_is_kept_and_named_as_such(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("healthy")
+    lab.reset("healthy", disks=1)
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="")
 
@@ -100,7 +100,7 @@ def test_healthy_vm_of_the_old_script_is_kept_and_named_as_such(lab: Lab, homela
 
 
 def test_stopped_vm_of_the_old_script_follows_the_same_rules(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     never_joined(lab)
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="")
@@ -114,7 +114,7 @@ def test_stopped_vm_of_the_old_script_follows_the_same_rules(lab: Lab, homelab: 
 
 
 def test_vm_of_the_old_script_is_as_it_was_where_its_new_system_fails(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped")
+    lab.reset("stopped", disks=1)
     never_joined(lab)
     vmid, _ = vm_on(lab, "pve3")
     change(lab, vmid, tags="")
