@@ -39,6 +39,7 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     with k3s.pausing(vm.config.uuid, is_running=True):
         k3s.stop_for_shutdown(node)
         before = patching.reboot(shell)
+        context.report.progress(f"{node.name}: waiting until {title} has restarted")
 
         def has_booted() -> bool:
             """Is it up again, and its Node too, if it has one? That may still look Ready from before."""
@@ -48,6 +49,7 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
             return False
 
         cure = f"look at its console, on {vm.node}: qm terminal {vm.vmid}"
-        wait_for(has_booted, bool, Wait(f"{title} does not come back", REBOOT_S, context.clock, cure))
+        wait = Wait(f"{title} does not come back", REBOOT_S, context.clock, cure)
+        wait_for(has_booted, bool, wait, lambda _: "no new boot, in the VM or on its Node")
     k3s.shell(node, is_restarted=True)
     k3s.uncordon(vm.config.uuid)
