@@ -20,7 +20,7 @@ WAIT_FOR_PODS_S = 90
 def seconds_without_k3s(lab: Lab, clock: SteppingClock, name: str) -> Callable[[], float]:
     """From now on: how long it takes from the first thing that stops k3s of this member until it is up again."""
     stopped: list[float] = []
-    before(lab, r".*(k3s-killall\.sh|systemctl reboot|/status/shutdown)", lambda: stopped.append(clock.now()))
+    before(lab, r".*(systemctl stop k3s\S*|systemctl reboot|/status/shutdown)", lambda: stopped.append(clock.now()))
 
     def seconds() -> float:
         log = lab.shell(name, f"journalctl -u k3s -u k3s-agent --since @{int(stopped[0])} -o cat")
@@ -72,6 +72,17 @@ def test_member_that_restarts_to_see_its_data_disk_does_not_wait_for_its_pods(
 
     assert run.exit_code == 0, run.text
     assert away_s() < WAIT_FOR_PODS_S
+
+
+def test_pods_that_were_not_moved_away_may_end_in_order_before_they_are_killed(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    logged: list[str] = []
+    before(lab, r".*k3s-killall\.sh", lambda: logged.append(lab.shell("k3s-vm-pve1", "journalctl -u kubepods.slice")))
+
+    run = homelab("renew", "pve1")
+
+    assert run.exit_code == 0, run.text
+    assert "Removed slice" in logged[0]
 
 
 def test_member_that_cannot_be_logged_in_to_is_shut_down_all_the_same(lab: Lab, homelab: Homelab) -> None:

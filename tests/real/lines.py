@@ -76,7 +76,7 @@ def _plain(text: str) -> str:
 # --- which commands have a line ---
 
 _WITH_VERBS = frozenset({"apt-get", "apt-mark", "cloud-init", "hostnamectl", "ip", "systemctl"})
-_STARTERS = frozenset({"env", "flock", "sudo", "systemd-run", "xargs"})
+_STARTERS = frozenset({"env", "flock", "sudo", "systemd-run", "timeout", "xargs"})
 """Programs whose further words are another command."""
 _OF_THE_LAB = re.compile(r"k3s|kubectl|pvelab-")
 """These are the lab's own in both guests."""

@@ -23,7 +23,7 @@ from homelab.k3s_manager.mounting import (
     mounted_devices,
     mounting,
 )
-from homelab.k3s_manager.stopping import KILLALL
+from homelab.k3s_manager.stopping import KILLALL, stopping
 from homelab.model import GIB
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
@@ -101,7 +101,7 @@ class Mover:
         folders = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
         files = [folders, *(["cp", f"{STAGED}{path}", path] for path in K3S_FILES)]
         switch = [*copying(FOLDERS), *to_disk, *files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM]
-        stop = [KILLALL] if units else []
+        stop = map(shlex.join, stopping(units))
         codes = self._run([*stop, " && ".join(map(shlex.join, switch))], 0, units, SWITCH)
         self._check(codes[-1:], {"0"}, SWITCH)
 

@@ -32,6 +32,8 @@ _PATIENCE_S = 3600.0
 _DEVICE_TIMEOUT_S = 90.0
 """How long systemd waits for a device that a unit is bound to, as the guest agent to its port."""
 _LACKS_OTHER = "A dependency job for {} failed. See 'journalctl -xe' for details."
+_PODS = "kubepods.slice"
+"""Stopped, its containers end at once in the lab; their shims stay."""
 _NEEDS_ROOT = ("start", "stop", "restart", "reset-failed", "enable", "disable", "daemon-reload")
 
 
@@ -83,6 +85,9 @@ async def _do(guest: GuestMachine, process: Process, options: Options, job: tupl
     (verb, name), systemd = job, guest.systemd
     if verb == "start" and name.endswith(".mount"):
         return await _mount(guest, process, name)
+    if job == ("stop", _PODS):
+        guest.journal.write(_PODS, "systemd[1]", f"Removed slice {_PODS} - libcontainer container {_PODS}.")
+        return 0
     try:
         unit = systemd.find(name)
     except NoSuchUnit:

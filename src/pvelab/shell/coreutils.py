@@ -374,6 +374,14 @@ async def xargs(process: Process) -> int:
     return _XARGS_FAILED if await start(process) else 0
 
 
+async def timeout(process: Process) -> int:
+    """timeout SECONDS PROGRAM [ARGUMENT...]: in the lab, the program always ends in time"""
+    if len(process.argv) < 3 or not process.argv[1].isdigit():
+        raise Misused("only SECONDS PROGRAM is known here", 125)
+    process.argv = process.argv[2:]
+    return await start(process)
+
+
 async def _end(code: int, _process: Process) -> int:
     return code
 
@@ -409,6 +417,7 @@ COMMANDS: Mapping[str, Command] = MappingProxyType(
         "tail": _for_each(tail, "cannot open '{}' for reading", "n:", reads_input=True),
         "tar": tar,
         "tee": tee,
+        "timeout": timeout,
         "touch": _for_each(touch, "cannot touch '{}'"),
         "true": partial(_end, 0),
         "whoami": whoami,
