@@ -37,7 +37,8 @@ def test_vm_whose_own_node_is_off_is_upgraded_with_the_others(lab, homelab):
 
     run = homelab("upgrade", "--yes")
 
-    assert k3s(lab)["nodes"][NAME]["version"] != lab.spec.k3s_version, run.text
+    assert run.exit_code == 0, run.text
+    assert k3s(lab)["nodes"][NAME]["version"] != lab.spec.k3s_version
 
 
 def test_vm_that_is_down_on_another_storage_of_another_node_comes_back_by_the_command_that_is_told(lab, homelab):
