@@ -358,6 +358,22 @@ def test_long_copy_is_foretold_and_shows_how_far_it_is(lab: Lab, homelab: Homela
     assert re.search(r"\d+.\d of 1\d.\d GiB copied", run.err), run.err
 
 
+def test_vm_that_goes_off_during_the_copy_ends_the_wait_and_the_same_command_goes_on(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("pod-data", machine=PVE3, gib=10)
+    lab.fault("slow-disk", machine=PVE3, mb_per_s=20)
+    before(lab, ".*systemd-run --unit=homelab-data-disk .*", lambda: lab.later(60, lambda: lab.power_off(102)))
+
+    run = homelab("data-disk", PVE3)
+
+    assert (run.exit_code, "has stopped answering during the copy" in run.err) == (3, True), run.text
+    lab.shell("pve3", "qm start 102")
+    assert homelab("data-disk", PVE3).exit_code == 0
+    assert " /var/lib/rancher ext4 " in lab.shell(PVE3, "cat /proc/mounts")
+
+
 # --- moved halfway ----------------------------------------------------------------------------------------------------
 
 

@@ -39,6 +39,8 @@ VANISHED = "24"
 TRIAL_MIB = 256
 PACE = Pace(first_s=1.0, longest_s=10.0)
 LONGEST_S = 24 * 3600
+SILENT_S = 600
+"""So long a VM may not answer while it copies; the copy itself goes on without a connection."""
 UP_TIMEOUT_S = 600
 
 
@@ -143,12 +145,18 @@ class Mover:
 
     def _wait(self, total_bytes: int, job: str = JOB) -> None:
         began, before = self._clock.now(), self._used_on_disk() if total_bytes else 0
+        answered_at = began
 
         def is_running() -> bool:
+            nonlocal answered_at
             try:
                 state = self._root.run(["systemctl", "is-active", job]).stdout.strip()
-            except HomelabError:
-                return True
+            except HomelabError as error:
+                if self._clock.now() < answered_at + SILENT_S:
+                    return True
+                cure = "see in Proxmox whether it is off, or paused by a full storage; then run the same command again"
+                raise NodeFailed(f"{self._title} has stopped answering during the copy", str(error), cure) from error
+            answered_at = self._clock.now()
             if state in ("active", "activating") and total_bytes:
                 self._say(self._progress(total_bytes, before, self._clock.now() - began))
             return state in ("active", "activating")
