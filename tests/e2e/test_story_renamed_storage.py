@@ -89,7 +89,8 @@ def test_vm_whose_disks_were_moved_while_it_ran_stays_a_member_and_can_go_back(l
     assert homelab("--replace", "pve3").exit_code == 0
     lab.shell("pve3", f"{NEW_SSD}; {MOVE}")
 
-    assert homelab().exit_code == 0
+    plain = homelab()
+    assert (plain.exit_code, "Proxmox VE 9" in plain.text) == (0, False), plain.text
     run = homelab("undo", "pve3", "--yes")
 
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text

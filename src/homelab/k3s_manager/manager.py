@@ -49,6 +49,7 @@ from homelab.remote.ssh import Shell
 from homelab.settings import NodeConfig, Role, Secret, is_address
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.known import ClusterMemory, GuestKeys
+from homelab.state.notes import is_disk_by_uuid
 from homelab.ubuntu.address import known_address
 from homelab.ubuntu.agent import ask_agent
 from homelab.ubuntu.login import Guests
@@ -551,9 +552,10 @@ class K3sManager:
     def _look_at_data_disk(self, plan: NodePlan, vm: VmFacts) -> None:
         """Log in to a member, which has it find its data disk by UUID, and notes that and the use of the disk.
 
-        That is missing in VMs of earlier versions, and if `data-disk` was killed at its end, which raises HomelabError.
+        That is missing in VMs of earlier versions, after the disk was moved to another storage, and if `data-disk` was
+        killed at its end, which raises HomelabError.
         """
-        name = plan.config.vm_name
+        name, is_by_uuid = plan.config.vm_name, is_disk_by_uuid(vm.config.notes)
         try:
             self.guests.login(plan.config, vm)
         except Interrupted:
@@ -561,10 +563,13 @@ class K3sManager:
         except HomelabError as error:
             if not is_in_use(vm.config):
                 raise
+            if is_by_uuid:
+                return
             why = f"its data disk has another name there, and homelab cannot prepare the VM for that: {error}"
             cure = f"; try: {error.cure}" if error.cure else ""
             self._context.report.warn(f"k3s of {name} may not start on Proxmox VE 9: {why}{cure}")
-        else:
+            return
+        if not is_by_uuid:
             self._context.report.note(f"{name} finds its data disk by UUID from now on: Proxmox VE 9 changes its name")
 
     def _note_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
