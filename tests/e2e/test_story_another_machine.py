@@ -16,7 +16,7 @@ VMIDS = {"pve1": 100, "pve2": 101, "pve3": 102}
 
 
 def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, homelab):
-    lab.reset("self-founded", disks=2)
+    lab.reset("self-founded")
     members, systems = ready_members(lab), uuids(lab)
     environment = {key: text for key, text in lab.env_before_init.items() if key not in OF_THE_OLD_MACHINE}
     environment |= make_account(homelab.home) | {"HOMELAB_ENV": str(homelab.home / "new.env")}

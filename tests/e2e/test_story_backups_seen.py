@@ -29,7 +29,7 @@ def backups(homelab: Homelab, **settings: str) -> dict[str, Any]:
 
 @over_api_and_ssh
 def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     save(lab, "pve1", 100, hours_ago=2)
     save(lab, "pve1", 100, hours_ago=3)
     lab.shell("pve1", "pvesh create /cluster/backup --id nightly --vmid 100 --storage local --schedule daily")
@@ -49,7 +49,7 @@ def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, h
 
 
 def test_job_counts_only_for_the_vms_that_it_saves(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve1", "pvesh create /pools --poolid home && pvesh set /pools/home --vms 102")
     jobs = {"off": "--all 1 --enabled 0", "most": "--all 1 --exclude 101,102", "there": "--all 1 --node pve2"}
     for name, options in {**jobs, "pool": "--pool home"}.items():
@@ -59,7 +59,7 @@ def test_job_counts_only_for_the_vms_that_it_saves(lab: Lab, homelab: Homelab) -
 
 
 def test_backups_that_the_token_may_not_see_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     token = limited_token(lab, without="/storage/local")
     save(lab, "pve1", 100, hours_ago=0)
 
@@ -70,7 +70,7 @@ def test_backups_that_the_token_may_not_see_are_unknown_and_not_missing(lab: Lab
 
 
 def test_backups_on_a_storage_that_is_away_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve1", "pvesm add dir nas --path /mnt/nas --content backup --shared 1")
     save(lab, "pve1", 100, hours_ago=2)
     assert "--vmid 100,101,102 --storage nas " in homelab("status").out
@@ -88,7 +88,7 @@ def test_backups_on_a_storage_that_is_away_are_unknown_and_not_missing(lab: Lab,
 
 
 def test_jobs_that_cannot_be_read_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.fault("on", do="error", method="GET", path="/cluster/backup", times=9)
 
     run = homelab("status")
@@ -98,7 +98,7 @@ def test_jobs_that_cannot_be_read_are_unknown_and_not_missing(lab: Lab, homelab:
 
 
 def test_backup_of_an_earlier_vm_with_the_same_vmid_does_not_count(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     save(lab, "pve3", 102, hours_ago=1)
     lab.shell("pve3", f"qm stop 102 && qm destroy 102 && qm create 102 --name {NAME} --memory 512")
 
@@ -127,7 +127,7 @@ def test_one_line_says_what_is_at_stake_before_apps_are_stopped(
 
 
 def test_plain_run_asks_for_no_backups(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     homelab()
     lab.requests.clear()
 

@@ -33,7 +33,7 @@ def test_k3s_starts_without_warnings_and_its_environment_comes_along(lab: Lab, h
 
 @pytest.mark.parametrize("node", ["pve1", "pve3"], ids=["only-server", "agent"])
 def test_scheduled_run_starts_k3s_whose_data_disk_came_late(lab: Lab, homelab: Homelab, node: str) -> None:
-    lab.reset("self-founded", servers=1, disks=2)
+    lab.reset("self-founded", servers=1)
     before = uuids(lab)
     lab.shell(node, boot_without_data_disk(lab, node))
 
@@ -47,7 +47,7 @@ def test_scheduled_run_starts_k3s_whose_data_disk_came_late(lab: Lab, homelab: H
 def test_server_without_its_data_disk_is_named_and_k3s_is_not_run_there(
     lab: Lab, homelab: Homelab, command: tuple[str, ...]
 ) -> None:
-    lab.reset("self-founded", servers=1, disks=2)
+    lab.reset("self-founded", servers=1)
     boot_without_data_disk(lab, "pve1")
 
     run = homelab(*command)

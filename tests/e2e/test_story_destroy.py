@@ -220,7 +220,7 @@ def test_runs_make_nothing_although_root_could_by_ssh_until_init_has_made_a_new_
 def test_run_by_hand_asks_before_it_makes_anew_what_has_gone_beside_a_vm_that_stayed(
     lab: Lab, homelab: Homelab
 ) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     change(lab, 100, protection="1")
     assert homelab(*YES).exit_code == 3
 

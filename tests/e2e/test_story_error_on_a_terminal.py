@@ -8,7 +8,7 @@ import pytest
 @pytest.fixture
 def screen_of(lab, homelab, monkeypatch):
     """What a run shows, where stdout and stderr are the same terminal."""
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
     def run(*words, **settings):
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)

@@ -45,7 +45,7 @@ def test_home_that_was_off_for_a_year_comes_back_with_the_same_members(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, options: tuple[str, ...]
 ) -> None:
     """The servers renew their certificates; the agents have neither a valid one nor a token."""
-    lab.reset("self-founded", servers=1, disks=2)
+    lab.reset("self-founded", servers=1)
     systems, members = uuids(lab), ready_members(lab)
     power_off(lab, "pve1", "pve2", "pve3")
     shared_clock.advance(YEAR_S)
@@ -59,7 +59,7 @@ def test_home_that_was_off_for_a_year_comes_back_with_the_same_members(
 def test_kubeconfig_that_has_expired_is_named_with_the_command_that_renews_it(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
-    lab.reset("self-founded", disks=2)
+    lab.reset("self-founded")
     shared_clock.advance(YEAR_S)
 
     stuck = homelab()

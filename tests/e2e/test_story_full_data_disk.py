@@ -4,7 +4,7 @@ from e2e.world import NAME, vm_on
 
 
 def test_k3s_says_that_there_is_no_space_and_the_run_tells_it(lab, homelab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0])
 
     run = homelab("--replace", "pve3")

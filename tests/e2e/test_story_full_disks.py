@@ -17,7 +17,7 @@ GIB = 1 << 30
 
 @pytest.fixture(autouse=True)
 def healthy(lab: Lab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
 
 def fill_data_disk(lab: Lab, left: int) -> None:

@@ -6,7 +6,7 @@ from e2e.world import ALL_MEMBERS, ready_members, uuids, vm_on
 
 
 def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_by_the_command_that_is_told(lab, homelab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve3", "ha-manager add vm:102; qm shutdown 102")
     lab.wait_until(lambda: vm_on(lab, "pve3")[1]["status"] == "stopped")
     before = uuids(lab)
@@ -33,7 +33,7 @@ def test_vm_under_ha_that_sees_its_data_disk_only_after_a_restart_is_restarted_t
 
 
 def test_replicated_vm_gets_a_new_system_and_keeps_its_job(lab, homelab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
     jobs, before = lab.shell("pve2", "pvesr list"), uuids(lab)
 
@@ -45,7 +45,7 @@ def test_replicated_vm_gets_a_new_system_and_keeps_its_job(lab, homelab):
 
 
 def test_replicated_vm_is_deleted_after_the_command_that_is_told(lab, homelab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
 
     refused = homelab.delete("pve2", "101", "--force", "--yes")

@@ -26,7 +26,7 @@ def hang(lab: Lab, node: str = "pve3") -> None:
 @pytest.fixture
 def old(lab: Lab) -> dict[int, str]:
     """The systems of a home in which the VM on pve3 hangs."""
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     hang(lab)
     until_not_ready(lab, NAME)
     return uuids(lab)
@@ -89,7 +89,7 @@ def test_vm_that_may_not_be_rebuilt_is_not_asked_about(lab: Lab, homelab: Homela
 
 
 def test_nor_is_one_whose_guest_agent_answers(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell(NAME, "systemctl stop k3s-agent")
     lab.fault("guest-ssh", machine=NAME)
     until_not_ready(lab, NAME)
@@ -112,7 +112,7 @@ def test_nor_one_that_this_run_has_made(lab: Lab, homelab: Homelab) -> None:
 
 
 def test_only_server_is_named_as_the_reason_why_k3s_does_not_answer(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("self-founded", servers=1, disks=2)
+    lab.reset("self-founded", servers=1)
     assert homelab().exit_code == 0
     hang(lab, "pve1")
 

@@ -2,7 +2,7 @@
 
 
 def test_home_that_is_found_again_is_not_promised_new_vms(lab, homelab):
-    lab.reset("self-founded", disks=2)
+    lab.reset("self-founded")
 
     run = homelab.without_file(lab.env_before_init, "--env", "new.env", "init", lab.network.node(1), "--yes")
 

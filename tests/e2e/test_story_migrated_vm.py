@@ -9,7 +9,7 @@ from e2e.world import ALL_MEMBERS, NAME, k3s, ready_members, uuids, work_on
 
 @pytest.fixture(autouse=True)
 def healthy(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
 
 def migrate(lab):

@@ -96,7 +96,7 @@ def test_server_that_an_earlier_version_has_tagged_as_an_agent_gets_its_tag(
 def test_server_with_the_tag_of_an_agent_is_kept_while_k3s_cannot_be_asked(
     lab: Lab, homelab: Homelab, settings: dict[str, None]
 ) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     homelab()
     vmid, _ = vm_on(lab, "pve1")
     change(lab, vmid, tags="homelab;homelab-agent")
@@ -112,7 +112,7 @@ def test_server_with_the_tag_of_an_agent_is_kept_while_k3s_cannot_be_asked(
 
 @pytest.mark.parametrize("command", [(), ("status",), ("doctor",)], ids=" ".join)
 def test_server_that_is_just_starting_is_waited_for(lab: Lab, homelab: Homelab, command: tuple[str, ...]) -> None:
-    lab.reset("self-founded", servers=1, disks=2)
+    lab.reset("self-founded", servers=1)
     lab.shell(FIRST, "systemctl restart --no-block k3s")
     lab.wait_until(lambda: "apiserver not ready" in lab.shell(FIRST, "k3s kubectl get nodes 2>&1 || true"))
 

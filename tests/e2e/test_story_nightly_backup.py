@@ -16,7 +16,7 @@ WAITING = "waiting for Proxmox' backup of VM 102"
 @pytest.fixture
 def old(lab: Lab) -> str:
     """The system of the VM on pve3, in a healthy home."""
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     return uuids(lab)[102]
 
 

@@ -13,7 +13,7 @@ PHOTO = "/var/lib/rancher/k3s/storage/pvc-1/photo"
 
 @pytest.mark.parametrize("slot", ["virtio0", "sata1"])
 def test_new_system_finds_it_there_and_is_the_same_member(lab: Lab, homelab: Homelab, slot: str) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell(NAME, f"mkdir -p {PHOTO.rpartition('/')[0]}; echo mine > {PHOTO}")
     volume = vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0]
     lab.shell("pve3", f"qm shutdown 102; qm set 102 --delete scsi20; qm set 102 --{slot} {volume},serial=homelab-data")

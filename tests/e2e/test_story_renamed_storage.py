@@ -16,7 +16,7 @@ GONE = "on the storage vmdata ({}), and Proxmox has no storage of that name any 
 
 @pytest.fixture(autouse=True)
 def healthy(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
 
 def follow(lab, text):

@@ -47,7 +47,7 @@ def assert_named_and_cured(lab: Lab, homelab: Homelab, said: str, **settings: st
 
 @pytest.fixture(autouse=True)
 def healthy(lab: Lab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
 
 def test_minimum_of_memory_above_the_new_size(lab: Lab, homelab: Homelab) -> None:
@@ -87,7 +87,7 @@ def test_own_network_file_without_the_address_of_env(lab: Lab, homelab: Homelab)
 
 
 def test_vm_that_is_down_is_started_instead(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("stopped", disks=2)
+    lab.reset("stopped")
     change(lab, 102, balloon="3072")
     old = uuids(lab)
 

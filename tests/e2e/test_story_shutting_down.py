@@ -39,7 +39,7 @@ def with_update_of_kernel(lab: Lab) -> None:
 def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     away_s = seconds_without_k3s(lab, shared_clock, "k3s-vm-pve1")
 
     run = homelab("renew", "pve1")
@@ -51,7 +51,7 @@ def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(
 def test_member_that_restarts_for_its_updates_does_not_wait_for_its_pods(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     with_update_of_kernel(lab)
     away_s = seconds_without_k3s(lab, shared_clock, NAME)
 
@@ -86,7 +86,7 @@ def test_pods_that_were_not_moved_away_may_end_in_order_before_they_are_killed(l
 
 
 def test_member_that_cannot_be_logged_in_to_is_shut_down_all_the_same(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     old = system_disk(vm_on(lab, "pve3")[1])
     lab.shell(NAME, "rm /home/ubuntu/.ssh/authorized_keys")
 
@@ -112,7 +112,7 @@ def test_k3s_that_a_killed_run_has_stopped_is_not_taken_for_stopped_on_purpose(
 
 
 def test_only_server_starts_its_k3s_again_by_itself_after_a_killed_run(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("self-founded", servers=1, disks=2)
+    lab.reset("self-founded", servers=1)
     with killed("POST", r"/nodes/pve1/qemu/\d+/status/shutdown"):
         homelab("renew", "pve1")
 

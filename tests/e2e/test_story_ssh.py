@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("ssh"), reason="ssh is the user
 @pytest.fixture
 def homelab(lab, shared_clock, tmp_path, capfd):
     """What ssh prints counts too."""
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     return Homelab(lab, shared_clock, tmp_path, capfd)
 
 

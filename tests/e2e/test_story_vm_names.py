@@ -12,7 +12,7 @@ NAMES = ("pve3", "k3s-vm-pve3", "102")
 
 @pytest.fixture(autouse=True)
 def healthy(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def test_what_a_guest_writes_takes_room_on_a_thin_storage(lab, node, storage, di
 
 
 def test_full_pool_stops_every_vm_on_it_until_there_is_room(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve1", "qm create 500 --memory 512 --scsi0 local-lvm:8 --start 1; qm create 501 --memory 512 --start 1")
     lab.fault("storage-full", node="pve1", storage="local-lvm")
 
@@ -41,7 +41,7 @@ def test_full_pool_stops_every_vm_on_it_until_there_is_room(lab):
 
 
 def test_disk_that_has_all_its_room_from_the_start_is_not_stopped(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell("pve2", "pvesm set local-zfs --sparse 0")
     lab.fault("storage-full", node="pve2", storage="local-zfs")
 

@@ -14,7 +14,7 @@ ON_BOTH = "pvesm set vmdata --nodes pve1,pve3"
 
 @pytest.fixture(autouse=True)
 def healthy(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
 
 
 def vm(lab, vmid=102):

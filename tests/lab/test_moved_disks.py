@@ -11,7 +11,7 @@ SSD = "pvesm add dir ssd --path /mnt/ssd --content images"
 
 @pytest.fixture
 def home(lab):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell(VM, "echo mine > /root/note")
     return lab
 
@@ -38,7 +38,7 @@ def booted(lab, node, vmid):
     ],
 )
 def test_vm_boots_from_a_storage_that_has_got_another_name(lab, node, vmid, old, new):
-    lab.reset("healthy", disks=2)
+    lab.reset("healthy")
     lab.shell(f"k3s-vm-{node}", "echo mine > /root/note")
     before = api(lab).nodes(node).storage(old).status.get()
     lab.shell(node, f"qm stop {vmid}; pvesm remove {old}; pvesm add {new} --content images,rootdir --nodes {node}")
