@@ -150,7 +150,7 @@ def test_data_folder_in_the_environment_of_the_unit_is_used_to_join_and_to_save_
     lab: Lab, homelab: Homelab
 ) -> None:
     lab.reset("fresh", flags="data-dir=/srv/k3s", servers=2)
-    command = "Type=notify\\nExecStart=/usr/local/bin/k3s server"
+    command = "Type=notify\\nRestart=always\\nExecStart=/usr/local/bin/k3s server"
     for name in (SERVER, "k3s-server2"):
         unit = f"[Service]\\nEnvironmentFile=-/etc/default/k3s\\n{command}\\n"
         write(lab, "/etc/systemd/system/k3s.service", unit, name)
