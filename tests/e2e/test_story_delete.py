@@ -297,6 +297,7 @@ def test_one_of_two_voters_that_is_off_is_not_deleted_however_much_a_person_insi
     assert told, run.text
     lab.shell(*told.groups())
     lab.wait_until(lambda: "k3s-vm-pve1" in lab.shell("k3s-server", "kubectl get nodes || true"), timeout_s=300)
+    lab.wait_until(lambda: "k3s-vm-pve1" in ready_members(lab))
     assert homelab.delete("pve1", "100", "--yes", "--force").exit_code == 0
 
 
