@@ -12,7 +12,7 @@ from errno import EACCES
 from pathlib import Path
 from typing import Any
 
-from pvelab.shell.contents import Content, Memory
+from pvelab.shell.contents import Content, Hole, Memory
 from pvelab.shell.files import Mounted, Usage
 from real.container import call_libc
 
@@ -90,9 +90,11 @@ class RealFiles:
         return Memory(self.read(path))
 
     @_inside
-    def provide(self, path: str, content: bytes = b"", *, mode: int = 0o644) -> None:
+    def provide(self, path: str, content: bytes | Hole = b"", *, mode: int = 0o644) -> None:
         Path(path).parent.mkdir(parents=True, exist_ok=True)
-        Path(path).write_bytes(content)
+        Path(path).write_bytes(b"" if isinstance(content, Hole) else content)
+        if isinstance(content, Hole):
+            os.truncate(path, content.size_bytes)
         Path(path).chmod(mode)
 
     @_inside
@@ -101,10 +103,6 @@ class RealFiles:
 
     def keep(self, file: Entry, content: Content) -> None:
         self.write(file.path, content.data())
-
-    def allocate(self, path: str, size_bytes: int, *, mode: int = 0o640) -> None:
-        self.provide(path, mode=mode)
-        self.thread.submit(os.truncate, path, size_bytes).result()
 
     @_inside
     def make_folder(self, path: str, *, mode: int = 0o755, parents: bool = False) -> None:
