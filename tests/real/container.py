@@ -97,7 +97,8 @@ class Container:
         self.shared.chmod(0o755)
         devices = [_announcing("/sys/class/mem/null", _AGENT_PORT), *map(self._attach, disks)]
         (self.shared / "devices").write_text("\n".join(devices))
-        self._groups = [own / f"homelab-{time.time_ns()}-{self._name}" for own in _own_cgroups()]
+        group_name = f"homelab-{time.time_ns()}-{self._name}"
+        self._groups = [own / group_name for own in _own_cgroups()]
         for group in self._groups:
             group.mkdir()
         gateway, bridge = self.network.gateway, _bridge(self.network)
