@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 
 def make_folder(folder: Path) -> None:
@@ -16,13 +18,25 @@ def make_folder(folder: Path) -> None:
 
 def write_whole(path: Path, content: str | bytes) -> None:
     """Replace the file, so that after a power failure it has the old or the new content. Raises OSError."""
-    new = path.with_name(f".{path.name}.new")
-    new.unlink(missing_ok=True)
-    with open(new, "wb", opener=opener) as file:
+    with replacing(path, path.with_name(f".{path.name}.new")) as file:
         file.write(content.encode() if isinstance(content, str) else content)
-        file.flush()
-        os.fsync(file.fileno())
-    new.replace(path)
+
+
+@contextmanager
+def replacing(path: Path, new: Path, check: Callable[[Path], object] = lambda _: None) -> Iterator[BinaryIO]:
+    """Write the file `new`, which takes the place of `path` once it is on the disk and `check` has not raised."""
+    new.unlink(missing_ok=True)
+    try:
+        with open(new, "wb", opener=opener) as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        check(new)
+        new.replace(path)
+    except Exception:
+        with suppress(OSError):
+            new.unlink()
+        raise
 
 
 def remove_older(folder: Path, time_of: Callable[[str], str], kept: int) -> None:

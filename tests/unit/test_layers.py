@@ -98,6 +98,8 @@ ROOMS: dict[str, frozenset[str]] = {
     "vm_manager": EVERYWHERE
     | {"clock", "context", "health_checker", "image_manager", "k3s_manager", "preflight", "proxmox", "state"}
     | {"data_disk", "guards", "network_validator", "ubuntu", "unfinished", "vm_spec"},
+    "backup": EVERYWHERE
+    | {"clock", "context", "json_text", "k3s_manager", "private_files", "proxmox", "remote", "state"},
     "commands": frozenset({ANY_ROOM}),
     "main": frozenset({ANY_ROOM}),
     "__main__": frozenset({ANY_ROOM}),
@@ -134,6 +136,7 @@ POWERS: dict[str, frozenset[str]] = {
     "commands.schedule.call": FILES,
     "commands.schedule.crontab": FILES,
     "state": FILES | TIME,
+    "backup": FILES,
     "config.env_file": FILES,
     "config.files": FILES | {"ssl"},
     "config.saving": FILES,
@@ -147,6 +150,7 @@ MAY_CALL_FILES = frozenset(
         "cli",
         "private_files",
         "state",
+        "backup",
         "remote",
         "download",
         "kubeconfigs",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 
 import yaml
@@ -51,6 +51,18 @@ SECRETS = frozenset(
 )
 
 # --- reading ----------------------------------------------------------------------------------------------------------
+
+
+def read_settings(
+    unit: str, text_of: Callable[[str], str | None], names_in: Callable[[str], Iterable[str]], where: str
+) -> Settings:
+    """All settings of the server `where`. `text_of` reads one of its files, None if there is none."""
+    variables = environment(unit, [text_of(path) or "" for path in environment_files(unit)])
+    config = config_file(unit, variables)
+    drop_ins = [name for name in names_in(f"{config}.d") if name.endswith((".yaml", ".yml"))]
+    paths = [config, *(f"{config}.d/{name}" for name in sorted(drop_ins))]
+    files = {f"{where}: {path}": text for path in paths if (text := text_of(path)) is not None}
+    return settings_of(files, unit, variables)
 
 
 def settings_of(files: Mapping[str, str], unit: str, variables: Mapping[str, str] = MappingProxyType({})) -> Settings:

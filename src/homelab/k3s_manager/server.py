@@ -169,13 +169,7 @@ class K3sServer(NamedTuple):
 
     def settings(self) -> dict[str, object]:
         """All settings of the server: from its config files, the flags in the unit and its environment."""
-        unit = self.unit()
-        variables = flags.environment(unit, [self.file(path) or "" for path in flags.environment_files(unit)])
-        config = flags.config_file(unit, variables)
-        drop_ins = [name for name in self.names_in(f"{config}.d") if name.endswith((".yaml", ".yml"))]
-        paths = [config, *(f"{config}.d/{name}" for name in sorted(drop_ins))]
-        files = {f"{self.where}: {path}": text for path in paths if (text := self.file(path)) is not None}
-        return flags.settings_of(files, unit, variables)
+        return flags.read_settings(self.unit(), self.file, self.names_in, self.where)
 
     def unit(self) -> str:
         """The systemd unit with its drop-ins; empty if there is none."""

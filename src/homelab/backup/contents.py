@@ -1,0 +1,107 @@
+"""What a backup holds besides the cluster's database. The fields of `Manifest` are the keys of manifest.json."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from homelab.k3s_manager import flags
+from homelab.k3s_manager.inheritance import CopiedFile
+from homelab.model import VmConfig
+from homelab.settings import Secret
+
+
+class Vm(NamedTuple):
+    """A VM of ours. `number` is the n of its NODE_n, `node` where it was, `values` its config without the password."""
+
+    number: int
+    node: str
+    vmid: int
+    values: Mapping[str, str]
+    pool: str = ""
+
+    @property
+    def config(self) -> VmConfig:
+        """Has its name, MACs, SMBIOS UUID, ipconfig0, and its disks with their storages and sizes."""
+        return VmConfig(self.values)
+
+
+class Member(NamedTuple):
+    """A Node of the cluster. `vm` is None for a machine that is no VM of ours."""
+
+    name: str
+    is_server: bool
+    addresses: tuple[str, ...]
+    system_uuid: str
+    vm: Vm | None = None
+
+
+class Volume(NamedTuple):
+    """A PersistentVolume, whose data is not in the backup.
+
+    `claim` is NAMESPACE/NAME, `kind` the key of its source, such as hostPath, local, nfs or csi. `claim`, `node` and
+    `path` are empty if it has none. `size` is its capacity, such as 2Gi; `used_bytes` is None if unknown.
+    """
+
+    name: str
+    claim: str
+    kind: str
+    node: str
+    path: str
+    size: str
+    used_bytes: int | None = None
+
+
+class Manifest(NamedTuple):
+    """Describes the cluster. A new field needs a default, so that older files are still read.
+
+    `made_at` is in Unix seconds. `taken_on` is the Node of the server whose database this is, and `k3s_release` is what
+    ran there. `etcd_version` is such as 3.5.21, and empty for SQLite. `authorities` and `cluster_uid` are as in
+    KnownCluster.
+    """
+
+    made_at: int
+    taken_on: str
+    k3s_release: str
+    etcd_version: str
+    authorities: tuple[str, ...]
+    cluster_uid: str
+    members: tuple[Member, ...]
+    volumes: tuple[Volume, ...]
+
+    @property
+    def has_etcd(self) -> bool:
+        return self.etcd_version != ""
+
+
+class ServerFiles(NamedTuple):
+    """How k3s is set up on the server with the Node `name`.
+
+    `unit` is what `systemctl cat k3s` prints. `files` are its environment files, config.yaml with its drop-ins,
+    registries.yaml, the `.skip` files of packaged components, and the files that settings name.
+    """
+
+    name: str
+    unit: Secret
+    files: tuple[CopiedFile, ...]
+
+    def text(self, path: str) -> str | None:
+        """None if the server had no such file."""
+        return next((file.content.decode(errors="replace") for file in self.files if file.path == path), None)
+
+    def names_in(self, folder: str) -> list[str]:
+        return [posixpath.basename(file.path) for file in self.files if posixpath.dirname(file.path) == folder]
+
+    def settings(self) -> flags.Settings:
+        """What K3sServer.settings returned on that server. Raises Misunderstood."""
+        return flags.read_settings(self.unit.reveal(), self.text, self.names_in, self.name)
+
+
+class Backup(NamedTuple):
+    """`servers` lacks those that could not be read, but never `taken_on`. `env` has the keys that are no secrets."""
+
+    manifest: Manifest
+    token: Secret
+    servers: tuple[ServerFiles, ...]
+    env: Mapping[str, str]
