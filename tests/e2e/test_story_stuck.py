@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from e2e.conftest import Homelab, over_api_and_ssh
@@ -185,16 +187,23 @@ def test_after_a_power_cut_all_vms_are_started_and_none_deleted(lab: Lab, homela
     assert ready_members(lab) == ALL_MEMBERS
 
 
+def boot_ids(lab: Lab) -> dict[str, str]:
+    nodes = json.loads(lab.shell("k3s-server", "kubectl get nodes -o json"))["items"]
+    return {node["metadata"]["name"]: node["status"]["nodeInfo"]["bootID"] for node in nodes}
+
+
 def test_ready_from_before_the_vm_went_off_is_not_taken_for_ready_now(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     power_off(lab, "pve2", "pve3")
     assert ready_members(lab) == ALL_MEMBERS, "k3s has not noticed yet"
+    before = boot_ids(lab)
 
     run = homelab("--via", via)
 
     assert run.exit_code == 0, run.text
-    assert run.out.count("is Ready again") == 2
-    assert run.out.count("already in cluster, skipping") == 1
+    have_reported = {name for name, boot_id in boot_ids(lab).items() if boot_id != before[name]}
+    assert have_reported == {"k3s-vm-pve2", "k3s-vm-pve3"}
+    assert ready_members(lab) == ALL_MEMBERS
 
 
 @over_api_and_ssh
