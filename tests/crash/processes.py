@@ -131,6 +131,7 @@ class Tool:
             str(out),
             str(err),
             self._clock_server.path,
+            os.getpid(),
             patience,
         )
         self._say(order.as_line())

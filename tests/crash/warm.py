@@ -29,6 +29,7 @@ from unittest import mock
 
 from support.commands import commands
 from support.names import numbers_only
+from support.turns import wait_for_turn
 
 LOADED = (
     "paramiko",
@@ -54,6 +55,7 @@ class Order:
     out: str
     err: str
     clock: str
+    lab_pid: int
     patience: float = 1.0
 
     def as_line(self) -> str:
@@ -81,8 +83,9 @@ def _skipped_s() -> float:
 class RemoteClock:
     """The clock of the process that has the lab. Each thread sleeps over a connection of its own."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, lab_pid: int) -> None:
         self._path = path
+        self._lab_pid = lab_pid
         self._face = face_of(path)
         self._own = threading.local()
 
@@ -94,6 +97,7 @@ class RemoteClock:
         """Let lab time pass; raises ValueError where time.sleep would."""
         if seconds < 0:
             raise ValueError("time does not go back")
+        wait_for_turn([self._lab_pid])
         if not hasattr(self._own, "file"):
             connection = socket.socket(socket.AF_UNIX)
             connection.connect(self._path)
@@ -170,7 +174,7 @@ def _run(order: Order) -> int:
     if order.patience < 1.0:
         _be_impatient(order.patience)
     try:
-        code = commands()[order.command](order.arguments, clock=RemoteClock(order.clock))
+        code = commands()[order.command](order.arguments, clock=RemoteClock(order.clock, order.lab_pid))
     except BaseException:  # noqa: BLE001
         traceback.print_exc()
         code = DEFECT

@@ -18,6 +18,9 @@ class RealClock(SteppingClock):
     def now(self) -> float:
         return time.time()
 
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
     def advance(self, seconds: float) -> None:
         time.sleep(seconds)
 

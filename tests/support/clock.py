@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from support.turns import wait_for_turn
+
 START = 1_760_000_000.0
 
 
@@ -26,7 +28,8 @@ class SteppingClock:
             return self._now
 
     def sleep(self, seconds: float) -> None:
-        """Let the time pass without waiting for it; raises ValueError where time.sleep would."""
+        """Let the time pass once no other thread of the tool works; raises ValueError where time.sleep would."""
+        wait_for_turn()
         self.advance(seconds)
 
     def advance(self, seconds: float) -> None:

@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from homelab.clock import start_thread
 from support.clock import SteppingClock
 
 
@@ -59,3 +60,31 @@ def test_sleeps_of_many_threads_add_up() -> None:
 def test_time_does_not_go_back() -> None:
     with pytest.raises(ValueError, match="go back"):
         SteppingClock().sleep(-1)
+
+
+def test_no_time_passes_while_another_thread_of_the_tool_works() -> None:
+    clock, seen, begun = SteppingClock(1000.0), [], threading.Event()
+
+    def work() -> None:
+        begun.wait()
+        sum(range(200_000))
+        seen.append(clock.now())
+
+    ended = start_thread(work, "work")
+    begun.set()
+    while not seen:
+        clock.sleep(1)
+    ended.wait()
+
+    assert seen == [1000.0]
+
+
+def test_time_passes_while_another_thread_of_the_tool_is_blocked() -> None:
+    clock, released = SteppingClock(1000.0), threading.Event()
+    ended = start_thread(released.wait, "blocked")
+
+    clock.sleep(5)
+    released.set()
+    ended.wait()
+
+    assert clock.now() == 1005.0

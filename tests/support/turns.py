@@ -1,0 +1,83 @@
+"""Has the threads of a run take turns in moving the tests' clock, so that none of them is left behind.
+
+Sleeping on that clock costs no real time. A thread that polls would let minutes pass while another one, which the
+kernel happens to serve later, makes a single login: what a story sees would depend on the load of the machine.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Sequence
+
+LOOK_AGAIN_S = 0.003
+LONGEST_S = 2.0
+"""Real seconds after which time passes although somebody still works."""
+NOISE_S = 0.000_05
+"""Processor time that does not count as work: two clocks cannot be read at the same moment."""
+
+_changed = threading.Condition()
+_sleepers: deque[threading.Thread] = deque()
+
+
+def wait_for_turn(other_processes: Sequence[int] = ()) -> None:
+    """Return when those who came earlier have had their turn, and the tool's other threads sleep too, or are blocked.
+
+    They are blocked, and not just waiting for an answer, if nothing works here or in `other_processes`.
+    """
+    me = threading.current_thread()
+    with _changed:
+        _sleepers.append(me)
+        _changed.notify_all()
+        try:
+            _changed.wait_for(lambda: _sleepers[0] is me)
+            deadline = time.monotonic() + LONGEST_S
+            worked_s = _worked_s(other_processes)
+            while _is_anybody_awake() and time.monotonic() < deadline:
+                before_s, worked_s = worked_s, _worked_s(other_processes)
+                if worked_s - before_s < NOISE_S and _is_all_idle(other_processes):
+                    return
+                _changed.wait(LOOK_AGAIN_S)
+        finally:
+            _sleepers.remove(me)
+            _changed.notify_all()
+
+
+def _is_anybody_awake() -> bool:
+    """Has the tool started a thread that does not wait for its turn?"""
+    return any(
+        getattr(getattr(thread, "_target", None), "__module__", "").startswith("homelab.") and thread not in _sleepers
+        for thread in threading.enumerate()
+    )
+
+
+def _is_all_idle(other_processes: Sequence[int]) -> bool:
+    """No other thread wants the processor, and none has had it while they were looked at, one after the other."""
+    before_s = _worked_s(other_processes)
+    if any(map(_has_thread_at_work, (os.getpid(), *other_processes))):
+        return False
+    return _worked_s(other_processes) - before_s < NOISE_S
+
+
+def _worked_s(other_processes: Sequence[int]) -> float:
+    """The processor time of all threads but this one. Linux makes the clock of a process from its ID."""
+    elsewhere = sum(time.clock_gettime(~pid << 3 | 2) for pid in other_processes)
+    return elsewhere + time.process_time() - time.thread_time()
+
+
+def _has_thread_at_work(pid: int) -> bool:
+    """Does one run, wait for the processor or wait for a disk? False where there is no /proc to tell."""
+    folder, me = f"/proc/{pid}/task", str(threading.get_native_id())
+    if not os.path.isdir(folder):  # noqa: PTH112
+        return False
+    return any(_state(f"{folder}/{thread}/stat") in (b"R", b"D") for thread in os.listdir(folder) if thread != me)  # noqa: PTH208
+
+
+def _state(file: str) -> bytes:
+    try:
+        with open(file, "rb", buffering=0) as stat:  # noqa: PTH123
+            return stat.read(128).rpartition(b") ")[2][:1]
+    except OSError:  # the thread has ended
+        return b""
