@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from pvelab import breakage, guest_faults, image_faults, k3s_faults, request_faults, vm_faults
+from pvelab import breakage, disasters, guest_faults, image_faults, k3s_faults, request_faults, vm_faults
 from pvelab.assembly import PROFILES, upgrade_hosts
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.identity import TOKEN_NAME, TOKEN_USER
@@ -22,6 +22,7 @@ ALL = "all"
 LEFT_FREE_BYTES = 50 << 20
 LACKING_ROLE = "LabLacking"
 OWN_CERTIFICATES = ("pveproxy-ssl.pem", "pve-ssl.pem")
+FAULTS.include(disasters.FAULTS)
 FAULTS.include(guest_faults.FAULTS)
 FAULTS.include(k3s_faults.FAULTS)
 FAULTS.include(vm_faults.FAULTS)

@@ -73,6 +73,8 @@ class Process:
     out: bytearray = field(default_factory=bytearray)
     err: bytearray = field(default_factory=bytearray)
     flush: Callable[[], Awaitable[None]] = _stay
+    limit_s: float | None = None
+    """After so long `timeout` ends it; only a program that can go on for ever looks at that."""
 
     async def read(self) -> bytes:
         """All input up to its end."""

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +85,7 @@ class Site:
     names_ca: bool = True
     """Does the ready `.env` say which CA signs the nodes' certificates?"""
     _hooks: SshHooks = field(init=False)
+    _before_reinstall: tuple[LabSpec, Identity] | None = None
     _exits: AsyncExitStack = field(default_factory=AsyncExitStack)
     _begun: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -118,6 +119,10 @@ class Site:
         """Begin again from a seed. Raises UnknownChoice, SeedFailed."""
         build, chosen = seeds.SEEDS.choose(seed, options)
         await self._clear()
+        if self._before_reinstall:
+            await self.doors.close()
+            self._install(*self._before_reinstall)
+            self._before_reinstall = None
         if spec.nodes != self.spec.nodes:
             await self.doors.close()
             self._move_to(spec)
@@ -135,6 +140,17 @@ class Site:
         await self.guests.settled()
         await self.doors.open()
         self.log.clear()
+
+    async def reinstall(self, spec: LabSpec) -> None:
+        """Have an empty Proxmox with other keys and no token, until the next reset; the person's files stay."""
+        self._before_reinstall = self._before_reinstall or (self.spec, self.identity)
+        self.doors.kill_commands()
+        await self.doors.close()
+        new = new_identity(spec, self.network, self.image_key)
+        self._install(spec, replace(new, person=self.identity.person))
+        self._renew_world()
+        self.world.tokens.clear()
+        await self.doors.open()
 
     async def fault(self, name: str, options: Mapping[str, object]) -> None:
         """Break something. Raises UnknownChoice."""
@@ -240,9 +256,11 @@ class Site:
         await self.guests.clear()
 
     def _move_to(self, spec: LabSpec) -> None:
-        self.spec = spec
-        self.identity = new_identity(spec, self.network, self.image_key)
+        self._install(spec, new_identity(spec, self.network, self.image_key))
         self.papers = write_papers(self.identity, spec, self.network, self.setting.folder)
+
+    def _install(self, spec: LabSpec, identity: Identity) -> None:
+        self.spec, self.identity = spec, identity
         self.doors = NodeDoors(lambda: self.world, self.identity, self.setting.folder / "tls", self._hooks)
         for name, address in node_addresses(spec, self.network).items():
             self.doors.add(name, address)

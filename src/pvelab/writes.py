@@ -86,7 +86,8 @@ def _curl_writes(words: list[str]) -> bool:
 
 
 def _k3s_writes(words: list[str]) -> bool:
-    return words[:1] != ["--version"] and words[:2] not in (["token", "list"], ["etcd-snapshot", "ls"])
+    lists = (["token", "list"], ["etcd-snapshot", "ls"], ["etcd-snapshot", "list"])
+    return words[:1] != ["--version"] and words[:2] not in lists
 
 
 def _qm_writes(words: list[str]) -> bool:

@@ -278,7 +278,7 @@ def test_saved_etcd_is_new_and_can_be_restored_whatever_snapshots_the_server_mak
 
     assert run.exit_code == 0, run.text
     (saved,) = (homelab.state_folder() / "snapshots").glob("*Z")
-    assert saved.read_bytes() == b"pvelab stand-in for an etcd snapshot\n", "neither the old one nor a compressed one"
+    assert saved.read_bytes().startswith(b"pvelab stand-in for an etcd"), "neither the old one nor a compressed one"
 
 
 def test_cluster_that_cannot_be_saved_is_not_upgraded(lab: Lab, homelab: Homelab) -> None:

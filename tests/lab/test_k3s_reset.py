@@ -91,7 +91,7 @@ def test_etcd_without_its_quorum_accepts_connections_on_port_2379_and_never_answ
     ("line", "complaint"),
     [
         ("k3s server", "only server --cluster-reset is known here"),
-        (f"{RESET} --cluster-reset-restore-path=/x", "flag provided but not defined: -cluster-reset-restore-path"),
+        (f"{RESET} --cluster-reset-restore-path=/x", "snapshot path does not exist: /x"),
         (RESET, "the lab does not emulate two clusters with the same data"),
     ],
 )

@@ -17,6 +17,7 @@ from pvelab.guest.k3s_service import k3s_program
 from pvelab.guest.machine import GuestCommand
 from pvelab.guest.mounts import blkid, df, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
 from pvelab.guest.network import ip
+from pvelab.guest.python import python3
 from pvelab.guest.systemctl import systemctl, systemd_run
 from pvelab.guest.systemd import Idle, Program, Run
 from pvelab.machine import Misused
@@ -92,6 +93,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "pvelab-k3s-install": install,
         "pvelab-k3s-killall": killall,
         "pvelab-k3s-uninstall": uninstall,
+        "python3": python3,
         "resize2fs": resize2fs,
         "rsync": rsync,
         "systemctl": systemctl,

@@ -47,6 +47,8 @@ class Etcd:
     """Told of each member that was removed."""
     version: tuple[int, int] = (3, 0)
     """The minor version that all members have had at one time; an older etcd does not start with their data."""
+    is_restored: bool = False
+    """Its data are from a snapshot, and it has not run since: only an etcd of just that minor version starts."""
     left_out: dict[str, list[Member]] = field(default_factory=dict)
     """By the name of each member that a reset left out: the members that its disk still knows."""
 
@@ -82,8 +84,13 @@ class Etcd:
         """The members that this one's disk knows."""
         return self.left_out.get(member.name, self.members)
 
+    def can_start(self, version: tuple[int, int]) -> bool:
+        """Does an etcd of this minor version start with the data?"""
+        return version == self.version if self.is_restored else version >= self.version
+
     def agree_on_version(self, running: Mapping[str, tuple[int, int]]) -> None:
         """Once all members run, by their addresses, they use what the oldest of them knows, for good."""
+        self.is_restored = False
         if all(member.address in running for member in self.members):
             self.version = max(self.version, min(running.values()))
 

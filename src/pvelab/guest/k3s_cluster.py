@@ -273,8 +273,10 @@ class Cluster:
 
         Nobody is told. They count as lost unless it is the only server, whose owner has restored that state.
         """
-        if version >= self.acknowledged.get(owner, version):
-            return
+        if version < self.acknowledged.get(owner, version):
+            self._go_back(version)
+
+    def _go_back(self, version: int) -> None:
         undone = self.store.go_back(version)
         if len(self.etcd.members) > 1:
             self.lost_writes += undone
@@ -304,6 +306,17 @@ class Cluster:
         """
         member = self.etcd.reset(name, address)
         self.data_came_back(before, version)
+        self._go_on_alone(member)
+
+    def restore_etcd(self, version: int, etcd: tuple[int, int], name: str, address: str) -> None:
+        """The same with a snapshot: Nodes and pods are as they were, until kubelets report or are missed."""
+        member = self.etcd.reset(name, address)
+        self.etcd.version, self.etcd.is_restored = etcd, True
+        self._removed, self._last_removed = [], None
+        self._go_back(version)
+        self._go_on_alone(member)
+
+    def _go_on_alone(self, member: Member) -> None:
         self.servers.clear()
         for node in self.store.list("nodes"):
             other = node["metadata"]["name"]

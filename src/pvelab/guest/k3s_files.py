@@ -7,6 +7,7 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from pvelab.guest.k3s_data import Saved, key_of, read_sqlite, sqlite_file
 from pvelab.guest.k3s_release import IMAGES, release_files
 from pvelab.guest.timestamps import timestamp
 from pvelab.shell.contents import Memory
@@ -23,13 +24,20 @@ CERTIFICATE_S = 365 * 86_400.0
 """How long the certificates of k3s are valid, but for those of its authorities."""
 
 
+class Fatal(Exception):
+    """What k3s logs before it ends with 1."""
+
+
 def log_line(now: float, level: str, message: str) -> str:
     """A message of k3s for the journal, in logrus's text format."""
     escaped = message.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
     return f'time="{timestamp(now)}" level={level} msg="{escaped}"'
 
 
-def _data(version: int) -> bytes:
+def _data(cluster: Cluster) -> bytes:
+    version, tokens = cluster.store.version, cluster.tokens
+    if not cluster.has_etcd:
+        return sqlite_file(Saved(tokens.ca_hash, version, key_of(tokens.server_token)))
     return f"pvelab stand-in for a datastore with all objects up to version {version}\n".encode()
 
 
@@ -53,12 +61,29 @@ class K3sFiles:
     @property
     def data_version(self) -> int:
         """The version of the cluster's objects up to which this disk has them; 0 without a datastore."""
+        if saved := self.in_sqlite:
+            return saved.version
         return int(self.files.read(self._datastore).split()[-1]) if self._datastore else 0
 
-    def write_data(self, version: int) -> None:
+    @property
+    def in_sqlite(self) -> Saved | None:
+        """What the datastore holds, if it is SQLite. Raises Damaged."""
+        return read_sqlite(self.files.read(self._datastore)) if self._datastore.endswith(_SQLITE) else None
+
+    @property
+    def token_file(self) -> str:
+        """Where a server keeps its token."""
+        return f"{self.data_dir}/server/token"
+
+    @property
+    def token(self) -> str:
+        """The token on a server's disk, empty if there is none."""
+        return self.files.read(self.token_file).decode().strip() if self.files.is_file(self.token_file) else ""
+
+    def write_data(self, cluster: Cluster) -> None:
         """The objects have another version now, and the datastore on this disk has it, too."""
         if path := self._datastore:
-            self.files.keep(self.files.entry(path), Memory(_data(version)))
+            self.files.keep(self.files.entry(path), Memory(_data(cluster)))
 
     @property
     def has_certificate(self) -> bool:
@@ -113,7 +138,8 @@ class K3sFiles:
     def note_reset(self, node_name: str) -> str:
         """Note that etcd was reset on this disk; the new name of its member."""
         self.files.provide(self.reset_flag, mode=0o600)
-        self.files.remove(f"{self.data_dir}/server/db/etcd/name")
+        if self.files.is_file(name := f"{self.data_dir}/server/db/etcd/name"):
+            self.files.remove(name)
         return self.member_name(node_name)
 
     def forget_reset(self) -> None:
@@ -130,17 +156,20 @@ class K3sFiles:
         """Note that the member on this disk was taken out of etcd."""
         self.files.provide(f"{self.data_dir}/server/db/etcd/tombstone", mode=0o600)
 
-    def set_etcd_aside(self, now: float) -> None:
-        """Move etcd's data away, so that this machine joins as a new member."""
-        etcd = f"{self.data_dir}/server/db/etcd"
-        self.files.rename(etcd, f"{etcd}-old-{int(now)}")
+    def set_etcd_aside(self, now: float) -> str:
+        """Move etcd's data away, so that this machine becomes a new member; returns where they are."""
+        etcd, second = f"{self.data_dir}/server/db/etcd", int(now)
+        while self.files.exists(f"{etcd}-old-{second}"):  # a genuine k3s takes more than a second to come here
+            second += 1
+        self.files.rename(etcd, f"{etcd}-old-{second}")
+        return f"{etcd}-old-{second}"
 
     def keep_server(self, cluster: Cluster) -> None:
         """Write what a server has once it belongs to a cluster."""
         server = f"{self.data_dir}/server"
         tokens = cluster.tokens
         if datastore := {"etcd": _ETCD, "sqlite": _SQLITE}.get(cluster.datastore):
-            self.files.provide(f"{server}/db/{datastore}", _data(cluster.store.version), mode=0o600)
+            self.files.provide(f"{server}/db/{datastore}", _data(cluster), mode=0o600)
         self.files.provide(f"{server}/tls/server-ca.crt", cluster.ca_pem, mode=0o644)
         self.files.provide(f"{server}/token", f"{tokens.server_token}\n".encode(), mode=0o600)
         self._link(f"{server}/node-token", f"{server}/token")

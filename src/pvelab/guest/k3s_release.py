@@ -13,6 +13,12 @@ _HEADER = b"#!/usr/lib/pvelab/k3s\n"
 _MARK = b"pvelab stand-in for the k3s binary, version "
 _VERSION = re.compile(re.escape(_MARK) + rb"(v\d+\.\d+\.\d+\+k3s\d+)\n")
 _PADDING_BYTES = 256 << 10
+_ETCD: tuple[tuple[tuple[int, ...], tuple[int, int, int]], ...] = (
+    ((1, 37), (3, 7, 1)),
+    ((1, 33, 11), (3, 6, 12)),
+    ((1, 33, 7), (3, 5, 26)),
+    ((), (3, 5, 21)),
+)
 
 
 @functools.cache
@@ -45,10 +51,14 @@ def release_of(version: str) -> tuple[int, ...]:
     return tuple(map(int, version.removeprefix("v").partition("+")[0].split(".")))
 
 
+def etcd_release(version: str) -> tuple[int, int, int]:
+    """The version of etcd in a release; its last number only as far as it matters. Source: k3s' release notes."""
+    return next(etcd for since, etcd in _ETCD if release_of(version) >= since)
+
+
 def etcd_in(version: str) -> tuple[int, int]:
-    """The minor version of etcd in a release. Source: k3s' release notes."""
-    release = release_of(version)
-    return (3, 7) if release >= (1, 37) else (3, 6) if release >= (1, 33, 11) else (3, 5)
+    """The minor version of etcd in a release."""
+    return etcd_release(version)[:2]
 
 
 def brings_back_members(newer: str, older: str) -> bool:

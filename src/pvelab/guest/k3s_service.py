@@ -13,9 +13,10 @@ from pvelab.guest.etcd import Member
 from pvelab.guest.go_panic import panic_lines
 from pvelab.guest.k3s_addons import deploy
 from pvelab.guest.k3s_cluster import ETCD_STOPPED, NODE_LOST_S, PREPARING, Cluster, JoinRequest, Refused, Server
+from pvelab.guest.k3s_data import Damaged, key_of
 from pvelab.guest.k3s_files import K3sFiles, log_line
 from pvelab.guest.k3s_reach import has_peers, reach
-from pvelab.guest.k3s_release import commit_of, etcd_in
+from pvelab.guest.k3s_release import commit_of, etcd_in, etcd_release
 from pvelab.guest.k3s_settings import DATA_FOLDER, Settings, SettingsProblem, read_settings, shown_variables
 from pvelab.guest.k3s_tokens import ca_hash
 from pvelab.guest.kube_nodes import Kubelet
@@ -34,6 +35,8 @@ UP_S = 5.0
 RETRY_S = 5.0
 READY_S = 5.0
 """From a Node's registration until its network is up."""
+FIRST_KUBELET_S = 13.0
+"""How much later the kubelet starts on a new machine that was given a cluster's data."""
 _SLOW_STEPS = (
     "Acquiring lock file /var/lib/rancher/k3s/data/.lock",
     "Module overlay was already loaded",
@@ -50,9 +53,18 @@ _CRASH = "runtime error: invalid memory address or nil pointer dereference"
 _LEASE_LOST = "unreachable"
 _NO_ROUTE = 'Error: no default routes found in "/proc/net/route" or "/proc/net/ipv6_route"'
 _UNKNOWN_FLAG = "kubelet exited: failed to parse kubelet flag: unknown flag: --pod-infra-container-image"
-OTHER_TOKEN = (
-    f"{PREPARING}failed to bootstrap cluster data: failed to reconcile with local datastore: "
-    "bootstrap data already found and encrypted with different token"
+ENCRYPTED = "bootstrap data already found and encrypted with different token"
+OTHER_TOKEN = f"{PREPARING}failed to bootstrap cluster data: failed to reconcile with local datastore: {ENCRYPTED}"
+_STARTS_ETCD = (
+    '{{"level":"info","caller":"embed/etcd.go:311","msg":"starting an etcd server","etcd-version":"{}.{}.{}"}}'
+)
+_NO_FOLDER = (
+    "nestedpendingoperations.go:348] Operation failed. Error: MountVolume.SetUp failed for volume: "
+    "hostPath type check failed: {} is not a directory"
+)
+_NEWER_CERTIFICATES = (
+    "{}/server/tls/server-ca.crt newer than datastore and could cause a cluster outage. Remove the file(s) from disk "
+    "and restart to be recreated from datastore."
 )
 _REMOVED = (
     '{"level":"warn","caller":"etcdserver/server.go:1142","msg":"server error",'
@@ -349,7 +361,17 @@ class AgentProgram:
             container_trouble=trouble,
             arguments=("server" if self.is_server else "agent", *self.settings.arguments),
             variables=shown_variables(self.run.env),
+            mount=self._mount,
         )
+
+    def _mount(self, path: str) -> bool:
+        """A hostPath of the type DirectoryOrCreate: a folder that is missing is made, without a word."""
+        try:
+            self.run.guest.files.make_folder(path, parents=True)
+        except OSError:
+            self._log_of_kubernetes(_NO_FOLDER.format(path))
+            return False
+        return True
 
 
 class ServerProgram(AgentProgram):
@@ -363,6 +385,8 @@ class ServerProgram(AgentProgram):
         self._cluster: Cluster | None = None
         self._member: Member | None = None
         self._is_up = False
+        self._is_new_here = False
+        """Has this machine a cluster's data, and never run a kubelet?"""
 
     def start(self) -> None:
         """Begin with whatever the disk says."""
@@ -452,16 +476,30 @@ class ServerProgram(AgentProgram):
             self._belong(cluster)
 
     def _go_on(self) -> None:
-        cluster = self._clusters.by_hash.get(ca_hash(self.files.server_ca))
+        try:
+            saved = self.files.in_sqlite
+        except Damaged as problem:
+            self.fatal(f"{PREPARING}creating storage endpoint: building kine: {problem}")
+            return
+        is_bare = not self.files.server_ca
+        cluster = self._clusters.by_hash.get(saved.ca_hash if saved else ca_hash(self.files.server_ca))
         if cluster is None:
             self.fatal(f"{PREPARING}failed to load the cluster's certificates")
+        elif saved and is_bare and key_of(self.settings.token or self.files.token) != saved.key:
+            self.fatal(OTHER_TOKEN)
+        elif saved and not is_bare and self.files.server_ca != cluster.ca_pem:
+            self.fatal(_NEWER_CERTIFICATES.format(self.settings.data_dir))
         elif self.settings.token and self._password != cluster.tokens.server_password:
             self.fatal(OTHER_TOKEN)
-        elif cluster.has_etcd and etcd_in(self.version) < cluster.etcd.version:
+        elif cluster.has_etcd and not cluster.etcd.can_start(etcd_in(self.version)):
             self.run.log(_DOWNGRADE.format(*etcd_in(self.version), *cluster.etcd.version))
             self.run.exited(1)
         else:
             self.files.forget_reset()
+            self._is_new_here = (is_bare or cluster.etcd.is_restored) and not self.files.has_certificate
+            if is_bare:
+                cluster.data_came_back("", self.files.data_version)
+                self.files.keep_server(cluster)
             if cluster.has_etcd:
                 self._take_up_etcd(cluster.etcd)
             self._come_up(cluster)
@@ -513,6 +551,8 @@ class ServerProgram(AgentProgram):
 
     def _come_up(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        if cluster.has_etcd:
+            self.run.log(_STARTS_ETCD.format(*etcd_release(self.version)))
         cluster.etcd.removed.append(self._removed)
         cluster.starting.add(self.address)
         self._answer(cluster)
@@ -546,9 +586,8 @@ class ServerProgram(AgentProgram):
     def _write_data(self, *_: object) -> None:
         """Have on this disk what the cluster has acknowledged."""
         if self._cluster:
-            version = self._cluster.store.version
-            self._cluster.acknowledged[self._member.name if self._member else ""] = version
-            self.files.write_data(version)
+            self._cluster.acknowledged[self._member.name if self._member else ""] = self._cluster.store.version
+            self.files.write_data(self._cluster)
 
     def _wait_for_datastore(self, cluster: Cluster) -> None:
         cluster.starting.discard(self.address)
@@ -558,7 +597,10 @@ class ServerProgram(AgentProgram):
             if cluster.has_etcd:
                 cluster.lease_holders.append(self._lease_lost)
             deploy(cluster, self.settings, self.run.guest.files)
-            self._configure(cluster)
+            if self._is_new_here:
+                self.run.after(FIRST_KUBELET_S, partial(self._configure, cluster))
+            else:
+                self._configure(cluster)
             return
         self.log("info", self._why_waiting(cluster))
         self.run.after(RETRY_S, partial(self._wait_for_datastore, cluster))

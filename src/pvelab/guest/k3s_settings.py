@@ -30,6 +30,7 @@ _OTHER = re.compile(
     r"|(kube-[\w-]+|kubelet|etcd)-arg|datastore-(endpoint|cafile|certfile|keyfile)|etcd-(s3|snapshot)-[\w-]+"
     r"|default-local-storage-path|service(-node-port-range|lb-namespace)|system-default-registry|private-registry"
     r"|(bind|advertise)-address|flannel-(iface|conf|cni-conf)|vpn-auth(-file)?|resolv-conf|helm-job-image"
+    r"|cluster-reset-restore-path"
 )
 """Further settings of a server, with and without a value."""
 _SHORT = {"c": "config", "d": "data-dir", "t": "token", "s": "server", "i": "node-ip", "o": "write-kubeconfig"}
@@ -81,6 +82,8 @@ class Settings:
     is_saved_compressed: bool = False
     snapshot_folder: str = ""
     """Empty for the one below the data folder."""
+    restore_path: str = ""
+    """The snapshot that a reset is to restore."""
     storage_path: str = ""
     """Where the volumes of local-path lie, on every node."""
     disabled: frozenset[str] = frozenset()
@@ -123,6 +126,7 @@ def read_settings(files: FileSystem, hostname: str, argv: Sequence[str], env: Ma
         is_saved_to_s3=_one(values, "etcd-s3") == "true",
         is_saved_compressed=_one(values, "etcd-snapshot-compress") == "true",
         snapshot_folder=_one(values, "etcd-snapshot-dir"),
+        restore_path=_one(values, "cluster-reset-restore-path"),
         storage_path=_one(values, "default-local-storage-path") or f"{data_dir}/storage",
         disabled=frozenset(_disabled(values)),
         missing_file=next((found[1] for found in named if found and not files.exists(found[1])), ""),

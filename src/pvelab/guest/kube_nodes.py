@@ -6,7 +6,7 @@ import base64
 import hashlib
 import json
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from pvelab.guest.k3s_release import kubernetes_minor
@@ -47,6 +47,8 @@ class Kubelet:
     """Reason and message, where no container can be started."""
     arguments: tuple[str, ...] = ()
     variables: Mapping[str, str] = field(default_factory=dict)
+    mount: Callable[[str], bool] = lambda _: True
+    """Has a folder of the machine ready for a pod; False where it cannot."""
 
 
 def new_node(kubelet: Kubelet, pod_number: int, now: float) -> Document:

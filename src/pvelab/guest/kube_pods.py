@@ -13,6 +13,7 @@ from pvelab.guest.timestamps import timestamp
 
 if TYPE_CHECKING:
     from pvelab.guest.k3s_cluster import Cluster
+    from pvelab.guest.kube_nodes import Kubelet
 
 SYSTEM = "kube-system"
 DEPLOYED = ("coredns", "local-path-provisioner", "metrics-server", "traefik")
@@ -24,6 +25,9 @@ _PERIOD_S = 1.0
 _GRACE_S = 30
 _ORPHAN_S = 40.0
 """How long a pod outlives its Node."""
+MOUNT_AGAIN_S = 122.0
+"""The longest that a kubelet waits before it tries a volume again."""
+_CREATING = ("ContainerCreating", "")
 _DISTURBED = "Cannot evict pod as it would violate the pod's disruption budget."
 
 
@@ -128,6 +132,10 @@ class PodController:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._store = cluster, cluster.store
         self._is_due = False
+        self._mounted: dict[str, tuple[Kubelet, bool]] = {}
+        """By the UID of a pod: the kubelet that has last tried its volumes, and whether they could be had."""
+        self._awaited: dict[str, str] = {}
+        """By the UID of a pod: the Node that it waits for, since its volume is there."""
         self._store.listeners.append(self._note)
         metadata = {"name": EVERYWHERE, "namespace": SYSTEM}
         self._store.create("daemonsets", {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata})
@@ -140,6 +148,11 @@ class PodController:
             return
         if event == "DELETED" and plural == "nodes":
             self._cluster.timer.after(_ORPHAN_S, lambda: self._collect(document["metadata"]["name"]))
+        if event == "ADDED" and (running := self._cluster.kubelets.get(document["spec"].get("nodeName"))):
+            self._mounted.setdefault(document["metadata"]["uid"], (running.kubelet, True))
+        self._wake()
+
+    def _wake(self) -> None:
         if not self._is_due:
             self._is_due = True
             self._cluster.timer.after(_PERIOD_S, self._work)
@@ -153,8 +166,9 @@ class PodController:
                 self._end(pod)
         living = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
         for pod in living:
-            if pod.get("status", {}).get("phase") == "Pending" and pod["spec"].get("nodeName") in nodes:
-                self._try_again(pod, nodes[pod["spec"]["nodeName"]])
+            node = nodes.get(pod["spec"].get("nodeName") or self._awaited.get(pod["metadata"]["uid"]))
+            if node and self._has_volumes(pod, node) and pod.get("status", {}).get("phase") == "Pending":
+                self._try_again(pod, node)
         for name in sorted(nodes.keys() - {pod["spec"].get("nodeName") for pod in living if _owner(pod) == EVERYWHERE}):
             self._start(EVERYWHERE, "DaemonSet", nodes[name])
         free = [node for node in nodes.values() if kube_nodes.is_ready(node) and not node["spec"].get("taints")]
@@ -168,6 +182,43 @@ class PodController:
             pod["spec"]["volumes"] = [{"name": "tmp", "emptyDir": {}}]
         run_on(pod, node, self._cluster.timer.now(), self._trouble(node))
         self._store.create("pods", pod)
+
+    def _has_volumes(self, pod: Document, node: Document) -> bool:
+        """Each start of a kubelet mounts them; a pod that a story has made as running is taken at its word."""
+        metadata, running = pod["metadata"], self._cluster.kubelets.get(node["metadata"]["name"])
+        paths = self._host_paths(pod)
+        if not paths or running is None:
+            return not paths
+        kubelet, is_there = self._mounted.get(metadata["uid"], (None, False))
+        return is_there if kubelet is running.kubelet else self._mount(pod, node, running.kubelet)
+
+    def _mount(self, pod: Document, node: Document, kubelet: Kubelet) -> bool:
+        metadata, now = pod["metadata"], self._cluster.timer.now()
+        is_there = all(map(kubelet.mount, self._host_paths(pod)))
+        self._mounted[metadata["uid"]] = kubelet, is_there
+
+        def again() -> None:
+            running = self._cluster.kubelets.get(kubelet.node_name)
+            held = self._store.find("pods", metadata["name"], metadata["namespace"])
+            if held and running and running.kubelet is kubelet and self._mount(held, node, kubelet):
+                self._wake()
+
+        if not is_there:
+            name, namespace = metadata["name"], metadata["namespace"]
+            self._store.change("pods", name, lambda held: run_on(held, node, now, _CREATING), namespace)
+            self._cluster.timer.after(MOUNT_AGAIN_S, again)
+        return is_there
+
+    def _host_paths(self, pod: Document) -> list[str]:
+        """The folders of its node behind the claims of a pod."""
+        claims = [value_at(one, "persistentVolumeClaim.claimName") for one in pod["spec"].get("volumes", [])]
+        return [
+            path
+            for volume in (self._store.list("persistentvolumes") if any(claims) else ())
+            if value_at(volume, "spec.claimRef.namespace") == pod["metadata"]["namespace"]
+            and value_at(volume, "spec.claimRef.name") in claims
+            and (path := value_at(volume, "spec.hostPath.path"))
+        ]
 
     def _try_again(self, pod: Document, node: Document) -> None:
         if not self._trouble(node):
@@ -185,10 +236,15 @@ class PodController:
             self._store.delete("pods", metadata["name"], metadata["namespace"])
 
     def _collect(self, node: str) -> None:
-        """Nobody ends the pods of a Node that is no more."""
+        """Nobody ends the pods of a Node that is no more. One with a volume there is made anew, and waits for it."""
         if self._store.find("nodes", node) is None:
             for pod in self._store.list("pods", selector=f"spec.nodeName={node}"):
                 self._end(pod)
+                metadata = pod["metadata"]
+                if self._host_paths(pod) and not (metadata.get("finalizers") or "deletionTimestamp" in metadata):
+                    del pod["spec"]["nodeName"]
+                    made = self._store.create("pods", pod | {"status": {"phase": "Pending"}})
+                    self._awaited[made["metadata"]["uid"]] = node
 
 
 def _labels(pod: Document) -> dict[str, str]:

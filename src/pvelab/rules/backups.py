@@ -5,6 +5,7 @@ After VZDump.pm of pve-manager, and VZDump/QemuServer.pm and QemuServer.pm of qe
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -162,6 +163,7 @@ def _packed(world: World, node: Node, vm: Vm, log: Log) -> Archive:
 def _write(node: Node, where: str, archive: Archive, began: float) -> None:
     """Put the archive in place, with the time in its name."""
     try:
+        node.files.make_folder(posixpath.dirname(where), parents=True)
         node.files.write(where, archive)
     except OSError as error:
         raise refused(f"job failed with err -{error.errno} - {error.strerror}") from error

@@ -374,11 +374,14 @@ async def xargs(process: Process) -> int:
     return _XARGS_FAILED if await start(process) else 0
 
 
+TIMED_OUT = 124
+
+
 async def timeout(process: Process) -> int:
-    """timeout SECONDS PROGRAM [ARGUMENT...]: in the lab, the program always ends in time"""
+    """timeout SECONDS PROGRAM [ARGUMENT...]: a program that would not end in time has to see to that"""
     if len(process.argv) < 3 or not process.argv[1].isdigit():
         raise Misused("only SECONDS PROGRAM is known here", 125)
-    process.argv = process.argv[2:]
+    process.limit_s, process.argv = float(process.argv[1]), process.argv[2:]
     return await start(process)
 
 

@@ -1,0 +1,89 @@
+"""The files that hold a cluster's data: etcd's database, a snapshot of it, and the database of SQLite.
+
+They have the genuine shape, as far as a client can check it. Instead of the objects they name the cluster and the
+version of its objects, since the lab's cluster remembers what it had at each version.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sqlite3
+from contextlib import closing
+from dataclasses import asdict, dataclass
+
+SNAPSHOT_HEAD = b"pvelab stand-in for an etcd snapshot\n"
+_SNAPSHOT_BYTES = 32 << 10
+_BLOCK_BYTES, _HASH_BYTES = 512, 32
+_KINE = (
+    "CREATE TABLE kine (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, created INTEGER, deleted INTEGER, "
+    "create_revision INTEGER, prev_revision INTEGER, lease INTEGER, value BLOB, old_value BLOB)"
+)
+
+
+class Damaged(Exception):
+    """Why a file is not what it should be, in the words of whatever reads it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """A cluster at one moment; `key` stands for the token that its certificates are encrypted with."""
+
+    ca_hash: str
+    version: int
+    key: str
+    release: str = ""
+    addresses: tuple[str, ...] = ()
+    """Those of etcd's members."""
+
+
+def key_of(token: str) -> str:
+    """What a token opens, whether it is whole or bare."""
+    return hashlib.sha256(token.strip().rpartition(":")[2].encode()).hexdigest()[:12]
+
+
+def snapshot_file(saved: Saved) -> bytes:
+    """Whole pages, and their SHA-256 after them."""
+    pages = (SNAPSHOT_HEAD + _packed(saved)).ljust(_SNAPSHOT_BYTES, b"\0")
+    return pages + hashlib.sha256(pages).digest()
+
+
+def read_snapshot(content: bytes) -> Saved:
+    """Raises Damaged. Source: etcd, etcdutl/snapshot/v3_snapshot.go (copyAndVerifyDB)."""
+    pages, digest = content[:-_HASH_BYTES], content[-_HASH_BYTES:]
+    if len(content) % _BLOCK_BYTES != _HASH_BYTES:
+        raise Damaged("snapshot missing hash but --skip-hash-check=false")
+    if (found := hashlib.sha256(pages).digest()) != digest:
+        raise Damaged(f"expected sha256 [{' '.join(map(str, digest))}], got [{' '.join(map(str, found))}]")
+    if not pages.startswith(SNAPSHOT_HEAD):
+        raise Damaged("invalid database")
+    return _unpacked(pages.removeprefix(SNAPSHOT_HEAD).rstrip(b"\0"))
+
+
+def sqlite_file(saved: Saved) -> bytes:
+    """A database with kine's table, and the row in which k3s keeps its certificates."""
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute(_KINE)
+        row = (saved.version, f"/bootstrap/{saved.key}", _packed(saved))
+        database.execute("INSERT INTO kine VALUES (?, ?, 1, 0, 0, 0, 0, ?, NULL)", row)
+        database.commit()
+        return database.serialize()
+
+
+def read_sqlite(content: bytes) -> Saved:
+    """Raises Damaged."""
+    try:
+        with closing(sqlite3.connect(":memory:")) as database:
+            database.deserialize(content or b"\0")
+            return _unpacked(database.execute("SELECT value FROM kine").fetchone()[0])
+    except sqlite3.Error as problem:
+        raise Damaged(str(problem)) from None
+
+
+def _packed(saved: Saved) -> bytes:
+    return json.dumps(asdict(saved)).encode()
+
+
+def _unpacked(text: bytes) -> Saved:
+    fields = json.loads(text)
+    return Saved(**fields | {"addresses": tuple(fields["addresses"])})
