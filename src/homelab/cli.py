@@ -26,10 +26,11 @@ NOTIFY = "notify"
 SCHEDULE = "schedule"
 UPGRADE = "upgrade"
 RENEW = "renew"
+RESTORE = "restore"
 DEMO = "demo"
 PLAN = "plan"
 INIT = "init"
-WITH_OWN_OPTIONS = (INIT, UNDO, DATA_DISK, UPGRADE, RENEW, SCHEDULE, NOTIFY, DELETE_VM, DESTROY, DEMO, SSH)
+WITH_OWN_OPTIONS = (INIT, UNDO, DATA_DISK, UPGRADE, RENEW, RESTORE, SCHEDULE, NOTIFY, DELETE_VM, DESTROY, DEMO, SSH)
 """Commands that read their own command line: there is no `.env` yet, or a script has the same one."""
 COMMANDS = (*help_texts.PAGES, *WITH_OWN_OPTIONS)
 """RUN, PLAN as another name for --dry-run, and the modules under homelab.commands."""

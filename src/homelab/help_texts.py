@@ -22,11 +22,11 @@ Maintain   renew [NAME]        give VMs a fresh Ubuntu, one after the other
            upgrade             bring a newer k3s to all members
            undo NAME           boot a VM from its previous system disk
            data-disk NAME      give an older VM a disk for its k3s data
+           restore FILE        bring the cluster back from a backup
 Remove     delete-vm NAME      delete one VM
            forget-cluster      give up the k3s cluster that homelab remembers
            destroy             delete all that homelab has made
 Try        demo [STORY]        watch it work in an emulated cluster
-
 Options: COMMAND --help. Those of a run, and its exit codes: run --help
 """
 """With the usage line above it and the prompt below, it fills a screen of 24 lines."""

@@ -177,10 +177,10 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, rep
 
 
 def settle_earlier_runs(context: Context) -> None:
-    """Finish what earlier runs had sent to Proxmox when they ended. Raises HomelabError after a `destroy`."""
+    """Finish what earlier runs had sent to Proxmox when they ended. Raises HomelabError if runs are to do nothing."""
     from homelab import unfinished
 
-    unfinished.refuse_after_destroy(context)
+    unfinished.check_run_allowed(context)
     if context.journal.unfinished() and not context.is_dry_run:
         with context.report.at_work(text="finishing what earlier runs began"):
             unfinished.finish_earlier_writes(context)

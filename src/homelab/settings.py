@@ -269,7 +269,7 @@ class Request(NamedTuple):
     `data_loss`: --allow-data-loss. `undone`: the VMs whose old system is to come back. `moved`: those whose k3s data is
     to be on a disk of its own, on `data_storage` if that is not that of the VM. `patched`: those whose packages are to
     be updated. `unnamed`: those of `replaced` that nobody has named. `is_confirmed`: --yes. `output` is the file that a
-    command writes.
+    command writes. `is_restore`: the run is a part of `restore`.
     """
 
     is_unattended: bool = False
@@ -284,6 +284,7 @@ class Request(NamedTuple):
     data_storage: str = ""
     is_confirmed: bool = False
     output: Path | None = None
+    is_restore: bool = False
 
     def is_worked_on(self, number: int) -> bool:
         return self.only is None or number in self.only

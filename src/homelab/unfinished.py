@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 from collections.abc import Callable, Collection
 
 from homelab.context import Context
@@ -12,7 +13,7 @@ from homelab.identities import Questions
 from homelab.model import CREATE_TASKS, TAG_UNFINISHED, Creation, TaskRow, VmConfig
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
-from homelab.state import destroyed
+from homelab.state import destroyed, restoring
 from homelab.state.journal import Intent, Journal, creation_of, is_being_destroyed
 
 
@@ -36,26 +37,31 @@ def finish_earlier_writes(context: Context) -> None:
     warn_of_removed_nodes(context.pve, context.journal, report.warn, configured)
 
 
-def refuse_after_destroy(context: Context) -> None:
-    """Raise HomelabError after a `destroy`, unless the user says on a terminal that its VMs are to be made anew.
+def check_run_allowed(context: Context) -> None:
+    """Raise HomelabError during a `restore` or `destroy`, and after a `destroy` that is complete.
 
-    After one that is not complete nobody is asked: new VMs could not join what is left of k3s.
+    In the last case the user can say on a terminal that the VMs are to be made anew.
     """
     refusal = refusal_after_destroy(context)
     if refusal is None:
         return
     questions = Questions(context.report)
-    may_ask = questions.can_be_asked and not context.is_dry_run and not is_being_destroyed(context.journal)
+    is_broken_off = is_being_destroyed(context.journal) or restoring.unfinished_file(context.journal)
+    may_ask = questions.can_be_asked and not context.is_dry_run and not is_broken_off
     if not (may_ask and questions.agreed([f"{refusal.why}."], "Make them anew?")):
         raise HomelabError(*refusal)
     destroyed.forget(context.folder)
 
 
 def refusal_after_destroy(context: Context) -> Problem | None:
-    """Why runs do nothing since a `destroy`; None if they work."""
+    """Why runs do nothing since a `restore` or `destroy`; None if they work."""
     if is_being_destroyed(context.journal):
         cure = f"to go on with it: {command('destroy')}; to keep what is left: {command('destroy --keep-rest')}"
         return Problem("nothing was done", "an earlier homelab destroy was broken off", cure)
+    if (file := restoring.unfinished_file(context.journal)) and not context.config.request.is_restore:
+        go_on = command("restore", shlex.quote(file))
+        cure = f"to go on with it: {go_on}; only to give that cluster up: {command('forget-cluster')}"
+        return Problem("nothing was done", "an earlier homelab restore is not finished", cure)
     if destroyed.is_noted(context.folder):
         cure = f"to begin anew: {command('init')}"
         if context.config.request.is_unattended:

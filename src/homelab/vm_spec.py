@@ -23,7 +23,6 @@ from homelab.model import (
     NodePlan,
     Verdict,
     VmConfig,
-    VmFacts,
     VmSpec,
     property_string,
 )
@@ -267,13 +266,13 @@ def carried_over(node: NodePlan) -> CarriedOver | None:
     begun, old = node.facts.past.replacing, node.facts.vm
     if begun and (old is None or node.facts.verdict is Verdict.UNFINISHED):
         return begun
-    return _copy_from(old) if old else None
+    return taken_over(old.config, old.vmid, old.pool) if old else None
 
 
-def _copy_from(old: VmFacts) -> CarriedOver:
-    config = old.config
+def taken_over(config: VmConfig, vmid: int, pool: str) -> CarriedOver:
+    """What a new VM gets of an old one."""
     return CarriedOver(
-        vmid=old.vmid,
+        vmid=vmid,
         uuid=config.uuid,
         macs=config.macs,
         kept={
@@ -282,8 +281,8 @@ def _copy_from(old: VmFacts) -> CarriedOver:
             if KEPT_KEYS.fullmatch(key) or NET_KEY.fullmatch(key)
         },
         tags=config.tags - {TAG, TAG_UNFINISHED} - MEMBER_TAGS,
-        pool=old.pool,
-        volumes=tuple(drive.volume for drive in config.drives if f"vm-{old.vmid}-" in drive.volume),
+        pool=pool,
+        volumes=tuple(drive.volume for drive in config.drives if f"vm-{vmid}-" in drive.volume),
         is_unfinished=TAG_UNFINISHED in config.tags,
     )
 

@@ -60,7 +60,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             return report.finish()
         cluster, saved = creation.known() or cluster, ""
         try:
-            saved = _save_servers(config, _addresses(cluster), stamp(clock.now()))
+            saved = save_servers(config, addresses_of(cluster), stamp(clock.now()))
         except HomelabError as error:
             report.add([Outcome.failed("k3s", error.problem)])
         end_cluster_creation(opened.journal)
@@ -120,13 +120,13 @@ def _create(context: Context, creation: ClusterCreation, vms: Mapping[str, VmFac
     return clusters[0]
 
 
-def _addresses(cluster: KnownCluster) -> tuple[str, ...]:
+def addresses_of(cluster: KnownCluster) -> tuple[str, ...]:
     """The first IP address of each server, or its name if it has none."""
     return tuple(next(filter(is_address, server.addresses), server.name) for server in cluster.servers)
 
 
 def _with_servers(config: Config, cluster: KnownCluster) -> Config:
-    return replace(config, k3s=config.k3s._replace(existing_servers=_addresses(cluster), is_new_cluster=False))
+    return replace(config, k3s=config.k3s._replace(existing_servers=addresses_of(cluster), is_new_cluster=False))
 
 
 def _finish(context: Context, cluster: KnownCluster, saved: str) -> None:
@@ -137,16 +137,15 @@ def _finish(context: Context, cluster: KnownCluster, saved: str) -> None:
     try:
         for line in _addresses_to_reserve(joined, cluster):
             say(line)
-        next_command = kubeconfig.fetch(joined).next_line
     except HomelabError as error:
         report.problem(error.problem, "warning")
-        next_command = command("kubeconfig")
+    next_command = kubeconfig.fetch_or_warn(joined)
     if saved:
         say(saved)
     say(next_command)
 
 
-def _save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
+def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
     """Write the servers into `.env`; returns a message about it. Raises NodeFailed with the line to set by hand."""
     line = f"{KEY}={','.join(addresses)}"
     if config.file is None or is_in_environment(KEY):
@@ -163,7 +162,7 @@ def _save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
 def _addresses_to_reserve(context: Context, cluster: KnownCluster) -> Iterator[str]:
     """A message for each server that gets its address by DHCP."""
     nodes = {node.vm_name: node for node in context.config.nodes}
-    for server, address in zip(cluster.servers, _addresses(cluster), strict=True):
+    for server, address in zip(cluster.servers, addresses_of(cluster), strict=True):
         node = nodes.get(server.name)
         if node is None:
             continue

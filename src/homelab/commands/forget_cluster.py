@@ -15,7 +15,7 @@ from homelab.program import command
 from homelab.remote.host_keys import UnknownHostKey
 from homelab.report import Report
 from homelab.settings import Config, Via
-from homelab.state import notes
+from homelab.state import notes, restoring
 from homelab.state.known import ClusterMemory
 
 NEXT = (
@@ -45,6 +45,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             return ExitCode.FAILED
         _remove_marks(opened, known.ca_hash if known else "")
         memory.forget()
+        restoring.end(opened.journal)
         if report.is_json:
             report.say_json({"exit_code": 0, "remembered": remembered, "answers": answering})
         else:

@@ -15,6 +15,7 @@ from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.plan_text import way_to_cluster
+from homelab.program import command
 from homelab.report import Report
 from homelab.settings import Config, Via
 
@@ -72,6 +73,15 @@ def fetch(context: Context) -> Fetched:
         install = "brew install kubectl" if sys.platform == "darwin" else "sudo snap install kubectl --classic"
         report.note(f"kubectl is not installed here: {install}; or see {KUBECTL_PAGE}")
     return Fetched(path, with_file, next_line)
+
+
+def fetch_or_warn(context: Context) -> str:
+    """The command to type next: the one that uses the cluster, or after a warning the one that fetches again."""
+    try:
+        return fetch(context).next_line
+    except HomelabError as error:
+        context.report.problem(error.problem, "warning")
+        return command(cli.KUBECONFIG)
 
 
 def default_file(config: Config) -> kubeconfigs.DefaultFile:

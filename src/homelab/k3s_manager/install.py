@@ -157,10 +157,15 @@ class JoinOrder(NamedTuple):
 
 
 def install_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> str:
-    """Write config.yaml, copy the k3s binary, run the install script, start the service.
+    """Install k3s and start it. Returns the start time, as `restart_service` does."""
+    put_k3s(shell, order, releases)
+    return restart_service(shell, order.unit)
 
-    Returns the start time, as `restart_service` does. The token is only in config.yaml (mode 0600), not in a command
-    line or the unit.
+
+def put_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> None:
+    """Write config.yaml, copy the k3s binary, and run the install script, which enables the service.
+
+    The token is only in config.yaml (mode 0600), not in a command line or the unit.
     """
     _remove_partial_files(shell)
     put_private_file(Sudo(shell), CONFIG, config_text(order).encode())
@@ -179,7 +184,6 @@ def install_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> str:
             f"exit code {result.exit_code}: {without_tokens(result.stderr or result.stdout).strip()[-400:]}",
             f"check K3S_INSTALL_URL; to run it by hand: {shell.machine.login} {shlex.quote(shlex.join(command))}",
         )
-    return restart_service(shell, order.unit)
 
 
 def _put_inherited_files(shell: Shell, order: JoinOrder) -> None:

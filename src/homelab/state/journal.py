@@ -33,8 +33,16 @@ LEFT, TAKEN_OVER = "left-k3s", "taken-over"
 TAKEN_OUT = "taken-out"
 FOUNDING, FOUNDED = "founding", "founded"
 DESTROYING, DESTROYED = "destroying", "destroyed"
+RESTORING, RESTORED = "restoring", "restored"
 START_OF: Mapping[str, str] = MappingProxyType(
-    {REPLACED: REPLACING, GIVEN_UP: REPLACING, UNCORDONED: CORDONED, FOUNDED: FOUNDING, DESTROYED: DESTROYING}
+    {
+        REPLACED: REPLACING,
+        GIVEN_UP: REPLACING,
+        UNCORDONED: CORDONED,
+        FOUNDED: FOUNDING,
+        DESTROYED: DESTROYING,
+        RESTORED: RESTORING,
+    }
 )
 """For each event that ends a piece of work, the event that started it."""
 

@@ -133,7 +133,8 @@ class VmManager:
     def _create(self, node: NodePlan) -> Result:
         image = self.images.ensure(node.config)
         spec = self._spec(node, image)
-        what = "recreated (an earlier run had begun to replace it)" if spec.carried else "created"
+        is_replacement = spec.carried is not None and not spec.carried.is_unfinished
+        what = "recreated (an earlier run had begun to replace it)" if is_replacement else "created"
         return self._make(node, spec, image, what)
 
     def _spec(self, node: NodePlan, image: ImageOnNode) -> VmSpec:
