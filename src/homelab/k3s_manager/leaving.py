@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 
 from homelab.clock import Clock, Wait, wait_for
 from homelab.errors import HomelabError, NodeFailed, StillMember
-from homelab.k3s_manager import flags
 from homelab.k3s_manager.bound_data import members_without_node
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
 from homelab.k3s_manager.disruption import reasons_to_wait
 from homelab.k3s_manager.readiness import PACE
 from homelab.k3s_manager.roles import as_former
 from homelab.k3s_manager.server import K3S, K3sServer, last_line
+from homelab.k3s_manager.snapshots import SAVE_BY_HAND, save_etcd
 from homelab.model import K3sFacts, K3sNode
 from homelab.settings import Role
 from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, note_leaving
@@ -75,12 +75,6 @@ def drain_error(name: str, text: str) -> StillMember:
 MARGIN_S = 15
 """Between two changes of etcd's membership; a server that restarts sooner may undo a removal (k3s issue 12908)."""
 MEMBER_REMOVAL_TIMEOUT_S = 120
-SNAPSHOT_TIMEOUT_S = 180
-SNAPSHOT = ("etcd-snapshot", "save", "--name", "homelab")
-SAVE_BY_HAND = (
-    f"on that server: sudo k3s {' '.join(SNAPSHOT)} (with --data-dir, if k3s has another one); is its disk full? then "
-    "run again"
-)
 NOT_SUPPORTED = ("No help topic", "not defined", "unknown command")
 VOTES_TIMEOUT_S = 180
 """For the other servers to become healthy: they may have just been started."""
@@ -198,7 +192,7 @@ class MembershipChanges:
         """Save an etcd snapshot on the current server, if its k3s release supports that."""
         self.progress(f"{node.name}: saving etcd before this server is taken out")
         try:
-            where, text = self.servers.ask(save_snapshot)
+            where, text = self.servers.ask(lambda server: (server.where, save_etcd(server, server.settings())))
         except SERVER_FAILURES as error:
             raise _not_saved(str(error)) from error
         if text and any(words in text for words in NOT_SUPPORTED):
@@ -338,20 +332,6 @@ def _check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
 
 def _votes(node: K3sNode) -> bool:
     return not node.is_etcd or (node.is_ready and node.is_etcd_voter and node.is_etcd_healthy)
-
-
-def save_snapshot(server: K3sServer) -> tuple[str, str]:
-    """Save a snapshot on the server's disk. Returns the server and, if that failed, the command's output.
-
-    The command reads config.yaml, but in earlier releases neither the flags in the unit nor its environment. Where
-    snapshots go to S3 too, it would fail whenever that does not answer. Several releases cannot restore compressed
-    snapshots (k3s issue 14526).
-    """
-    settings = server.settings()
-    options = [f"--{name}={settings[name]}" for name in (flags.DATA_DIR, flags.SNAPSHOT_DIR) if settings.get(name)]
-    options += [f"--{name}=false" for name in ("etcd-s3", "etcd-snapshot-compress") if settings.get(name)]
-    result = server.attempt([*K3S, *SNAPSHOT, *options], timeout_s=SNAPSHOT_TIMEOUT_S)
-    return server.where, "" if result.exit_code == 0 else result.stdout + result.stderr or "no message"
 
 
 def _not_saved(why: str) -> StillMember:

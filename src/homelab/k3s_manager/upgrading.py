@@ -5,7 +5,6 @@ The unit and config.yaml stay as they are. The old program is kept beside the ne
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -14,23 +13,23 @@ from typing import NamedTuple
 from homelab.clock import Clock, Wait, duration, wait_for
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem, StillMember, TimedOut
-from homelab.k3s_manager import charts, diagnosis, flags, install, traefik
+from homelab.k3s_manager import charts, diagnosis, flags, install, snapshots, traefik
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
 from homelab.k3s_manager.disruption import is_well, read_missing
 from homelab.k3s_manager.downloads import BINARY
 from homelab.k3s_manager.install import UNITS
 from homelab.k3s_manager.joining import Joining
-from homelab.k3s_manager.leaving import SAVE_BY_HAND, save_snapshot
+from homelab.k3s_manager.member_login import log_in_to_member
 from homelab.k3s_manager.members import Members
 from homelab.k3s_manager.readiness import PACE
 from homelab.k3s_manager.releases import goal_of, line_after, line_of, may_return, upgrade_path
 from homelab.k3s_manager.removals import refusals
-from homelab.k3s_manager.server import K3sServer, last_line, parse_version
+from homelab.k3s_manager.server import K3sServer, parse_version
 from homelab.model import K3sNode, NodeFacts
 from homelab.private_files import make_folder, remove_older, write_whole
-from homelab.remote.files import Sudo, sha256_of
+from homelab.remote.files import Sudo
 from homelab.remote.ssh import Shell
-from homelab.settings import Role, Secret, is_address
+from homelab.settings import Role, Secret
 from homelab.state.notes import stamp
 
 OLD_PROGRAM = f"{BINARY}.before"
@@ -218,14 +217,7 @@ class Upgrading:
 
     def _log_in(self, node: K3sNode) -> K3sMember:
         """Raises HomelabError if that is not possible, or k3s is not where its install script puts it."""
-        config, own = self._context.config, self._vms.get(node.system_uuid)
-        if own:
-            shell = self._joining.guests.login(own.config, own.found)
-        else:
-            known = [one for one in node.addresses if one in config.k3s.existing_servers]
-            address = next(iter([*known, *filter(is_address, node.addresses)]), node.name)
-            shell = self._context.shells.server(address, config.ssh.guest_port, config.guest.user)
-            shell.connect()
+        shell = log_in_to_member(self._context, self._joining.guests, node, self._vms.get(node.system_uuid))
         role = Role.SERVER if node.is_server else Role.AGENT
         unit = next(unit for unit, its_role in UNITS.items() if its_role is role)
         if unit not in install.unit_states(shell, node.name) or Sudo(shell).run(["ls", BINARY]).exit_code:
@@ -367,32 +359,22 @@ class Upgrading:
             return
         self._report.progress(f"{member.name}: saving etcd")
         server = K3sServer(member.shell, member.shell.machine.host)
-        settings = server.settings()
-        data = flags.data_folder(settings)
-        folder = str(settings.get(flags.SNAPSHOT_DIR) or f"{data}/server/db/snapshots")
-        older = server.names_in(folder)
-        where, failure = save_snapshot(server)
-        what = "etcd cannot be saved, so k3s is not upgraded"
-        if failure:
-            raise NodeFailed(what, f"{where}: {last_line(failure)}", SAVE_BY_HAND)
-        saved = [name for name in server.names_in(folder) if name.startswith("homelab-") and name not in older]
-        if not saved:
-            raise NodeFailed(what, f"{where}: no new snapshot in {folder}", SAVE_BY_HAND)
-        token = server.file(f"{data}/server/token") or ""
+        settings, snapshot = server.settings(), bytearray()
+        try:
+            snapshots.fetch_etcd(member.shell, settings, snapshot.extend, snapshots.KEPT)
+        except NodeFailed as error:
+            raise error.reworded(f"{error.what}, so k3s is not upgraded", error.why, error.cure) from error
+        token = server.file(f"{flags.data_folder(settings)}/server/token") or ""
         self._report.hide(Secret(token.strip()))
-        path = self._keep(member, f"{folder}/{saved[0]}", token)
+        path = self._keep(member, bytes(snapshot), token)
         self._report.say(f"etcd is saved in {path}, its token beside it")
 
-    def _keep(self, member: K3sMember, snapshot: str, token: str) -> Path:
-        """Raises NodeFailed if the snapshot does not arrive whole, or cannot be written."""
-        root = Sudo(member.shell)
-        content = root.run(["cat", snapshot], timeout_s=COPY_TIMEOUT_S).raw_stdout
+    def _keep(self, member: K3sMember, content: bytes, token: str) -> Path:
+        """Raises NodeFailed if the snapshot cannot be written."""
         path = (
             self._context.folder / "snapshots" / f"{member.node.version}-{stamp(self._clock.now()).replace(':', '-')}"
         )
         what = "etcd cannot be saved on this machine, so k3s is not upgraded"
-        if hashlib.sha256(content).hexdigest() != sha256_of(root, snapshot, COPY_TIMEOUT_S):
-            raise NodeFailed(what, f"{snapshot} did not arrive whole", "run again")
         try:
             make_folder(path.parent)
             write_whole(path, content)

@@ -93,6 +93,8 @@ def undecided(what: str, result: Result) -> Undecided:
     return Undecided(what, why, "check whether it was done before doing it again")
 
 
+Sink = Callable[[bytes], object]
+"""Takes output piece by piece."""
 ConfirmKey = Callable[[ShownKey], bool]
 """Asks whether to trust an unknown host key from now on."""
 
@@ -132,12 +134,20 @@ class Shell:
         Raises Unreachable if the program was certainly not started, Undecided if the connection was lost before its
         exit code arrived, and TimedOut after timeout_s of real time, when it may still be running.
         """
+        stdout = bytearray()
+        result = self.stream(command, stdout.extend, stdin=stdin, timeout_s=timeout_s)
+        return result._replace(stdout=stdout.decode(errors="replace"), raw_stdout=bytes(stdout))
+
+    def stream(
+        self, command: Sequence[str], take: Sink, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> Result:
+        """As `run`, but standard output goes to `take` as it arrives, and is not in the result."""
         line = shlex.join(command)
         logger.debug("%s: %s", self.where, line)
         with self._sessions:
             channel = self._open()  # which may ask about the host key
             try:
-                return _Run(channel, self.where, time.monotonic() + timeout_s).execute(line, stdin)
+                return _Run(channel, self.where, time.monotonic() + timeout_s, take).execute(line, stdin)
             finally:
                 close(channel)
 
@@ -272,8 +282,9 @@ class _EventBefore(threading.Event):
 class _Run:
     """Runs one command on a channel."""
 
-    def __init__(self, channel: paramiko.Channel, where: str, deadline: float) -> None:
+    def __init__(self, channel: paramiko.Channel, where: str, deadline: float, take: Sink) -> None:
         self._channel = channel
+        self._take = take
         self._where = where
         self._deadline = deadline
         self._stderr = bytearray()
@@ -288,7 +299,8 @@ class _Run:
             else:
                 source = BytesIO(stdin) if isinstance(stdin, bytes) else stdin
                 threading.Thread(target=self._feed, args=(source,), daemon=True).start()
-            return self._ended(self._drain())
+            self._drain()
+            return self._ended()
         except (paramiko.SSHException, EOFError, OSError) as error:
             if time.monotonic() < self._deadline:
                 raise self._dropped(str(error) or type(error).__name__) from error
@@ -313,13 +325,13 @@ class _Run:
             if message is not None:
                 channel.transport._send_user_message(message)
 
-    def _ended(self, stdout: bytes) -> Result:
+    def _ended(self) -> Result:
         if not self._channel.status_event.wait(self._left_s()):
             raise TimeoutError
         code = self._channel.exit_status
         if code < 0:
             raise self._dropped("it ended without an exit code")
-        return Result(code, stdout.decode(errors="replace"), self._stderr.decode(errors="replace"), stdout)
+        return Result(code, "", self._stderr.decode(errors="replace"))
 
     def _dropped(self, why: str) -> Undecided:
         return Undecided(f"SSH to {self._where}", f"the connection ended before the command did: {why}", LOOK_AT_SSHD)
@@ -330,20 +342,20 @@ class _Run:
             raise TimeoutError
         return left_s
 
-    def _drain(self) -> bytes:
+    def _drain(self) -> None:
         """Read stdout and stderr together; if one were not read, its full window would block the command."""
-        channel, arrived, stdout = self._channel, threading.Event(), bytearray()
+        channel, arrived = self._channel, threading.Event()
         channel.in_buffer.set_event(arrived)
         channel.in_stderr_buffer.set_event(arrived)
         while True:
             left_s = self._left_s()
             is_last = channel.eof_received or channel.closed
             if channel.recv_ready():
-                stdout += channel.recv(CHUNK_BYTES)
+                self._take(channel.recv(CHUNK_BYTES))
             elif channel.recv_stderr_ready():
                 self._stderr += channel.recv_stderr(CHUNK_BYTES)
             elif is_last:
-                return bytes(stdout)
+                return
             else:
                 arrived.wait(left_s)
 
