@@ -26,15 +26,30 @@ NOTIFY = "notify"
 SCHEDULE = "schedule"
 UPGRADE = "upgrade"
 RENEW = "renew"
+BACKUP = "backup"
 RESTORE = "restore"
 DEMO = "demo"
 PLAN = "plan"
 INIT = "init"
-WITH_OWN_OPTIONS = (INIT, UNDO, DATA_DISK, UPGRADE, RENEW, RESTORE, SCHEDULE, NOTIFY, DELETE_VM, DESTROY, DEMO, SSH)
+WITH_OWN_OPTIONS = (
+    INIT,
+    UNDO,
+    DATA_DISK,
+    UPGRADE,
+    RENEW,
+    BACKUP,
+    RESTORE,
+    SCHEDULE,
+    NOTIFY,
+    DELETE_VM,
+    DESTROY,
+    DEMO,
+    SSH,
+)
 """Commands that read their own command line: there is no `.env` yet, or a script has the same one."""
 COMMANDS = (*help_texts.PAGES, *WITH_OWN_OPTIONS)
 """RUN, PLAN as another name for --dry-run, and the modules under homelab.commands."""
-PLANNED = (UPGRADE, RENEW)
+PLANNED = (UPGRADE, RENEW, BACKUP)
 """Those for which `plan COMMAND` is another name for `COMMAND --dry-run`."""
 VM_NAME = "the VM, by its node, its name or its VMID"
 STDOUT = Path("/dev/stdout")

@@ -64,7 +64,7 @@ class Interruption:
             on_ending()
             _wait(ended)
 
-    def run_to_its_end(self, work: Callable[[], None], on_ending: Callable[[], None]) -> None:
+    def run_to_its_end(self, work: Callable[[], object], on_ending: Callable[[], None]) -> None:
         """Run `work` in a thread, where Ctrl-C does not interrupt it, and wait for it. Raises what `work` raises."""
         errors: list[BaseException] = []
 

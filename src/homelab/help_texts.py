@@ -7,7 +7,6 @@ from types import MappingProxyType
 
 OVERVIEW = """\
 Without a command: give each Proxmox VE node one healthy Ubuntu VM in k3s.
-
 Set up     init ADDRESS        find your Proxmox nodes and write .env
            create-cluster      make the VMs and a new k3s cluster on them
            kubeconfig          let kubectl on this machine use the cluster
@@ -22,6 +21,7 @@ Maintain   renew [NAME]        give VMs a fresh Ubuntu, one after the other
            upgrade             bring a newer k3s to all members
            undo NAME           boot a VM from its previous system disk
            data-disk NAME      give an older VM a disk for its k3s data
+           backup              save the k3s cluster in one file here
            restore FILE        bring the cluster back from a backup
 Remove     delete-vm NAME      delete one VM
            forget-cluster      give up the k3s cluster that homelab remembers

@@ -318,6 +318,14 @@ class Report:
             return tuple(self._outcomes)
 
     @property
+    def warnings(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(self._warnings))
+
+    @property
+    def plan(self) -> Plan | None:
+        return self._plan
+
+    @property
     def _planned(self) -> tuple[NodePlan, ...]:
         return self._plan.nodes if self._plan else ()
 
@@ -541,7 +549,7 @@ class Report:
                 for node in self._planned
             ],
             "outcomes": outcomes,
-            "warnings": list(dict.fromkeys(self._warnings)),
+            "warnings": list(self.warnings),
             **(_broken_off(self._broken_off_by) if self._broken_off_by else {}),
         }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -238,6 +238,16 @@ class MessageConfig(NamedTuple):
 NOBODY = MessageConfig()
 
 
+class BackupConfig(NamedTuple):
+    """`folder` is None for the default one. `is_scheduled`: unattended runs make backups."""
+
+    folder: Path | None = None
+    is_scheduled: bool = True
+
+
+USUAL_BACKUPS = BackupConfig()
+
+
 class DroppedNode(NamedTuple):
     """A node with invalid settings; the run continues with the others."""
 
@@ -297,7 +307,7 @@ PLAIN_RUN = Request()
 class Config:
     """The settings of `.env` and the environment, and the options of the command line.
 
-    `file` is the `.env` that was read; None if there is none.
+    `file` is the `.env` that was read; None if there is none. `texts` are the keys that are set, without secrets.
     """
 
     nodes: tuple[NodeConfig, ...]
@@ -316,6 +326,8 @@ class Config:
     messages: MessageConfig = NOBODY
     request: Request = PLAIN_RUN
     file: Path | None = field(default=None, compare=False)
+    backup: BackupConfig = USUAL_BACKUPS
+    texts: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def nodes_in_run(self) -> tuple[NodeConfig, ...]:

@@ -58,6 +58,8 @@ def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, vi
         "backup: no job saves k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3",
         "        try: on a node: pvesh create /cluster/backup --vmid 100,101,102 --storage local --schedule 01:00 "
         "--mode snapshot --compress zstd --prune-backups keep-last=3",
+        "backup: the cluster: none in ~/.local/share/homelab/backups",
+        "        try: homelab backup",
         "k3s v1.33.13+k3s1 is there: homelab upgrade; v1.34.9+k3s1: homelab upgrade --to v1.34",
     ]
     assert lab.writes == []

@@ -134,7 +134,7 @@ def test_help_fits_one_screen_with_the_prompt_and_lists_every_command(shown):
 
     assert len(lines) < 24
     assert max(map(len, lines)) <= 80
-    assert sorted(line[11:].split()[0] for line in lines[3:-1]) == sorted(set(COMMANDS) - {"run"})
+    assert sorted(line[11:].split()[0] for line in lines[2:-1]) == sorted(set(COMMANDS) - {"run"})
     assert shown("help") == shown("-h") == shown("--help")
 
 

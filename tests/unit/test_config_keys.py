@@ -86,6 +86,7 @@ OTHER_VALUES = {
     "MAX_REPLACEMENTS": "2",
     "MAX_PARALLEL": "2",
     "KEEP_OLD_DISK_DAYS": "30",
+    "BACKUP_DIR": "/mnt/nas/homelab",
     "PING_URL": "https://ping.example/check",
     "NOTIFY_URL": "https://me:secret@ntfy.example/home",
 }

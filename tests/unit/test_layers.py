@@ -99,7 +99,18 @@ ROOMS: dict[str, frozenset[str]] = {
     | {"clock", "context", "health_checker", "image_manager", "k3s_manager", "preflight", "proxmox", "state"}
     | {"data_disk", "guards", "network_validator", "ubuntu", "unfinished", "vm_spec"},
     "backup": EVERYWHERE
-    | {"clock", "context", "json_text", "k3s_manager", "private_files", "proxmox", "remote", "state"},
+    | {
+        "clock",
+        "config",
+        "context",
+        "json_text",
+        "k3s_manager",
+        "private_files",
+        "proxmox",
+        "remote",
+        "state",
+        "ubuntu",
+    },
     "commands": frozenset({ANY_ROOM}),
     "main": frozenset({ANY_ROOM}),
     "__main__": frozenset({ANY_ROOM}),

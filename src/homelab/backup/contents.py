@@ -88,7 +88,8 @@ class ServerFiles(NamedTuple):
 
     def text(self, path: str) -> str | None:
         """None if the server had no such file."""
-        return next((file.content.decode(errors="replace") for file in self.files if file.path == path), None)
+        found = (file for file in self.files if file.path == posixpath.normpath(path))
+        return next((file.content.decode(errors="replace") for file in found), None)
 
     def names_in(self, folder: str) -> list[str]:
         return [posixpath.basename(file.path) for file in self.files if posixpath.dirname(file.path) == folder]

@@ -26,7 +26,7 @@ def exit_code_of(parse: Callable[[], Namespace], work: Callable[[Namespace, Repo
         given = parse()
     except SystemExit as usage:
         return int(usage.code or 0)
-    report = Report(is_verbose=getattr(given, "verbose", False))
+    report = Report(is_json=getattr(given, "json", False), is_verbose=getattr(given, "verbose", False))
 
     def work_with_env() -> int:
         with reading(given.env):  # commands that are shown name the same file

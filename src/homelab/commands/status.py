@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from homelab import context, main
 from homelab.clock import Clock, duration
-from homelab.commands import create_cluster, last_backups, published
+from homelab.commands import backup, create_cluster, last_backups, published
 from homelab.commands.last_backups import Saved
 from homelab.commands.published import Published
 from homelab.context import Context
@@ -50,16 +50,21 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     """Print the status. Exit code: 0 if a run would have nothing to do and no problem to report, else 1."""
     answer = published.ask(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
-        plan, addresses = observe(opened)
-        saved = last_backups.read(opened, [node.facts.vm for node in plan.nodes if node.facts.vm], with_jobs=True)
+        k3s = K3sManager(opened)
+        plan, addresses = observe(opened, k3s)
+        vms = [node.facts.vm for node in plan.nodes if node.facts.vm]
+        saved = last_backups.read(opened, vms, with_jobs=True)
+        last = backup.last_of(opened, k3s.cluster, plan.k3s)
+        at_risk = backup.warnings_of_place(opened, last.folder, vms) if last and last.file else ()
         begun = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
-        plan = plan._replace(warnings=(*plan.warnings, *begun))
+        plan = plan._replace(warnings=(*plan.warnings, *begun, *at_risk))
         if refusal := refusal_after_destroy(opened):
             plan = plan._replace(warnings=(*plan.warnings, f"runs do nothing now: {refusal.why}; {refusal.cure}"))
     rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
     rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}
     newer = newer_than(plan, answer())
-    status = Status(tuple(rows[number] for number in sorted(rows)), plan.k3s, plan.warnings, clock.now(), newer, saved)
+    in_order = tuple(rows[number] for number in sorted(rows))
+    status = Status(in_order, plan.k3s, plan.warnings, clock.now(), newer, saved, last)
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
@@ -72,9 +77,9 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
 # --- observing --------------------------------------------------------------------------------------------------------
 
 
-def observe(context: Context) -> tuple[Plan, dict[str, str]]:
+def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
     """The plan of a run, and the address of each node's VM, empty if it is not known."""
-    plan = main.planned(context, VMHealthChecker(context, K3sManager(context)), ImageManager(context))
+    plan = main.planned(context, VMHealthChecker(context, k3s), ImageManager(context))
     plan = old_disks.with_expired(context, plan)
     with Workers() as pool:
         addresses = pool.map(lambda node: _address(context.pve, node.facts, plan.k3s), plan.nodes)
@@ -316,6 +321,7 @@ class Status(NamedTuple):
     now: float
     newer: Newer = Newer()
     backups: Sequence[Saved] = ()
+    cluster_backup: backup.Last | None = None
 
     @property
     def exit_code(self) -> ExitCode:
@@ -331,6 +337,7 @@ def as_json(status: Status) -> dict[str, object]:
         "time": stamp(status.now),
         "nodes": [{**_row_as_json(row), "backup": backups.get(row.vmid or 0)} for row in status.rows],
         "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem._asdict() if problem else None},
+        "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
         "warnings": list(status.warnings),
         "newer": {
             "k3s": [{"release": release, "command": command(words)} for release, words in status.newer.k3s.items()],
@@ -378,7 +385,8 @@ def show(status: Status, report: Report) -> None:
     for row in status.rows:
         for text in old_system_lines(row, status.now):
             report.say(f"{row.node}: {text}")
-    for text, cure in last_backups.findings(status.backups, status.now):
+    of_cluster = [status.cluster_backup.finding(status.now)] if status.cluster_backup else []
+    for text, cure in (*last_backups.findings(status.backups, status.now), *of_cluster):
         _say_with_cures(report, "backup: ", text, [cure] if cure else [])
     for text in newer_lines(status.newer):
         report.say(text)

@@ -24,6 +24,7 @@ from homelab.config.parsers import (
 )
 from homelab.errors import ConfigError, Problem
 from homelab.settings import (
+    USUAL_BACKUPS,
     ApiConfig,
     Config,
     DroppedNode,
@@ -445,6 +446,7 @@ def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, 
         "image.name": values["ISO_NAME"] or _name_in_url(values),
         "image.signing_key": SigningKey(signing_key, fingerprint) if signing_key else None,
         "k3s.existing_servers": values["K3S_EXISTING_NODE_IP"] or (),
+        "backup": values["BACKUP_DIR"] or USUAL_BACKUPS,
     }, warnings
 
 

@@ -14,7 +14,7 @@ import stat
 from pathlib import Path
 
 from homelab.config.parsers import BadValue, api_token, extra_around_token
-from homelab.settings import ApiToken
+from homelab.settings import ApiToken, BackupConfig
 
 MAX_FILE_BYTES = 4 * 1024**2
 USUAL_PUBLIC_KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub")
@@ -126,6 +126,15 @@ def file_path(text: str) -> Path:
     if text.startswith("~"):
         raise BadValue("only ~/ is expanded", "an absolute path, or one that begins with ~/")
     return Path(text)
+
+
+def backup_place(text: str) -> BackupConfig:
+    """A folder, or `off`. Not a relative one: scheduled runs start in another folder."""
+    if text.lower() == "off":
+        return BackupConfig(is_scheduled=False)
+    if not (folder := file_path(text)).is_absolute():
+        raise BadValue("it is a relative path", "an absolute path, one that begins with ~/, or off")
+    return BackupConfig(folder)
 
 
 def file_paths(text: str) -> tuple[Path, ...]:

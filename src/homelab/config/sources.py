@@ -45,7 +45,8 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     if problems:
         node_problems = [problem for node in config.dropped for problem in node.problems]
         raise ConfigError([*node_problems, *problems, *notes])
-    return replace(config, warnings=(*config.warnings, *map(str, notes), *file.warnings), file=path)
+    public = {key: text for key, text in texts.items() if is_known(key) and key not in SECRET_KEYS and text.strip()}
+    return replace(config, warnings=(*config.warnings, *map(str, notes), *file.warnings), file=path, texts=public)
 
 
 def messages(named: Path | None) -> MessageConfig:

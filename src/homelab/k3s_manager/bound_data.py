@@ -45,7 +45,7 @@ def bound_to(
         own_pods = [pod for pod in pods if _is_active(pod) and _belongs_here(pod, (name, labels), others)]
         claimed = {claim for pod in own_pods for claim in _claims(pod)}
         bound = (one for one in volumes if _is_bound(one, (name, labels), others, claimed))
-        found = [_volume(one) for one in bound if not _is_below(_path_of(one), kept)]
+        found = [_volume(one) for one in bound if not _is_below(path_of(one), kept)]
         return (*found, *(text for pod in own_pods for text in _host_paths(pod, kept)))
 
 
@@ -59,12 +59,21 @@ def _is_bound(
     spec = volume["spec"]
     if volume.get("status", {}).get("phase", "") in UNUSED_PHASES:
         return False
-    terms = spec.get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms", [])
-    if terms:
+    if terms := _terms_of(volume):
         name, labels = own
         return _fits(terms, labels, name) and not any(_fits(terms, one, one.get(HOST_NAME_LABEL, "")) for one in others)
     claim = spec.get("claimRef") or {}
     return "hostPath" in spec and (claim.get("namespace", ""), claim.get("name", "")) in claimed
+
+
+def only_node_of(volume: Document, nodes: Mapping[str, Labels]) -> str:
+    """The one Node that the volume's node affinity allows; empty if it allows none or several, or if it has none."""
+    fitting = [name for name, labels in nodes.items() if _fits(_terms_of(volume), labels, name)]
+    return fitting[0] if len(fitting) == 1 else ""
+
+
+def _terms_of(volume: Document) -> list[Document]:
+    return list(volume["spec"].get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms", []))
 
 
 def _fits(terms: Sequence[Document], labels: Labels, name: str) -> bool:
@@ -92,7 +101,7 @@ def holds(requirement: Document, labels: Labels) -> bool:
             raise ValueError(f"node selector operator {operator}")
 
 
-def _path_of(volume: Document) -> str:
+def path_of(volume: Document) -> str:
     """Where it lies on its Node; empty if a driver knows that alone."""
     spec = volume["spec"]
     return str((spec.get("local") or spec.get("hostPath") or {}).get("path", ""))

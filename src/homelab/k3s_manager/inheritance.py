@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import yaml
@@ -25,6 +25,9 @@ PATH = re.compile(r"(?:^|[=,])(?:unix://)?(/[^,:=\s]+)")
 """A path as the value of a setting, or of an argument in it."""
 WRITTEN = re.compile(r"-*(?:[\w-]*log-(?:path|file|dir)|log|cert-dir)=")
 """Arguments that name what a component writes."""
+OUTPUTS = frozenset({"l", "log", "write-kubeconfig", "container-runtime-endpoint", "image-service-endpoint"})
+"""Settings that name what k3s writes, or a socket."""
+PRIVATE = "600"
 NEEDED = re.compile(r".*(?:file|config|conf|-ca)=(?:unix://)?/")
 """A setting with its value, where that is a file without which k3s does not start."""
 LOCAL_DATASTORE = re.compile(r"sqlite|.*(?:[@/(](?:localhost|127\.|\[::1)|\(/)")
@@ -92,17 +95,41 @@ def read_inheritance(server: K3sServer, settings: flags.Settings, nodes: Iterabl
     registries = server.file(str(settings.get("private-registry") or REGISTRIES)) or ""
     member_files, _ = _read_files(server, [*_named_in_settings(for_members), *_named_in_file(REGISTRIES, registries)])
     server_files, missing = _read_files(server, _named_in_settings(for_servers))
-    manifests = f"{flags.data_folder(settings)}/{MANIFESTS}"
     return Inheritance(
         for_servers,
         for_members,
         server_files,
         member_files,
-        tuple(name for name in server.names_in(manifests) if name.endswith(SKIP)),
+        tuple(map(posixpath.basename, _skip_files(server, settings))),
         Secret(registries),
         _obstacle(server, str(for_servers.get(flags.DATASTORE, "")), missing),
         _not_yet_running(own, settings) if own else None,
     )
+
+
+def read_setup(server: K3sServer, unit: str) -> tuple[tuple[CopiedFile, ...], list[str]]:
+    """All files that make this server what it is, and why some that it needs are not among them.
+
+    Raises HomelabError. For the files see backup.contents.ServerFiles.
+    """
+    found: dict[str, CopiedFile] = {}
+
+    def text_of(path: str) -> str | None:
+        if (text := server.file(path)) is not None:
+            found[path] = CopiedFile(path, PRIVATE, text.encode())
+        return text
+
+    settings = flags.read_settings(unit, text_of, server.names_in, server.where)
+    read = {name: value for name, value in settings.items() if name not in OUTPUTS}
+    named, missing = _read_files(server, [Named(REGISTRIES, "k3s", is_needed=False), *_named_in_settings(read)])
+    skips = (CopiedFile(path, PRIVATE, b"") for path in _skip_files(server, settings))
+    by_path = {posixpath.normpath(file.path): file for file in (*found.values(), *named, *skips)}
+    return tuple(replace(file, path=path) for path, file in by_path.items()), [file.why for file in missing]
+
+
+def _skip_files(server: K3sServer, settings: flags.Settings) -> list[str]:
+    manifests = f"{flags.data_folder(settings)}/{MANIFESTS}"
+    return [f"{manifests}/{name}" for name in server.names_in(manifests) if name.endswith(SKIP)]
 
 
 def _not_yet_running(node: K3sNode, settings: flags.Settings) -> Problem | None:

@@ -103,6 +103,11 @@ class K3sManager:
     def packages(self) -> PackageInstaller:
         return self._joining.packages
 
+    @property
+    def cluster(self) -> KnownCluster | None:
+        """The one that has answered in this run, else the one that earlier runs remember."""
+        return self._servers.cluster or self._servers.known
+
     def _make_servers(self) -> Servers:
         known, memory_error, pve = None, None, self._context.pve
         try:

@@ -81,7 +81,7 @@ def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int
         token = _token_of_init(context)
     if found.is_empty and token is None:
         report.say("Nothing that homelab has made is left in Proxmox.")
-        for line in _texts_of_other_tokens(context):
+        for line in (*_texts_of_other_tokens(context), *this_machine.kept_backups(context.config)):
             report.say(line)
         if given.dry_run:
             return ExitCode.OK
@@ -295,6 +295,7 @@ def _texts_of_rest(context: Context, found: Inventory, token: ApiToken | None) -
         yield f"On this machine: {kubeconfig.KUBECTL_FILE}, which homelab wrote"
     saved = " with its copies of etcd" if this_machine.has_snapshots(context.folder) else ""
     yield f"On this machine: {context.folder}{saved}, {cache_folder()}"
+    yield from this_machine.kept_backups(context.config)
 
 
 def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab destroy") -> argparse.Namespace:

@@ -7,8 +7,11 @@ import re
 import shlex
 import shutil
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 
+from homelab.backup import folder as backup_folder
+from homelab.backup import keeping
 from homelab.commands import kubeconfig, schedule
 from homelab.commands.create_cluster import KEY
 from homelab.config import files
@@ -51,6 +54,14 @@ def is_made_by_init(token: ApiToken, env_file: Path | None) -> bool:
 def has_snapshots(folder: Path) -> bool:
     """Has `upgrade` saved etcd in this state folder?"""
     return (folder / "snapshots").exists()
+
+
+def kept_backups(config: Config) -> Iterator[str]:
+    """Where backups are, of whichever cluster: `destroy` deletes none."""
+    place = backup_folder.of(config)
+    with suppress(HomelabError):
+        if any(keeping.NAME.fullmatch(path.name) for path in backup_folder.listed(place)):
+            yield f"STAYS: the backups in {place}"
 
 
 def remove_folder(folder: Path, but_for: Collection[str] = ()) -> None:

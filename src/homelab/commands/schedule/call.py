@@ -12,7 +12,7 @@ from typing import NamedTuple
 from homelab.errors import HomelabError
 from homelab.settings import Via
 
-PASSED_ON = ("XDG_STATE_HOME", "KUBECONFIG")
+PASSED_ON = ("XDG_STATE_HOME", "XDG_DATA_HOME", "KUBECONFIG")
 """Variables of the user's shell that scheduled runs get too, besides PATH, which a ProxyCommand for SSH may need."""
 WINDOWS_DRIVES = "/mnt/"
 """WSL adds all folders of Windows to PATH, more than fits into a line of a crontab."""

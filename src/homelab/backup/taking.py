@@ -1,0 +1,199 @@
+"""Takes a backup: reads the cluster and its servers, and writes the file."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from homelab.backup import archive, folder, keeping
+from homelab.backup.contents import Backup, Manifest, Member, ServerFiles, Vm, Volume
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, NodeFailed
+from homelab.k3s_manager import authority, flags, snapshots
+from homelab.k3s_manager.bound_data import only_node_of, path_of
+from homelab.k3s_manager.inheritance import read_setup
+from homelab.k3s_manager.member_login import log_in_to_member
+from homelab.k3s_manager.mounting import mount_data
+from homelab.k3s_manager.objects import Document, understanding
+from homelab.k3s_manager.releases import etcd_in
+from homelab.k3s_manager.server import K3sServer
+from homelab.k3s_manager.tokens import read_tokens
+from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
+from homelab.remote.files import Sudo
+from homelab.remote.ssh import Shell
+from homelab.settings import Secret
+from homelab.ubuntu.login import Guests
+
+MEASURE_TIMEOUT_S = 60
+SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
+
+
+class Taking:
+    """One backup of the cluster that `facts` show. `gaps` says what could not be read, and so is not in it."""
+
+    def __init__(self, context: Context, facts: Facts, cluster: KnownCluster) -> None:
+        self._context = context
+        self._facts = facts
+        self._cluster = cluster
+        self._series = keeping.series_of(context, cluster)
+        self._vms = {one.vm.config.uuid: one for one in facts.nodes if one.vm and one.vm.config.uuid}
+        self._guests = Guests(context, mount_data, is_read_only=True)
+        self.gaps: list[str] = []
+
+    def take(self) -> tuple[Path, Backup]:
+        """Write the file, except in a dry run. Raises HomelabError."""
+        folder.prepare(self._context.config, is_dry_run=self._context.is_dry_run)
+        (node, shell, files), *others = self._read_servers()
+        server, settings = K3sServer(shell, shell.machine.host), files.settings()
+        if settings.get(flags.DATASTORE):
+            why, cure = "k3s has its data in a database of yours (datastore-endpoint)", "use that database's own backup"
+            raise NodeFailed("homelab cannot save this cluster", why, cure)
+        token = self._token(server, settings)
+        manifest = Manifest(
+            made_at=int(self._context.clock.now()),
+            taken_on=node.name,
+            k3s_release=node.version,
+            etcd_version=".".join(map(str, etcd_in(node.version))) if node.is_etcd else "",
+            authorities=self._cluster.authorities,
+            cluster_uid=self._cluster.uid,
+            members=self._members(),
+            volumes=self._measured(volumes_in(server.objects("pv"), self._facts.k3s.nodes)),
+        )
+        backup = Backup(manifest, token, (files, *(one for _, _, one in others)), self._context.config.texts)
+        path = self._series.path_at(manifest.made_at)
+        if not self._context.is_dry_run:
+            self._write(path, backup, shell, settings)
+        return path, backup
+
+    def prune(self) -> list[Path]:
+        """After `take`, delete the backups that are no longer kept, and return them. A failure is a warning."""
+        now = self._context.clock.now()
+        files = {*self._series.files(), keeping.Kept(now, self._series.path_at(now))}
+        old = [one.path for one in keeping.expired(list(files), now)]
+        for path in () if self._context.is_dry_run else list(old):
+            try:
+                path.unlink(missing_ok=True)
+            except OSError as error:
+                old.remove(path)
+                self._context.report.warn(f"the old backup {path} cannot be deleted: {error.strerror}")
+        return old
+
+    def _write(self, path: Path, backup: Backup, shell: Shell, settings: flags.Settings) -> None:
+        self._context.report.progress(f"{backup.manifest.taken_on}: saving the cluster's database")
+        try:
+            for part in self._series.parts():
+                part.unlink(missing_ok=True)
+            with tempfile.TemporaryFile(dir=self._context.folder) as database:  # /tmp may be in memory
+                if backup.manifest.has_etcd:
+                    snapshots.fetch_etcd(shell, settings, database.write, snapshots.TEMPORARY)
+                else:
+                    snapshots.fetch_sqlite(shell, settings, database.write)
+                archive.write(path, backup, database)
+        except OSError as error:
+            raise folder.unusable(path.parent, error) from error
+        except archive.BadBackup as error:
+            cure = f"run again; if it stays so, check the disks that have {path.parent} and the data of k3s"
+            raise NodeFailed("the new backup failed its check, and is not kept", error.why, cure) from error
+
+    # --- the servers -----------------------------------------------------------------------------------------
+
+    def _log_in(self, node: K3sNode) -> Shell:
+        if not node.is_ready:
+            raise NodeFailed(f"{node.name} is not Ready", cure=f"see why: kubectl describe node {node.name}")
+        return log_in_to_member(self._context, self._guests, node, self._vms.get(node.system_uuid))
+
+    def _read_servers(self) -> list[tuple[K3sNode, Shell, ServerFiles]]:
+        """The one to take the database from comes first: a VM of ours if possible, since a restore can make that."""
+        servers = [node for node in self._facts.k3s.nodes if node.is_server or node.is_etcd]
+        found, errors = [], []
+        for node in sorted(servers, key=lambda one: (not one.is_etcd, one.system_uuid not in self._vms, one.name)):
+            try:
+                shell = self._log_in(node)
+                server = K3sServer(shell, shell.machine.host)
+                unit = server.unit()
+                files, missing = read_setup(server, unit)
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                errors.append(error)
+                self.gaps.append(f"the settings of {node.name} ({error})")
+            else:
+                found.append((node, shell, ServerFiles(node.name, Secret(unit), files)))
+                self.gaps += missing
+        if not found:
+            raise errors[0] if errors else NodeFailed("no Node of the cluster is a server", cure="kubectl get nodes")
+        return found
+
+    def _token(self, server: K3sServer, settings: flags.Settings) -> Secret:
+        """Raises HomelabError unless both server and token are of this cluster."""
+        pem = server.authority_pem()
+        if not self._cluster.is_same_as(KnownCluster(authority.cluster_ids(pem))):
+            cure = "compare its address with those in: kubectl get nodes -o wide"
+            raise NodeFailed(f"{server.where} is not saved", "it shows the CA of another cluster", cure)
+        return read_tokens(server, pem, self._context.report.hide, flags.data_folder(settings)).server
+
+    # --- members and volumes ---------------------------------------------------------------------------------
+
+    def _members(self) -> tuple[Member, ...]:
+        vms = self._unseen_vms() | {uuid: _vm(node) for uuid, node in self._vms.items()}
+        unseen = {node.config.vm_name.lower() for node in self._unseen()}
+        members = tuple(
+            Member(
+                node.name, node.is_server or node.is_etcd, node.addresses, node.system_uuid, vms.get(node.system_uuid)
+            )
+            for node in self._facts.k3s.nodes
+        )
+        lacking = [one.name for one in members if one.vm is None and one.name in unseen]
+        self.gaps += [f"what made the VM {name} (Proxmox does not show it now)" for name in lacking]
+        return members
+
+    def _unseen(self) -> list[NodeFacts]:
+        return [node for node in self._facts.nodes if node.vm is None and node.verdict is not Verdict.ABSENT]
+
+    def _unseen_vms(self) -> dict[str, Vm]:
+        """The VMs on nodes that are off, as the last backup has them, by system UUID."""
+        numbers = {node.config.number for node in self._unseen()}
+        with suppress(HomelabError):
+            if numbers and (last := self._series.last(self._context.clock.now())):
+                members = archive.read(last.path).manifest.members
+                return {one.system_uuid: one.vm for one in members if one.vm and one.vm.number in numbers}
+        return {}
+
+    def _measured(self, volumes: Sequence[Volume]) -> tuple[Volume, ...]:
+        """With what those in our VMs take up. Unattended runs show no sizes, and spare the disks that walk."""
+        used: dict[tuple[str, str], int] = {}
+        for node in () if self._context.config.request.is_unattended else self._facts.k3s.nodes:
+            paths = [one.path for one in volumes if one.node == node.name and one.path.startswith("/")]
+            if paths and node.system_uuid in self._vms:
+                with suppress(HomelabError):
+                    shown = Sudo(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
+                    rows = (line.partition("\t") for line in shown.splitlines())
+                    used |= {(node.name, path): int(size) for size, _, path in rows if size.isdecimal()}
+        return tuple(one._replace(used_bytes=used.get((one.node, one.path))) for one in volumes)
+
+
+def _vm(node: NodeFacts) -> Vm:
+    vm = node.found
+    values = {key: text for key, text in vm.config.values.items() if key != "cipassword"}
+    return Vm(node.config.number, vm.node, vm.vmid, values, vm.pool)
+
+
+def volumes_in(documents: Sequence[Document], nodes: Sequence[K3sNode]) -> list[Volume]:
+    """From the PersistentVolumes of Kubernetes. Raises Misunderstood."""
+    with understanding("the list of volumes"):
+        return [_volume(one, {node.name: node.labels for node in nodes}) for one in documents]
+
+
+def _volume(document: Document, labels: Mapping[str, Mapping[str, str]]) -> Volume:
+    spec = document["spec"]
+    claim = spec.get("claimRef")
+    return Volume(
+        name=str(document["metadata"]["name"]),
+        claim=f"{claim['namespace']}/{claim['name']}" if claim else "",
+        kind=next((kind for kind in SOURCES if kind in spec), "other"),
+        node=only_node_of(document, labels),
+        path=path_of(document),
+        size=str(spec.get("capacity", {}).get("storage", "")),
+    )
