@@ -42,7 +42,7 @@ def check_run_allowed(context: Context) -> None:
 
     In the last case the user can say on a terminal that the VMs are to be made anew.
     """
-    refusal = refusal_after_destroy(context)
+    refusal = refusal_of_runs(context)
     if refusal is None:
         return
     questions = Questions(context.report)
@@ -53,7 +53,7 @@ def check_run_allowed(context: Context) -> None:
     destroyed.forget(context.folder)
 
 
-def refusal_after_destroy(context: Context) -> Problem | None:
+def refusal_of_runs(context: Context) -> Problem | None:
     """Why runs do nothing since a `restore` or `destroy`; None if they work."""
     if is_being_destroyed(context.journal):
         cure = f"to go on with it: {command('destroy')}; to keep what is left: {command('destroy --keep-rest')}"

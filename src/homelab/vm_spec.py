@@ -6,7 +6,7 @@ import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from math import ceil
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from homelab import data_disk
 from homelab.errors import Misunderstood, NodeFailed
@@ -139,6 +139,14 @@ def vm_parameters(spec: VmSpec, guest: GuestConfig, image: ImageOnNode) -> dict[
         parameters["pool"] = carried.pool
     parameters |= {key: text for key, text in carried.kept.items() if _still_fits(key, spec.bridges, carried)}
     return parameters | networks(spec.bridges, carried)
+
+
+def with_keys_of(guest: GuestConfig, config: VmConfig) -> str:
+    """The `sshkeys` that let this machine in from the VM's next boot on; empty if it has one of its keys already."""
+    there = unquote(config.values.get("sshkeys", ""))
+    if any(word in there.split() for word in guest.public_keys.split() if word.startswith("AAAA")):
+        return ""
+    return quote(f"{there.strip()}\n{guest.public_keys.strip()}\n".lstrip(), safe="")
 
 
 def settings_of_new_system(spec: VmSpec, guest: GuestConfig, config: VmConfig) -> dict[str, str]:

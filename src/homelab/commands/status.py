@@ -41,7 +41,7 @@ from homelab.report import Report
 from homelab.settings import Config, DroppedNode, Role, Via, is_address
 from homelab.state.notes import disk_title, old_system_in, old_systems, rebuild_in, stamp
 from homelab.ubuntu.address import known_address
-from homelab.unfinished import refusal_after_destroy
+from homelab.unfinished import refusal_of_runs
 from homelab.vm_manager import old_disks
 from homelab.workers import Workers
 
@@ -58,7 +58,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
         at_risk = backup.warnings_of_place(opened, last.folder, vms) if last and last.file else ()
         begun = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
         plan = plan._replace(warnings=(*plan.warnings, *begun, *at_risk))
-        if refusal := refusal_after_destroy(opened):
+        if refusal := refusal_of_runs(opened):
             plan = plan._replace(warnings=(*plan.warnings, f"runs do nothing now: {refusal.why}; {refusal.cure}"))
     rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
     rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}

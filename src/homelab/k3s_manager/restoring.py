@@ -25,7 +25,9 @@ LOCK = "/run/homelab-restore.lock"
 """Held while k3s loads the snapshot, which goes on in the VM if homelab is killed."""
 NOT_RESTORED = re.compile(r"server|token(-file)?|cluster-(init|reset.*)|config")
 """Settings of the saved server that say where it joined, and where its settings were."""
-FATAL = re.compile(r"^panic: |level=fatal")
+RESET_DONE = "restart without --cluster-reset flag"
+"""Newer releases end with exit code 0 after a failure of etcd too."""
+FATAL = re.compile(r"^panic: |level=fatal|level=error.*Shutdown request")
 
 
 class Database(NamedTuple):
@@ -105,9 +107,9 @@ def _reset_etcd(shell: Shell, order: JoinOrder, snapshot: str) -> None:
     reset += ["--etcd-s3=false"] if order.shared_flags.get("etcd-s3") else []
     limited = ["flock", LOCK, "timeout", str(RESET_TIMEOUT_S), *reset]
     result = Sudo(shell).run(limited, timeout_s=RESET_TIMEOUT_S + STEP_TIMEOUT_S)
-    if result.exit_code == 0:
-        return
     said = without_tokens(install.without_stacks(result.stdout + result.stderr))
+    if result.exit_code == 0 and RESET_DONE in said:
+        return
     why = next(filter(FATAL.search, said.splitlines()), last_line(said))[-400:]
     if result.exit_code == TIMED_OUT:
         why = f"it has not ended within {RESET_TIMEOUT_S // 60} minutes; its last words: {why}"

@@ -33,7 +33,7 @@ from homelab.state.journal import is_being_destroyed
 from homelab.state.known import ClusterMemory
 from homelab.state.notes import stamp
 from homelab.state.restoring import Progress
-from homelab.unfinished import refusal_after_destroy
+from homelab.unfinished import refusal_of_runs
 
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "interrupted", GO_ON))
 
@@ -82,11 +82,13 @@ def _restore(context: Context, settings: Config, backup: Backup, given: argparse
     progress = Progress(context.journal, archive.database_sha256(given.file))
     is_running = progress.server_address != ""
     if is_being_destroyed(context.journal) or (is_running and not progress.is_begun):
-        return report.refuse_to_start(list(filter(None, [refusal_after_destroy(replace(context, config=settings))])))
+        return report.refuse_to_start(list(filter(None, [refusal_of_runs(replace(context, config=settings))])))
     if is_running and given.dry_run:
         report.say(f"The cluster runs at {progress.server_address}; the other VMs would join it.")
         return ExitCode.OK
     if not is_running:
+        if restoring.unfinished_file(context.journal):
+            run.settle_earlier_runs(context)  # Proxmox may still be making or starting a VM
         survey = take_survey(context, backup, progress)
         if problems := obstacles(survey, settings) or (
             () if progress.is_begun else tuple(_unmakeable(context, survey))

@@ -128,14 +128,21 @@ def _without_first_server(survey: Survey) -> Iterator[Problem]:
 
 def _other_address(survey: Survey, place: Place) -> Problem | None:
     """That the server would not have its old address, without which k3s never finishes loading a snapshot."""
-    saved, vm = place.member.vm if place.member else None, place.facts.vm
-    before = saved.values.get("ipconfig0", "") if saved else ""
-    then = static_address(before)
+    vm, then = place.facts.vm, static_address(_old_ip_config(place))
     now = own_address(place.config, vm.config) if vm else static_address(place.config.ip_config)
-    if not survey.backup.manifest.has_etcd or now == then or now == old_address(place):
+    if not survey.backup.manifest.has_etcd or now in (then, old_address(place)):
         return None
-    setting = before if then else f"ip={old_address(place)}/PREFIX,gw=ROUTER"
-    cure = f"set {place.config.key('CLOUD_IP_CONFIG')}={setting}"
-    cure += f", and on {vm.node}: qm set {vm.vmid} --ipconfig0 {setting}" if vm else ""
     why = f"k3s loads the snapshot only at {old_address(place)}, and the VM would have {now or 'one from DHCP'}"
-    return Problem(f"{place.name} needs its old address", why, f"{cure}; {AGAIN}")
+    return Problem(f"{place.name} needs its old address", why, f"{setting_address(place, vm)}; {AGAIN}")
+
+
+def _old_ip_config(place: Place) -> str:
+    return place.member.vm.values.get("ipconfig0", "") if place.member and place.member.vm else ""
+
+
+def setting_address(place: Place, vm: VmFacts | None) -> str:
+    """How to give the VM its old address as a static one."""
+    before = _old_ip_config(place)
+    setting = before if static_address(before) else f"ip={old_address(place)}/PREFIX,gw=ROUTER"
+    in_vm = f" and on {vm.node}: qm set {vm.vmid} --ipconfig0 {setting}" if vm else ""
+    return f"set {place.config.key('CLOUD_IP_CONFIG')}={setting}{in_vm}"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from homelab import main
 from homelab.backup import archive
 from homelab.backup.contents import Member, ServerFiles
-from homelab.commands.restore.obstacles import AGAIN, first_server, old_address
+from homelab.commands.restore.obstacles import AGAIN, first_server, old_address, setting_address
 from homelab.commands.restore.survey import Place, Survey
 from homelab.commands.restore.texts import volumes_on
 from homelab.context import Context
@@ -23,8 +23,19 @@ from homelab.k3s_manager.mounting import mount_data
 from homelab.k3s_manager.readiness import Awaited, wait_until_member
 from homelab.k3s_manager.server import K3sServer
 from homelab.k3s_manager.vm_notes import note_member
-from homelab.model import TAG_SERVER, CarriedOver, K3sNode, KnownCluster, Outcome, Status, VmFacts
-from homelab.program import command
+from homelab.model import (
+    TAG_SERVER,
+    Action,
+    CarriedOver,
+    K3sFacts,
+    K3sNode,
+    KnownCluster,
+    NodePlan,
+    Outcome,
+    Plan,
+    Status,
+    VmFacts,
+)
 from homelab.proxmox.reads import LIST_INTERFACES, interfaces_in
 from homelab.remote.ssh import Shell
 from homelab.settings import Role, Secret
@@ -36,7 +47,7 @@ from homelab.ubuntu.address import net0_mac
 from homelab.ubuntu.cloud_init import wait_for_cloud_init
 from homelab.ubuntu.login import Guests
 from homelab.vm_manager.rebuild import settle_restored
-from homelab.vm_spec import taken_over
+from homelab.vm_spec import taken_over, with_keys_of
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
@@ -63,6 +74,8 @@ class Procedure:
     def make_vms(self) -> dict[str, VmFacts]:
         """Have an ordinary run make the VMs that are gone. Returns all VMs by node; raises NodeFailed if one lacks."""
         context, places = self._context, self._survey.places
+        kept = tuple(NodePlan(place.facts, Action.KEEP, place.facts.reason) for place in places)
+        context.report.note_plan(Plan(kept, K3sFacts(is_wanted=False)))
         for place in (one for one in places if one.facts.vm is None):
             self._progress.note(Step.MAKING, place.name)
             if place.member and (carried := _as_it_was(place.member)):
@@ -88,6 +101,7 @@ class Procedure:
             context.journal.interruption.check()
             with context.report.at_work(place.config.name):
                 vm = vms[place.config.name] = self._start(place, vms[place.config.name])
+                context.report.add_running(place.config.name, vm.vmid)
                 state = self._progress.state_of(place.name, vm.config)
                 if state is None or (state is Step.LOADED and place is not first):
                     self._prepare(place, vm)
@@ -116,6 +130,8 @@ class Procedure:
             return vm
         self._say(f"{place.name}: starting the VM")
         vm = settle_restored(pve, vm)
+        if keys := with_keys_of(self._context.config.guest, vm.config):  # it may know only a computer that is lost
+            pve.set_vm(vm.node, vm.vmid, {"sshkeys": keys}, digest=vm.config.digest)
         pve.start_vm(vm.node, vm.vmid, timeout_s=self._context.config.guest.start_timeout_s)
         return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
@@ -159,8 +175,15 @@ class Procedure:
         boot_id = shell.run(["cat", BOOT_ID]).stdout.strip()
         since = install.restart_service(shell, "k3s")
 
+        @cache
+        def forget_password() -> None:
+            """That of the old machine, once k3s answers: it stores the present one."""
+            server.delete_password(name)
+
         def look() -> K3sNode | None:
-            return next((one for one in server.nodes() if one.name == name and one.boot_id == boot_id), None)
+            nodes = server.nodes()
+            forget_password()
+            return next((one for one in nodes if one.name == name and one.boot_id == boot_id), None)
 
         self._say(f"{name}: waiting until its Node is Ready")
         log = partial(install.service_log, shell, "k3s", since)
@@ -169,7 +192,6 @@ class Procedure:
         if self._manifest.cluster_uid not in ("", server.uid()):
             cure = f"{shell.login} 'sudo journalctl -u k3s' may say why; else the same command with an older backup"
             raise NodeFailed(f"{name} does not run the cluster of the backup", "k3s has begun an empty one", cure)
-        server.delete_password(name)  # that of the old machine; k3s stores the present one
         return server
 
     def _take_out_others(self, server: K3sServer, first: Place, vms: dict[str, VmFacts]) -> None:
@@ -222,7 +244,6 @@ def _check_address(place: Place, vm: VmFacts, shell: Shell) -> None:
         raise NodeFailed(
             f"{place.name} needs its old address",
             f"k3s loads the snapshot only at {address}, and the VM has got {shell.machine.host}",
-            f"reserve {address} for {net0_mac(vm.config)} in your router, and on {vm.node}: qm reboot {vm.vmid}; or "
-            f"set {place.config.key('CLOUD_IP_CONFIG')} to that address, and: "
-            f"{command('delete-vm', place.name)}; {AGAIN}",
+            f"reserve {address} for {net0_mac(vm.config)} in your router, or {setting_address(place, vm)}; then on "
+            f"{vm.node}: qm shutdown {vm.vmid}; {AGAIN}",
         )

@@ -9,6 +9,7 @@ from homelab.backup.contents import Volume
 from homelab.commands.restore.obstacles import first_server
 from homelab.commands.restore.survey import Place, Survey
 from homelab.errors import Problem
+from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.program import command
 from homelab.state.notes import stamp
 
@@ -34,10 +35,9 @@ def _origin(survey: Survey, place: Place) -> str:
     vm, saved = place.facts.vm, place.member.vm if place.member else None
     if vm is None or (place.is_to_be_made and place.is_taken):
         return f"is made on {place.config.name}{', with its old MAC address' if saved else ''}"
-    if saved and vm.config.macs.get("net0") != saved.config.macs.get("net0"):
-        return (
-            f"is used as it is, without its old MAC address (to have that, first: {command('delete-vm', place.name)})"
-        )
+    if place.is_to_be_made and saved and vm.config.macs != saved.config.macs:  # a run has made it meanwhile
+        delete = f"on {vm.node}: qm stop {vm.vmid}; qm destroy {vm.vmid}"
+        return f"is new, with another MAC address (to have it made with the old one, first {delete})"
     return "keeps its disks, with its old database moved aside" if survey.is_old_server(place) else "keeps its disks"
 
 
@@ -54,7 +54,7 @@ def _fate(survey: Survey, name: str) -> str:
         return f"is left as it is, and comes back by itself; if it is gone for good: kubectl delete node {name}"
     text = "is taken out of the cluster"
     if any(server.name == name for server in survey.servers):
-        text += ", and must not start k3s with its old database"
+        text += f"; before k3s ever starts there, move {DATA_FOLDER}/server/db aside and set server: in its config.yaml"
     if volumes := volumes_on(survey, name):
         text += f"; the pods of {_claims(volumes)} wait for a Node of that name, and would start empty on a new one"
     return text
