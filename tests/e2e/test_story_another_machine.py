@@ -33,6 +33,7 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
         assert run.exit_code == 0, run.text
         return run
 
+    said = {}
     for line in re.findall(r"^\w.*", BLOCK.search(RUNBOOK)[1], re.MULTILINE):
         program, *words = shlex.split(line.replace("192.168.4.11", lab.network.node(1)), comments=True)
         if program == "ssh-copy-id":  # it asks for a password, and the lab has none
@@ -44,10 +45,13 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
             for number, vmid in enumerate(VMIDS.values(), start=1):
                 in_shell(line.replace("192.168.4.11", lab.network.node(number)).replace(" 100 ", f" {vmid} "))
         elif program == "homelab":
-            at_terminal(*words, typed="y\n" * 3 if words == ["trust"] else "y\n" + "\n" * 3)
+            said[words[0]] = at_terminal(*words, typed={"init": "\ny\n\n", "trust": "y\n" * 3}.get(words[0], "")).text
         else:
             in_shell(line)
 
+    assert "qm guest exec 100 --pass-stdin 1" in said["init"]
+    assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
+    assert "~/.kube/config leads there too" in said["kubeconfig"]
     assert " --cron # homelab schedule" in (homelab.home / "crontab").read_text()
     well = homelab.without_file(environment, "--cron")
     assert (well.exit_code, well.text, uuids(lab)) == (0, "", systems)

@@ -153,7 +153,7 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
         nodes = inventory.nodes()
         ip_configs = inventory.ip_configs(nodes)
         found = "" if environment.get(SERVERS) else inventory.servers_of_homelab()
-        servers = inventory.servers(nodes, environment.get(SERVERS) or found)
+        servers = inventory.servers(nodes, environment.get(SERVERS, ""), found)
         blocks = [
             connection_block(environment),
             servers_block(servers),

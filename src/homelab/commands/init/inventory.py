@@ -18,6 +18,7 @@ from homelab.errors import HomelabError, NodeFailed
 from homelab.model import TAG_SERVER, Member, VmRow
 from homelab.preflight.addresses import Guest, all_guests, holder_of, neighbours
 from homelab.program import command
+from homelab.remote.host_keys import KeyRefused
 from homelab.remote.ssh import Shells
 from homelab.settings import Config, is_address
 from homelab.ubuntu.address import known_address
@@ -166,8 +167,8 @@ class Inventory:
 
     # --- the k3s cluster -------------------------------------------------------------------------------------
 
-    def servers(self, nodes: Sequence[FoundNode], default: str) -> str:
-        """Ask for K3S_EXISTING_NODE_IP; empty for a new cluster.
+    def servers(self, nodes: Sequence[FoundNode], given: str, own: str) -> str:
+        """Ask for K3S_EXISTING_NODE_IP; empty for a new cluster. The default is `given`, else homelab's `own`.
 
         A server that refuses the SSH login must be entered a second time to confirm it.
         """
@@ -185,8 +186,9 @@ class Inventory:
         question = f'Address of a server of your cluster, or "{NEW}"'
         failed = ""
         while True:
-            servers = self.prompts.ask(question, default or NEW, parsed)
-            if servers in ("", failed) or self.prompts.takes_defaults or self._can_log_in(servers.partition(",")[0]):
+            servers = self.prompts.ask(question, given or own or NEW, parsed)
+            first = servers.partition(",")[0]
+            if servers in ("", failed) or self.prompts.takes_defaults or self._is_usable(first, is_own=servers == own):
                 return servers
             failed = servers
             self.prompts.say("  To use that address anyway, enter it again.")
@@ -207,12 +209,17 @@ class Inventory:
                 return known_address(pve, row.node, row.vmid, config)
         return ""
 
-    def _can_log_in(self, server: str) -> bool:
-        """Try an SSH login to this k3s server, which asks about an unknown host key; prints the error if it fails."""
+    def _is_usable(self, server: str, *, is_own: bool) -> bool:
+        """Try an SSH login to this k3s server, which asks about an unknown host key; prints the error if it fails.
+
+        A VM of homelab is the right one even if it lacks this machine's key: doctor names the command that adds it.
+        """
         ssh, user = self.general.ssh, self.general.guest.user
         try:
             self.shells.server(server, ssh.guest_port, user).connect()
         except HomelabError as error:
+            if is_own and isinstance(error, KeyRefused):
+                return True
             self.prompts.show_error(error)
             return False
         return True
