@@ -82,7 +82,10 @@ def test_first_screen_of_the_readme_leads_from_proxmox_alone_to_the_address_of_a
     if shutil.which("kubectl", path="/usr/bin:/bin"):
         addresses = re.findall(r"^k3s-vm-pve\d +Ready .*? (127\S+)", done.stdout, re.MULTILINE)
         assert len(addresses) == 3
-        assert f'"hello" successfully rolled out\nhttp://{min(addresses)}:8080\n' in done.stdout
+        assert (
+            f'"hello" successfully rolled out\nservice/hello condition met\nhttp://{min(addresses)}:8080\n'
+            in done.stdout
+        )
         assert done.stderr.endswith("No resources found in default namespace.\n")
 
 

@@ -47,7 +47,7 @@ def test_load_balancer_gets_the_nodes_addresses_unless_traefik_or_another_one_ha
         exposed = kubectl(f"expose deployment web --name={name} --type=LoadBalancer --port={port}")
         assert exposed == f"service/{name} exposed\n"
     kubectl("expose deployment web --name=d --port=9090")
-    lab.wait_until(lambda: pods(lab))
+    lab.wait_until(lambda: "ingress" in lab.shell("k3s-server", "kubectl get service a -o json"))
 
     titles, *rows = map(str.split, kubectl("get services").splitlines())
 

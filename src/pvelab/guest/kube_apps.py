@@ -21,6 +21,8 @@ TRAEFIK_PORTS = frozenset({80, 443})
 """Held on every node by the pods of Traefik's own Service."""
 PULL_S = 10.0
 """How long a node takes to fetch an image and start its container."""
+BALANCE_S = 20.0
+"""How long a Service has no addresses: ServiceLB starts pods for it, which can take longer than the app's."""
 _PERIOD_S = 1.0
 _FIRST_NODE_PORT = 30000
 
@@ -66,7 +68,7 @@ class _Controller:
         self._cluster, self._kind, self._metadata, self._status_of = cluster, kind, made["metadata"], status_of
         self._is_due = True
         cluster.store.listeners.append(self._note)
-        cluster.timer.after(PULL_S if kind.plural == "deployments" else _PERIOD_S, self._work)
+        cluster.timer.after(PULL_S if kind.plural == "deployments" else BALANCE_S, self._work)
 
     def _note(self, _event: str, _plural: str, _document: Document) -> None:
         if not self._is_due:
