@@ -142,6 +142,14 @@ def file_paths(text: str) -> tuple[Path, ...]:
     return tuple(file_path(part) for part in text.split(":") if part)
 
 
+def is_missing(text: str, *, may_be_new: bool) -> bool:
+    """Does this machine lack the file that a value names; for one that may be new, the folder for it?"""
+    try:
+        return not any(path.parent.is_dir() if may_be_new else path.is_file() for path in file_paths(text))
+    except (BadValue, OSError):
+        return True
+
+
 def token_file(text: str) -> ApiToken:
     """Read the API token from a file that contains nothing else."""
     wanted = "the path of a file that holds user@realm!tokenid=secret and nothing else"

@@ -1,4 +1,4 @@
-"""Changes an existing `.env`: one key, or lines at its end. The rest of it is unchanged, and a backup is kept."""
+"""Changes an existing `.env`: one key, lines at its end, or all of it. A backup is kept."""
 
 from __future__ import annotations
 
@@ -62,6 +62,11 @@ def append(path: Path, lines: Sequence[str], backup_suffix: str) -> Path:
     """Add the lines at the end of the file; returns the path of the backup. Raises OSError as set_key does."""
     old = path.read_bytes()
     return _write(path, old, with_lines(old, lines), backup_suffix)
+
+
+def rewrite(path: Path, text: str, backup_suffix: str) -> Path:
+    """Give the file another text; returns the path of the backup. Raises OSError as set_key does."""
+    return _write(path, path.read_bytes(), text.encode("utf-8", "surrogateescape"), backup_suffix)
 
 
 def _write(path: Path, old: bytes, new: bytes, backup_suffix: str) -> Path:

@@ -173,7 +173,9 @@ class Guests:
 
         `addresses` are those of its Node, needed if this run has not logged in: an earlier one was interrupted then.
         """
-        shell, key = self._shells.get(notes.system_id(vm.config)), self.keys.recall(notes.system_id(vm.config))
+        system = notes.system_id(vm.config)
+        shell = self._shells.get(system)
+        key = self.keys.recall(system) or (notes.host_key_in(vm.config.notes, system) if shell else "")
         if not key:
             return
         for host in [shell.machine.host] if shell else addresses:
@@ -436,15 +438,19 @@ def _unchecked(pve: Proxmox, vm: VmFacts, why: str) -> NodeFailed:
     )
 
 
+def key_adding(pve: Proxmox, node: str, vmid: int, user: str, public_key: str) -> str:
+    """The command line by which the guest agent lets a key log in; `public_key` is its file, quoted for a shell."""
+    home = "/root" if user == "root" else f"/home/{user}"
+    return f"{pve.login(node)} qm guest exec {vmid} --pass-stdin 1 -- tee -a {home}/.ssh/authorized_keys < {public_key}"
+
+
 def command_to_add_key(pve: Proxmox, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:
     """The command that adds this machine's SSH key to those that a VM accepts.
 
     A cloud image has no password, so that ssh-copy-id cannot help; the guest agent can. The VM may have been made with
     another user, or by hand.
     """
-    home = "/root" if refused.user == "root" else f"/home/{refused.user}"
-    add = f"qm guest exec {vmid} --pass-stdin 1 -- tee -a {home}/.ssh/authorized_keys"
-    command = f"{pve.login(node)} {add} < {refused.public_key or NEW_KEY}"
+    command = key_adding(pve, node, vmid, refused.user, refused.public_key or NEW_KEY)
     if not refused.public_key:
         command = f"if you have no key yet: ssh-keygen -t ed25519; then {command}"
     user = config.values.get("ciuser", "")

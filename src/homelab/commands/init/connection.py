@@ -47,13 +47,17 @@ class FirstNode(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Finds the first node and connects to it. `config` has the ports, keys and users of the environment."""
+    """Finds the first node and connects to it. `config` has the ports, keys and users of the environment.
+
+    `again` is how messages tell the user to repeat the command.
+    """
 
     prompts: Prompts
     config: Config
     shells: Shells
     identities: Identities
     clock: Clock
+    again: str = "run init again"
 
     def first_node(self, given: str) -> FirstNode:
         """Connect to the `given` address, or ask for one if that is empty or fails."""
@@ -92,7 +96,7 @@ class Connection:
                 return self._by_ssh(host, shell)
             except UnknownHostKey as unknown:
                 cure = (
-                    f"log in once by hand, and compare the key that it shows: {shell.login}; then run init again; or "
+                    f"log in once by hand, and compare the key that it shows: {shell.login}; then {self.again}; or "
                     "set SSH_KNOWN_HOSTS to a known_hosts file that has it"
                 )
                 raise UnknownHostKey(unknown.what, unknown.why, cure) from None
@@ -114,6 +118,30 @@ class Connection:
             why = "it has no command pvesh"
             raise NodeFailed(f"{shell.where} is no Proxmox node", why, "Give the address of one") from refused
         return self._first_node(host, status, root)
+
+    def confirm_host_key(self, host: str) -> None:
+        """Log in to a further node, which asks about an unknown or changed host key. Raises one that is not trusted."""
+        shell = self.shells.node(host, self.config.ssh_port)
+        try:
+            shell.connect()
+        except ChangedIdentity:
+            if not self._accepts_new_key(shell):
+                raise
+        except UnknownHostKey:
+            raise
+        except Unreachable as error:
+            self.prompts.show_error(error)
+
+    def accepts(self, token: ApiToken, first: FirstNode) -> bool:
+        """Does that node know the token? One of the same name proves nothing. Raises HomelabError if it cannot say."""
+        name, port = host_and_port(first.host)
+        try:
+            self._api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
+        except Refused as refused:
+            if refused.status != UNAUTHORIZED:
+                raise
+            return False
+        return True
 
     def _accepts_new_key(self, shell: Shell) -> bool:
         """Ask whether a changed host key is right, as after a new installation, and if so remember it."""
@@ -166,15 +194,18 @@ class Connection:
                     raise
                 self.prompts.say(f"  Proxmox does not know {token.user}!{token.token_id} with that secret.")
 
-    def _with_token(self, host: str, name: str, port: int, token: ApiToken) -> FirstNode:
+    def _api(self, name: str, port: int, token: ApiToken, root: Ssh | None = None) -> Api:
         ca_bundle = self.config.api.ca_bundle
         known = self.identities.certificate(name, port, is_confirmed=ca_bundle is not None)
-        verifier = None if ca_bundle else Verifier(self.identities, None)
-        api = Api(ApiAddress(name, port, TlsTrust(ca_bundle, None, known)), token, self.clock, verifier)
+        verifier = None if ca_bundle else Verifier(self.identities, root)
+        return Api(ApiAddress(name, port, TlsTrust(ca_bundle, None, known)), token, self.clock, verifier)
+
+    def _with_token(self, host: str, name: str, port: int, token: ApiToken) -> FirstNode:
+        api = self._api(name, port, token)
         try:
             status = answers.cluster_status(api.call("GET", "/cluster/status"))
         except UnknownCertificate as unknown:
-            cure = "compare it on the node's console, then run init again; or set PROXMOX_CA_BUNDLE to a copy of the "
+            cure = f"compare it on the node's console, then {self.again}; or set PROXMOX_CA_BUNDLE to a copy of the "
             cure += "cluster's /etc/pve/pve-root-ca.pem"
             raise UnknownCertificate(unknown.what, unknown.why, cure, shown=unknown.shown) from None
         return self._first_node(host, status, api)

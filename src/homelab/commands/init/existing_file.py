@@ -92,7 +92,7 @@ def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock
     with context.shells_for(file.config, identities) as shells:
         search = partial(find_nodes, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities)
         if lost := lost_token.find(file.config, lambda: search(file.config, via=Via.SSH)):
-            lost_token.make_again(lost, prompts, _backup_suffix(clock))
+            lost_token.make_again(lost, prompts, backup_suffix(clock))
             file = replace(file, config=config.load(file.path, file.via))
         found = search(file.config, via=file.via)
         if found.status is None or not found.links:
@@ -107,7 +107,7 @@ def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock
     return [block[0].value for block in blocks]
 
 
-def _backup_suffix(clock: Clock) -> str:
+def backup_suffix(clock: Clock) -> str:
     return stamp(clock.now()).replace(":", "-")
 
 
@@ -246,7 +246,7 @@ def _show_and_write(file: ExistingFile, blocks: Sequence[Block], given: str, pro
     if not prompts.ask("Add these lines?", "yes", yes_or_no):
         raise NotWanted("nothing was written")
     try:
-        backup = saving.append(path, lines, _backup_suffix(clock))
+        backup = saving.append(path, lines, backup_suffix(clock))
     except OSError as error:
         cure = "add the lines above by hand, or correct the file's permissions and run init again"
         raise HomelabError(f"{file.place} cannot be written", error.strerror or str(error), cure) from error

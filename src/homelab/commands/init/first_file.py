@@ -12,6 +12,7 @@ from homelab.cli import CREATE_CLUSTER
 from homelab.clock import Interruption
 from homelab.commands.init.prompts import NotWanted, Prompts, yes_or_no
 from homelab.commands.init.proposal import Block, Setting, env_text, token_block
+from homelab.config import saving
 from homelab.errors import HomelabError, Refused
 from homelab.program import command
 from homelab.proxmox import new_token
@@ -63,13 +64,19 @@ REDACTED = Secret("***")
 
 @dataclass(frozen=True, slots=True)
 class FirstFile:
-    """The content of the file except for the API token. `only_in_environment` are keys that are not in it."""
+    """The content of the file except for the API token. `only_in_environment` are keys that are not in it.
+
+    `secrets` are written and not shown. With a `backup_suffix` it replaces a file, of which a copy is kept.
+    """
 
     prompts: Prompts
     path: Path
     day: str
     blocks: Sequence[Block]
     only_in_environment: Sequence[str]
+    written_by: str = "init"
+    secrets: Block = ()
+    backup_suffix: str = ""
 
     def confirm_and_write(self, token: ApiToken | None) -> None:
         """Write the file with the user's own token, or without one. Raises HomelabError if it is not written."""
@@ -110,23 +117,31 @@ class FirstFile:
         """Show the file. Raises NotWanted unless the user agrees to it."""
         say = self.prompts.say
         say(f"\n{self.path} will be:\n")
-        for line in self._text(token, reason).splitlines():
+        for line in self._text(
+            token, reason, [one._replace(value=REDACTED.reveal()) for one in self.secrets]
+        ).splitlines():
             say(f"  {line}".rstrip())
         say()
         if self.only_in_environment:
             say(f"Not in the file, since it is set in your environment: {', '.join(self.only_in_environment)}.")
             say("Later commands need it there, too.\n")
+        if self.backup_suffix:
+            say("It replaces the file that is there, of which a copy is kept beside it.")
         if not self.prompts.ask("Write it?", "yes", yes_or_no):
             raise NotWanted("nothing was written")
 
-    def _text(self, token: ApiToken | None, reason: str) -> str:
-        return env_text([token_block(token, reason) if token else [], *self.blocks], self.day)
+    def _text(self, token: ApiToken | None, reason: str, secrets: Block) -> str:
+        return env_text([token_block(token, reason) if token else [], secrets, *self.blocks], self.day, self.written_by)
 
     def _write(self, token: ApiToken | None, reason: str) -> None:
+        text = self._text(token, reason, self.secrets)
         try:
-            private_files.write_new(self.path, self._text(token, reason))
+            if self.backup_suffix:
+                saving.rewrite(self.path, text, self.backup_suffix)
+            else:
+                private_files.write_new(self.path, text)
         except OSError as error:
-            cure = f"have another one written: {command('--env FILE init')}"
+            cure = f"have another one written: {command('--env FILE', self.written_by)}"
             raise HomelabError(f"{self.path} cannot be written", error.strerror or str(error), cure) from error
 
     def _remove_token(self, root: Root, name: str) -> None:

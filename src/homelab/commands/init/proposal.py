@@ -208,9 +208,9 @@ def node_block(number: int, node: FoundNode, ip_config: str, wanted_disk_bytes: 
     return settings
 
 
-def env_text(blocks: Iterable[Block], day: str) -> str:
+def env_text(blocks: Iterable[Block], day: str, written_by: str = "init") -> str:
     """The text of the whole file; `day` is the date in its first line."""
-    first = f"# Written by homelab init on {day}. Every other setting: {as_called()} init --example"
+    first = f"# Written by homelab {written_by} on {day}. Every other setting: {as_called()} init --example"
     return "\n".join([first, *(line for block in filter(None, blocks) for line in ("", *env_lines(block))), ""])
 
 

@@ -7,13 +7,13 @@ import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from homelab import cli, config, context
+from homelab import cli, context
 from homelab import main as run
 from homelab.backup import archive
 from homelab.backup.contents import Backup
 from homelab.clock import Clock, SystemClock, ended_like_ctrl_c
 from homelab.commands import create_cluster, kubeconfig
-from homelab.commands.restore import texts
+from homelab.commands.restore import from_proxmox, new_proxmox, texts
 from homelab.commands.restore.obstacles import NOT_RESTORED, obstacles
 from homelab.commands.restore.procedure import Procedure, with_vms_to_make
 from homelab.commands.restore.survey import Survey, take_survey
@@ -51,7 +51,7 @@ def main(
     def work(given: argparse.Namespace, report: Report) -> int:
         via, backup = Via(given.via), archive.read(given.file)
         with ended_like_ctrl_c():
-            settings = config.load(given.env, via)
+            settings = new_proxmox.settings_for(backup, given, report, clock)
             with context.opened(_for_restore(settings, backup), via, report, clock, is_dry_run=given.dry_run) as opened:
                 return _restore(opened, settings, backup, given, ask)
 
@@ -94,6 +94,8 @@ def _restore(context: Context, settings: Config, backup: Backup, given: argparse
             () if progress.is_begun else tuple(_unmakeable(context, survey))
         ):
             return report.refuse_to_start(problems)
+        if not progress.is_begun:
+            from_proxmox.offer(context, survey)
         for line in texts.of_plan(survey):
             report.say(line)
         if settings.k3s.version not in (None, backup.manifest.k3s_release):
@@ -208,6 +210,7 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab restore") -
         "the same command goes on.",
     )
     parser.add_argument("file", type=cli.path, metavar="FILE", help="a file that the command backup has made")
+    new_proxmox.add_arguments(parser)
     parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
     parser.add_argument("--yes", action="store_true", help="do not ask")
     off = "this k3s server, which is no VM here, is off and stays so; repeatable"

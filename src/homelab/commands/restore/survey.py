@@ -106,7 +106,7 @@ def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
     names = {one.system_uuid: one.name for one in members.values()} | {one.uuid: one.name for one in servers}
     strays = {names[vm.config.uuid]: vm for vm in _other_vms(context, inventory, places, names)}
     taken = {place.name for place in places if place.is_taken}
-    return Survey(backup, known, places, servers, strays, _answering([one for one in servers if one.name not in taken]))
+    return Survey(backup, known, places, servers, strays, answering([one for one in servers if one.name not in taken]))
 
 
 def _is_taken(facts: NodeFacts, progress: Progress) -> bool:
@@ -131,7 +131,7 @@ def _other_vms(
                 yield VmFacts(row.node, row.vmid, pve.vm_status(row.node, row.vmid), pve.vm_config(row.node, row.vmid))
 
 
-def _answering(servers: Sequence[KnownServer]) -> dict[str, str]:
+def answering(servers: Sequence[KnownServer]) -> dict[str, str]:
     names = {address: server.name for server in servers for address in server.addresses if is_address(address)}
     probes = Probes()
     probes.start((address, K3S_PORT) for address in names)
