@@ -85,6 +85,24 @@ async def restarted_by_itself(bench: Bench) -> Machines:
     return machines
 
 
+def wiped(*, has_token: bool = True) -> Stage:
+    """A server of which a snapshot and the token are left."""
+
+    async def stage(bench: Bench) -> Machines:
+        server, data = await server_up(bench), "/var/lib/rancher/k3s/server"
+        await output(server, f"k3s etcd-snapshot save; cp {data}/token /root/token; systemctl stop k3s")
+        name = (await output(server, f"ls {data}/db/snapshots")).strip()
+        snapshot = server.files.read(f"{data}/db/snapshots/{name}")
+        server.files.write("/root/saved", snapshot)
+        server.files.write("/root/cut", snapshot[:-100])
+        await output(server, f"rm -rf {data}")
+        if has_token:
+            await output(server, f"mkdir -p {data}; cp /root/token {data}/token")
+        return {"server": server}
+
+    return stage
+
+
 ONE, ALL = one_server, three_machines
 WITHOUT_PASSWORD = "rm /etc/rancher/node/password"
 PLAYED: Mapping[str, Stage] = {
@@ -115,6 +133,10 @@ PLAYED: Mapping[str, Stage] = {
     "k3s.no_quorum.db_info": after("systemctl stop k3s"),
     "k3s.no_quorum.log": after("systemctl stop k3s", on="joined-server"),
     "k3s.reset.running": ALL,
+    "k3s.restore.no_token": wiped(has_token=False),
+    "k3s.restore.no_file": wiped(),
+    "k3s.restore.cut_off": wiped(),
+    "k3s.restore.wrong_token": wiped(),
     "k3s.rebuilt.agent": after(f"{WITHOUT_PASSWORD}; systemctl restart --no-block k3s-agent", on="agent"),
     "k3s.rebuilt.agent_password": after("systemctl restart --no-block k3s-agent", on="agent"),
     "k3s.starting.apiserver": after("systemctl restart --no-block k3s", seconds=6),
@@ -154,7 +176,7 @@ def test_recorded_case_of_k3s(name: str, tmp_path: Path) -> None:
         out, err = (text.decode().replace("\r\n", "\n") for text in (ran.out, ran.err))
         expected = in_the_lab(case.out, names), in_the_lab(case.err, names)
         assert ran.exit_code == case.exit_code, (out, err)
-        if "journalctl" in case.argv or case.err.startswith(("time=", "{")):
+        if "journalctl" in case.argv or case.err.startswith(("time=", "{", "panic: ")):
             assert not missing_lines(expected[0], out) + missing_lines(expected[1], err)
             return
         if "-sik" in case.argv:  # what the headers say, in any order
