@@ -88,7 +88,9 @@ class Home:
         for line in lines:
             host, words, key = re.fullmatch(r"ssh .*?root@(\S+) (.*?)(?: < ~(\S+))?", line).groups()
             given = f"echo {Path(self.environment['HOME'] + key).read_text().strip()} | " if key else ""
-            self.lab.shell(nodes[host], f"{given}{words}; " + ("sleep 60" if "qm start" in words else "true"))
+            self.lab.shell(nodes[host], f"{given}{words}")
+            for _ in range(60 if "qm start" in words else 0):
+                self.lab.shell(nodes[host], "sleep 1")
 
     def tokens(self):
         listed = self.lab.shell(self.lab.spec.nodes[0].name, "pveum user token list root@pam --output-format json")
@@ -100,7 +102,7 @@ class Home:
         }
         assert set(k3s(self.lab)["nodes"]) == set(names) and k3s(self.lab)["nodes"][FIRST]["uid"] == self.uid
         writes = len(self.lab.writes)
-        self.succeeds()
+        assert "warning" not in self.succeeds().text
         assert self.lab.writes[writes:] == []
 
 
@@ -236,9 +238,10 @@ class TestOneVm:
         assert offer.out.index("That is everything") < offer.out.index("comes back"), offer.text
         home.paste(offered(offer))
 
-        home.succeeds(*re.search(r"^  \w.*home\.env (.*)", offer.out, re.MULTILINE)[1].split(), typed="y\n")
+        home.succeeds(*re.search(r"^  (?!ssh)\w.*home\.env (.*)", offer.out, re.MULTILINE)[1].split(), typed="y\n")
         assert lab.shell(FIRST, f"cat {VOLUME}/file") == "precious\n"
         home.assert_is_back(FIRST)
+        home.save()  # which has to log in to the VM
 
     def test_backup_without_the_data_disk_is_not_offered(self, lab, homelab):
         home = Home(lab, homelab)
