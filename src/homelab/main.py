@@ -160,6 +160,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, rep
         return None
     report.add_running(node.name, vm.vmid)
     try:
+        report.add(k3s.belongings(node, vm))
         if before.is_wanted:
             joined = k3s.keep_member(node, vm, before)  # a healthy VM is not even logged in to
             if not joined:

@@ -24,8 +24,8 @@ class Work(Enum):
 class Step(NamedTuple):
     """What renewal does with the VM of one node.
 
-    `node` is what `--replace` would do with it. `why` and `cure` say why it gets no fresh system, and what to do about
-    it. `moves_data`: its k3s data gets a disk of its own first.
+    `node` is what `--replace` would do with it. `why` and `cure` say why it gets no fresh system, or what that will
+    lack, and what to do about it. `moves_data`: its k3s data gets a disk of its own first.
     """
 
     node: NodePlan

@@ -65,7 +65,45 @@ RequiresMountsFor={" ".join((DATA, *FOLDERS))}
 [Service]
 ExecStartPre=/bin/sh {FOLDER}/before-k3s.sh
 """
+COPY = f"{DATA}/belongings"
+SAME_SYSTEM = f"cmp -s {FOLDER}/system-id {DATA}/system-id"
+SAVE = f"flock /run/homelab-belongings.lock sh {FOLDER}/save-belongings.sh"
+SAVE_BELONGINGS = f"""# Written by homelab. Copies /etc/fstab and /home to the data disk, for the next system.
+{SAME_SYSTEM} || exit 1 # the disk is missing, or has the copy of another system
+mkdir -p {COPY} && cd {COPY} || exit 1
+rm -f final
+lsblk -rnpo NAME,UUID >uuids
+cp {FSTAB} fstab.new && sync fstab.new && mv fstab.new fstab || exit 1
+date +%s >saved-at.new
+du -axB1 -d 2 -t 500M /home | grep -o '/home/[^/]*/.*' >left-out
+du -sxB1 -X left-out -t 2048M /home | grep -q . && echo /home >left-out
+df --output=pcent . | grep -qE '([89].|100)%' && echo /home >left-out # k3s needs the room
+rsync -aHAXSx --delete --delete-excluded --exclude-from=left-out '--exclude=.ssh/authorized_keys*' /home ./
+echo $? | grep -qE '^(0|24)$' || echo /home/ >>left-out
+df --output=pcent . | grep -qE '(9.|100)%' && echo /home >left-out
+grep -q '^/home$' left-out && rm -rf home
+sync -f . && mv saved-at.new saved-at
+"""
+BELONGINGS_UNIT = f"""# Written by homelab.
+[Unit]
+Description=Copy /etc/fstab and /home to the data disk at shutdown
+After=var-lib-homelab-data.mount home.mount remote-fs.target
+Before=systemd-user-sessions.service
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=/bin/sh -c '{SAME_SYSTEM} && rm -f {COPY}/final; true'
+ExecStop=/bin/sh -c '{SAVE} && cp {FOLDER}/system-id {COPY}/final'
+TimeoutStopSec=45
+
+[Install]
+WantedBy=multi-user.target
+"""
 FILES = {
+    f"{FOLDER}/save-belongings.sh": SAVE_BELONGINGS,
+    "/etc/systemd/system/homelab-belongings.service": BELONGINGS_UNIT,
+    "/etc/cron.d/homelab-belongings": f"# Written by homelab.\n47 * * * * root timeout 1800 {SAVE} >/dev/null 2>&1\n",
     "/etc/cloud/cloud.cfg.d/99-homelab.cfg": "ssh_deletekeys: false\n",
     f"{FOLDER}/before-k3s.sh": BEFORE_K3S,
     "/etc/systemd/system/k3s.service.d/homelab-data.conf": DROP_IN,
@@ -173,6 +211,7 @@ class HomelabVms:
         for place in (FOLDER, DATA):
             files.provide(f"{place}/system-id", system_id)
         await self.admin.shell(machine, f"systemctl daemon-reload && sh {FOLDER}/before-k3s.sh")
+        await self.admin.shell(machine, "systemctl enable --now homelab-belongings")
 
     async def _note(self, vm: Vm, **settings: str) -> None:
         await self.admin.call("PUT", f"/nodes/{vm.node}/qemu/{vm.vmid}/config", **settings)

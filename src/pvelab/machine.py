@@ -185,6 +185,10 @@ class GuestSide(Protocol):
         """The guest was asked, and obeys; returns how many seconds longer than an idle one it takes."""
         ...
 
+    def is_stopping_services(self, vm: Vm) -> bool:
+        """Does the guest, which shuts down, still run what its services do when they stop?"""
+        ...
+
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         """The agent's own answer (`ping`, `network-get-interfaces`, `exec`, `file-read`...).
 

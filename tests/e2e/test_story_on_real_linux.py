@@ -5,11 +5,13 @@ There they take real time, a minute or two for each VM. So they have few VMs, an
 
 from __future__ import annotations
 
+import json
 import shlex
 
 import pytest
 
 from e2e.conftest import Homelab
+from e2e.test_story_belongings import HOME, LONGHORN, add_longhorn_disk, read, write
 from e2e.test_story_proxmox_9 import (
     ON_8,
     as_made_by_1_0_0,
@@ -48,6 +50,12 @@ def member(lab: Lab) -> tuple[str, ...]:
 
 def mounts_of_k3s(lab: Lab) -> int:
     return lab.shell(NAME, "cat /proc/mounts").count(" /var/lib/rancher ext4 ")
+
+
+def boot_of_member(lab: Lab) -> str:
+    """Empty while its Node is not Ready."""
+    found = lab.shell("k3s-server", f"k3s kubectl get node {NAME} -o json")
+    return json.loads(found)["status"]["nodeInfo"]["bootID"] if NAME in ready_members(lab) else ""
 
 
 def system(lab: Lab) -> str:
@@ -90,13 +98,28 @@ def test_three_servers_make_a_cluster(lab: Lab, homelab: Homelab) -> None:
 def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homelab) -> None:
     succeeds(homelab, **ONLY_PVE3)
     add_volume(lab)
+    add_longhorn_disk(lab, by_uuid=True)
+    write(lab, "notes", "first")
+    lab.shell(NAME, f"echo '/swap.img none swap sw' >> /etc/fstab; chmod 640 {HOME}/notes")
     before, first_system = member(lab), system(lab)
 
-    succeeds(homelab, "renew", "pve3", **ONLY_PVE3)
+    told = succeeds(homelab, "renew", "pve3", **ONLY_PVE3)
     assert (system(lab) != first_system, member(lab)) == (True, before)
+    assert f"has brought along {LONGHORN}, /home" in told
+    assert "does not mount /swap.img" in told
+    assert (read(lab, f"{LONGHORN}/replica"), read(lab, f"{HOME}/notes")) == ("precious", "first")
+    assert lab.shell(NAME, f"stat -c '%a %U' {HOME}/notes {HOME}/.ssh") == "640 root\n700 ubuntu\n"
+
+    write(lab, "notes", "second")
+    boot = lab.shell(NAME, f"cat {BOOT_ID}")
+    lab.shell(NAME, "systemctl reboot")
+    lab.wait_until(lambda: boot_of_member(lab) not in ("", boot.strip()))
+    assert read(lab, f"/var/lib/homelab/data/belongings{HOME}/notes") == "second"
+    assert read(lab, f"{LONGHORN}/replica") == "precious"
 
     succeeds(homelab, "undo", NAME, "--yes", **ONLY_PVE3)
     assert (system(lab), member(lab), mounts_of_k3s(lab)) == (first_system, before, 1)
+    assert (read(lab, f"{HOME}/notes"), read(lab, f"{HOME}/notes.homelab-*")) == ("second", "first")
 
 
 def test_renewal_leaves_a_system_with_things_of_its_owner_and_installs_updates(lab: Lab, homelab: Homelab) -> None:

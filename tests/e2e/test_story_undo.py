@@ -64,13 +64,13 @@ def test_recreated_vm_has_its_old_system_back_and_goes_forward_again(
 
 def test_files_of_the_old_system_are_there_again(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
-    lab.shell(PVE3, "echo photos > /home/ubuntu/photos")
+    lab.shell(PVE3, "echo photos > /opt/photos")
     homelab("--replace", "pve3")
-    assert "/home/ubuntu/photos" not in lab.files(PVE3)
+    assert "/opt/photos" not in lab.files(PVE3)
 
     homelab("undo", "pve3", "--yes")
 
-    assert lab.shell(PVE3, "cat /home/ubuntu/photos") == "photos\n"
+    assert lab.shell(PVE3, "cat /opt/photos") == "photos\n"
 
 
 def test_undo_says_what_goes_back_in_time_and_asks(lab: Lab, homelab: Homelab) -> None:

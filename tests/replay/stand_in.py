@@ -68,6 +68,9 @@ class StandIn:
     def begin_shutdown(self, vm: Vm) -> float:  # noqa: ARG002
         return 0.0
 
+    def is_stopping_services(self, vm: Vm) -> bool:  # noqa: ARG002
+        return False
+
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         if not self.agent_answers or not vm.is_running:
             raise AgentSilent

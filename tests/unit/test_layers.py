@@ -34,7 +34,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "power_history": EVERYWHERE,
     "vm_spec": EVERYWHERE | {"data_disk", "proxmox", "state"},
     "redact": frozenset({"settings"}),
-    "plan_text": EVERYWHERE | {"state"},
+    "plan_text": EVERYWHERE | {"data_disk", "state"},
     "cron_news": EVERYWHERE,
     "report": EVERYWHERE | {"cron_news", "output", "plan_text", "redact", "steps"},
     "remote": frozenset({"errors", "program", "workers"}),

@@ -15,6 +15,7 @@ from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.belongings_restore import staying_behind
 from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Status, without_name
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
@@ -131,8 +132,10 @@ def _find(context: Context, k3s: K3sManager, named: frozenset[int]) -> tuple[Pla
 
 def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
     """Only updates for a VM whose system disk has what its owner put there; nothing if that cannot be seen."""
-    if step.work is not Work.FRESH or step.is_named or step.is_begun:
+    if step.work is not Work.FRESH or step.is_begun:
         return step
+    if step.is_named:
+        return _with_what_stays(report, k3s, step)
     try:
         own = (*FOR_VOLUMES, AGENT, *(package.partition("=")[0] for package in step.node.config.packages))
         with report.at_work(step.node.name):
@@ -142,6 +145,18 @@ def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
         raise
     except HomelabError as error:
         return step._replace(work=Work.NOTHING, why=f"what is on its system disk cannot be seen: {error}")
+
+
+def _with_what_stays(report: Report, k3s: K3sManager, step: Step) -> Step:
+    """Name the mounts and files in /home that will not come along. The VM is renewed also if that cannot be seen."""
+    try:
+        with report.at_work(step.node.name):
+            found, cure = staying_behind(k3s.shell(step.node), step.name)
+    except Interrupted:
+        raise
+    except HomelabError:
+        return step._replace(why="what stays on the old disk cannot be seen")
+    return step._replace(why=f"on the old disk stay {found}", cure=cure) if found else step
 
 
 def _if_all_steps_can_follow(context: Context, k3s: K3sManager, step: Step, cluster: K3sFacts) -> Step:

@@ -1,20 +1,68 @@
-"""The lines of a VM's /etc/fstab for its data disk and the folders on it. Pure functions."""
+"""The lines of a VM's /etc/fstab: those for its data disk and the folders on it, and its owner's. Pure functions."""
 
 from __future__ import annotations
 
+import posixpath
 import re
+from typing import NamedTuple
 
 from homelab.data_disk import FOLDERS
 
 FSTAB = "/etc/fstab"
 DATA = "/var/lib/homelab/data"
 """Where the disk is mounted. Its FOLDERS have the same path there as in the system."""
+SYSTEM_ID, DATA_ID = "/var/lib/homelab/system-id", f"{DATA}/system-id"
+"""They hold the same text in the system that k3s last ran on."""
 # no x-systemd.growfs: without the disk, the whole boot would wait for it, and SSH with it
 # private, since a mount below one of the folders would show up a second time below DATA
 OPTIONS = "nofail,private,x-systemd.device-timeout=300s"
 FOLDER_LINES = tuple(f"{DATA}{folder} {folder} none bind,nofail 0 0" for folder in FOLDERS)
+LONGHORN = "/var/lib/longhorn"
+"""The one of the FOLDERS for which the owner may have another disk."""
+BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.service")
+"""Nothing else waits for a mount with `nofail`, so that pods could write to the folder beneath it."""
 SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA}[ \t])", re.MULTILINE)
 """What is mounted at DATA, with the blanks before it."""
+
+
+class Line(NamedTuple):
+    """A line of fstab. Its fields are as they are written there, with `\\040` for a space."""
+
+    source: str
+    target: str
+    kind: str = "auto"
+    options: str = "defaults"
+    dump: str = "0"
+    check: str = "0"
+
+    def __str__(self) -> str:
+        return " ".join(self)
+
+    @property
+    def place(self) -> str:
+        """The folder at which it is mounted; for swap, the file or device."""
+        return posixpath.normpath(unescaped(self.source if self.kind == "swap" else self.target))
+
+    @property
+    def is_ours(self) -> bool:
+        """Is it for the data disk, or for a folder that has the same path there?"""
+        return self.place == DATA or self.source == f"{DATA}{self.target}"
+
+    def has(self, option: str) -> bool:
+        return option in self.options.split(",")
+
+    def with_options(self, *options: str) -> Line:
+        return self._replace(options=",".join(dict.fromkeys((*self.options.split(","), *options))))
+
+
+def lines_in(text: str) -> list[Line]:
+    rows = (line.split() for line in text.splitlines() if not line.lstrip().startswith("#"))
+    return [Line(*row[:6]) for row in rows if len(row) > 1]
+
+
+def unescaped(field: str) -> str:
+    """A field of fstab or /proc/mounts, with characters in place of their octal numbers."""
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field)
 
 
 def has_disk_by_uuid(text: str) -> bool:
@@ -28,14 +76,22 @@ def with_disk(text: str, uuid: str) -> str:
     source = f"UUID={uuid}"
     if SOURCE.search(text):
         return SOURCE.sub(rf"\g<1>{source}", text)
-    return _with_lines(text, f"{source} {DATA} ext4 {OPTIONS} 0 2")
+    return with_lines(text, f"{source} {DATA} ext4 {OPTIONS} 0 2")
+
+
+def folders_in(text: str) -> tuple[str, ...]:
+    """The FOLDERS that are to be on the data disk: not that of Longhorn if the owner mounts something else there."""
+    has_own = any(line.place == LONGHORN and not line.is_ours for line in lines_in(text))
+    return tuple(folder for folder in FOLDERS if not (has_own and folder == LONGHORN))
 
 
 def with_folders(text: str) -> str:
-    """Have the folders on the data disk mounted where k3s looks for them."""
-    lines = text.splitlines()
-    return _with_lines(text, *(line for line in FOLDER_LINES if line not in lines))
+    """Have the folders on the data disk mounted where k3s looks for them, and no other ones of the FOLDERS."""
+    lines, folders = text.splitlines(), folders_in(text)
+    wanted = [line for folder, line in zip(FOLDERS, FOLDER_LINES, strict=True) if folder in folders]
+    kept = [line for line in lines if line in wanted or line not in FOLDER_LINES]
+    return with_lines(text if kept == lines else "\n".join([*kept, ""]), *(one for one in wanted if one not in lines))
 
 
-def _with_lines(text: str, *lines: str) -> str:
+def with_lines(text: str, *lines: str) -> str:
     return "\n".join([*text.splitlines(), *lines, ""]) if lines else text

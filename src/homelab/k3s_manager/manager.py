@@ -49,9 +49,9 @@ from homelab.remote.ssh import Shell
 from homelab.settings import NodeConfig, Role, Secret, is_address
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.known import ClusterMemory, GuestKeys
-from homelab.state.notes import is_disk_by_uuid
+from homelab.state.notes import is_disk_by_uuid, old_system_in, rebuild_in
 from homelab.ubuntu.address import known_address
-from homelab.ubuntu.agent import ask_agent
+from homelab.ubuntu.agent import ask_agent, does_agent_answer
 from homelab.ubuntu.login import Guests
 from homelab.ubuntu.packages import PackageInstaller, needs_packages
 from homelab.vm_spec import own_address, static_address
@@ -458,6 +458,34 @@ class K3sManager:
             raise
         except HomelabError as error:
             self._progress(f"{plan.config.vm_name}: its pods cannot be stopped first, which costs 90 s: {error}")
+
+    def save_belongings(self, plan: NodePlan) -> None:
+        """Have a system that is about to be replaced copy its fstab and /home, also one that makes no copies yet.
+
+        If that fails, the report tells from when the last copy is.
+        """
+        from homelab.k3s_manager.belongings_copy import save
+        from homelab.k3s_manager.mounting import mount_data
+
+        vm = plan.facts.found
+        if not is_in_use(vm.config) or not (self._last_facts.has_ready(vm) or does_agent_answer(self._context.pve, vm)):
+            return
+        try:
+            save(Guests(self._context, mount_data, is_read_only=True).login(plan.config, vm))
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            self._progress(f"{plan.config.vm_name}: its /home cannot be copied first: {error}")
+
+    def belongings(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """What has come along to the VM's other system and what has not; nothing unless it has just got one."""
+        rebuild = rebuild_in(vm.config.notes)
+        if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
+            return ()
+        from homelab.k3s_manager.belongings_restore import outcomes, restored_in
+
+        result = restored_in(self.guests.login(plan.config, vm))
+        return tuple(outcomes(plan, result, has_old_disk=old_system_in(vm.config) is not None and not rebuild.is_lost))
 
     def ready_workloads(self) -> Mapping[str, int]:
         """The ready pods of each Deployment and StatefulSet, by name; empty without a cluster. Raises HomelabError."""

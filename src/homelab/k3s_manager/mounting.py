@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from uuid import uuid4
 
 from homelab.data_disk import FOLDERS, SERIAL, Use
 from homelab.errors import BeingMoved, UnusableDisk
+from homelab.k3s_manager import belongings_copy
+from homelab.k3s_manager.belongings_restore import restore_belongings
 from homelab.k3s_manager.downloads import BINARY
 from homelab.k3s_manager.flags import DATA_FOLDER
-from homelab.k3s_manager.fstab import DATA, FSTAB, has_disk_by_uuid, with_disk, with_folders
+from homelab.k3s_manager.fstab import (
+    DATA,
+    DATA_ID,
+    FSTAB,
+    SYSTEM_ID,
+    folders_in,
+    has_disk_by_uuid,
+    with_disk,
+    with_folders,
+)
 from homelab.k3s_manager.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
+from homelab.k3s_manager.mount_table import mounted_devices, write_fstab
 from homelab.k3s_manager.server import SUDO_PASSWORD, allowing_sudo
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
-from homelab.remote.files import Sudo, Target, get_text, put_file, put_short_files
+from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
-
-SYSTEM_ID, DATA_ID = "/var/lib/homelab/system-id", f"{DATA}/system-id"
-"""They hold the same text in the system that k3s last ran on."""
+from homelab.ubuntu.login import InstallPackage
 
 SYSTEM_FILES = (
     *("/etc/systemd/system/k3s*", "/etc/systemd/system/k3s*.d/*", "/etc/systemd/system/multi-user.target.wants/k3s*"),
@@ -81,8 +90,8 @@ LOOKS = 5
 COPY_TIMEOUT_S = 6 * 3600
 
 
-def mount_data(shell: Shell, title: str, *, may_format: bool) -> Use:
-    """Mount the data disk. In a system that is new to it, put k3s in place as it was in the last one.
+def mount_data(shell: Shell, title: str, *, may_format: bool, install: InstallPackage) -> Use:
+    """Mount the data disk. In a system that is new to it, put k3s and the owner's belongings in place.
 
     Can be repeated. Raises BeingMoved for a moment of `homelab data-disk`, NodeFailed if the disk cannot be used.
     """
@@ -91,10 +100,12 @@ def mount_data(shell: Shell, title: str, *, may_format: bool) -> Use:
     if SUDO_PASSWORD.search(compared.stderr):
         cure = f"allow sudo without a password in the VM: {allowing_sudo(shell.where)}; then run again"
         raise UnusableDisk(f"{title}: its data disk cannot be checked", "sudo wants a password", cure)
-    if compared.exit_code == 0 and are_mounted(shell, DATA, *FOLDERS):
-        if not has_disk_by_uuid(get_text(shell, FSTAB) or ""):
+    fstab = (get_text(shell, FSTAB) or "") if compared.exit_code == 0 else ""
+    if compared.exit_code == 0 and are_mounted(shell, DATA, *folders_in(fstab)):
+        if not has_disk_by_uuid(fstab):
             _put_uuid_into_fstab(shell, title, mounted_devices(shell)[DATA])
             _do(root, title, ["systemctl", "daemon-reload"])
+        belongings_copy.set_up(shell)
         return Use.IN_USE
     if root.run(["systemctl", "is-active", SWITCH]).stdout.strip() in ("active", "activating"):
         raise BeingMoved(f"{title}: k3s is stopped while its data gets a disk of its own", "", "run again later")
@@ -106,19 +117,27 @@ def mount_data(shell: Shell, title: str, *, may_format: bool) -> Use:
         _do(root, title, ["rm", "-rf", *(f"{DATA}{folder}" for folder in FOLDERS)])  # of a move that was given up
         there = [folder for folder in FOLDERS if root.run(["ls", "-A", folder]).stdout.strip()]
         _do(root, title, *copying(there), timeout_s=COPY_TIMEOUT_S)
-    if folders := [folder for folder in FOLDERS if not are_mounted(shell, folder)]:
-        before = get_text(shell, FSTAB) or ""
-        if (text := with_folders(before)) != before:
-            _write_fstab(shell, text)
-        _do(root, title, *mounting(folders))
-        _check_mounted(shell, title, *folders)
-    if is_in_use and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0:
+    has_run_here = is_in_use and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0
+    if is_in_use and not has_run_here:
+        restore_belongings(shell, install)
+    _mount_folders(shell, title)
+    if has_run_here:
         return Use.FOUND_LATE
     if is_in_use:
         _restore_system_files(root, title)
     put_short_files(root, {**K3S_FILES, SYSTEM_ID: uuid4().hex})
     _do(root, title, *USE_IN_THIS_SYSTEM, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
+    belongings_copy.set_up(shell)
     return Use.NEW_SYSTEM if is_in_use else Use.IN_USE
+
+
+def _mount_folders(shell: Shell, title: str) -> None:
+    before = get_text(shell, FSTAB) or ""
+    if folders := [folder for folder in folders_in(before) if not are_mounted(shell, folder)]:
+        if (text := with_folders(before)) != before:
+            write_fstab(shell, text)
+        _do(Sudo(shell), title, *mounting(folders))
+        _check_mounted(shell, title, *folders)
 
 
 def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
@@ -177,7 +196,7 @@ def _put_uuid_into_fstab(shell: Shell, title: str, device: str) -> None:
     if (text := with_disk(before, uuid)) != before:
         put_short_files(root, {BEFORE_K3S: SCRIPT})
         _do(root, title, ["sync", BEFORE_K3S])
-        _write_fstab(shell, text)
+        write_fstab(shell, text)
 
 
 def copying(folders: Sequence[str]) -> list[list[str]]:
@@ -245,12 +264,6 @@ def are_mounted(shell: Shell, *places: str) -> bool:
     return DATA in devices and all(devices.get(place) == devices[DATA] for place in places)
 
 
-def mounted_devices(shell: Shell) -> dict[str, str]:
-    """What is mounted in the VM, by place."""
-    lines = [line.split() for line in shell.run(["cat", "/proc/mounts"]).stdout.splitlines()]
-    return {fields[1]: fields[0] for fields in lines if len(fields) > 1}
-
-
 def _check_mounted(shell: Shell, title: str, *places: str, why: str = "") -> None:
     """Because of `nofail`, mount says nothing if it could not do it."""
     if not are_mounted(shell, *places):
@@ -264,12 +277,6 @@ def _do(root: Sudo, title: str, *commands: Sequence[str], timeout_s: float = STE
         if result.exit_code:
             why = result.stderr.strip()[-300:] or f"{words[0]}: exit code {result.exit_code}"
             raise _unusable(root.shell, title, why)
-
-
-def _write_fstab(shell: Shell, text: str) -> None:
-    """Raises HomelabError."""
-    content = text.encode()
-    put_file(Sudo(shell), Target(FSTAB, hashlib.sha256(content).hexdigest(), "0644", 60), content)
 
 
 def _unusable(shell: Shell, title: str, why: str) -> UnusableDisk:

@@ -11,16 +11,15 @@ from homelab.clock import Clock, Pace, Wait, duration, wait_for
 from homelab.data_disk import FOLDERS
 from homelab.errors import HomelabError, NodeFailed
 from homelab.k3s_manager.diagnosis import last_log_line
-from homelab.k3s_manager.fstab import DATA, FSTAB, with_folders
+from homelab.k3s_manager.fstab import DATA, FSTAB, SYSTEM_ID, with_folders
 from homelab.k3s_manager.install import service_log, time_in, unit_states
+from homelab.k3s_manager.mount_table import mounted_devices
 from homelab.k3s_manager.mounting import (
     K3S_FILES,
     SWITCH,
-    SYSTEM_ID,
     USE_IN_THIS_SYSTEM,
     are_mounted,
     copying,
-    mounted_devices,
     mounting,
 )
 from homelab.k3s_manager.stopping import KILLALL, stopping

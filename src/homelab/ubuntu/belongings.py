@@ -38,7 +38,8 @@ COUNTED = {
 }
 """Folders with a folder for each."""
 LISTED = (UNITS, CRONTABS, *CRON_FOLDERS, *SETTINGS, SNAPS, SNAPS_OF_IMAGE, *COUNTED)
-NOT_THEIR_UNITS = ("k3s", "snap-", "snap.")
+OF_HOMELAB = "homelab-belongings"
+NOT_THEIR_UNITS = ("k3s", OF_HOMELAB, "snap-", "snap.")
 
 SYSTEM_FOLDERS = frozenset(
     {"bin", "boot", "dev", "etc", "home", "lib", "lib32", "lib64", "libx32", "lost+found", "proc", "run", "sbin"}
@@ -232,7 +233,7 @@ def _meaning(entry: Entry) -> Iterator[tuple[str, str]]:
         return
     elif folder == CRONTABS:
         yield "cron jobs of", name
-    elif folder in CRON_FOLDERS:
+    elif folder in CRON_FOLDERS and not name.startswith(OF_HOMELAB):
         yield "cron jobs in", entry.path
     elif folder in SETTINGS and not any(word in name for word in OF_IMAGE):
         yield "settings in", entry.path

@@ -33,9 +33,10 @@ from homelab.proxmox.reads import LIST_INTERFACES, interfaces_in
 from homelab.remote.host_keys import HostKey, KeyRefused, LearnOnce, LoginRefused, PinnedKey, host_name
 from homelab.remote.login import NoAnswer
 from homelab.remote.ssh import Shell
-from homelab.settings import NodeConfig
+from homelab.settings import NodeConfig, each_package_once
 from homelab.state import notes
 from homelab.state.known import GuestKeys, TrustStore
+from homelab.ubuntu import apt
 from homelab.ubuntu.address import address_of, link_local_address, net0_mac
 from homelab.ubuntu.agent import does_agent_answer, lacks_agent
 
@@ -77,13 +78,17 @@ def is_new(vm: VmFacts) -> bool:
     return not MEMBER_TAGS & tags and (is_unfinished or notes.is_host_key_unseen(text))
 
 
+InstallPackage = Callable[[str], object]
+"""Installs a package in a VM, with those of CLOUD_PACKAGES, as far as they can be had."""
+
+
 class MountData(Protocol):
     """Mounts a VM's data disk, which it may format only if the VM's notes call it new.
 
     Raises BeingMoved while k3s is stopped for a moment, other HomelabErrors if the disk cannot be used.
     """
 
-    def __call__(self, shell: Shell, title: str, *, may_format: bool) -> Use: ...
+    def __call__(self, shell: Shell, title: str, *, may_format: bool, install: InstallPackage) -> Use: ...
 
 
 class Guests:
@@ -144,7 +149,7 @@ class Guests:
             hint = NO_WAY if isinstance(failure, NoAnswer) else ""
             raise self._not_responding(vm, f"{error.what}, {error.why}", hint) from error
         if drive_of(vm.config) and not self.is_read_only:  # until it is mounted, k3s seems to be gone from the VM
-            shell = self._with_data(vm, shell)
+            shell = self._with_data(node, vm, shell)
         self._shells[notes.system_id(vm.config)] = shell
         return shell
 
@@ -318,14 +323,17 @@ class Guests:
             log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
         return address_of(interfaces, mac)
 
-    def _with_data(self, vm: VmFacts, shell: Shell) -> Shell:
+    def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> Shell:
         """Mount the VM's data disk; returns a shell with the host key that the VM has then. Raises HomelabError."""
         text = vm.config.notes
         title = vm.title
 
+        def install(package: str) -> None:
+            apt.install(shell, each_package_once([package, *node.packages]), self.clock)
+
         def mount() -> Use | str:
             try:
-                return self._mount_data(shell, title, may_format=notes.is_data_disk_new(text))
+                return self._mount_data(shell, title, may_format=notes.is_data_disk_new(text), install=install)
             except BeingMoved as error:
                 return str(error)
 

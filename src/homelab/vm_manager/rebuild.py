@@ -253,6 +253,7 @@ class Rebuilder:
         vm = node.facts.found
         if vm.is_running:
             self._say(f"{vm.node}: shutting VM {vm.config.name} down")
+            self._k3s.save_belongings(node)
             self._k3s.stop_for_shutdown(node)
             self._pve.shut_down_vm(vm.node, vm.vmid)
         else:

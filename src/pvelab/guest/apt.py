@@ -33,7 +33,7 @@ VERSIONS = {
 """The packages that there are; some are newer than those of the image."""
 NEW_KERNEL = "linux-image-6.8.0-84-generic"
 """What the newer version of KERNEL needs in addition."""
-FILES = {"sysstat": "/etc/cron.d/sysstat"}
+FILES = {"sysstat": "/etc/cron.d/sysstat", "nfs-common": "/sbin/mount.nfs", "cifs-utils": "/sbin/mount.cifs"}
 """What the lab has of the files of packages."""
 AUTOMATIC = "/var/lib/apt/extended_states"
 REBOOT_REQUIRED = "/run/reboot-required"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import posixpath
+from collections.abc import Callable
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
 from pvelab.guest.ailments import Ailment
@@ -19,6 +21,10 @@ if TYPE_CHECKING:
 BYTES_PER_S = 100e6
 _NOTICED_S = 0.1
 """Shorter copies are put together before time passes for them."""
+_RSYNC_OPTIONS = (
+    *("numeric-ids", "delete", "delete-excluded", "exclude=", "exclude-from=", "include="),
+    *("existing", "update", "backup", "suffix="),
+)
 _PARTIAL = "some files/attrs were not transferred (see previous errors)"
 
 
@@ -58,22 +64,35 @@ async def dd(guest: GuestMachine, process: Process) -> int:
 
 
 async def rsync(guest: GuestMachine, process: Process) -> int:
-    """rsync -aHAXSx --numeric-ids --delete SOURCE/ TARGET/: what differs in size or time is copied, one by one"""
-    options, words = read_options(process, "aHAXSx", ["numeric-ids", "delete"])
-    is_known = options.keys() == {"-a", "-H", "-A", "-X", "-S", "-x", "--numeric-ids", "--delete"}
-    if not is_known or len(words) != 2 or not all(word.endswith("/") for word in words):
-        raise Misused("only -aHAXSx --numeric-ids --delete SOURCE/ TARGET/ is known here")
+    """rsync -aHAXSx [OPTION...] SOURCE[/] TARGET/: what differs in size or time is copied, one by one
+
+    With the options in _RSYNC_OPTIONS; what --include names is never excluded.
+    """
+    options, words = read_options(process, "aHAXSx", _RSYNC_OPTIONS)
+    if not options.keys() >= {"-a", "-H", "-A", "-X", "-S", "-x"} or len(words) != 2 or not words[1].endswith("/"):
+        raise Misused("only -aHAXSx [OPTION...] SOURCE[/] TARGET/ is known here")
     files, (source, target) = guest.files, (posixpath.normpath(process.path(word)) for word in words)
+    top = "" if words[0].endswith("/") else f"/{posixpath.basename(source)}"
     if not files.is_folder(source):
         return _fail(process, f'[sender] change_dir "{source}" failed: No such file or directory (2)', _PARTIAL, 23)
+    is_excluded = _filter(process, options)
+    if top and is_excluded(top, is_folder=True):
+        return 0
+    target += top
     if not files.is_folder(target):
         if not files.is_folder(posixpath.dirname(target)):
             reason = f'[Receiver] mkdir "{target}" failed: No such file or directory (2)'
             return _fail(process, reason, "error in file IO", 11)
         files.make_folder(target)
     source, target = files.resolved(source), files.resolved(target)
-    wanted = {one[len(source) :] for one in copies.within(files, source)}
-    for path in reversed(copies.within(files, target)):
+    wanted = {""}
+    for path in copies.within(files, source)[1:]:
+        name, is_folder = path[len(source) :], files.entry(path, follow=False).is_folder
+        if name.rpartition("/")[0] in wanted and not is_excluded(top + name, is_folder=is_folder):
+            wanted.add(name)
+    if "--existing" in options:
+        wanted = {name for name in wanted if files.exists(target + name)}
+    for path in reversed(copies.within(files, target)) if "--delete" in options else ():
         if path[len(target) :] not in wanted and not files.mount_at(path):
             (files.remove_folder if files.entry(path, follow=False).is_folder else files.remove)(path)
     lost, pending_s = False, 0.0
@@ -85,6 +104,11 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
             lost = True
             continue
         there = _there(guest, target + name, entry)
+        if entry.content and not there and files.is_file(target + name):
+            if "--update" in options and files.entry(target + name).modified > entry.modified:
+                continue
+            if "--backup" in options:
+                files.rename(target + name, target + name + options.get("--suffix", "~"))
         if entry.content and not there:
             pending_s += _seconds(guest, entry.content.allocated_bytes)
         if pending_s > _NOTICED_S:
@@ -100,6 +124,24 @@ async def rsync(guest: GuestMachine, process: Process) -> int:
             "rsync warning: some files vanished before they could be transferred (code 24) at main.c(1347)"
         )
     return 24 if lost else 0
+
+
+def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
+    """Tells whether a path, which begins with a slash at the top of what is copied, is excluded. Raises Misused."""
+    excluded = options.get("--exclude", "").splitlines()
+    if "--exclude-from" in options:
+        excluded += process.machine.files.read(process.path(options["--exclude-from"])).decode().splitlines()
+    if excluded and "--delete" in options and "--delete-excluded" not in options:
+        raise Misused("--exclude with --delete is known here only with --delete-excluded")
+
+    def matches(pattern: str, path: str, *, is_folder: bool) -> bool:
+        return (is_folder or not pattern.endswith("/")) and PurePosixPath(path).match(pattern)
+
+    def is_excluded(path: str, *, is_folder: bool) -> bool:
+        is_included = any(matches(one, path, is_folder=is_folder) for one in options.get("--include", "").splitlines())
+        return not is_included and any(matches(one, path, is_folder=is_folder) for one in excluded)
+
+    return is_excluded
 
 
 def _there(guest: GuestMachine, path: str, wanted: Entry) -> Entry | None:

@@ -189,6 +189,11 @@ class Guests:
         """The guest was asked, and obeys; returns how many seconds longer than an idle one it takes."""
         return self.machine_in(vm).systemd.begin_shutdown()
 
+    def is_stopping_services(self, vm: Vm) -> bool:
+        """Does the guest, which shuts down, still run what its services do when they stop?"""
+        machine = self.machine_if_on(vm)
+        return machine is not None and not machine.is_paused and machine.systemd.is_stopping_services
+
     def agent(self, vm: Vm, command: str, params: Mapping[str, Any]) -> Any:
         """What the guest agent answers. Raises AgentSilent, AgentError."""
         inside = self._inside.get(vm.vmid)

@@ -117,9 +117,9 @@ def reach(guest: GuestMachine, path: str, lines: Sequence[Line]) -> None:
         attach(guest, line)
 
 
-def unit_of(line: Line) -> str:
-    """What systemd calls it."""
-    return f"{_escaped(line.point)}.mount"
+def mount_unit(point: str) -> str:
+    """What systemd calls the mount at a folder."""
+    return f"{_escaped(point)}.mount"
 
 
 def _escaped(path: str) -> str:
@@ -128,7 +128,7 @@ def _escaped(path: str) -> str:
 
 def note_failure(guest: GuestMachine, failed: MountFailed) -> None:
     """Write to the journal what systemd says of a mount that failed."""
-    point, source, unit = failed.line.point, failed.line.source, unit_of(failed.line)
+    point, source, unit = failed.line.point, failed.line.source, mount_unit(failed.line.point)
     if isinstance(failed, SourceMissing):
         device = f"{_escaped(source)}.device"
         texts = [f"{device}: Job {device}/start timed out.", f"Timed out waiting for device {device} - {source}."]
@@ -284,8 +284,12 @@ async def mkfs_ext4(guest: GuestMachine, process: Process) -> int:
 
 
 async def lsblk(guest: GuestMachine, process: Process) -> int:
-    """`lsblk -b -n -o SIZE DEVICE`, and `lsblk -dnpo NAME,SERIAL` for all disks"""
-    options, words = read_options(process, "bdnpo:")
+    """`lsblk -b -n -o SIZE DEVICE`, and `lsblk -dnpo NAME,SERIAL` or `lsblk -rnpo NAME,UUID` for all disks"""
+    options, words = read_options(process, "bdnpro:")
+    if options == {"-r": "", "-n": "", "-p": "", "-o": "NAME,UUID"} and not words:
+        for name, disk in sorted(guest.devices.disks.items()):
+            process.print(f"/dev/{name} {disk.held.uuid if isinstance(disk.held, DataDisk) else ''}")
+        return 0
     if options == {"-d": "", "-n": "", "-p": "", "-o": "NAME,SERIAL"} and not words:
         disks = sorted(guest.devices.disks.items())
         width = max(len(name) for name, _ in disks)
@@ -293,7 +297,7 @@ async def lsblk(guest: GuestMachine, process: Process) -> int:
             process.print(f"/dev/{name:<{width}} {disk.shown_serial}")
         return 0
     if options != {"-b": "", "-n": "", "-o": "SIZE"} or len(words) != 1:
-        raise Misused("only -b -n -o SIZE DEVICE, and -dnpo NAME,SERIAL, are known here")
+        raise Misused("only -b -n -o SIZE DEVICE, -dnpo NAME,SERIAL and -rnpo NAME,UUID are known here")
     name = guest.devices.at(process.path(words[0]))
     if not name:
         process.complain(f"lsblk: {words[0]}: not a block device")
@@ -318,18 +322,19 @@ async def findmnt(guest: GuestMachine, process: Process) -> int:
 
 
 async def df(guest: GuestMachine, process: Process) -> int:
-    """`df -B1 --output=COLUMNS PATH`, with size, used and avail"""
+    """`df [-B1] --output=COLUMNS PATH`, with size, used and avail in bytes, and pcent"""
     options, words = read_options(process, "B:", ["output="])
-    titles = {"size": "1B-blocks", "used": "Used", "avail": "Avail"}
+    titles = {"size": "1B-blocks", "used": "Used", "avail": "Avail", "pcent": "Use%"}
     names = options.get("--output", "").split(",")
-    if options.get("-B") != "1" or not titles.keys() >= set(names) or len(words) != 1:
-        raise Misused("only -B1 --output=size,used,avail PATH is known here")
+    if (options.get("-B") != "1" and names != ["pcent"]) or not titles.keys() >= set(names) or len(words) != 1:
+        raise Misused("only -B1 --output=size,used,avail,pcent PATH is known here")
     if not guest.files.exists(process.path(words[0])):
         process.complain(f"df: {words[0]}: No such file or directory")
         return 1
     usage = guest.files.usage(process.path(words[0]))
-    values = {"size": usage.total_bytes, "used": usage.used_bytes, "avail": usage.available_bytes}
-    widths = [max(5, len(titles[name]), len(str(values[name]))) for name in names]
+    percent = f"{-(-usage.used_bytes * 100 // usage.total_bytes)}%"
+    values = {"size": usage.total_bytes, "used": usage.used_bytes, "avail": usage.available_bytes, "pcent": percent}
+    widths = [max(4 if name == "pcent" else 5, len(titles[name]), len(str(values[name]))) for name in names]
     process.print(" ".join(titles[name].rjust(width) for name, width in zip(names, widths, strict=True)))
     process.print(" ".join(str(values[name]).rjust(width) for name, width in zip(names, widths, strict=True)))
     return 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from pvelab.guest.mounts import MountFailed, SourceMissing, note_failure, reach, unit_of
+from pvelab.guest.mounts import MountFailed, SourceMissing, mount_unit, note_failure, reach
 from pvelab.guest.systemd import NoSuchUnit, Unit
 from pvelab.guest.ubuntu import AGENT_UNIT, SSH_UNIT
 from pvelab.machine import Misused, read_options
@@ -52,7 +52,7 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
     for number, name in enumerate(names):
         if number and verb == "show":
             process.print("")
-        full = name if "." in name else f"{name}.service"
+        full = mount_unit(name) if name.startswith("/") else name if "." in name else f"{name}.service"
         code = await _do(guest, process, options, (verb, full)) or code
     return code if names or verb == "daemon-reload" else _complain(process, f"Unknown command verb '{verb}'.", 1)
 
@@ -63,7 +63,15 @@ def _reboot(guest: GuestMachine, process: Process) -> int:
         return _complain(process, "Call to Reboot failed: Interactive authentication required.", 1)
     if guest.systemd.reboot is None:
         raise Misused("the lab does not reboot this machine")
-    guest.after(_SHUTDOWN_S + guest.systemd.begin_shutdown(), guest.systemd.reboot)
+    reboot = guest.systemd.reboot
+
+    def reboot_when_stopped() -> None:
+        if guest.systemd.is_stopping_services:
+            guest.after(_POLL_S, reboot_when_stopped)
+        else:
+            reboot()
+
+    guest.after(_SHUTDOWN_S + guest.systemd.begin_shutdown(), reboot_when_stopped)
     return 0
 
 
@@ -160,7 +168,7 @@ def _show(process: Process, options: Options, properties: dict[str, str]) -> Non
 
 async def _mount(guest: GuestMachine, process: Process, name: str) -> int:
     """Mount what a line of /etc/fstab says, and what it needs; nothing is mounted twice."""
-    line = next((line for line in guest.systemd.fstab if unit_of(line) == name), None)
+    line = next((line for line in guest.systemd.fstab if mount_unit(line.point) == name), None)
     if line is None:
         return _complain(process, f"Failed to start {name}: Unit {name} not found.", 5)
     try:

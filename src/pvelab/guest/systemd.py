@@ -208,6 +208,10 @@ class Systemd:
         unit.starts_next = unit.is_waiting = False
         if unit.active == "deactivating":
             return
+        if unit.sub == "exited" and unit.run:
+            unit.is_now("deactivating", "stop")
+            self.guest.background(self._run_stop(unit.run))
+            return
         unit.is_counted_anew = unit.is_counted_anew or unit.sub != "auto-restart"
         has_program = unit.run and unit.run.program and not isinstance(unit.run.program, Idle)
         is_server = unit.run is not None and unit.run.argv[1:2] == ["server"]
@@ -217,6 +221,14 @@ class Systemd:
             self.guest.after(_SERVER_ENDING_S if is_server else ENDING_S, lambda: self._stopped(unit))
         else:
             self._stopped(unit)
+
+    async def _run_stop(self, run: Run) -> None:
+        """Run the ExecStop of a unit of the type oneshot."""
+        for command in self._options(run.unit).get("ExecStop", []):
+            await run_argv(self.guest, "root", shlex.split(command))
+        if run.is_current:
+            self._end(run.unit)
+            self._stopped(run.unit)
 
     def _stopped(self, unit: Unit) -> None:
         if unit.active != "inactive":
@@ -320,12 +332,20 @@ class Systemd:
 
     def begin_shutdown(self) -> float:
         """Returns by how many seconds pods hold it up; k3s is stopped meanwhile."""
+        for unit in self.units.values():
+            if unit.sub == "exited":
+                self.stop(unit)
         if not self.guest.has_pods:
             return 0.0
         for unit in list(self.units.values()):
             if unit.name.startswith("k3s"):
                 self.stop(unit)
         return _PODS_ENDING_S
+
+    @property
+    def is_stopping_services(self) -> bool:
+        """Does the ExecStop of a unit still run?"""
+        return any(unit.sub == "stop" for unit in self.units.values())
 
     def halt(self) -> None:
         """The power is gone: everything ends and nobody writes about it."""
@@ -392,13 +412,21 @@ class Systemd:
         self._next_pid += 7
         unit.is_now("activating", "start")
         self.note(unit, f"Starting {self.title(unit)}...")
-        if before := options.get("ExecStartPre"):
+        if options.get("Type") == ["oneshot"]:
+            self.guest.background(self._prepare(run, options["ExecStart"]))
+        elif before := options.get("ExecStartPre"):
             unit.is_now("activating", "start-pre")
             self.guest.background(self._prepare(run, before))
         else:
             self._execute(run)
 
     def _execute(self, run: Run) -> None:
+        options = self._options(run.unit)
+        if options.get("Type") == ["oneshot"]:  # its commands have run
+            run.unit.is_now("active", "exited")
+            if options.get("RemainAfterExit") != ["yes"]:
+                self.stop(run.unit)
+            return
         run.unit.is_now("activating", "start")
         run.program = self.programs(run)
         if run.program:

@@ -84,6 +84,8 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
             obeys, pid = False, vm.pid
             world.clock.after(takes_s, lambda: switch_off(world, vm) if vm.pid == pid else None)
         yield world.timings.stop_s if is_paused else takes_s if obeys else timeout_s
+        while obeys and world.guests.is_stopping_services(vm):
+            yield 1.0
         if not (is_paused or obeys or is_forced):
             raise refused("VM quit/powerdown failed - got timeout")
         if not (is_paused or obeys):

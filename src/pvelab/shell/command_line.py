@@ -111,7 +111,8 @@ def _matching(files: FileSystem, cwd: str, pattern: str) -> list[str]:
     found = [""]
     for part in posixpath.join(cwd, pattern).strip("/").split("/"):
         inside = [(one, name) for one in found if files.is_folder(one or "/") for name in files.names(one or "/")]
-        found = [f"{one}/{name}" for one, name in inside if fnmatchcase(name, part) and name[0] != "."]
+        shown = [(one, name) for one, name in inside if name[0] != "." or part[0] == "."]
+        found = [f"{one}/{name}" for one, name in shown if fnmatchcase(name, part)]
     return found if pattern.startswith("/") else [one.removeprefix(f"{cwd}/") for one in found]
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import posixpath
+import re
 import tarfile
+from collections import Counter
 from collections.abc import Iterator
 
 from pvelab.machine import Misused, Process, read_options
@@ -92,20 +94,29 @@ async def sync(process: Process) -> int:
 
 
 async def du(process: Process) -> int:
-    """du -sxB1 NAME...: what was counted once is not counted again"""
-    options, names = read_options(process, "sxB:")
-    if options != {"-s": "", "-x": "", "-B": "1"} or not names:
-        raise Misused("only -sxB1 NAME... is known here")
+    """du -xB1 (-s | -a -d DEPTH) [-t MIBM] [-X FILE] NAME...: what was counted once is not counted again"""
+    options, names = read_options(process, "asxB:d:t:X:")
+    depth, least = ("0" if "-s" in options else options.get("-d", "")), options.get("-t", "0M")
+    is_known = "-x" in options and options.get("-B") == "1" and ("-s" in options) != ("-a" in options)
+    if not (is_known and depth.isdigit() and re.fullmatch(r"\d+M", least) and names):
+        raise Misused("only -xB1 (-s | -a -d DEPTH) [-t MIBM] [-X FILE] NAME... is known here")
     files, counted, code = process.machine.files, set[str](), 0
+    excluded = files.read(process.path(options["-X"])).decode().splitlines() if "-X" in options else []
     for name in names:
         if not files.exists(path := process.path(name)):
             process.complain(f"du: cannot access '{name}': No such file or directory")
             code = 1
             continue
-        inside = [one for one in within(files, files.resolved(path)) if one not in counted]
-        if inside:
-            process.print(f"{sum(_taken_bytes(files.entry(one, follow=False)) for one in inside)}\t{name}")
-        counted.update(inside)
+        top, sizes = files.resolved(path), Counter[str]()
+        for one in within(files, top):
+            if one not in counted and not any(f"{one}/".startswith(f"{other}/") for other in excluded):
+                counted.add(one)
+                parts = one[len(top) :].split("/")
+                for length in range(min(len(parts), int(depth) + 1)):
+                    sizes["/".join(parts[: length + 1])] += _taken_bytes(files.entry(one, follow=False))
+        for below in sorted(sizes, reverse=True):
+            if sizes[below] >= int(least[:-1]) << 20:
+                process.print(f"{sizes[below]}\t{name}{below}")
     return code
 
 
@@ -125,12 +136,17 @@ def _taken_bytes(entry: Entry) -> int:
 
 
 async def tar(process: Process) -> int:
-    """tar -cPf FILE -T NAMES [--ignore-failed-read] [--no-recursion]; tar -xPf FILE; the input is -"""
-    options, words = read_options(process, "cxPf:T:", ["ignore-failed-read", "no-recursion"])
-    is_known = options.keys() >= {"-P", "-f"} and not words and ("-c" in options) != ("-x" in options)
+    """tar -cPf FILE (-T NAMES | NAME...) [--ignore-failed-read] [--no-recursion] [--one-file-system]; tar -xPf FILE
+
+    Input and output are -.
+    """
+    options, words = read_options(process, "cxPf:T:", ["ignore-failed-read", "no-recursion", "one-file-system"])
+    is_known = options.keys() >= {"-P", "-f"} and ("-c" in options) != ("-x" in options)
     source = options.get("-f" if "-x" in options else "-T", "")
-    if not is_known or not source:
-        raise Misused("only -cPf FILE -T NAMES and -xPf FILE are known here", 2)
+    if not is_known or bool(source) == bool(words):
+        raise Misused("only -cPf FILE (-T NAMES | NAME...) and -xPf FILE are known here", 2)
+    if words:
+        return _pack(process, options, words)
     try:
         data = await process.read() if source == "-" else process.machine.files.read(process.path(source), process.user)
     except OSError as failed:
@@ -153,12 +169,15 @@ def _pack(process: Process, options: dict[str, str], names: list[str]) -> int:
                 process.complain(f"tar: {name}: {'Warning: ' * may_lack}Cannot stat: {failed.strerror}")
                 code = code if may_lack else 2
                 continue
-            for member, entry in _members(files, process.path(name), name, is_deep="--no-recursion" not in options):
+            for member, entry in _members(files, process.path(name), name, options):
                 data = entry.content.data() if entry.content else b""
                 member.size = len(data)
                 tape.addfile(member, io.BytesIO(data))
     try:
-        files.write(process.path(archive), packed.getvalue(), process.user)
+        if archive == "-":
+            process.out += packed.getvalue()
+        else:
+            files.write(process.path(archive), packed.getvalue(), process.user)
     except OSError:
         return _give_up(process, f"{archive}: Wrote only 0 of {tarfile.RECORDSIZE} bytes")
     if code:
@@ -166,8 +185,13 @@ def _pack(process: Process, options: dict[str, str], names: list[str]) -> int:
     return code
 
 
-def _members(files: FileSystem, path: str, name: str, *, is_deep: bool) -> Iterator[tuple[tarfile.TarInfo, Entry]]:
-    for one in (path, *(files.below(path) if is_deep and files.entry(path, follow=False).is_folder else [])):
+def _members(
+    files: FileSystem, path: str, name: str, options: dict[str, str]
+) -> Iterator[tuple[tarfile.TarInfo, Entry]]:
+    inside = [path]
+    if "--no-recursion" not in options and files.entry(path, follow=False).is_folder:
+        inside = within(files, path) if "--one-file-system" in options else [path, *files.below(path)]
+    for one in inside:
         entry = files.entry(one, follow=False)
         member = tarfile.TarInfo(name.rstrip("/") + one[len(path.rstrip("/")) :])
         member.type = tarfile.SYMTYPE if entry.target else tarfile.DIRTYPE if entry.is_folder else tarfile.REGTYPE

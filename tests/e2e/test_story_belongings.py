@@ -1,0 +1,199 @@
+"""Stories of what the owner has put into a VM: mounts and files in /home come along to its next system."""
+
+from __future__ import annotations
+
+import io
+import re
+import shlex
+import tarfile
+
+import pytest
+
+from e2e.conftest import Homelab
+from e2e.interruptions import killed_at_command
+from e2e.world import NAME, ONLY_PVE3, ready_members, system_disk, until_not_ready, vm_on
+from pvelab.lab import Lab
+
+HOME = "/home/ubuntu"
+LONGHORN = "/var/lib/longhorn"
+CRON_FILE = "/etc/cron.d/homelab-belongings"
+
+
+def succeeds(homelab: Homelab, *arguments: str) -> str:
+    run = homelab(*arguments, **ONLY_PVE3)
+    assert run.exit_code == 0, run.text
+    return " ".join(run.text.split())
+
+
+def add_longhorn_disk(lab: Lab, *, by_uuid: bool = False) -> None:
+    """A disk with a replica on it, in fstab by the name that it has now, as many guides have it."""
+    vmid, vm = vm_on(lab, "pve3")
+    lab.shell("pve3", f"qm set {vmid} --scsi1 {system_disk(vm).partition(':')[0]}:1,serial=own")
+    lab.wait_until(lambda: lab.shell(NAME, "ls /dev/sdc || true") == "/dev/sdc\n")
+    uuid = lab.shell(NAME, "mkfs.ext4 -q /dev/sdc; blkid -p -o value -s UUID /dev/sdc").strip()
+    line = f"{f'UUID={uuid}' if by_uuid else '/dev/sdc'} {LONGHORN} ext4 defaults 0 2"
+    lab.shell(NAME, f"sed -i '/longhorn/d' /etc/fstab; echo '{line}' >> /etc/fstab; systemctl daemon-reload")
+    lab.shell(NAME, f"umount {LONGHORN}; mount {LONGHORN} && echo precious > {LONGHORN}/replica")
+
+
+def write(lab: Lab, name: str, text: str) -> None:
+    lab.shell(NAME, f"echo {text} > {HOME}/{name}")
+
+
+def read(lab: Lab, path: str) -> str:
+    return lab.shell(NAME, f"cat {path} || true").strip()
+
+
+def hourly_job(lab: Lab) -> None:
+    """The lab has no cron."""
+    lab.shell(NAME, read(lab, CRON_FILE).partition("* root ")[2])
+
+
+def switch_off(lab: Lab, how: str) -> None:
+    lab.shell("pve3", f"qm {how} {vm_on(lab, 'pve3')[0]}")
+    until_not_ready(lab, NAME)
+
+
+def as_made_by_1_1_0(lab: Lab) -> None:
+    lab.shell(NAME, "systemctl disable --now homelab-belongings")
+    lab.shell(
+        NAME, f"rm -r {CRON_FILE} /etc/systemd/system/homelab-* /var/lib/homelab/save-* /var/lib/homelab/data/bel*"
+    )
+
+
+@pytest.fixture(autouse=True)
+def healthy(lab: Lab) -> None:
+    lab.reset("healthy")
+
+
+def test_home_comes_along_from_a_vm_that_was_shut_down_but_not_who_may_log_in(lab: Lab, homelab: Homelab) -> None:
+    keys = read(lab, f"{HOME}/.ssh/authorized_keys")
+    lab.shell(NAME, f"mkdir -m 700 {HOME}/bin; echo 'ssh-ed25519 AAAA lodger' | tee -a {HOME}/.ssh/authorized_keys")
+    lab.shell(
+        NAME, f"echo hello > {HOME}/bin/greet; chmod 750 {HOME}/bin/greet; cp -p {HOME}/.ssh/auth* {HOME}/.ssh/id"
+    )
+    lab.shell(NAME, f"cp {HOME}/.ssh/id {HOME}/.ssh/authorized_keys2; chmod 777 {HOME}")
+    switch_off(lab, "shutdown")
+    assert "/home come along (500 MiB for each" in succeeds(homelab, "plan")
+
+    told = succeeds(homelab)
+
+    assert "has brought along /home" in told
+    assert ("as of" in told, "has left" in told) == (False, False)
+    modes = lab.shell(NAME, f"cd {HOME}; stat -c '%n %a %U' . bin bin/greet .ssh/*").splitlines()
+    assert modes[:3] == [". 750 ubuntu", "bin 700 root", "bin/greet 750 root"]
+    assert modes[3:] == [".ssh/authorized_keys 600 ubuntu", ".ssh/id 600 ubuntu"]
+    assert (read(lab, f"{HOME}/bin/greet"), read(lab, f"{HOME}/.ssh/authorized_keys")) == ("hello", keys)
+
+
+def test_paused_vm_brings_its_last_copy_and_the_command_in_the_report_fetches_the_rest(
+    lab: Lab, homelab: Homelab
+) -> None:
+    write(lab, "notes", "early")
+    hourly_job(lab)
+    lab.shell(NAME, "sleep 5")
+    write(lab, "notes", "late")
+    switch_off(lab, "suspend")
+
+    told = succeeds(homelab)
+
+    assert re.search(r"has brought along /home as of (\S+Z) .* /home after \1 on its other system disk", told)
+    assert read(lab, f"{HOME}/notes") == "early"
+    new = system_disk(vm_on(lab, "pve3")[1])
+    found = re.search(rf"restarts: (.*? --yes) && (.*?) > {NAME}.tar && (.*? --yes)", told)
+    back, fetch, forward = (words[words.index(NAME) - 1 :] for words in map(shlex.split, found.groups()))
+    succeeds(homelab, *back)
+    assert fetch[:2] == ["ssh", NAME]
+    with tarfile.open(fileobj=io.BytesIO(lab.shell(NAME, fetch[2]).encode())) as fetched:
+        assert fetched.extractfile(f"{HOME}/notes").read() == b"late\n"
+    succeeds(homelab, *forward)
+    assert (system_disk(vm_on(lab, "pve3")[1]), read(lab, f"{HOME}/notes")) == (new, "late")
+
+
+def test_undo_neither_rolls_files_back_nor_overwrites_any(lab: Lab, homelab: Homelab) -> None:
+    write(lab, "notes", "first")
+    write(lab, ".profile", "good")
+    succeeds(homelab, "--replace", NAME)
+    write(lab, "notes", "second")
+    write(lab, ".profile", "exit")
+    add_longhorn_disk(lab)
+
+    told = succeeds(homelab, "undo", NAME, "--yes")
+
+    assert (read(lab, f"{HOME}/notes"), read(lab, f"{HOME}/notes.homelab-*")) == ("second", "first")
+    assert (read(lab, f"{HOME}/.profile"), read(lab, f"{HOME}/.profile.homelab-*")) == ("good", "exit")
+    assert f"are in {HOME}/.profile.homelab-" in told
+    assert (read(lab, f"{LONGHORN}/replica"), NAME in ready_members(lab)) == ("precious", True)
+
+
+def test_mounts_come_along_from_a_vm_of_an_earlier_version_and_the_others_are_named(lab: Lab, homelab: Homelab) -> None:
+    as_made_by_1_1_0(lab)
+    add_longhorn_disk(lab)
+    others = {
+        "/swap.img none swap sw 0 0": "/swap.img: swap is not set up",
+        "UUID=0123 /srv/old ext4 nofail 0 2": "/srv/old: /dev/disk/by-uuid/0123 is missing",
+        "//nas/films /mnt/my\\040films cifs nofail 0 0": "/mnt/my films: /sbin/mount.cifs is missing",
+        "nas:/a /mnt/a nfs nofail,credentials=/root/nas 0 0": "/mnt/a: /root/nas is missing",
+        "tmpfs /home tmpfs nofail 0 0": "/home: it would hide files of this system",
+    }
+    for line in (*others, "nas:/media /mnt/media nfs ro 0 0"):
+        lab.shell(NAME, f"echo '{line}' >> /etc/fstab")
+
+    told = succeeds(homelab, "renew", "pve3")
+
+    assert "a fresh Ubuntu: on the old disk stay the mounts /swap.img, /mnt/a" in told
+    fstab = read(lab, "/etc/fstab")
+    for line, named in others.items():
+        assert f"\n# {line} # homelab: " in fstab
+        assert f"does not mount {named}" in told
+    assert "\nnas:/media /mnt/media nfs ro,nofail,x-systemd.before=k3s.service," in fstab
+    assert "does not mount /mnt/media: the mount has failed" in told  # the lab has no NAS
+    assert f"has brought along {LONGHORN}" in told
+    assert re.findall(rf"(?m)^(\w*).* {LONGHORN} ", fstab) == ["UUID"]
+    assert read(lab, f"{LONGHORN}/replica") == "precious"
+
+    switch_off(lab, "shutdown")
+    assert "started" in succeeds(homelab)
+    assert (read(lab, f"{LONGHORN}/replica"), NAME in ready_members(lab)) == ("precious", True)
+
+
+def test_vm_of_an_earlier_version_that_is_off_has_made_no_copy(lab: Lab, homelab: Homelab) -> None:
+    as_made_by_1_1_0(lab)
+    switch_off(lab, "shutdown")
+
+    told = succeeds(homelab)
+
+    assert "has left /etc/fstab and /home on its other system disk: that system had made no copy" in told
+    assert "--one-file-system /etc/fstab /home'" in told
+    assert lab.shell(NAME, "systemctl is-active homelab-belongings") == "active\n"
+
+
+@pytest.mark.parametrize(("count", "left"), [(0, f"'{HOME}/my films'"), (6, "/home")], ids=["each", "in-all"])
+def test_what_is_too_large_is_named_before_and_after(lab: Lab, homelab: Homelab, count: int, left: str) -> None:
+    lab.fault("pod-data", machine=NAME, gib=0.4)
+    write(lab, "notes", "small")
+    lab.shell(NAME, f"mkdir '{HOME}/my films'")
+    for name in ("my films/1", "my films/2", *range(count)):
+        lab.shell(NAME, f"cp /var/lib/rancher/k3s/storage/*/data '{HOME}/{name}'")
+    named, fetch = left.strip("'"), shlex.quote(f"sudo tar -cPf - --one-file-system {left}")
+
+    planned, told = succeeds(homelab, "plan", "renew", "pve3"), succeeds(homelab, "renew", "pve3")
+
+    assert f"stay {named} (the limit is 500 MiB for each file or folder in a home, 2 GiB in all)" in planned
+    assert f"has left {named} on its other system disk" in told
+    assert (fetch in planned, told.count(fetch)) == (True, 2)
+    assert lab.shell(NAME, f"ls {HOME}") == ("" if count else "notes\n")
+
+
+@pytest.mark.parametrize("words", ["--update", "systemctl start /mnt", "cp /var/lib/homelab/system-id", "enable --now"])
+def test_run_that_is_killed_meanwhile_is_finished_by_the_next(lab: Lab, homelab: Homelab, words: str) -> None:
+    write(lab, "notes", "mine")
+    lab.shell(NAME, "mkdir /etc/rancher/own; echo '/etc/rancher/own /mnt none bind' >> /etc/fstab")
+    switch_off(lab, "shutdown")
+    with killed_at_command(words):
+        homelab(**ONLY_PVE3)
+
+    assert "has brought along /mnt, /home" in succeeds(homelab)
+
+    assert (read(lab, f"{HOME}/notes"), read(lab, "/etc/fstab").count(" /mnt ")) == ("mine", 1)
+    assert lab.shell(NAME, f"ls {HOME}; systemctl is-active homelab-belongings") == "notes\nactive\n"
