@@ -1,0 +1,220 @@
+"""A home of one VM gets its cluster back from a backup; and all the cases in which `restore` changes nothing."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from e2e.interruptions import killed_at_command
+from e2e.saved_home import FIRST, KEY, SavedHome, volume_of
+from e2e.world import address, k3s, power_off, ready_members, vm_on
+
+ONE_NODE = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
+
+
+def with_etcd(lab, homelab):
+    lab.reset("bare")
+    home = SavedHome(lab, homelab, **ONE_NODE)
+    assert home("create-cluster").exit_code == 0
+    return home
+
+
+def with_sqlite(lab, homelab):
+    """Somebody has installed k3s in the VM as its front page says."""
+    lab.reset("bare")
+    assert homelab(**ONE_NODE).exit_code == 0
+    lab.as_admin(lambda admin: admin.install_k3s(admin.site.machine(FIRST), "server"))
+    lab.wait_until(lambda: lab.snapshot()["k3s"] and ready_members(lab))
+    home = SavedHome(lab, homelab, **ONE_NODE, **{KEY: address(lab, FIRST)})
+    assert home.typing("y\n").exit_code == 0
+    return home
+
+
+@pytest.fixture
+def home(lab, homelab):
+    return with_etcd(lab, homelab).save()
+
+
+def assert_refused(home, run, words, exit_code=1):
+    assert run.exit_code == exit_code, run.text
+    assert words in run.text
+    assert all("restoring" not in file.read_text() for file in home.homelab.state_folder().glob("journal.jsonl"))
+
+
+@pytest.mark.parametrize(
+    ("made", "has_vm_backup", "via"),
+    [(with_etcd, False, "ssh"), (with_etcd, True, "api"), (with_sqlite, False, "api"), (with_sqlite, True, "ssh")],
+    ids=["etcd-file-alone", "etcd-with-vm-backup", "sqlite-file-alone", "sqlite-with-vm-backup"],
+)
+def test_home_of_one_vm_comes_back(lab, homelab, made, has_vm_backup, via):
+    home = made(lab, homelab)
+    home.add_volume(FIRST, "db-0")
+    bring_back = home.save_vms(*["pve1"] * has_vm_backup)
+    home.save()
+    lab.fault("burnt-down")
+    bring_back()
+
+    run = home.restore("--via", via)
+
+    assert run.exit_code == 0, run.text
+    home.assert_is_back()
+    home.let_pods_try_again()
+    assert home.phase("db-0") == ("Running" if has_vm_backup else "Pending")
+    assert lab.shell(FIRST, f"cat {volume_of('db-0')}/file || true") == ("precious\n" if has_vm_backup else "")
+
+
+def test_it_shows_what_it_would_do_and_asks(lab, home):
+    lab.fault("burnt-down")
+    written, words = len(lab.writes), ("restore", str(home.file))
+
+    dry, unasked, declined = home(*words, "--dry-run"), home(*words), home.typing("n\n", *words)
+
+    assert (dry.exit_code, unasked.exit_code, declined.exit_code) == (0, 2, 1)
+    assert f"  {FIRST} is made on pve1, with its old MAC address; it gets the database\n" in dry.out
+    assert "add --yes" in unasked.err
+    assert lab.writes[written:] == []
+    assert home.typing("y\n", *words).exit_code == 0
+
+
+def test_cluster_gets_the_k3s_of_the_backup_although_a_newer_etcd_is_wanted_and_installed(lab, home):
+    release = k3s(lab)["nodes"][FIRST]["version"]
+    assert home("upgrade", "--to", "v1.34").exit_code == 0
+    power_off(lab, "pve1")
+
+    run = home.restore(K3S_VERSION="v1.34.9+k3s1")
+
+    assert run.exit_code == 0, run.text
+    assert "K3S_VERSION=v1.34.9+k3s1 is not used" in run.err
+    assert k3s(lab)["nodes"][FIRST]["version"] == release
+    home.assert_is_back()
+
+
+def test_first_server_that_gets_another_address_is_told_before_k3s_is_installed(lab, home):
+    old, mac = address(lab, FIRST), vm_on(lab, "pve1")[1]["config"]["net0"][7:24]
+    lab.fault("new-address", machine=FIRST)
+    lab.fault("burnt-down")
+    static = f"ip={old}/16,gw={lab.network.gateway}"
+
+    elsewhere = home.restore(CLOUD_IP_CONFIG_1=static.replace(old, lab.network.guest(77)))
+    assert_refused(home, elsewhere, f"{FIRST} needs its old address")
+
+    run = home.restore()
+
+    assert run.exit_code == 3, run.text
+    assert f"reserve {old} for {mac} in your router" in run.err
+    assert "/usr/local/bin/k3s" not in lab.files(FIRST)
+
+    (line,) = re.findall("on pve1: (qm set .*?); then on pve1: (qm shutdown 100);", run.err)
+    lab.shell("pve1", "; ".join(line).replace("PREFIX", "16").replace("ROUTER", lab.network.gateway))
+
+    again = home.restore()
+
+    assert again.exit_code == 0, again.text
+    home.assert_is_back()
+
+
+def test_vm_that_a_scheduled_run_has_made_meanwhile_is_no_living_server(lab, home):
+    lab.fault("burnt-down")
+    assert home("--cron").exit_code == 3
+
+    dry = home.restore("--dry-run")
+
+    assert dry.exit_code == 0, dry.text
+    (line,) = re.findall(r"to have it made with the old one, first on pve1: (.*)\)", dry.out)
+    lab.shell("pve1", line)
+    assert home.restore().exit_code == 0
+    home.assert_is_back()
+
+
+def test_old_vm_gets_the_key_of_a_new_computer_before_it_starts(lab, home):
+    lost_key = (Path(__file__).parent / "somebody.pub").read_text().strip()
+    lab.shell("pve1", f"echo '{lost_key}' > /root/key; qm set 100 --sshkeys /root/key")
+    lab.shell(FIRST, "rm /home/ubuntu/.ssh/authorized_keys")
+    power_off(lab, "pve1")
+
+    run = home.restore()
+
+    assert run.exit_code == 0, run.text
+    home.assert_is_back()
+
+
+def test_restore_that_was_broken_off_can_be_given_up(lab, home):
+    lab.fault("burnt-down")
+    with killed_at_command("install-k3s.sh"):
+        home.restore()
+    assert " forget-cluster" in home().err
+
+    assert home("forget-cluster", "--yes").exit_code == 0
+
+    assert home("create-cluster", **{KEY: ""}).exit_code == 0
+
+
+# --- nothing is changed -----------------------------------------------------------------------------------------------
+
+
+def test_file_that_is_cut_off_is_refused_before_proxmox_is_asked(lab, home):
+    home.file.write_bytes(home.file.read_bytes()[:-200])
+    asked = len(lab.requests)
+
+    assert_refused(home, home.restore(), "is cut off", exit_code=2)
+    assert lab.requests[asked:] == []
+
+
+def test_k3s_of_the_backup_that_cannot_be_had_is_not_replaced_by_another(lab, home):
+    lab.fault("burnt-down")
+
+    assert_refused(home, home.restore(K3S_ARTIFACT_URL=f"{lab.env['K3S_ARTIFACT_URL']}/gone"), "404")
+    assert lab.snapshot()["vms"] == {}
+
+
+@pytest.mark.parametrize("line", ["", "systemctl stop k3s"], ids=["answers", "silent"])
+def test_nothing_is_restored_while_the_vm_of_one_server_runs(lab, homelab, line):
+    lab.reset("self-founded")
+    home = SavedHome(lab, homelab).save()
+    lab.fault("burnt-down", nodes="pve1+pve3")
+    lab.shell("k3s-vm-pve2", line or "true")
+    written = len(lab.writes)
+
+    run = home.restore()
+
+    assert_refused(home, run, "beside a k3s server that lives: VM k3s-vm-pve2 (vmid=101) runs\n")
+    assert f"this brings missing VMs back: poetry run python -m homelab.main --env {home.env_file};" in run.err
+    assert lab.writes[written:] == []
+
+    lab.shell("pve2", "qm set 101 --name spare")
+    assert_refused(home, home.restore(), "VM spare (vmid=101) runs")
+
+
+def test_server_outside_of_proxmox_has_to_be_silent_and_named(lab, homelab):
+    lab.reset("healthy")
+    home = SavedHome(lab, homelab).save()
+    lab.fault("burnt-down")
+    words = ("restore", str(home.file), "--yes")
+
+    assert_refused(home, home.restore("--off", "k3s-server"), "k3s-server answers at")
+    lab.fault("server-off", machine="k3s-server")
+    assert_refused(home, home.typing("yes\n", *words), "nothing was changed")
+
+    run = home.typing("k3s-server\n", *words)
+
+    assert ready_members(lab) == set(k3s(lab)["nodes"]) == home.members - {"k3s-server"}, run.text
+    assert f"{KEY}={address(lab, FIRST)},{address(lab, 'k3s-vm-pve2')}\n" in home.env_file.read_text()
+
+
+def test_file_of_another_home_is_refused_with_the_cure(lab, home):
+    others = home.file.rename(home.homelab.home / "others.tar.gz")
+    lab.fault("burnt-down")
+    assert home("forget-cluster", "--yes").exit_code == 0
+    assert home("create-cluster", **{KEY: ""}).exit_code == 0
+    power_off(lab, "pve1")
+    home.file, written = others, len(lab.writes)
+
+    remembered = home.restore()
+    (home.homelab.state_folder() / "k3s.json").unlink()
+    noted, renamed = home.restore(), home.restore(VM_NAME_1="attic")
+
+    assert_refused(home, remembered, "the backup is from another home: its cluster has the CA")
+    assert remembered.err.endswith(" forget-cluster\n")
+    assert_refused(home, noted, f"that of VM {FIRST} (vmid=100)")
+    assert_refused(home, renamed, f"its VMs are {FIRST}, and .env has none of them")
+    assert lab.writes[written:] == []
