@@ -80,46 +80,46 @@ def _restore(context: Context, settings: Config, backup: Backup, given: argparse
     report.hide(Secret(token), Secret(token.rpartition(":")[2]))
     report.resumed_by = command("restore", shlex.quote(str(given.file.absolute())))
     progress = Progress(context.journal, archive.database_sha256(given.file))
-    is_running = progress.server_address != ""
-    if is_being_destroyed(context.journal) or (is_running and not progress.is_begun):
-        return report.refuse_to_start(list(filter(None, [refusal_of_runs(replace(context, config=settings))])))
-    if is_running and given.dry_run:
-        report.say(f"The cluster runs at {progress.server_address}; the other VMs would join it.")
+    refusal = refusal_of_runs(replace(context, config=settings))
+    if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
+        return report.refuse_to_start([refusal])
+    if progress.server_address:
+        return _join_others(context, settings, backup, progress)
+    if restoring.unfinished_file(context.journal):
+        run.settle_earlier_runs(context)  # Proxmox may still be making or starting a VM
+    survey = take_survey(context, backup, progress)
+    if problems := obstacles(survey, settings) or tuple(_unmakeable(context, survey, progress)):
+        return report.refuse_to_start(problems)
+    _show_plan(context, settings, survey, progress)
+    if given.dry_run:
         return ExitCode.OK
-    if not is_running:
-        if restoring.unfinished_file(context.journal):
-            run.settle_earlier_runs(context)  # Proxmox may still be making or starting a VM
-        survey = take_survey(context, backup, progress)
-        if problems := obstacles(survey, settings) or (
-            () if progress.is_begun else tuple(_unmakeable(context, survey))
-        ):
+    if not progress.is_begun:
+        if not _is_confirmed(survey, given, ask):
+            report.say("nothing was changed")
+            return ExitCode.FAILED
+        survey = take_survey(context, backup, progress)  # the question may have been open for long
+        if problems := obstacles(survey, settings):
             return report.refuse_to_start(problems)
-        if not progress.is_begun:
-            from_proxmox.offer(context, survey)
-        for line in texts.of_plan(survey):
-            report.say(line)
-        if settings.k3s.version not in (None, backup.manifest.k3s_release):
-            report.warn(f"K3S_VERSION={settings.k3s.version} is not used: all VMs get the k3s of the backup")
-        if given.dry_run:
-            return ExitCode.OK
-        if not progress.is_begun:
-            if not _is_confirmed(survey, given, ask):
-                report.say("nothing was changed")
-                return ExitCode.FAILED
-            survey = take_survey(context, backup, progress)  # the question may have been open for long
-            if problems := obstacles(survey, settings):
-                return report.refuse_to_start(problems)
-        if not _start_cluster(context, survey, given, progress):
-            return report.finish()
+    if not _start_cluster(context, survey, given, progress):
+        return report.finish()
     return _join_others(context, settings, backup, progress)
 
 
-def _unmakeable(context: Context, survey: Survey) -> Iterator[Problem]:
+def _show_plan(context: Context, settings: Config, survey: Survey, progress: Progress) -> None:
+    if not progress.is_begun:
+        from_proxmox.offer(context, survey)
+    for line in texts.of_plan(survey):
+        context.report.say(line)
+    if settings.k3s.version not in (None, survey.backup.manifest.k3s_release):
+        context.report.warn(f"K3S_VERSION={settings.k3s.version} is not used: all VMs get the k3s of the backup")
+
+
+def _unmakeable(context: Context, survey: Survey, progress: Progress) -> Iterator[Problem]:
     """Why VMs that are gone could not be made. Raises HomelabError if the k3s of the backup cannot be had."""
     releases = releases_for(context)
     releases.check(survey.backup.manifest.k3s_release)
     releases.install_script()
-    if any(place.facts.vm is None for place in survey.places):
+    if not progress.is_begun and any(place.facts.vm is None for place in survey.places):
         making = with_vms_to_make(context, survey)
         plan = run.planned(making, VMHealthChecker(making, K3sManager(making)), ImageManager(making))
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
@@ -164,6 +164,9 @@ def _start_cluster(context: Context, survey: Survey, given: argparse.Namespace, 
 def _join_others(context: Context, settings: Config, backup: Backup, progress: Progress) -> int:
     """The ordinary run, and what this machine needs to use the cluster. Later runs do what this one fails to."""
     report = context.report
+    if context.is_dry_run:
+        report.say(f"The cluster runs at {progress.server_address}; the other VMs would join it.")
+        return ExitCode.OK
     k3s = context.config.k3s._replace(existing_servers=(progress.server_address,), is_new_cluster=False)
     context = replace(context, config=replace(context.config, k3s=k3s))
     run.bring_up(context)
