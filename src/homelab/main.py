@@ -93,6 +93,10 @@ def run(context: Context) -> int:
         from homelab.commands import renew
 
         renew.renew_one_that_is_due(context)
+    if context.config.backup.is_scheduled and context.report.is_cron:
+        from homelab.commands import backup
+
+        backup.make_one_if_due(context)
     return context.report.finish()
 
 

@@ -184,6 +184,21 @@ def test_next_backup_removes_what_a_killed_one_has_left(lab: Lab, homelab: Homel
 # --- by itself ---------------------------------------------------------------------------------------------------
 
 
+def test_first_scheduled_run_after_20_hours_makes_the_next_in_silence(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    assert (homelab("--cron", BACKUP_DIR="off").exit_code, homelab().exit_code, files(homelab)) == (0, 0, [])
+    seen = []
+
+    for hours in (0, 19, 1):
+        shared_clock.advance(hours * HOUR_S)
+        run = homelab("--cron")
+        seen.append((run.exit_code, run.text, len(files(homelab))))
+
+    assert seen == [(0, "", 1), (0, "", 1), (0, "", 2)]
+
+
 def test_old_backups_go_but_no_file_of_anybody_else(lab: Lab, homelab: Homelab) -> None:
     lab.reset("fresh")
     homelab("backup")
@@ -197,6 +212,37 @@ def test_old_backups_go_but_no_file_of_anybody_else(lab: Lab, homelab: Homelab) 
 
     assert "Deleted 2 older backups" in run.out
     assert [path for path in (first, *ours, *others) if not path.exists()] == ours[:2]
+
+
+def test_share_that_is_away_is_told_daily_and_the_run_does_its_work(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, tmp_path: Path
+) -> None:
+    lab.reset("stopped")
+    share = tmp_path / "nas" / "homelab"
+    share.parent.mkdir()
+
+    def cron(hours: int):
+        shared_clock.advance(hours * HOUR_S)
+        return homelab("--cron", BACKUP_DIR=str(share))
+
+    first, second, next_day = cron(1), cron(1), cron(24)
+
+    assert (first.exit_code, second.exit_code, second.text) == (3, 3, "")
+    assert "(vmid=102) started" in first.out
+    for run in (first, next_day):
+        assert f"error: no backup was made: BACKUP_DIR {share} is not there" in run.err
+    assert not share.exists()
+    share.mkdir()
+    assert (cron(1).exit_code, len(list(share.iterdir()))) == (0, 1)
+
+
+def test_cluster_in_a_database_of_its_owner_is_no_trouble_for_scheduled_runs(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", datastore="postgres")
+    homelab()
+
+    run = homelab("--cron")
+
+    assert (run.exit_code, run.text, files(homelab)) == (0, "", [])
 
 
 # --- status and destroy ------------------------------------------------------------------------------------------

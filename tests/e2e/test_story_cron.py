@@ -295,11 +295,14 @@ def test_what_somebody_switched_off_is_replaced_by_hand_and_by_name(
 
 def test_when_all_is_well_nothing_is_said(lab: Lab, cron: Cron) -> None:
     lab.reset("healthy")
+    first = cron()
+    daily_backup = lab.writes
 
     run = cron()
 
-    assert (run.exit_code, run.text) == (0, "")
-    assert lab.writes == []
+    assert (first.exit_code, first.text, run.exit_code, run.text) == (0, "", 0, "")
+    assert [one.what for one in daily_backup if "backup-by-homelab" not in one.what] == []
+    assert lab.writes == daily_backup
 
 
 def test_standing_trouble_is_said_once_then_daily_and_again_when_it_came_back(lab: Lab, cron: Cron) -> None:
