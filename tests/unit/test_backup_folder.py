@@ -1,5 +1,6 @@
 """The folder for backups: an empty mount point is not filled, and a place on the saved Proxmox is warned of."""
 
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -30,6 +31,15 @@ def test_mount_point_is_refused_while_it_is_not_mounted(tmp_path, monkeypatch):
         folder.prepare(settings(share), is_dry_run=False)
 
     assert (caught.value.why, caught.value.cure) == (f"{share} is not mounted", f"sudo mount '{share}'")
+
+
+def test_share_that_never_answers_does_not_hold_the_run(monkeypatch):
+    is_back = threading.Event()
+    monkeypatch.setattr(folder, "ANSWER_TIMEOUT_S", 0)
+
+    with pytest.raises(HomelabError, match="no answer within"):
+        folder.listed(SimpleNamespace(iterdir=lambda: is_back.wait() and []))
+    is_back.set()
 
 
 def test_relative_folder_is_refused():

@@ -8,10 +8,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from homelab import private_files
+from homelab.clock import start_thread
 from homelab.config.files import as_typed, home
 from homelab.errors import HomelabError
 from homelab.settings import Config
 
+ANSWER_TIMEOUT_S = 60
+"""Enough for the disks of a NAS to spin up."""
 FSTAB, MOUNTS = Path("/etc/fstab"), Path("/proc/mounts")
 OF_A_NODE = Path("/etc/pve/local")
 """On a Proxmox node, a link to the folder with its name."""
@@ -25,13 +28,27 @@ def of(config: Config) -> Path:
 
 
 def listed(folder: Path) -> list[Path]:
-    """What is in the folder; nothing if it does not exist. Raises HomelabError."""
-    try:
-        return list(folder.iterdir())
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        raise unusable(folder, error) from error
+    """What is in the folder; nothing if it does not exist. Raises HomelabError.
+
+    NFS waits for ever for a server that is off, and a run that waited with it would keep all later ones out.
+    """
+    found: list[Path] = []
+    errors: list[OSError] = []
+
+    def look() -> None:
+        try:
+            found.extend(folder.iterdir())
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            errors.append(error)
+
+    if not start_thread(look, "backups").wait(ANSWER_TIMEOUT_S):
+        why, cure = f"no answer within {ANSWER_TIMEOUT_S} s", "start the machine that has this share"
+        raise HomelabError(f"the folder for backups, {folder}, cannot be used", why, cure)
+    if errors:
+        raise unusable(folder, errors[0])
+    return found
 
 
 def prepare(config: Config, *, is_dry_run: bool) -> None:
@@ -40,6 +57,7 @@ def prepare(config: Config, *, is_dry_run: bool) -> None:
     That one is never created: below the mount point of a share that is away, it would fill the local disk.
     """
     folder = of(config)
+    listed(folder)  # before anything that could wait for ever
     try:
         if config.backup.folder is None:
             if not is_dry_run:

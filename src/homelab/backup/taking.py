@@ -67,11 +67,10 @@ class Taking:
             self._write(path, backup, shell, settings)
         return path, backup
 
-    def prune(self) -> list[Path]:
-        """After `take`, delete the backups that are no longer kept, and return them. A failure is a warning."""
-        now = self._context.clock.now()
-        files = {*self._series.files(), keeping.Kept(now, self._series.path_at(now))}
-        old = [one.path for one in keeping.expired(list(files), now)]
+    def prune(self, made_at: float) -> list[Path]:
+        """Delete the backups that the new one makes too old, and return them. A failure is a warning."""
+        files = {*self._series.files(), keeping.Kept(made_at, self._series.path_at(made_at))}  # a dry run has no file
+        old = [one.path for one in keeping.expired(list(files), made_at)]
         for path in () if self._context.is_dry_run else list(old):
             try:
                 path.unlink(missing_ok=True)
@@ -122,7 +121,7 @@ class Taking:
             else:
                 found.append((node, shell, ServerFiles(node.name, Secret(unit), files)))
                 self.gaps += missing
-        if not found:
+        if not found or found[0][0].is_etcd != any(node.is_etcd for node in servers):
             raise errors[0] if errors else NodeFailed("no Node of the cluster is a server", cure="kubectl get nodes")
         return found
 

@@ -55,9 +55,9 @@ def make(context: Context) -> Made:
     taking = Taking(context, facts, k3s.cluster)
     with context.report.at_work(text="making a backup"):
         path, backup = taking.take()
-    for warning in files.warning_if_shared(str(path), path):  # as on a share without owners
-        context.report.warn(warning.replace(path.name, "homelab-*.tar.gz") if context.report.is_cron else warning)
-    return Made(path, backup, taking.gaps, taking.prune(), [node.vm for node in facts.nodes if node.vm])
+    return Made(
+        path, backup, taking.gaps, taking.prune(backup.manifest.made_at), [node.vm for node in facts.nodes if node.vm]
+    )
 
 
 # --- by hand ----------------------------------------------------------------------------------------------------------
@@ -71,7 +71,8 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
 def _make_and_tell(context: Context) -> int:
     report, made = context.report, make(context)
     saved = last_backups.read(context, made.vms)
-    for warning in warnings_of_place(context, made.path.parent, made.vms):
+    if_open = files.warning_if_shared(str(made.path), made.path)  # as on a share without owners
+    for warning in (*if_open, *warnings_of_place(context, made.path.parent, made.vms)):
         report.warn(warning)
     if report.is_json:
         report.say_json(_as_json(context, made, saved))
