@@ -124,7 +124,7 @@ def test_scheduled_renewal_leaves_its_turn_to_a_later_run(lab: Lab, homelab: Hom
     lab.fault("image-renewed", days=30)
     lab.fault("backup-job", node="pve3")
 
-    run = homelab("--cron", RENEW_AFTER_DAYS="1", RENEW_WINDOW="00:00-24:00")
+    run = homelab("--cron", RENEW_AFTER_DAYS="1", RENEW_WINDOW="00:00-24:00", BACKUP_DIR="off")
 
     assert run.exit_code == 0, run.text
     assert "k3s-vm-pve3 is not renewed yet: a backup runs on pve3" in run.text
