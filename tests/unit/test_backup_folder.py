@@ -33,6 +33,15 @@ def test_mount_point_is_refused_while_it_is_not_mounted(tmp_path, monkeypatch):
     assert (caught.value.why, caught.value.cure) == (f"{share} is not mounted", f"sudo mount '{share}'")
 
 
+def test_machine_without_tables_of_mounts_takes_any_folder_that_is_there(tmp_path, monkeypatch):
+    for table in ("FSTAB", "MOUNTS"):
+        monkeypatch.setattr(folder, table, tmp_path / "none")
+
+    folder.prepare(settings(tmp_path), is_dry_run=False)
+
+    assert folder.is_local(tmp_path)
+
+
 def test_share_that_never_answers_does_not_hold_the_run(monkeypatch):
     is_back = threading.Event()
     monkeypatch.setattr(folder, "ANSWER_TIMEOUT_S", 0)

@@ -64,7 +64,10 @@ def test_no_file_is_needed_that_only_linux_has():
 
     opened = {path for file in files for path in OPENS_LINUX_FILE.findall(file.read_text())}
 
-    assert opened == {"/sys/class/net"}  # searched by a pattern, which finds nothing where the folder is missing
+    assert opened == {
+        "/sys/class/net",  # searched by a pattern, which finds nothing where the folder is missing
+        "/proc/mounts",  # without it, no folder for backups counts as a share
+    }
     assert [file.name for file in SCRIPTS if re.search("/proc/|/sys/", file.read_text())] == []
 
 
