@@ -88,6 +88,13 @@ def test_each_failure_of_a_restore_can_be_put_right_in_place(lab: Lab) -> None:
     assert made(lab, OUTSIDE) == ["configmap/early"] and voters(lab) == [OUTSIDE]
 
 
+def test_second_restore_never_ends_with_the_certificate_of_the_first_and_without_its_flag(lab: Lab) -> None:
+    save_and_wipe(lab)
+    lab.shell(OUTSIDE, f"{WITH_TOKEN} && mv {DATA}/server/db /root/db")
+    assert said(lab, OUTSIDE, WITH_TOKEN).endswith("\n124\n")
+    assert said(lab, OUTSIDE, f"rm {DATA}/server/tls/dynamic-cert.json; {WITH_TOKEN}").endswith("\n0\n")
+
+
 def test_restore_at_another_address_never_ends(lab: Lab) -> None:
     save_and_wipe(lab)
     lab.fault("new-address", machine=OUTSIDE)

@@ -23,6 +23,9 @@ TIMED_OUT = 124
 """The exit code of timeout(1)."""
 LOCK = "/run/homelab-restore.lock"
 """Held while k3s loads the snapshot, which goes on in the VM if homelab is killed."""
+SERVED_CERTIFICATE = "server/tls/dynamic-cert.json"
+"""A cache. After a first attempt it is signed by a CA that the snapshot has replaced, and k3s would wait without end
+for its own port 6443: it removes the file only if it finds db/reset-flag, which is set aside with the database."""
 NOT_RESTORED = re.compile(r"server|token(-file)?|cluster-(init|reset.*)|config")
 """Settings of the saved server that say where it joined, and where its settings were."""
 RESET_DONE = "restart without --cluster-reset flag"
@@ -97,6 +100,8 @@ def load_database(shell: Shell, order: JoinOrder, releases: Releases, database: 
     path = f"{data_folder}/server/{'homelab-restore.snapshot' if database.is_etcd else 'db/state.db'}"
     put_file(root, Target(path, database.sha256, PRIVATE, COPY_TIMEOUT_S), database.content)
     if database.is_etcd:
+        releases.progress(f"{name}: k3s loads the snapshot")
+        _do(shell, name, ["rm", "-f", f"{data_folder}/{SERVED_CERTIFICATE}"])
         _reset_etcd(shell, order, path)
         root.run(["rm", "-f", path])
 

@@ -142,10 +142,16 @@ class K3sFiles:
             self.files.remove(name)
         return self.member_name(node_name)
 
+    @property
+    def foreign_certificate(self) -> str:
+        """What port 6443 shows. The lab writes it only where k3s signs it with a CA that the snapshot then replaces."""
+        return f"{self.data_dir}/server/tls/dynamic-cert.json"
+
     def forget_reset(self) -> None:
-        """k3s starts normally: etcd may be reset again."""
+        """k3s starts after a reset: etcd may be reset again, and port 6443 gets a new certificate."""
         if self.files.is_file(self.reset_flag):
-            self.files.remove(self.reset_flag)
+            for path in filter(self.files.is_file, (self.reset_flag, self.foreign_certificate)):
+                self.files.remove(path)
 
     @property
     def has_tombstone(self) -> bool:

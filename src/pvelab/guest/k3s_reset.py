@@ -100,8 +100,11 @@ async def _restore(guest: GuestMachine, process: Process, settings: Settings) ->
     if key_of(token) != saved.key:
         process.complain("\n".join(panic_lines(ENCRYPTED)))
         return _PANIC
-    if guest.address not in saved.addresses:
+    files.forget_reset()
+    if guest.address not in saved.addresses or guest.files.is_file(files.foreign_certificate):
         return await _never_end(guest, process)
+    if not files.server_ca:
+        guest.files.provide(files.foreign_certificate, mode=0o600)
     cluster.tokens.server_password = token.rpartition(":")[2]
     cluster.restore_etcd(saved.version, etcd_in(saved.release), files.note_reset(settings.node_name), guest.address)
     files.keep_server(cluster)
