@@ -43,8 +43,8 @@ def assert_refused(home, run, words, exit_code=1):
 
 @pytest.mark.parametrize(
     ("made", "has_vm_backup", "via"),
-    [(with_etcd, False, "ssh"), (with_etcd, True, "api"), (with_sqlite, False, "api"), (with_sqlite, True, "ssh")],
-    ids=["etcd-file-alone", "etcd-with-vm-backup", "sqlite-file-alone", "sqlite-with-vm-backup"],
+    [(with_etcd, False, "ssh"), (with_sqlite, False, "api"), (with_sqlite, True, "ssh")],
+    ids=["etcd-file-alone", "sqlite-file-alone", "sqlite-with-vm-backup"],
 )
 def test_home_of_one_vm_comes_back(lab, homelab, made, has_vm_backup, via):
     home = made(lab, homelab)
@@ -61,6 +61,23 @@ def test_home_of_one_vm_comes_back(lab, homelab, made, has_vm_backup, via):
     home.let_pods_try_again()
     assert home.phase("db-0") == ("Running" if has_vm_backup else "Pending")
     assert lab.shell(FIRST, f"cat {volume_of('db-0')}/file || true") == ("precious\n" if has_vm_backup else "")
+
+
+def test_vm_backup_that_turns_up_after_a_restore_brings_the_volumes_by_a_second_one(lab, homelab):
+    home = with_etcd(lab, homelab)
+    home.add_volume(FIRST, "db-0")
+    bring_back = home.save_vms("pve1")
+    home.save()
+    lab.fault("burnt-down")
+    assert home.restore().exit_code == 0
+    lab.shell("pve1", "qm stop 100; qm destroy 100")
+    bring_back()
+
+    run = home.restore()
+
+    assert run.exit_code == 0, run.text
+    assert "their volume is not on" not in run.text
+    home.assert_is_back()
 
 
 def test_it_shows_what_it_would_do_and_asks(lab, home):
