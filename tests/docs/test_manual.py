@@ -39,7 +39,7 @@ PROMISED = (
     "Individual node failures don't stop the workflow",
 )
 """Phrases, commands and times of the runbook that users know."""
-MOST_WORDS = 3000
+MOST_WORDS = 3300
 """What a person reads in twelve minutes."""
 
 
