@@ -96,6 +96,14 @@ def stuck_first_boot(site: Site, vm: str = ALL) -> None:
     site.repairs.append(lambda: site.guests.stuck_when_new.discard(vm))
 
 
+@FAULTS.add("broken-system")
+def broken_system(site: Site, vm: str = ALL) -> None:
+    """As stuck-boot, but only a system that has booted before is stuck; a fresh one comes up."""
+    guest_faults.check_machine(site, vm)
+    site.guests.stuck_when_old.add(vm)
+    site.repairs.append(lambda: site.guests.stuck_when_old.discard(vm))
+
+
 @FAULTS.add("agent-missing")
 def agent_missing(site: Site, vm: str = ALL) -> None:
     """The guest agent is never installed or does not answer: one VM by name, or all."""

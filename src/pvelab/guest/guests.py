@@ -70,7 +70,7 @@ class Outsider:
 
 @dataclass(slots=True, eq=False)
 class Guests:
-    """Implements GuestSide. `stuck`, `stuck_when_new`, `silent`, `crashing` name VMs that a fault has hit, or ALL."""
+    """Implements GuestSide. The sets name VMs that a fault has hit, or ALL."""
 
     can_live_in_the_past: ClassVar[bool] = True
     """May a seed build its world days ago, where time passes at once?"""
@@ -82,6 +82,7 @@ class Guests:
     record: Callable[[Served], None] = lambda _: None
     stuck: set[str] = field(default_factory=set)
     stuck_when_new: set[str] = field(default_factory=set)
+    stuck_when_old: set[str] = field(default_factory=set)
     silent: set[str] = field(default_factory=set)
     crashing: set[str] = field(default_factory=set)
     world: World = field(init=False)
@@ -119,7 +120,8 @@ class Guests:
         machine.devices.name_root(machine.disk)
         inside = Inside(machine, Agent(machine))
         self._inside[vm.vmid] = inside
-        is_stuck = self._is_hit(self.stuck, vm) or (machine.disk.boots == 0 and self._is_hit(self.stuck_when_new, vm))
+        by_age = self.stuck_when_old if machine.disk.boots else self.stuck_when_new
+        is_stuck = self._is_hit(self.stuck, vm) or self._is_hit(by_age, vm)
         if disk is not None and not is_stuck:
             self._boot(vm, inside, read_seed(vm.cloudinit_seed) if cloudinit.drive(self.world, vm) else None)
 
@@ -305,7 +307,7 @@ class Guests:
         self._disks.clear()
         self._saved.clear()
         self._outside.clear()
-        for hit in (self.stuck, self.stuck_when_new, self.silent, self.crashing):
+        for hit in (self.stuck, self.stuck_when_new, self.stuck_when_old, self.silent, self.crashing):
             hit.clear()
         self.ailments.clear()
         self.clusters.forget()
