@@ -43,6 +43,7 @@ from homelab.power_history import (
     clock_trouble,
     failed_start,
     has_complete_task_list,
+    has_old_disks,
     is_fault_of_host,
     last_power_task,
     last_start,
@@ -52,6 +53,7 @@ from homelab.proxmox.reads import OfflineVms, creation_task, with_name
 from homelab.proxmox.refusals import QEMU_FAILED, cure_for_token, is_outside_vm
 from homelab.proxmox.refusals import reason as failure_of
 from homelab.settings import ApiToken, NodeConfig, Role, StoppedVm
+from homelab.state import notes
 from homelab.state.journal import past_of, vm_of_new_cluster
 from homelab.state.known import GuestKeys
 from homelab.state.notes import is_rebuild_over
@@ -219,7 +221,8 @@ class VMHealthChecker:
         verdict, reason, cure = power_verdict(vm)
         facts = NodeFacts(node, verdict, reason, cure, vm)
         is_left_alone = verdict is Verdict.HEALTHY or (verdict is Verdict.STOPPED and is_parked(vm))
-        if is_left_alone and not self._is_replacement_requested(node):
+        is_due = verdict is Verdict.HEALTHY and notes.is_due(vm.config, self._context.journal.now)
+        if is_left_alone and not (is_due or self._is_replacement_requested(node)):
             return facts
         if row.node != node.name:
             return _on_another_node(facts, row.node)
@@ -277,6 +280,7 @@ class VMHealthChecker:
             is_unused=started is None and any(task.succeeded and task.kind in NEW_VM_TASKS for task in tasks),
             start_failure=self._start_failure(vm.node, None if trouble else failed_start(vm, tasks, booted_at)),
             clock_trouble=trouble,
+            has_old_disks=has_old_disks(tasks, started),
         )
 
     def _start_failure(self, node: str, failed: TaskRow | None) -> StartFailure | None:
@@ -345,11 +349,29 @@ class VMHealthChecker:
                 )
                 found = (*self._reasons_to_keep(node.vm, name), *of_k3s)
             else:
-                found = self._reasons_against_new_system(node.vm, node.config, k3s)
+                node = node._replace(moves_data=self._may_move_data(node, k3s))
+                found = self._reasons_against_new_system(node.found, node.config, k3s, moves_data=node.moves_data)
             found = (*found, *_name_conflict_guard(inventory))
             left = self._not_overridden(found, name)
             return node._replace(guards=left, overridden=tuple(guard for guard in found if guard not in left))
         return node
+
+    def _may_move_data(self, node: NodeFacts, k3s: K3sFacts) -> bool:
+        """Has the VM one disk, and could it go on as the member that it is if its data got another?
+
+        Not with --force-replace, or if an earlier run has begun to make a new member. A server whose disk is from a
+        backup is not started once more: it would undo what the others have written since.
+        """
+        vm, request = node.found, self._config.request
+        is_asked_otherwise = node.config.number in request.forced | request.undone
+        is_begun = node.past.rebuild is not None or node.is_being_replaced
+        if data_disk.is_in_use(vm.config) or is_asked_otherwise or is_begun or node.power.start_failure:
+            return False
+        may_be_only_server = k3s.problem is not None and (node.is_down or node.past.is_due) and k3s.knows_as_server(vm)
+        if not (k3s.has_member(vm) or may_be_only_server):
+            return False
+        has_old_data = node.power.has_old_disks and self._k3s.is_shared(vm, k3s)
+        return not has_old_data and self._k3s.keeps_its_place(node.config, vm)
 
     def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
         """See data_disk.trouble; None for a VM that this run has to rebuild, and for one whose k3s is well again.
@@ -413,7 +435,7 @@ class VMHealthChecker:
         return (
             node.is_down
             or node.verdict is Verdict.UNFINISHED
-            or (node.is_changeable and self._is_replacement_requested(node.config))
+            or (node.is_changeable and (node.past.is_due or self._is_replacement_requested(node.config)))
         )
 
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s: K3sFacts) -> tuple[Guard, ...]:
@@ -423,12 +445,17 @@ class VMHealthChecker:
         found = (*self._reasons_to_keep(vm, expected_name), *of_k3s)
         return self._not_overridden(found, expected_name)
 
-    def reasons_against_rebuilding(self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
-        """Like reasons_against_deleting: fewer, since the VM and all its disks stay."""
-        return self._not_overridden(self._reasons_against_new_system(vm, node, k3s), node.vm_name)
+    def reasons_against_rebuilding(
+        self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts, *, moves_data: bool = False
+    ) -> tuple[Guard, ...]:
+        """Like reasons_against_deleting: fewer, since the VM and all its disks stay. See NodeFacts for `moves_data`."""
+        found = self._reasons_against_new_system(vm, node, k3s, moves_data=moves_data)
+        return self._not_overridden(found, node.vm_name)
 
-    def _reasons_against_new_system(self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
-        found = self._reasons_to_keep_system(vm, node, k3s)
+    def _reasons_against_new_system(
+        self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts, *, moves_data: bool
+    ) -> tuple[Guard, ...]:
+        found = self._reasons_to_keep_system(vm, node, k3s, moves_data=moves_data)
         is_leaving = node.role is Role.AGENT or node.number in self._config.request.undone
         return guards.respected_by_leaving(found) if is_leaving else found
 
@@ -448,12 +475,14 @@ class VMHealthChecker:
         )
         return guards.proxmox_guards(vm, expected_name, attached)
 
-    def _reasons_to_keep_system(self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
+    def _reasons_to_keep_system(
+        self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts, *, moves_data: bool
+    ) -> tuple[Guard, ...]:
         name, request = node.vm_name, self._config.request
         is_named = node.number in request.replaced - request.unnamed
         consent = "" if node.number in request.undone else _replacing(name)
         of_proxmox = guards.rebuild_guards(vm, name, self._attached(vm, name), is_named=is_named)
-        if self._k3s.stays_member(node, vm) and not self._has_new_cluster(vm, k3s):
+        if (moves_data or self._k3s.stays_member(node, vm)) and not self._has_new_cluster(vm, k3s):
             risks = self._k3s.risks_of_new_system(vm, k3s)
             return (*of_proxmox, *guards.same_member_guards(vm, k3s, risks, consent))
         if data_disk.is_in_use(vm.config):  # it joins anew, in another role, with the volumes on that disk

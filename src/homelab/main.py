@@ -163,6 +163,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, rep
         k3s.exclude(node)
         return None
     report.add_running(node.name, vm.vmid)
+    before = result.cluster or before
     try:
         report.add(k3s.belongings(node, vm))
         if before.is_wanted:

@@ -88,4 +88,15 @@ def _size_note(size: Size | None) -> str:
 
 
 def _note(node: NodePlan) -> str:
-    return f" ({node.note})" if node.note else ""
+    notes = "; ".join(filter(None, (_move_note(node), node.note)))
+    return f" ({notes})" if notes else ""
+
+
+def _move_note(node: NodePlan) -> str:
+    """How much there is to copy can be seen only in the VM."""
+    if not (node.action is Action.REPLACE and node.facts.moves_data):
+        return ""
+    drive = node.facts.found.config.system_drive
+    most = f", {drive.options['size']} at most," if drive and "size" in drive.options else ""
+    first = "it is started first, and" if node.facts.is_down else "first"
+    return f"{first} its k3s data{most} moves to a disk of its own while k3s runs; then k3s is away for some minutes"

@@ -14,6 +14,7 @@ from homelab.model import (
     MOST_CLOCK_DIFFERENCE_S,
     POWER_TASKS,
     RESTORE_TASK,
+    RESTORING_TASKS,
     START_TASK,
     STOP_TASKS,
     TaskRow,
@@ -76,6 +77,11 @@ def last_start(vm: VmFacts, now: int | None, tasks: Sequence[TaskRow]) -> int | 
     made_at = max([_got_its_vmid_at(vm, tasks), *(task.start_time for task in tasks if task.kind == RESTORE_TASK)])
     starts = (task for task in tasks if task.kind == START_TASK and task.succeeded)
     return max((task.start_time for task in starts if task.start_time >= made_at), default=None)
+
+
+def has_old_disks(tasks: Sequence[TaskRow], started_at: int | None) -> bool:
+    """Has the VM come back from a backup or snapshot since its last start?"""
+    return any(task.kind in RESTORING_TASKS and task.start_time >= (started_at or 0) for task in tasks)
 
 
 def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | None) -> TaskRow | None:

@@ -12,7 +12,7 @@ from crash.processes import Ended
 WIRES = ("api", "ssh")
 AGENT_NODE, AGENT_VMID = "pve3", "102"
 ONE_DISK = {"disks": 1}
-"""VMs of earlier versions: with a new system they leave the k3s cluster, and join it anew."""
+"""VMs of earlier versions: they get a data disk before a new system."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +61,16 @@ def _fault(name: str, **options: object) -> tuple[tuple[str, Mapping[str, Any]],
 NO_BUS = "org.freedesktop.DBus.Error.FileNotFound: Failed to connect to socket /run/dbus/system_bus_socket"
 NO_KVM = {"text": "start failed: QEMU exited with code 1", "log": "kvm: CPU model 'host' requires KVM or HVF"}
 """Two reasons why a host starts no VM, in the words of its tasks."""
+DAMAGED = _fault("on", do="error", command="du -sxB1", status=1, text="du: Input/output error")
+"""The k3s data of a VM with one disk cannot come along: with its new system it leaves the cluster, and joins anew."""
 
 _ALL = (
     Story("stuck", "stopped"),
     Story("stuck-server", "stopped-server"),
     Story("stuck-one-disk", "stopped", ONE_DISK),
     Story("stuck-server-one-disk", "stopped-server", ONE_DISK),
+    Story("new-agent", "stopped", ONE_DISK, faults=DAMAGED, lasts=True),
+    Story("new-server", "stopped-server", ONE_DISK, faults=DAMAGED, lasts=True),
     Story("fresh", "fresh"),
     Story("paused", "paused"),
     Story("power-cut", "power-cut"),

@@ -15,7 +15,7 @@ from crash.stories import STORIES, WIRES
 KNOWN = known_failures()
 ELSEWHERE = (
     *("stuck-server", "fresh", "paused", "power-cut", "new-node", "half-built", "delete", "join-fails"),
-    *("stuck-one-disk", "stuck-server-one-disk", "data-disk", "same-member"),
+    *("stuck-one-disk", "new-server", "data-disk", "same-member"),
 )
 
 PARTS = 3

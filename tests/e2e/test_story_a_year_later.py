@@ -9,6 +9,7 @@ from e2e.world import (
     NAME,
     NO_JOIN,
     ONLY_PVE3,
+    cannot_move_data,
     change,
     create,
     nodes_with_running_vm,
@@ -203,6 +204,7 @@ def test_cron_leaves_k3s_alone_that_a_person_has_stopped(lab, homelab):
 def test_disk_that_holds_volumes_of_the_clusters_own_storage_is_not_deleted(lab, homelab, shared_clock):
     """Drained and shut down for maintenance, the Node has only the pods of DaemonSets left."""
     lab.reset("healthy", disks=1)
+    cannot_move_data(lab)
     before = uuids(lab)
     manager = a_pod("longhorn-manager-x1", volumes=[{"name": "disk", "hostPath": {"path": "/var/lib/longhorn/"}}])
     manager["metadata"]["ownerReferences"] = [{"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "m", "uid": "1"}]
@@ -214,7 +216,7 @@ def test_disk_that_holds_volumes_of_the_clusters_own_storage_is_not_deleted(lab,
     run = homelab()
 
     assert (run.exit_code, uuids(lab)) == (0, before), run.text
-    assert "host path /var/lib/longhorn/" in run.err
+    assert "host path /var/lib/longhorn/" in run.out
 
 
 def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_clock):
@@ -235,7 +237,7 @@ def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_c
 def test_server_gets_the_version_of_the_cluster_whatever_agents_are_to_get(lab, homelab):
     lab.reset("healthy", disks=1)
 
-    run = homelab("--replace", "pve1", K3S_VERSION="v1.32.9+k3s1")
+    run = homelab("--force-replace", "pve1", K3S_VERSION="v1.32.9+k3s1")
 
     assert run.exit_code == 0, run.text
     assert "copying k3s v1.33.5+k3s1" in run.err

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from e2e.conftest import Homelab, Run, over_api_and_ssh
-from e2e.world import address_of, ready_members
+from e2e.world import address_of, cannot_move_data, ready_members
 from pvelab.lab import Action, Lab
 
 ONLY_PVE3 = {"NODE_ENABLED_1": "0", "NODE_ENABLED_2": "0"}
@@ -196,6 +196,7 @@ def test_no_secret_is_left_by_a_member_that_joins_again_or_is_replaced(
     lab: Lab, homelab: Homelab, made: list[str], happens: Callable[[Lab], None], disks: int, told: str
 ) -> None:
     lab.reset("healthy", disks=disks)
+    cannot_move_data(lab)
     happens(lab)
     note_tokens(lab, made)
     secrets = [*passwords(lab), *of_kubeconfig(lab.env["KUBECONFIG"])]

@@ -423,7 +423,7 @@ def test_member_that_lets_nobody_log_in_is_not_said_to_be_outside_of_the_cluster
     assert "is not joined" not in run.text
 
 
-def test_vm_that_may_have_its_data_on_either_disk_is_started_and_not_rebuilt(
+def test_vm_that_may_have_its_data_on_either_disk_is_rebuilt_only_once_it_has_run_and_shown_which(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("healthy", disks=1)
@@ -431,13 +431,13 @@ def test_vm_that_may_have_its_data_on_either_disk_is_started_and_not_rebuilt(
     there, system = membership(lab), system_disk(vm_on(lab, "pve3")[1])
     forget_use(lab, "pve3")
 
-    named = homelab("--replace", PVE3, "--via", via)
+    named = homelab("--force-replace", PVE3, "--via", via)
     assert "on the way to a disk of its own" in named.text
     forget_use(lab, "pve3")
     lab.shell("pve3", f"qm stop {vm_on(lab, 'pve3')[0]}")
     homelab("--via", via)
 
-    assert (membership(lab), system_disk(vm_on(lab, "pve3")[1])) == (there, system)
+    assert (membership(lab), vm_on(lab, "pve3")[1]["config"]["unused0"]) == (there, system)
     assert ready_members(lab) == ALL_MEMBERS
 
 

@@ -34,7 +34,7 @@ def test_agent_that_became_the_second_server_has_its_files_back_by_the_command_t
 
 def test_one_of_two_servers_is_made_an_agent_by_the_command_that_is_told(lab, homelab):
     lab.reset("self-founded", servers=2, disks=1)
-    refused = homelab("--replace", "k3s-vm-pve2")
+    refused = homelab("--force-replace", "k3s-vm-pve2")
     assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
     assert "delete-vm" not in refused.err
     assert re.search("without a third node, set K3S_ROLE_n=agent for it: .* --replace k3s-vm-pve2", refused.err)

@@ -10,6 +10,7 @@ from e2e.world import (
     NAME,
     ONLY_PVE3,
     address_of,
+    cannot_move_data,
     k3s,
     ready_members,
     servers,
@@ -334,7 +335,7 @@ def test_running_member_stays_and_is_told_to_run_where_its_replacement_could_not
     lab.reset("healthy", disks=1)
     before = uuids(lab)
 
-    run = homelab("--via", via, "--replace", "pve3", K3S_VERSION="v1.34.1+k3s1")
+    run = homelab("--via", via, "--force-replace", "pve3", K3S_VERSION="v1.34.1+k3s1")
 
     assert run.exit_code == 3, run.text
     assert f"VM {NAME} (vmid=102) is not replaced: K3S_VERSION=v1.34.1+k3s1 is newer than the cluster" in run.out
@@ -381,6 +382,7 @@ def test_vm_that_answers_under_the_name_in_k3s_existing_node_ip_is_not_deleted(
 
 def test_vm_is_not_replaced_by_one_whose_k3s_would_be_too_old_for_the_cluster(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     before = uuids(lab)
 
     run = homelab(K3S_VERSION="v1.27.16+k3s1")

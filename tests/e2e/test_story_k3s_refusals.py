@@ -14,6 +14,7 @@ from e2e.world import (
     NAME,
     ONLY_PVE3,
     address_of,
+    cannot_move_data,
     k3s,
     nodes_with_running_vm,
     ready_members,
@@ -77,6 +78,7 @@ def test_member_is_started_not_replaced_while_the_new_machine_could_not_join(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     other_cluster(lab)
     before = uuids(lab)
 
@@ -99,6 +101,7 @@ def test_member_is_started_not_replaced_while_k3s_of_its_version_is_not_at_hand(
     lab: Lab, homelab: Homelab, via: str, folder: str, said: str
 ) -> None:
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     before = uuids(lab)
     base = lab.env["ISO_URL"].partition("/images/")[0]
     lab.publish("/no-release/v1.32.9+k3s1/sha256sum-amd64.txt", b"0" * 64 + b"  k3s-arm64\n")
@@ -209,6 +212,7 @@ def test_agent_that_is_named_as_the_server_is_told_from_a_server_that_is_stopped
 def test_member_is_not_replaced_while_the_program_of_k3s_cannot_be_downloaded(lab: Lab, homelab: Homelab) -> None:
     """The list of its checksums can."""
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     before = uuids(lab)
     base = lab.env["ISO_URL"].partition("/images/")[0]
     lab.publish("/half/v1.33.5+k3s1/sha256sum-amd64.txt", b"0" * 64 + b"  k3s\n")

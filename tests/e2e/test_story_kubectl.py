@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Homelab, Run
-from e2e.world import vm_on
+from e2e.world import cannot_move_data, vm_on
 from pvelab.lab import Lab
 
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
@@ -83,6 +83,7 @@ def test_members_that_the_report_names_are_those_that_kubectl_shows(
     lab: Lab, homelab: Homelab, seed: str, options: dict[str, int], joined: int
 ) -> None:
     lab.reset(seed, **options)
+    cannot_move_data(lab)
     before = {} if seed == "fresh" else nodes(lab)
 
     run = homelab("--json")

@@ -11,6 +11,7 @@ from e2e.interruptions import killed
 from e2e.world import (
     ALL_MEMBERS,
     before,
+    cannot_move_data,
     create,
     k3s,
     nodes_with_running_vm,
@@ -84,7 +85,7 @@ def test_running_member_is_emptied_before_it_is_replaced(lab: Lab, homelab: Home
     create(lab, a_replica("web"))
     there = uuids(lab)
 
-    run = homelab("--via", via, "--replace", "pve3")
+    run = homelab("--via", via, "--force-replace", "pve3")
 
     assert run.exit_code == 0, run.text
     assert uuids(lab)[102] != there[102]
@@ -126,7 +127,7 @@ def test_member_whose_pods_do_not_go_in_time_is_kept_and_the_pod_is_named(
     lab.fault("pod-on", node=AGENT, kind=kind)
     there, began = uuids(lab), shared_clock.now()
 
-    run = homelab("--via", wire, "--replace", "pve3")
+    run = homelab("--via", wire, "--force-replace", "pve3")
 
     assert run.exit_code == 3, run.text
     assert 300 <= shared_clock.now() - began < 330
@@ -145,7 +146,7 @@ def test_guard_that_appears_during_the_drain_keeps_the_vm(lab: Lab, homelab: Hom
     there = uuids(lab)
     before(lab, ".*kubectl drain.*", lambda: create(lab, a_volume()))
 
-    run = homelab("--replace", "pve3")
+    run = homelab("--force-replace", "pve3")
 
     assert run.exit_code == 3, run.text
     assert f"VM {AGENT} (vmid=102) is not replaced: data that exists only on this VM would be lost" in run.err
@@ -186,6 +187,7 @@ def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     create(lab, a_volume())
     there = uuids(lab)
 
@@ -195,7 +197,8 @@ def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
     assert uuids(lab) == there
     assert ready_members(lab) == ALL_MEMBERS
     lost = "data that exists only on this VM would be lost: media/photos (volume pvc-4711, local-path)"
-    assert f"VM {AGENT} (vmid=102) started (VM is stopped, but {lost}" in run.out
+    assert f"VM {AGENT} (vmid=102) started (not replaced, since its k3s data cannot come along: " in run.out
+    assert lost in run.out
     assert f" --replace {AGENT} --allow-data-loss {AGENT}\n" in run.err
 
     power_off(lab, "pve3")
@@ -204,7 +207,7 @@ def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
 
     assert allowed.exit_code == 0, allowed.text
     assert uuids(lab)[102] != there[102]
-    assert f"recreated (VM is stopped, although {lost}" in allowed.out
+    assert "its old disk keeps media/photos (volume pvc-4711, local-path)" in allowed.err
 
 
 @pytest.mark.parametrize("option", ["--replace", "--force-replace"])
@@ -259,6 +262,7 @@ def test_data_that_cannot_be_read_is_not_taken_for_none(lab: Lab, homelab: Homel
 
 def test_server_is_started_not_deleted_when_etcd_cannot_be_saved(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped-server", disks=1)
+    cannot_move_data(lab)
     there = uuids(lab)
     text = "level=fatal msg=no space left on device"
     lab.fault("on", do="error", command="k3s etcd-snapshot", node="k3s-server", status=1, text=text)
@@ -279,7 +283,7 @@ def test_server_that_the_others_turn_out_to_need_has_its_old_system_back(lab: La
     there = uuids(lab)
     before(lab, "POST /nodes/pve1/qemu/100/status/shutdown", lambda: power_off(lab, "pve2"))
 
-    run = homelab("--via", via, "--replace", "pve1")
+    run = homelab("--via", via, "--force-replace", "pve1")
 
     assert run.exit_code == 3, run.text
     assert uuids(lab) == there
@@ -289,13 +293,14 @@ def test_server_that_the_others_turn_out_to_need_has_its_old_system_back(lab: La
     again = homelab("--via", via)
     assert again.exit_code == 0, again.text
     lab.wait_until(lambda: ready_members(lab) == ALL_MEMBERS)
-    last = homelab("--via", via, "--replace", "pve1")
+    last = homelab("--via", via, "--force-replace", "pve1")
     assert last.exit_code == 0, last.text
     assert uuids(lab)[100] != there[100]
 
 
 def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped-server", disks=1)
+    cannot_move_data(lab)
     lab.fault("ghost-member", node="gone", ending="deadbeef", up=1)
     there = uuids(lab)
 
@@ -309,6 +314,7 @@ def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Ho
 def test_server_with_a_new_system_joins_when_its_old_member_has_left_etcd(lab: Lab, homelab: Homelab) -> None:
     """The removal is lost again, as k3s may lose it where another server restarts right after it."""
     lab.reset("stopped-server", disks=1)
+    cannot_move_data(lab)
     old = system_disk(vm_on(lab, "pve1")[1])
     name = "k3s-vm-pve1"
 
@@ -360,6 +366,7 @@ def test_second_new_server_begins_when_the_first_has_its_vote_and_has_settled(
 @pytest.mark.parametrize("trouble", ["refuse", "reset"])
 def test_vm_whose_node_cannot_be_removed_is_started_again(lab: Lab, homelab: Homelab, trouble: str) -> None:
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     there = uuids(lab)
     lab.fault("on", do=trouble, times=1, node="k3s-server", command="k3s kubectl delete")
 

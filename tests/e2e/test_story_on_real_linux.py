@@ -197,13 +197,14 @@ def test_member_that_restarted_itself_five_times_is_upgraded_like_any_other(lab:
     assert NAME in ready_members(lab)
 
 
-def test_vm_of_an_earlier_version_gets_a_data_disk_while_it_runs(lab: Lab, homelab: Homelab) -> None:
-    lab.reset("healthy", disks=1, without="pve1+pve2")
+def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_system(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
     add_volume(lab)
-    before = member(lab)
+    before, first_system = member(lab), system(lab)
+    lab.shell("pve3", f"qm stop {vm_on(lab, 'pve3')[0]}")
+    until_not_ready(lab, NAME)
 
-    assert "has its k3s data on a disk of its own" in succeeds(homelab, "data-disk", NAME, **ONLY_PVE3)
+    assert "recreated" in succeeds(homelab, **ONLY_PVE3)
+
+    assert system(lab) != first_system
     assert (member(lab), mounts_of_k3s(lab)) == (before, 1)
-
-    succeeds(homelab, "--replace", NAME, **ONLY_PVE3)
-    assert member(lab) == before

@@ -101,7 +101,7 @@ def test_server_is_not_replaced_where_a_new_one_would_lack_a_file(lab: Lab, home
         own = f"kube-apiserver-arg: [encryption-provider-config={CONFIG}/encryption.yaml]\\n"
         write(lab, f"{CONFIG}/config.yaml.d/own.yaml", own, f"k3s-vm-pve{number}")
 
-    run = homelab("--replace", "pve2")
+    run = homelab("--force-replace", "pve2")
 
     assert run.exit_code != 0
     assert "k3s-vm-pve2 is a k3s server, and a new VM could not be one" in run.text
@@ -113,7 +113,7 @@ def test_server_is_replaced_while_the_s3_of_its_etcd_backups_is_off(lab: Lab, ho
     for number in (1, 2, 3):
         write(lab, f"{CONFIG}/config.yaml.d/s3.yaml", "etcd-s3: true\\n", f"k3s-vm-pve{number}")
 
-    run = homelab("--replace", "pve2")
+    run = homelab("--force-replace", "pve2")
 
     assert run.exit_code == 0, run.text
     assert settings(lab, "k3s-vm-pve2")["etcd-s3"] is True

@@ -15,6 +15,7 @@ from e2e.world import (
     NAME,
     ONLY_PVE3,
     address_of,
+    cannot_move_data,
     k3s,
     power_off,
     ready_members,
@@ -85,7 +86,7 @@ def test_replacement_of_a_server_that_was_killed_goes_on_and_ends_with_as_many_v
     lab.reset("stopped-server", disks=1)
     vmid, before = vm_on(lab, "pve1")
     with killed(method, path, after=after):
-        homelab("--via", via)
+        homelab("--force-replace", "pve1", "--via", via)
 
     run = homelab("--via", via)
 
@@ -120,6 +121,7 @@ def test_first_server_that_is_made_anew_joins_the_survivors_and_founds_no_cluste
 ) -> None:
     """k3s-vm-pve1 founded the cluster; K3S_EXISTING_NODE_IP names it first, and the other servers behind it."""
     lab.reset("self-founded", disks=1)
+    cannot_move_data(lab)
     trusting(homelab.home)
     addresses = ", ".join(lab.k3s_servers.values())
     assert homelab("--via", via, K3S_EXISTING_NODE_IP=addresses, SSH_KNOWN_HOSTS=None).exit_code == 0
@@ -163,7 +165,7 @@ def test_first_server_that_is_cut_off_while_it_is_made_anew_founds_no_cluster_an
     before = uuids(lab)
     down(lab, "pve1")
     with cut:
-        homelab("--via", wire, **settings)
+        homelab("--force-replace", "pve1", "--via", wire, **settings)
     lab.shell("k3s-vm-pve2", "sleep 120")
     assert "k3s-vm-pve1" not in ready_members(lab)
 

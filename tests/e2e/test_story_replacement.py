@@ -16,6 +16,7 @@ from e2e.world import (
     ONLY_PVE3,
     asked,
     before,
+    cannot_move_data,
     change,
     k3s,
     never_joined,
@@ -231,7 +232,7 @@ def test_new_member_has_the_labels_and_taints_that_people_gave_the_old_one(
     if is_refused:
         lab.fault("on", do="error", command="k3s kubectl label", node="k3s-server", text="no answer")
 
-    run = homelab("--replace", "pve3")
+    run = homelab("--force-replace", "pve3")
 
     assert run.exit_code == 0, run.text
     assert uuids(lab)[102] != before[102]
@@ -251,7 +252,7 @@ def test_labels_come_back_if_the_run_is_killed_before_the_new_system_has_joined(
     lab.reset("healthy", disks=1)
     lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
     with killed_at_command("sh /var/lib/homelab/install-k3s.sh"):
-        homelab("--replace", "pve3")
+        homelab("--force-replace", "pve3")
     assert "k3s-vm-pve3" not in k3s(lab)["nodes"]
 
     run = homelab()
@@ -265,7 +266,7 @@ def test_node_that_could_not_leave_the_cluster_is_given_no_labels(lab: Lab, home
     lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
     lab.fault("on", do="error", command="k3s kubectl delete node", node="k3s-server", text="no answer")
 
-    run = homelab("--replace", "pve3")
+    run = homelab("--force-replace", "pve3")
 
     assert (run.exit_code, "has its old system back" in run.text) == (3, True), run.text
     assert ready_members(lab) == ALL_MEMBERS
@@ -375,6 +376,7 @@ def test_vm_that_is_given_to_ha_while_its_image_comes_is_left_to_ha(lab: Lab, ho
 
 def test_notes_that_a_person_writes_while_the_vm_leaves_the_cluster_stay(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
     before(lab, ".*delete node.*", lambda: change_notes(lab))
 
     run = homelab("--via", via)
@@ -448,7 +450,7 @@ def test_member_that_a_disruption_budget_keeps_does_not_stop_the_next_replacemen
     lab.fault("pod-on", node="k3s-vm-pve1", kind="budget")
     old = uuids(lab)
 
-    run = homelab("--replace", "pve1", "--replace", "pve2")
+    run = homelab("--force-replace", "pve1", "--force-replace", "pve2")
 
     assert run.exit_code == 3, run.text
     assert [vmid for vmid, uuid in uuids(lab).items() if old.get(vmid) != uuid] == [101]

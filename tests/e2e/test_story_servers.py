@@ -13,6 +13,7 @@ from e2e.world import (
     NAME,
     ONLY_PVE3,
     address_of,
+    cannot_move_data,
     k3s,
     ready_members,
     server_of,
@@ -354,6 +355,7 @@ def test_vm_of_the_only_server_listed_is_started_and_not_replaced(
 ) -> None:
     first, before = remembered[0], uuids(lab)
     trusting(homelab.home, "Host master", f"  HostName {first}")
+    cannot_move_data(lab)
     lab.shell("pve1", "qm stop 100")
 
     run = homelab(SSH_KNOWN_HOSTS=None, K3S_EXISTING_NODE_IP=first if listed == "address" else "master")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
@@ -10,6 +11,7 @@ from e2e.conftest import Homelab, over_api_and_ssh
 from e2e.interruptions import tags
 from e2e.world import (
     ALL_MEMBERS,
+    cannot_move_data,
     change,
     k3s,
     nodes_with_running_vm,
@@ -69,6 +71,7 @@ def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_et
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
     lab.reset("stopped-server", disks=1)
+    cannot_move_data(lab)
     before = uuids(lab)
 
     run = homelab("--via", via)
@@ -85,7 +88,7 @@ def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_et
 
 @pytest.mark.parametrize(("command", "state"), [("qm stop", "stopped"), ("qm suspend", "paused")])
 @pytest.mark.parametrize("is_first_run", [False, True], ids=["known", "first-run"])
-def test_only_k3s_server_with_one_disk_is_started_and_that_no_k3s_answers_meanwhile_is_no_problem(
+def test_only_k3s_server_with_one_disk_comes_up_and_that_no_k3s_answers_meanwhile_is_no_problem(
     lab: Lab, homelab: Homelab, command: str, state: str, is_first_run: bool
 ) -> None:
     lab.reset("self-founded", servers=1, disks=1)
@@ -96,13 +99,13 @@ def test_only_k3s_server_with_one_disk_is_started_and_that_no_k3s_answers_meanwh
 
     planned, status, run = homelab("plan"), homelab("status"), homelab()
 
-    is_server = "it may be a k3s server" if is_first_run else "it is the k3s server"
-    assert f"VM k3s-vm-pve1 (vmid=100): start: VM is {state}; {is_server}" in planned.out
+    action, is_server = ("start", "it may be a k3s server") if is_first_run else ("replace", "it is the k3s server")
+    assert re.search(rf"\(vmid=100\): {action}: VM is {state}; .*{is_server}", planned.out)
     assert (planned.exit_code, run.exit_code) == (0, 0), planned.text + run.text
     assert "FAILED" not in planned.out
     assert "try: start its server: " in status.out
     assert "warning: " not in run.err
-    assert uuids(lab) == before
+    assert (uuids(lab) == before) is is_first_run
 
 
 def test_agents_wait_for_their_only_server_however_long_its_new_system_takes(lab: Lab, homelab: Homelab) -> None:

@@ -14,6 +14,7 @@ from e2e.world import (
     ALL_MEMBERS,
     NO_JOIN,
     before,
+    cannot_move_data,
     change,
     never_joined,
     ready_members,
@@ -105,6 +106,7 @@ def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(
     lab: Lab, homelab: Homelab, disks: int
 ) -> None:
     lab.reset("stopped", disks=disks)
+    cannot_move_data(lab)
     lab.shell("pve3", "qm snapshot 102 before")
     old, _, _ = seen(lab)
     homelab()

@@ -166,6 +166,11 @@ def change(lab: Lab, vmid: int, **values: str) -> None:
     lab.shell(lab.snapshot()["vms"][vmid]["node"], f"qm set {vmid} {' '.join(words)}")
 
 
+def cannot_move_data(lab: Lab) -> None:
+    """No VM can read all of its k3s data, as on a damaged disk: one with one disk joins anew on a new system."""
+    lab.fault("on", do="error", command="du -sxB1", status=1, text="du: cannot read directory: Input/output error")
+
+
 def power_off(lab: Lab, *nodes: str) -> None:
     """The VMs on these nodes crash."""
     lab.power_off(*(vmid for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] in nodes))

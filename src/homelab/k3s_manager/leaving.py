@@ -178,7 +178,7 @@ class MembershipChanges:
         if node is None or not node.is_ready or not others:
             yield False
             return
-        _check_quorum_meanwhile(node, nodes)
+        check_quorum_meanwhile(node, nodes)
         with self.one_at_a_time() if node.is_etcd else nullcontext(), self._drained(node, comes_back=True):
             yield True
 
@@ -319,7 +319,7 @@ class MembershipChanges:
         )
 
 
-def _check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
+def check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
     """Raise StillMember if etcd stops while this server is down, and would not if all others were well."""
     down = [other.name for other in nodes if other != node and not _votes(other)]
     if node.is_etcd_voter and down and not K3sFacts(is_wanted=True, nodes=nodes).has_quorum_while_off(node):

@@ -259,7 +259,8 @@ class K3sManager:
         """Add a warning if VMs are to be made that could not join now. They are made all the same."""
 
         def joins_anew(node: NodePlan) -> bool:
-            return node.makes_vm and (node.facts.vm is None or not self.stays_member(node.config, node.facts.vm))
+            vm = node.facts.vm
+            return node.makes_vm and not (vm and (node.facts.moves_data or self.stays_member(node.config, vm)))
 
         if not plan.k3s.is_known or not any(map(joins_anew, plan.nodes)):
             return plan
@@ -340,14 +341,17 @@ class K3sManager:
         self.guests.keep_for_disk(config)
 
     def stays_member(self, node: NodeConfig, vm: VmFacts) -> bool:
-        """Does the VM go on as the member that it is when it gets another system? That takes a data disk.
+        """Does the VM go on as the member that it is when it gets another system? That takes a data disk."""
+        return is_in_use(vm.config) and self.keeps_its_place(node, vm)
+
+    def keeps_its_place(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Would the cluster take the VM back on another system, if that had its k3s data?
 
         It joins anew if `.env` gives it another role. So does a server whose address changes, which etcd would not let
         back in, or whose data is from a backup, which would undo what the others have written since.
         """
-        if not is_in_use(vm.config):
-            return False
-        role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(self._last_facts.role_tag(vm), node.role)
+        tag = self._last_facts.role_tag(vm) or (TAG_AGENT if self._last_facts.has_member(vm) else "")
+        role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(tag, node.role)
         if node.role not in (Role.AUTO, role):
             return False
         return role is not Role.SERVER or not (self._has_old_data(vm) or self._has_moved(node, vm))
@@ -441,6 +445,13 @@ class K3sManager:
             return nullcontext(False)
         self._context.journal.interruption.check()
         return self._joining.changes.paused(uuid, is_running=is_running)
+
+    def check_may_stop(self, uuid: str) -> None:
+        """Raise StillMember if the other servers could not go on while k3s is stopped in the VM with this UUID."""
+        from homelab.k3s_manager.leaving import check_quorum_meanwhile
+
+        if node := self._node_of(uuid):
+            check_quorum_meanwhile(node, self._servers.nodes())
 
     def stop_for_shutdown(self, plan: NodePlan) -> None:
         """Stop k3s and the pods of a Ready member that is about to shut down. If that fails, it only takes longer."""

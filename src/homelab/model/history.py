@@ -121,7 +121,7 @@ class Past:
     `role`: the role tag for the Node that it had before. `claimed_by`: which run on another machine is creating the VM,
     and until when. `has_cordoned`: homelab has cordoned its Node, and not uncordoned it. `config_not_started`: the
     digest of the configuration with which it last failed to start. `data_disk`: the disk on which its k3s data was last
-    seen. `now`: when this was read.
+    seen. `is_due`: a run has begun to move that data, to give the VM a new system then. `now`: when this was read.
     """
 
     replaced_at: float | None = None
@@ -134,6 +134,7 @@ class Past:
     has_cordoned: bool = False
     config_not_started: str = ""
     data_disk: DataDisk | None = None
+    is_due: bool = False
     now: float = field(default=0.0, compare=False)
 
     @property

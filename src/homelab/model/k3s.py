@@ -113,6 +113,11 @@ class K3sFacts(NamedTuple):
     def node(self, name: str) -> K3sNode | None:
         return next((node for node in self.nodes if node.name == name), None)
 
+    def has_member(self, vm: VmFacts) -> bool:
+        """Has the VM a Node of its name?"""
+        node = self.node(vm.config.name.lower())
+        return node is not None and node.system_uuid == vm.config.uuid != ""
+
     def has_ready(self, vm: VmFacts) -> bool:
         """Has the VM a Ready Node?"""
         return any(node.system_uuid == vm.config.uuid != "" and node.is_ready for node in self.nodes)

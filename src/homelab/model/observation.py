@@ -44,7 +44,8 @@ class PowerHistory(NamedTuple):
 
     `has_never_run`: the task list shows the VM's creation and no start since. `last_power_task`: the newest finished
     task that started or stopped a VM that is off; a shutdown from inside the guest leaves none. `is_unused`: it was
-    made, cloned or restored, and not started since. `clock_trouble`: why the times do not tell what happened first.
+    made, cloned or restored, and not started since. `has_old_disks`: it was restored or rolled back, and not started
+    since. `clock_trouble`: why the times do not tell what happened first.
     """
 
     host_uptime_s: int | None = None
@@ -55,6 +56,7 @@ class PowerHistory(NamedTuple):
     is_unused: bool = False
     start_failure: StartFailure | None = None
     clock_trouble: str = ""
+    has_old_disks: bool = False
 
     @property
     def host_booted_after_vm(self) -> bool:
@@ -112,6 +114,7 @@ class NodeFacts(NamedTuple):
     `is_changeable`: the VM is on this node, no task works on it, and the cluster has quorum; only checked for VMs that
     may be started or deleted. `overridden` are guards that a command-line option overrides. `test_vms` are the VMIDs of
     start tests that a killed run left behind. `may_be_off`: the node is off, and that is no failure.
+    `moves_data`: the VM has one disk, and would get a data disk before a new system, to go on as the same member.
     """
 
     config: NodeConfig
@@ -126,6 +129,7 @@ class NodeFacts(NamedTuple):
     is_changeable: bool = False
     test_vms: tuple[int, ...] = ()
     may_be_off: bool = False
+    moves_data: bool = False
 
     @property
     def name(self) -> str:

@@ -107,6 +107,7 @@ class NodePlan(NamedTuple):
         """Does it finish a replacement that an earlier run began? Recreating a VM that never ran is none."""
         past = self.facts.past
         is_begun = past.rebuild is not None or (past.replacing is not None and not past.replacing.is_unfinished)
+        is_begun = is_begun or (past.is_due and self.action is Action.REPLACE)
         return self.is_write and self.rule is None and is_begun
 
     @property

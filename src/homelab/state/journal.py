@@ -257,6 +257,7 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
         role=former.role if former else "",
         data_disk=notes.data_disk_in(vm_notes),
         has_cordoned=config is not None and is_cordoned_by_us(journal, config.uuid),
+        is_due=config is not None and notes.is_due(config, journal.now),
         now=journal.now,
     )
 

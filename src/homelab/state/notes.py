@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from homelab import json_text
-from homelab.model import DataDisk, KnownImage, OldSystem, Rebuild, VmConfig
+from homelab.model import DAY_S, DataDisk, KnownImage, OldSystem, Rebuild, VmConfig
 
 # --- times ------------------------------------------------------------------------------------------------------------
 
@@ -237,8 +237,26 @@ def data_disk_in(notes: str) -> DataDisk | None:
 
 
 REBUILD_LINE = _line(r"rebuilding (?P<fields>\{.*\})")
+DUE_LINE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
 DISK_NUMBER = re.compile(r"vm-\d+-disk-\d+")
 OLD_SYSTEM_LINE = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
+
+
+def with_due(config: VmConfig, now: float) -> str:
+    """Says that the VM runs only so that its k3s data can move, and gets a new system then. `now` is Unix time."""
+    words = f"due for a new system since {stamp(now)}, generation {config.generation or 'none'}"
+    return _with(config.notes, DUE_LINE, words)
+
+
+def without_due(notes: str) -> str:
+    return _without(notes, DUE_LINE)
+
+
+def is_due(config: VmConfig, now: float) -> bool:
+    """Has a run said so within 24 hours? Not in a VM that has come back from a backup or snapshot since."""
+    line = DUE_LINE.search(config.notes)
+    since = read_stamp(line["when"]) if line and line["generation"] == (config.generation or "none") else None
+    return since is not None and abs(now - since) < DAY_S
 
 
 def with_rebuild(notes: str, rebuild: Rebuild) -> str:
@@ -306,7 +324,7 @@ def of_finished_vm(config: VmConfig) -> str:
     old, present = rebuild.old_system, config.volume(rebuild.drive)
     noted = next((one.volume for one in old_systems(notes) if _name_now(config, one.volume) == present), present)
     before, image = image_in(notes), rebuild.image or image_on(notes, noted)
-    for line in (REBUILD_LINE, REFUSED_IMAGE_LINE, UPDATED_LINE, IMAGE_LINE):
+    for line in (REBUILD_LINE, DUE_LINE, REFUSED_IMAGE_LINE, UPDATED_LINE, IMAGE_LINE):
         notes = _without(notes, line)
     notes = without_old_systems(notes, {present, noted, old.volume})
     lines = [f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"]
@@ -323,7 +341,7 @@ def of_restored_vm(config: VmConfig) -> str:
     The host key of the system that failed goes: Proxmox gives the name of its disk to the next one. How the old system
     finds its data disk has to be looked at.
     """
-    notes = _without(without_rebuild(without_claim(config.notes)), DISK_BY_UUID_LINE)
+    notes = _without(without_due(without_rebuild(without_claim(config.notes))), DISK_BY_UUID_LINE)
     is_own_key = any(host_key_in(notes, system) for system in (config.uuid, disk_id(config)))
     return notes if is_own_key or is_host_key_unseen(notes) else without_host_key(notes)
 

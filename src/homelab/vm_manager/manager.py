@@ -22,12 +22,14 @@ from homelab.errors import (
     TimedOut,
     Undecided,
 )
+from homelab.guards import combined
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
     Action,
     ImageOnNode,
+    K3sFacts,
     NodeFacts,
     NodePlan,
     Outcome,
@@ -42,7 +44,7 @@ from homelab.model import (
 from homelab.program import command
 from homelab.state import journal
 from homelab.state.notes import old_system_in, rebuild_in, stamp
-from homelab.vm_manager import old_disks
+from homelab.vm_manager import old_disks, one_disk
 from homelab.vm_manager.adding import move_to_data_disk
 from homelab.vm_manager.create import (
     VmidPool,
@@ -64,10 +66,14 @@ from homelab.vm_spec import carried_over
 
 
 class Result(NamedTuple):
-    """The report lines of one node, and its VM if that is running."""
+    """The report lines of one node, and its VM if that is running.
+
+    `cluster` is k3s as it was when the VM last went off, if the VM has run since the plan was made.
+    """
 
     outcomes: tuple[Outcome, ...]
     running: VmFacts | None = None
+    cluster: K3sFacts | None = None
 
 
 class VmManager:
@@ -167,7 +173,74 @@ class VmManager:
         """Give the VM a new system, or go on with that if an earlier run began it."""
         if node.facts.is_half_made:
             return self._make_again(node)
+        if node.facts.moves_data:
+            return self._replace_with_member(node)
         return self._change_system(node, self._new_system)
+
+    def _replace_with_member(self, node: NodePlan) -> Result:
+        """Give a member with one disk a data disk, then a new system.
+
+        If its data cannot be moved, it joins anew on the new system, unless a guard forbids that.
+        """
+        vm, cluster = node.facts.found, self.k3s.observe()
+        try:
+            self.images.ensure(node.config)
+            check_unchanged(self.pve, vm, "rebuilt")
+            one_disk.note_due(self.context, vm)
+            obstacle = self._started(node)
+            node = self._as_it_is(node)
+            if obstacle is None and not cluster.has_ready(vm):
+                cluster = one_disk.wait_until_back(self.context, self.k3s, node)
+            obstacle = obstacle or self._moved(node, cluster)
+            node = self._as_it_is(node)
+            if obstacle:
+                self._allow_new_member(node, obstacle)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            return self._not_replaced(node, error)
+        result = self._change_system(node, self._new_system)
+        return result._replace(cluster=cluster) if node.name in self.rebuilder.begun else result
+
+    def _started(self, node: NodePlan) -> HomelabError | None:
+        """Have the VM run; returns why it does not."""
+        if not node.facts.found.is_running:
+            self.say(f"{node.name}: starting {node.facts.vm_title}, so that its k3s data can come along")
+            try:
+                self._power_on(node.facts.found)
+            except TaskFailed as error:
+                return error
+        return None
+
+    def _moved(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
+        """Have the k3s data of a VM that runs on a data disk; returns why it is not. Raises if the VM has to stay."""
+        vm = node.facts.found
+        if cluster.problem:
+            raise NodeFailed(*cluster.problem)
+        refuse_if_guarded(
+            vm, self.health.reasons_against_rebuilding(vm, node.config, cluster, moves_data=True), "rebuilt"
+        )
+        try:
+            with self.rebuilder.turn:
+                one_disk.move_member(self.context, self.k3s, node)
+        except (Interrupted, InUse, StillMember, one_disk.TooLong):
+            raise
+        except HomelabError as error:
+            return error
+        return None
+
+    def _allow_new_member(self, node: NodePlan, obstacle: HomelabError) -> None:
+        """Say that the VM's k3s data stays behind; raises NodeFailed if it may not."""
+        vm, cluster, why = node.facts.found, self.k3s.observe(), f"its k3s data cannot come along: {obstacle}"
+        if guards := self.health.reasons_against_rebuilding(vm, node.config, cluster):
+            without, cure = combined(guards)
+            cures = "; or ".join(filter(None, (obstacle.cure, cure)))
+            raise NodeFailed(f"{node.facts.vm_title} is not replaced", f"{why}; and {without}", cures) from obstacle
+        left = ", ".join(self.k3s.deletion_risks(vm, cluster).data or ())  # with --allow-data-loss
+        self.context.report.note(f"{vm.config.name} joins anew, since {why}{left and f'; its old disk keeps {left}'}")
+
+    def _as_it_is(self, node: NodePlan) -> NodePlan:
+        return node._replace(facts=node.facts._replace(vm=self._seen(node.facts.found.node, node.facts.found.vmid)))
 
     def _change_system(self, node: NodePlan, find_disk: Callable[[NodePlan], SystemDisk], what: str = "") -> Result:
         """Have the VM boot from another disk if all is there that this needs; else it stays, and is started if down."""
@@ -192,7 +265,7 @@ class VmManager:
         has_disk = begun is not None and self.rebuilder.has_new_disk(vm, begun)
         image = ImageOnNode("", needs_root=False) if has_disk else self.images.ensure(node.config)
         spec = self._spec(node, image)
-        if vm.status.status == "running" and begun is None:
+        if vm.status.status == "running" and begun is None and node.facts.verdict is not Verdict.STOPPED:
             self.say(f"{node.name}: testing whether the host can start VMs")
             require_start(self.pve, self.journal, spec, self.vmids.next_free(node.name))
         return new_system(spec, image, self.config.guest, vm)
@@ -259,7 +332,7 @@ class VmManager:
     def _not_replaced(self, node: NodePlan, error: HomelabError) -> Result:
         """The VM has the system that it had. If it is down, it is started instead, unless it is kept off or in use."""
         title, vm = node.facts.vm_title, node.facts.found
-        now = self._seen(vm.node, vm.vmid)
+        now = one_disk.no_longer_due(self.context, self._seen(vm.node, vm.vmid))
         self._note_replacement_over(node)
         why = error.why if error.what.startswith(title) else str(error)
         if node.action is Action.FINISH:  # what an earlier run had begun is over, and the VM like any that is down
@@ -270,9 +343,13 @@ class VmManager:
         instead = node._replace(facts=node.facts._replace(vm=now)).dropped(problem)
         is_free = not (isinstance(error, InUse) or now.status.lock or now.status.is_ha_managed)
         may_start = instead.action is Action.START and is_free
+        instead = instead._replace(reason=f"not replaced, since {why}")
+        is_started = may_start and node.facts.moves_data and vm.is_running and now.is_running  # for its data
+        if is_started and vm.config.uuid not in self.k3s.guests.hanging:
+            return self._running(instead, f"started ({instead.reason})")
         if now.is_running or not may_start:
             return Result((Outcome.failed(node.name, problem),), now if now.is_running else None)
-        return self._start_instead(instead._replace(reason=f"not replaced, since {why}"), error)
+        return self._start_instead(instead, error)
 
     def _refuse_if_guarded(self, node: NodePlan) -> None:
         """Check the guards again; raises NodeFailed."""

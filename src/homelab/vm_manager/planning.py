@@ -374,6 +374,8 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         return _plan_move(node)
     if number in request.patched and node.vm and not begun:
         return _plan_patch(node)
+    if number not in request.replaced and _is_still_due(node):
+        return NodePlan(node, Action.REPLACE, "an earlier run had begun to rebuild it")
     if begun:
         what = "rebuild it" if begun.is_new else "bring its earlier system back"
         return NodePlan(node, Action.FINISH, f"an earlier run had begun to {what}")
@@ -394,6 +396,15 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
             return _plan_unfinished(node, config)
     planned = plan_down(node, config, k3s, is_power_cut=is_power_cut)
     return _resumed(planned, k3s) if planned.rule not in (Rule.CHOICE, Rule.GRACE) else planned
+
+
+def _is_still_due(node: NodeFacts) -> bool:
+    """Does the VM run its old system only because a run was broken off while its k3s data moved, or just after?"""
+    if not (node.past.is_due and node.found.is_running and node.is_changeable) or node.verdict is Verdict.UNKNOWN:
+        return False
+    begun = node.past.rebuild
+    has_old_system = begun is None or node.found.config.volume(begun.drive) == begun.volume
+    return has_old_system and not node.guards and not keep_tag_reason(node)
 
 
 def _plan_undo(node: NodeFacts) -> NodePlan:

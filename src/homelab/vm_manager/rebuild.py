@@ -93,7 +93,8 @@ class Rebuilder:
         self._guest = guest
         self._k3s = k3s
         self._say = say
-        self._turn = threading.Lock()
+        self.turn = threading.Lock()
+        """Held while a member is away."""
         self.begun: set[str] = set()
         """The nodes whose VM has been switched off to get another system."""
 
@@ -117,7 +118,7 @@ class Rebuilder:
 
         if runs_old_system:  # or the backup may lock it while it is off
             self._pve.wait_for_backup(vm.node, vm.vmid)
-        with self._turn:
+        with self.turn:
             stays = self.stays_member(node, is_new=disk.is_new)
             if not stays:
                 self._k3s.keep_away_from(node.config.vm_name)  # another node's check may have chosen this VM meanwhile

@@ -1,0 +1,147 @@
+"""Stories of VMs with one disk, as earlier versions made them: their member comes along to a new system."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from e2e.conftest import Homelab
+from e2e.interruptions import left_over
+from e2e.world import ALL_MEMBERS, k3s, power_off, ready_members, system_disk, until_not_ready, vm_on
+from pvelab.lab import Lab
+
+AGENT, SERVER = "k3s-vm-pve3", "k3s-vm-pve1"
+PHOTO = "/var/lib/rancher/k3s/storage/pvc-1/photo"
+
+
+def with_photo(lab: Lab, name: str) -> None:
+    lab.fault("pod-on", node=name, kind="local-path")
+    lab.shell(name, f"mkdir -p {PHOTO.rpartition('/')[0]}; echo mine > {PHOTO}")
+
+
+def member(lab: Lab, name: str) -> tuple[Any, ...]:
+    """What makes it the same: its Node, etcd's members, its host key and its data."""
+    cluster, files = k3s(lab), lab.shell(name, f"cat {PHOTO} /etc/ssh/ssh_host_ed25519_key.pub")
+    return cluster["nodes"][name]["uid"], cluster["members"], files
+
+
+@pytest.mark.parametrize(
+    ("seed", "options", "name", "down", "via"),
+    [
+        pytest.param("healthy", {}, AGENT, "qm stop 102", "api", id="agent"),
+        pytest.param("healthy", {}, AGENT, "qm suspend 102", "ssh", id="paused-agent"),
+        pytest.param("healthy", {}, SERVER, "qm stop 100", "api", id="one-of-three-servers"),
+        pytest.param("self-founded", {"servers": 1}, SERVER, "qm stop 100", "api", id="only-server"),
+    ],
+)
+def test_stuck_vm_gets_a_new_system_and_is_the_same_member_with_its_volumes_also_after_undo(
+    lab: Lab, homelab: Homelab, seed: str, options: dict[str, int], name: str, down: str, via: str
+) -> None:
+    lab.reset(seed, disks=1, **options)
+    node, members = name.removeprefix("k3s-vm-"), ready_members(lab)
+    with_photo(lab, name)
+    before, old_system = member(lab, name), system_disk(vm_on(lab, node)[1])
+    assert homelab().exit_code == 0
+    lab.shell(node, down)
+
+    planned, run = homelab("plan"), homelab("--via", via)
+
+    assert "it is started first, and its k3s data, " in planned.out
+    assert run.exit_code == 0, run.text
+    assert "recreated" in run.out and "joined" not in run.out
+    assert system_disk(vm_on(lab, node)[1]) != old_system
+    assert (member(lab, name), ready_members(lab), left_over(lab)) == (before, members, {})
+    assert homelab("undo", name, "--yes").exit_code == 0
+    assert (member(lab, name), system_disk(vm_on(lab, node)[1])) == (before, old_system)
+
+
+def test_running_vm_that_is_named_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    with_photo(lab, SERVER)
+    before, old_system = member(lab, SERVER), system_disk(vm_on(lab, "pve1")[1])
+
+    run = homelab("--replace", SERVER)
+
+    assert run.exit_code == 0, run.text
+    assert system_disk(vm_on(lab, "pve1")[1]) != old_system
+    assert (member(lab, SERVER), ready_members(lab)) == (before, ALL_MEMBERS)
+
+
+def test_system_that_no_longer_boots_keeps_its_volumes_until_somebody_accepts_their_loss(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy", disks=1)
+    with_photo(lab, AGENT)
+    old_system = system_disk(vm_on(lab, "pve3")[1])
+    lab.fault("broken-system", vm=AGENT)
+    lab.shell("pve3", "qm stop 102")
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    assert "its k3s data cannot come along" in run.out and "would be lost: default/web-0-data" in run.out
+    assert system_disk(vm_on(lab, "pve3")[1]) == old_system
+    assert f"--replace {AGENT} --allow-data-loss {AGENT}" in run.text
+    assert homelab("--replace", AGENT, "--allow-data-loss", AGENT).exit_code == 0
+    assert (vm_on(lab, "pve3")[1]["config"]["unused0"], ready_members(lab)) == (old_system, ALL_MEMBERS)
+
+
+def test_system_that_no_longer_boots_and_has_no_volumes_is_replaced_by_a_new_member(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped", disks=1)
+    before = k3s(lab)["nodes"][AGENT]["uid"]
+    lab.fault("broken-system", vm=AGENT)
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "joins anew, since its k3s data cannot come along" in run.text
+    assert k3s(lab)["nodes"][AGENT]["uid"] != before
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_scheduled_run_leaves_a_long_copy_to_a_run_by_hand(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    with_photo(lab, AGENT)
+    lab.fault("pod-data", machine=AGENT, gib=16)
+    before, disks = member(lab, AGENT), vm_on(lab, "pve3")[1]["config"].keys()
+
+    for _ in range(2):
+        power_off(lab, "pve3")
+        until_not_ready(lab, AGENT)
+        run = homelab("--cron")
+
+    assert "16 GiB of k3s data may take more than 10 minutes to copy" in run.out
+    assert f"--replace {AGENT}" in run.text
+    assert (vm_on(lab, "pve3")[1]["config"].keys(), ready_members(lab)) == (disks, ALL_MEMBERS)
+    assert "recreated" in homelab("--replace", AGENT).out
+    assert member(lab, AGENT) == before
+
+
+def test_server_that_was_rolled_back_is_not_started_with_its_old_data_but_joins_anew(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy", disks=1)
+    before = k3s(lab)["nodes"][SERVER]["uid"]
+    lab.shell("pve1", "qm snapshot 100 earlier")
+    lab.shell("k3s-server", "kubectl label node k3s-server later=yes")
+    lab.shell("pve1", "qm rollback 100 earlier")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert k3s(lab)["nodes"][SERVER]["uid"] != before
+    assert (ready_members(lab), k3s(lab)["lost_writes"]) == (ALL_MEMBERS, [])
+
+
+def test_k3s_of_a_server_is_not_stopped_for_the_copy_while_another_server_is_down(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.shell("pve2", "qm stop 101")
+    until_not_ready(lab, "k3s-vm-pve2")
+    before = vm_on(lab, "pve1")[1]["config"].keys()
+
+    run = homelab("--node", "pve1", "--replace", SERVER)
+
+    assert run.exit_code == 3, run.text
+    assert "k3s-vm-pve2 is down already" in run.text
+    assert vm_on(lab, "pve1")[1]["config"].keys() == before
