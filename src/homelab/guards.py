@@ -321,6 +321,9 @@ def same_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent
     It takes nothing from the cluster, which need not even answer: only volumes on the system disk would be missing.
     """
     found = (*_namesake_guards(vm, k3s), *_data_guards(risks, consent))
+    if risks.movable:
+        moving = f"once it runs, this brings {', '.join(risks.movable)} along: {command('renew', vm.config.name)}"
+        found = tuple(one._replace(cure=f"{moving}; or {one.cure}") if one.is_data else one for one in found)
     return tuple(guard._replace(is_of_k3s=True) for guard in found)
 
 

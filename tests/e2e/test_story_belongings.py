@@ -11,11 +11,14 @@ import pytest
 
 from e2e.conftest import Homelab
 from e2e.interruptions import killed_at_command
-from e2e.world import NAME, ONLY_PVE3, ready_members, system_disk, until_not_ready, vm_on
+from e2e.test_story_leaving_members import a_replica
+from e2e.world import NAME, ONLY_PVE3, create, ready_members, system_disk, until_not_ready, vm_on
 from pvelab.lab import Lab
+from support.clock import SteppingClock
 
 HOME = "/home/ubuntu"
 LONGHORN = "/var/lib/longhorn"
+APP = "/opt/home-assistant"
 CRON_FILE = "/etc/cron.d/homelab-belongings"
 
 
@@ -34,6 +37,15 @@ def add_longhorn_disk(lab: Lab, *, by_uuid: bool = False) -> None:
     line = f"{f'UUID={uuid}' if by_uuid else '/dev/sdc'} {LONGHORN} ext4 defaults 0 2"
     lab.shell(NAME, f"sed -i '/longhorn/d' /etc/fstab; echo '{line}' >> /etc/fstab; systemctl daemon-reload")
     lab.shell(NAME, f"umount {LONGHORN}; mount {LONGHORN} && echo precious > {LONGHORN}/replica")
+
+
+def add_pod(lab: Lab, *paths: str) -> None:
+    """A pod with these host paths, which may run only in the VM."""
+    pod = a_replica("app")
+    pod["spec"]["volumes"] = [{"name": f"v{number}", "hostPath": {"path": path}} for number, path in enumerate(paths)]
+    pod["spec"]["nodeSelector"] = {"kubernetes.io/hostname": NAME}
+    lab.shell("k3s-server", "k3s kubectl delete pod app || true")
+    create(lab, pod)
 
 
 def write(lab: Lab, name: str, text: str) -> None:
@@ -197,3 +209,105 @@ def test_run_that_is_killed_meanwhile_is_finished_by_the_next(lab: Lab, homelab:
 
     assert (read(lab, f"{HOME}/notes"), read(lab, "/etc/fstab").count(" /mnt ")) == ("mine", 1)
     assert lab.shell(NAME, f"ls {HOME}; systemctl is-active homelab-belongings") == "notes\nactive\n"
+
+
+def test_folder_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.shell(NAME, f"mkdir -p {APP}/db; echo first > {APP}/db/state")
+    add_pod(lab, f"{APP}/", f"{APP}/db", "/etc/localtime", "/var/log", "/run/dbus")
+
+    assert f"has brought along {APP}" in succeeds(homelab, "renew", "pve3")
+    assert read(lab, f"{APP}/db/state") == "first"
+    assert lab.shell(NAME, "ls /var/lib/homelab/data/etc /var/lib/homelab/data/var").split()[1::2] == ["rancher", "lib"]
+
+    lab.shell(NAME, f"echo second > {APP}/db/state")
+    add_pod(lab, APP)
+    shared_clock.advance(25 * 3600)
+    switch_off(lab, "suspend")
+    assert "recreated" in succeeds(homelab)
+    assert read(lab, f"{APP}/db/state") == "second"
+
+    lab.shell(NAME, f"echo third > {APP}/db/state")
+    succeeds(homelab, "undo", NAME, "--yes")
+    assert read(lab, f"{APP}/db/state") == "third"
+
+
+def test_vm_that_is_off_with_such_a_folder_on_its_system_disk_is_only_started(lab: Lab, homelab: Homelab) -> None:
+    add_pod(lab, APP)
+    old = system_disk(vm_on(lab, "pve3")[1])
+    switch_off(lab, "stop")
+
+    told = succeeds(homelab)
+
+    assert (f"host path {APP} (pod default/app)" in told, system_disk(vm_on(lab, "pve3")[1])) == (True, old)
+    assert f"once it runs, this brings {APP} along" in told
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        (f"touch {APP}", f"{APP} is a regular empty file"),
+        (f"mkdir -p {APP}/a; echo '/srv {APP}/a none bind' >> /etc/fstab; mount {APP}/a", "/a has a mount of its own"),
+    ],
+    ids=["file", "mount"],
+)
+def test_vm_keeps_its_system_if_the_folder_cannot_move(lab: Lab, homelab: Homelab, line: str, why: str) -> None:
+    lab.shell(NAME, line)
+    add_pod(lab, APP)
+    old = system_disk(vm_on(lab, "pve3")[1])
+
+    run = homelab("--replace", NAME, **ONLY_PVE3)
+
+    assert (run.exit_code, system_disk(vm_on(lab, "pve3")[1]), why in run.err) == (3, old, True), run.text
+    assert "SchedulingDisabled" not in lab.shell("k3s-server", "k3s kubectl get nodes")
+    add_pod(lab, APP)
+    assert "loses data, as allowed" in succeeds(homelab, "--replace", NAME, "--allow-data-loss", NAME)
+
+
+def test_folder_on_a_disk_of_the_owner_stays_there(lab: Lab, homelab: Homelab) -> None:
+    add_longhorn_disk(lab)
+    lab.shell(NAME, f"echo '{LONGHORN} /mnt none bind' >> /etc/fstab; mount /mnt; mkdir /mnt/films; touch /mnt/films/a")
+    add_pod(lab, "/mnt/films")
+
+    succeeds(homelab, "--replace", NAME)
+
+    assert (lab.shell(NAME, "ls /mnt/films"), "data/mnt" in read(lab, "/etc/fstab")) == ("a\n", False)
+
+
+def test_move_that_is_killed_before_it_is_noted_is_finished_by_the_same_command(lab: Lab, homelab: Homelab) -> None:
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    add_pod(lab, APP)
+    with killed_at_command("flock /run/homelab-belongings"):
+        homelab("--replace", NAME, **ONLY_PVE3)
+    lab.wait_until(lambda: f" {APP} " in read(lab, "/proc/mounts") and NAME in ready_members(lab))
+    lab.shell(NAME, f"echo second > {APP}/state")
+    add_pod(lab, APP)
+
+    succeeds(homelab, "--replace", NAME)
+
+    assert (read(lab, f"{APP}/state"), read(lab, "/etc/fstab").count(f" {APP} ")) == ("second", 1)
+
+
+def test_system_from_before_the_move_does_not_show_a_pod_its_older_folder(lab: Lab, homelab: Homelab) -> None:
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    succeeds(homelab, "--replace", NAME)
+    lab.shell(NAME, f"mkdir {APP}; echo second > {APP}/state")
+    add_pod(lab, APP)
+
+    succeeds(homelab, "undo", NAME, "--yes")
+
+    assert (read(lab, f"{APP}/state"), NAME in ready_members(lab)) == ("second", True)
+
+
+def test_stuck_vm_with_one_disk_brings_all_of_that_along(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    write(lab, "notes", "mine")
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state; echo '{HOME} /mnt none bind' >> /etc/fstab")
+    add_pod(lab, APP)
+    switch_off(lab, "stop")
+
+    told = succeeds(homelab)
+
+    assert (f"has brought along /mnt, {APP}, /home" in told, "has left" in told) == (True, False), told
+    assert (read(lab, f"{APP}/state"), read(lab, "/mnt/notes")) == ("first", "mine")

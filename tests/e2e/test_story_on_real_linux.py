@@ -11,7 +11,7 @@ import shlex
 import pytest
 
 from e2e.conftest import Homelab
-from e2e.test_story_belongings import HOME, LONGHORN, add_longhorn_disk, read, write
+from e2e.test_story_belongings import APP, HOME, LONGHORN, add_longhorn_disk, add_pod, read, write
 from e2e.test_story_proxmox_9 import (
     ON_8,
     as_made_by_1_0_0,
@@ -100,17 +100,21 @@ def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homel
     add_volume(lab)
     add_longhorn_disk(lab, by_uuid=True)
     write(lab, "notes", "first")
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    add_pod(lab, APP)
     lab.shell(NAME, f"echo '/swap.img none swap sw' >> /etc/fstab; chmod 640 {HOME}/notes")
     before, first_system = member(lab), system(lab)
 
     told = succeeds(homelab, "renew", "pve3", **ONLY_PVE3)
     assert (system(lab) != first_system, member(lab)) == (True, before)
-    assert f"has brought along {LONGHORN}, /home" in told
+    assert f"has brought along {LONGHORN}, {APP}, /home" in told
+    assert read(lab, f"{APP}/state") == "first"
     assert "does not mount /swap.img" in told
     assert (read(lab, f"{LONGHORN}/replica"), read(lab, f"{HOME}/notes")) == ("precious", "first")
     assert lab.shell(NAME, f"stat -c '%a %U' {HOME}/notes {HOME}/.ssh") == "640 root\n700 ubuntu\n"
 
     write(lab, "notes", "second")
+    lab.shell(NAME, f"echo second > {APP}/state")
     boot = lab.shell(NAME, f"cat {BOOT_ID}")
     lab.shell(NAME, "systemctl reboot")
     lab.wait_until(lambda: boot_of_member(lab) not in ("", boot.strip()))
@@ -120,6 +124,7 @@ def test_vm_is_renewed_and_gets_its_earlier_system_back(lab: Lab, homelab: Homel
     succeeds(homelab, "undo", NAME, "--yes", **ONLY_PVE3)
     assert (system(lab), member(lab), mounts_of_k3s(lab)) == (first_system, before, 1)
     assert (read(lab, f"{HOME}/notes"), read(lab, f"{HOME}/notes.homelab-*")) == ("second", "first")
+    assert read(lab, f"{APP}/state") == "second"
 
 
 def test_renewal_leaves_a_system_with_things_of_its_owner_and_installs_updates(lab: Lab, homelab: Homelab) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from homelab.errors import Misunderstood
-from homelab.k3s_manager.bound_data import bound_to
+from homelab.k3s_manager.bound_data import bound_to, movable_folders
 from homelab.k3s_manager.objects import parse_items
 
 HOST = "kubernetes.io/hostname"
@@ -164,3 +164,30 @@ def test_lists_are_read_by_their_items() -> None:
     for text in ("", "{}", "[]", '{"items": [1]}'):
         with pytest.raises(Misunderstood, match=r"192\.0\.2\.10"):
             parse_items(text, "192.0.2.10")
+
+
+def pod_with(*paths: str, **spec: Any) -> dict[str, Any]:
+    volumes = [{"name": "files", "hostPath": {"path": path}} for path in paths]
+    return {"metadata": {"name": "app", "namespace": "default"}, "spec": {"nodeName": "a", "volumes": volumes, **spec}}
+
+
+@pytest.mark.parametrize(
+    ("paths", "movable"),
+    [
+        (["/opt/ha/", "/opt/ha/db", "/data", "/home/ubuntu/app"], ("/data", "/home/ubuntu/app", "/opt/ha")),
+        (["/", "/var/log", "/dev/ttyUSB0", "/run/dbus", "/etc/localtime", "/var/lib/docker", "/opt/cni/bin"], ()),
+        (["/home", "/home/ubuntu", "/home/ubuntu/.ssh", "/root"], ()),
+        (["/opt/../etc", "/opt/my app", "/opt/a\nb"], ()),
+    ],
+    ids=["owner", "system", "homes", "odd"],
+)
+def test_only_folders_of_the_owner_may_move_to_the_data_disk(paths: list[str], movable: tuple[str, ...]) -> None:
+    assert movable_folders("a", NODES, [], [pod_with(*paths, nodeSelector={HOST: "a"})]) == movable
+
+
+def test_folder_of_a_pod_that_another_node_may_run_does_not_move() -> None:
+    pods = [pod_with("/srv", "/opt/ha", nodeSelector={HOST: "a"}), pod_with("/srv/media")]
+    local = volume(local={"path": "/mnt/disks/one"}, nodeAffinity=on("a"))
+
+    assert movable_folders("a", NODES, [local], pods) == ("/mnt/disks/one", "/opt/ha")
+    assert movable_folders("a", {"a": NODES["a"]}, [], pods) == ("/opt/ha", "/srv")

@@ -11,7 +11,7 @@ from homelab import json_text
 from homelab.data_disk import HOME_LIMITS
 from homelab.k3s_manager import owner_mounts
 from homelab.k3s_manager.belongings_copy import COPY, SAVE_TIMEOUT_S, too_large
-from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, folders_in
+from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, folders_in, host_paths_in, with_host_paths
 from homelab.k3s_manager.mount_table import mounted_devices, write_fstab
 from homelab.model import NodePlan, Outcome, Status
 from homelab.program import command
@@ -106,6 +106,9 @@ def _found(root: Sudo, folder: str, *tests: str, last: str = "") -> list[str]:
 
 def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> Restored:
     root, saved = Sudo(shell), get_text(shell, f"{COPY}/fstab") or ""
+    if host_paths := host_paths_in(saved):  # they are mounted with the folders of k3s
+        write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
+        result = result._replace(came=(*host_paths, *result.came))
     theirs = {line.place for line in owner_mounts.owners_lines(saved)}
     if not theirs:
         return result

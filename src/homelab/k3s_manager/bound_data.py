@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
@@ -11,6 +12,7 @@ from homelab.k3s_manager.membership import membership_of
 from homelab.k3s_manager.objects import Document, EtcdMember, understanding
 from homelab.k3s_manager.server import K3sServer
 from homelab.model import TAG_SERVER, DeletionRisks, K3sFacts, K3sNode, VmFacts
+from homelab.ubuntu.belongings import SYSTEM_FOLDERS
 
 # --- volumes and host paths -------------------------------------------------------------------------------------------
 
@@ -23,6 +25,7 @@ SYSTEM_PATHS = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/tmp"
 STORES = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
 """Where a DaemonSet keeps the volumes of a cluster's own storage: its pods stay when the Node is drained."""
 KUBERNETES_PATHS = ("/opt/cni", "/var/lib/cni", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/rancher/k3s/agent")
+PLAIN_PATH = re.compile(r"(/\w[\w.-]*)+", re.ASCII)
 Labels = Mapping[str, str]
 
 
@@ -47,6 +50,35 @@ def bound_to(
         bound = (one for one in volumes if _is_bound(one, (name, labels), others, claimed))
         found = [_volume(one) for one in bound if not _is_below(path_of(one), kept)]
         return (*found, *(text for pod in own_pods for text in _host_paths(pod, kept)))
+
+
+def movable_folders(
+    name: str, nodes: Mapping[str, Labels], volumes: Sequence[Document], pods: Sequence[Document]
+) -> tuple[str, ...]:
+    """The outermost host paths and folders of volumes that may move to the data disk; the arguments as in bound_to.
+
+    Not those of a pod that another Node may run: when this one is drained, it would go on there without its files.
+    """
+    labels = nodes.get(name, {HOST_NAME_LABEL: name})
+    others = [labels for other, labels in nodes.items() if other != name]
+    with understanding(f"{name}: what is bound to it"):
+        own_pods = [pod for pod in pods if _is_active(pod) and _belongs_here(pod, (name, labels), others)]
+        pinned = [pod for pod in own_pods if _runs_only_here(pod, (name, labels), others)]
+        claimed = {claim for pod in pinned for claim in _claims(pod)}
+        paths = [path_of(one) for one in volumes if _is_bound(one, (name, labels), others, claimed)]
+        paths += [path for pod in pinned for path in _paths_of(pod)]
+        roaming = [path for pod in own_pods if pod not in pinned for path in _paths_of(pod)]
+    folders = {path.rstrip("/") for path in paths if _is_owners(path.rstrip("/"))}
+    folders = {one for one in folders if not any(_is_below(path, [one]) for path in roaming)}
+    return tuple(sorted(one for one in folders if not _is_below(one, list(folders - {one}))))
+
+
+def _is_owners(path: str) -> bool:
+    """Is it a place that neither Ubuntu nor Kubernetes uses, such as /opt/homeassistant or a folder in a home?"""
+    if not PLAIN_PATH.fullmatch(path) or _is_below(path, KUBERNETES_PATHS):
+        return False
+    top, *below = path[1:].split("/")
+    return len(below) > 1 if top == "home" else top not in SYSTEM_FOLDERS and path != "/root"
 
 
 def _is_bound(
@@ -132,9 +164,11 @@ def _belongs_here(pod: Document, own: tuple[str, Labels], others: Sequence[Label
 
     The second is what is left of a pod that was deleted after its machine had died.
     """
+    return bool(pod["spec"].get("nodeName")) or _runs_only_here(pod, own, others)
+
+
+def _runs_only_here(pod: Document, own: tuple[str, Labels], others: Sequence[Labels]) -> bool:
     spec = pod["spec"]
-    if spec.get("nodeName"):
-        return True
     terms = spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
 
     def may_run_on(labels: Labels, name: str) -> bool:
@@ -169,8 +203,10 @@ def _is_below(path: str, folders: Sequence[str]) -> bool:
 # --- reading from the cluster -----------------------------------------------------------------------------------------
 
 
-def read_deletion_risks(servers: Servers, vm: VmFacts, k3s: K3sFacts, kept: Sequence[str] = ()) -> DeletionRisks:
-    """What the cluster would lose with the VM, if it were not for the folders `kept`.
+def read_deletion_risks(
+    servers: Servers, vm: VmFacts, k3s: K3sFacts, kept: Sequence[str] = (), *, may_move: bool = False
+) -> DeletionRisks:
+    """What the cluster would lose with the VM, if it were not for the folders `kept` and those that it `may_move`.
 
     Nothing if no server answers or the VM never was a member.
     """
@@ -186,22 +222,23 @@ def read_deletion_risks(servers: Servers, vm: VmFacts, k3s: K3sFacts, kept: Sequ
         names.append(name)  # its Node is gone, or was that of the VM from which this one was cloned
     is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in own)
     has_etcd = any(node.is_etcd for node in k3s.nodes)
-    return DeletionRisks(
-        data=_data(servers, names, k3s.nodes, kept),
-        nodeless_members=_nodeless_members(servers, k3s.nodes) if is_server and has_etcd else (),
-    )
+    nodeless_members = _nodeless_members(servers, k3s.nodes) if is_server and has_etcd else ()
+    return _data(servers, names, k3s.nodes, kept, may_move=may_move)._replace(nodeless_members=nodeless_members)
 
 
 def _data(
-    servers: Servers, names: Sequence[str], nodes: Sequence[K3sNode], kept: Sequence[str]
-) -> tuple[str, ...] | None:
+    servers: Servers, names: Sequence[str], nodes: Sequence[K3sNode], kept: Sequence[str], *, may_move: bool
+) -> DeletionRisks:
     labels = {node.name: node.labels for node in nodes}
 
-    def look(server: K3sServer) -> tuple[str, ...]:
+    def look(server: K3sServer) -> DeletionRisks:
         volumes, waiting = server.objects("pv"), pods_on(server, "")
         pods = {name: [*pods_on(server, name), *waiting] for name in names}
-        found = (text for name in names for text in bound_to(name, labels, volumes, pods[name], kept))
-        return tuple(dict.fromkeys(found))
+        folders = {one for name in names if kept for one in movable_folders(name, labels, volumes, pods[name])}
+        movable = tuple(sorted(one for one in folders if not _is_below(one, kept)))
+        safe = (*kept, *(movable if may_move else ()))
+        found = (text for name in names for text in bound_to(name, labels, volumes, pods[name], safe))
+        return DeletionRisks(data=tuple(dict.fromkeys(found)), movable=movable)
 
     def pods_on(server: K3sServer, name: str) -> list[Document]:
         """Of no Node if the name is empty."""
@@ -210,7 +247,7 @@ def _data(
     try:
         return servers.ask(look)
     except HomelabError:
-        return None
+        return DeletionRisks(data=None)
 
 
 def _nodeless_members(servers: Servers, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:

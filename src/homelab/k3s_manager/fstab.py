@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from homelab.data_disk import FOLDERS
@@ -79,10 +80,25 @@ def with_disk(text: str, uuid: str) -> str:
     return with_lines(text, f"{source} {DATA} ext4 {OPTIONS} 0 2")
 
 
+def host_path_line(folder: str) -> str:
+    """The line for a folder of pods on the data disk. k3s does not start without it: an older copy lies beneath."""
+    required = (option.replace("before", "required-by") for option in BEFORE_K3S)
+    return str(Line(f"{DATA}{folder}", folder, "none", "bind,nofail").with_options(*BEFORE_K3S, *required))
+
+
+def host_paths_in(text: str) -> tuple[str, ...]:
+    """The folders of pods that are on the data disk beside the FOLDERS."""
+    return tuple(line.place for line in lines_in(text) if line.is_ours and line.place not in (DATA, *FOLDERS))
+
+
+def with_host_paths(text: str, folders: Iterable[str]) -> str:
+    return with_lines(text, *(host_path_line(folder) for folder in folders if folder not in host_paths_in(text)))
+
+
 def folders_in(text: str) -> tuple[str, ...]:
-    """The FOLDERS that are to be on the data disk: not that of Longhorn if the owner mounts something else there."""
+    """The folders that are to be on the data disk: not that of Longhorn if the owner mounts something else there."""
     has_own = any(line.place == LONGHORN and not line.is_ours for line in lines_in(text))
-    return tuple(folder for folder in FOLDERS if not (has_own and folder == LONGHORN))
+    return (*(folder for folder in FOLDERS if not (has_own and folder == LONGHORN)), *host_paths_in(text))
 
 
 def with_folders(text: str) -> str:

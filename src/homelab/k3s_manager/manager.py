@@ -44,12 +44,12 @@ from homelab.model import (
     without_name,
 )
 from homelab.plan_text import NOT_WANTED, way_to_cluster
-from homelab.program import OPENED, shows_call
+from homelab.program import OPENED, command, shows_call
 from homelab.remote.ssh import Shell
 from homelab.settings import NodeConfig, Role, Secret, is_address
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.known import ClusterMemory, GuestKeys
-from homelab.state.notes import is_disk_by_uuid, old_system_in, rebuild_in
+from homelab.state.notes import host_paths_in, is_disk_by_uuid, old_system_in, rebuild_in, with_host_paths
 from homelab.ubuntu.address import known_address
 from homelab.ubuntu.agent import ask_agent, does_agent_answer
 from homelab.ubuntu.login import Guests
@@ -82,6 +82,7 @@ class K3sManager:
         self._addresses = ServerAddresses(context.config, self._servers)
         self._members_seen: set[str] = set()
         self._removed: set[str] = set()
+        self._host_paths: dict[str, set[str]] = {}
         self._last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
 
     @property
@@ -213,10 +214,49 @@ class K3sManager:
         return read_deletion_risks(self._servers, vm, facts)
 
     def risks_of_new_system(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
-        """What the cluster would miss if this VM kept only its data disk: local data elsewhere."""
+        """What the cluster would miss if this VM kept only its data disk: local data elsewhere.
+
+        Folders that `move_host_paths` is going to bring there do not count. That takes a system that runs; one without
+        a data disk is started for it.
+        """
         from homelab.k3s_manager.bound_data import read_deletion_risks
 
-        return read_deletion_risks(self._servers, vm, facts, kept=FOLDERS)
+        may_move = vm.is_running or not is_in_use(vm.config)
+        kept = FOLDERS if may_move else (*FOLDERS, *host_paths_in(vm.config.notes))
+        risks = read_deletion_risks(self._servers, vm, facts, kept, may_move=may_move)
+        if not may_move:
+            return risks
+        self._host_paths.setdefault(vm.config.uuid, set()).update(risks.movable)
+        return risks._replace(movable=())
+
+    def move_host_paths(self, plan: NodePlan) -> None:
+        """Bring the folders that `risks_of_new_system` has left out to the data disk, and note them in the VM.
+
+        Raises NodeFailed if that cannot be done, unless their loss is allowed.
+        """
+        from homelab.k3s_manager.host_paths import bring_to_data_disk
+        from homelab.k3s_manager.moving import Mover
+
+        vm, pve = plan.facts.found, self._context.pve
+        folders = sorted(self._host_paths.get(vm.config.uuid, ()))
+        if not (folders and is_in_use(vm.config)):  # without a data disk, the guards count them as lost
+            return
+        try:
+            shell = self.shell(plan)
+            mover = Mover(shell, vm.title, self._context.clock, self._progress)
+            if moved := bring_to_data_disk(shell, mover, folders, host_paths_in(vm.config.notes)):
+                config = pve.vm_config(vm.node, vm.vmid)
+                pve.set_vm(
+                    vm.node, vm.vmid, {"description": with_host_paths(config.notes, moved)}, digest=config.digest
+                )
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            why, name = f"pods have files in {', '.join(folders)}: {error}", plan.config.vm_name
+            if plan.config.number not in self._context.config.request.data_loss:
+                consent = f"to accept the loss: {command(f'--replace {name} --allow-data-loss {name}')}"
+                raise NodeFailed(vm.title, why, f"{error.cure or 'run again'}; or, {consent}") from error
+            self._context.report.warn(f"{name} loses data, as allowed: {why}")
 
     def admin_access(self) -> tuple[Secret, str]:
         """The administrator's kubeconfig, and the API URL to use with it from this machine.

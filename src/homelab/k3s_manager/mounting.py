@@ -214,8 +214,7 @@ def mounting(folders: Sequence[str]) -> list[list[str]]:
     By systemd, which may be about to do it: `mount` would mount them a second time.
     """
     places = ["mkdir", "-p", *folders, *(f"{DATA}{one}" for one in folders)]
-    units = [f"{one.strip('/').replace('/', '-')}.mount" for one in folders]
-    return [places, ["systemctl", "daemon-reload"], ["systemctl", "start", *units]]
+    return [places, ["systemctl", "daemon-reload"], ["systemctl", "start", *folders]]
 
 
 def _restore_system_files(root: Sudo, title: str) -> None:

@@ -11,7 +11,7 @@ from homelab.clock import Clock, Pace, Wait, duration, wait_for
 from homelab.data_disk import FOLDERS
 from homelab.errors import HomelabError, NodeFailed
 from homelab.k3s_manager.diagnosis import last_log_line
-from homelab.k3s_manager.fstab import DATA, FSTAB, SYSTEM_ID, with_folders
+from homelab.k3s_manager.fstab import DATA, FSTAB, SYSTEM_ID, with_folders, with_host_paths
 from homelab.k3s_manager.install import service_log, time_in, unit_states
 from homelab.k3s_manager.mount_table import mounted_devices
 from homelab.k3s_manager.mounting import (
@@ -31,6 +31,8 @@ JOB = "homelab-data-disk"
 """A unit of systemd, which goes on if homelab is killed; the next call waits for it."""
 JOB_FILE, RESULT_FILE = "/var/lib/homelab/data-disk.sh", "/var/lib/homelab/data-disk.result"
 NEW_FSTAB = f"{FSTAB}.homelab"
+TO_DISK = (["sync", "-f", DATA], ["sync", NEW_FSTAB], ["mv", NEW_FSTAB, FSTAB])
+"""First all data, then its use."""
 STAGED = "/var/lib/homelab/new"
 """Where the files of k3s wait until it uses the disk. In their places, they would keep it from starting without it."""
 VANISHED = "24"
@@ -43,9 +45,9 @@ SILENT_S = 600
 UP_TIMEOUT_S = 600
 
 
-def used_bytes(shell: Shell) -> int:
+def used_bytes(shell: Shell, folders: Sequence[str] = FOLDERS) -> int:
     """How much the VM has in the folders that will be on the data disk. Raises HomelabError."""
-    found = Sudo(shell).run(["du", "-sxB1", *FOLDERS], timeout_s=600)  # a folder that is missing is an error to it
+    found = Sudo(shell).run(["du", "-sxB1", *folders], timeout_s=600)  # a folder that is missing is an error to it
     sizes = [line.partition("\t")[0] for line in found.stdout.splitlines()]
     is_unknown = not sizes and "No such file" not in found.stderr
     if is_unknown or found.is_inconclusive or not all(size.isdigit() for size in sizes):
@@ -82,9 +84,7 @@ class Mover:
         If that fails, k3s goes on with the data on the system disk, where it stays in any case. Raises HomelabError.
         """
         units = list(unit_states(self._shell, self._title))
-        if units and self._root.run(["ls", KILLALL]).exit_code:
-            why = f"{KILLALL} is missing, by which pods are stopped"
-            raise self._failed(why, "run the install script of k3s in the VM again")
+        self._check_pods_can_stop(units)
         if not are_mounted(self._shell, FOLDERS[0]):  # else an earlier call was killed, and its last job has ended
             self._copy(units, total_bytes)
         for unit in units:
@@ -94,16 +94,40 @@ class Mover:
         staged = {f"{STAGED}{path}": text for path, text in K3S_FILES.items()}
         put_short_files(self._root, {**staged, SYSTEM_ID: uuid.uuid4().hex})
         self._say(self._forecast(total_bytes))
-        codes = self._run([shlex.join(words) for words in (["mkdir", "-p", *FOLDERS], *copying(FOLDERS))], total_bytes)
-        self._check(codes, {"0", VANISHED})
+        self._copy_first(FOLDERS, total_bytes)
         self._say(f"{self._title}: k3s and its pods are stopped while the rest is copied")
         put_short_files(self._root, {NEW_FSTAB: with_folders(get_text(self._shell, FSTAB) or "")})
-        to_disk = [["sync", "-f", DATA], ["sync", NEW_FSTAB], ["mv", NEW_FSTAB, FSTAB]]  # all data, then its use
         folders = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
         files = [folders, *(["cp", f"{STAGED}{path}", path] for path in K3S_FILES)]
-        switch = [*copying(FOLDERS), *to_disk, *files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM]
+        self._switch(units, [*copying(FOLDERS), *TO_DISK, *files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM])
+
+    def move_host_paths(self, folders: Sequence[str]) -> None:
+        """Bring further folders to the data disk that k3s uses, in the same two steps. Raises HomelabError."""
+        units = list(unit_states(self._shell, self._title))
+        self._check_pods_can_stop(units)
+        self._say(f"{self._title}: moving {', '.join(folders)} to its data disk; k3s stops only at the end")
+        self._copy_first(folders, 0)
+        put_short_files(self._root, {NEW_FSTAB: with_host_paths(get_text(self._shell, FSTAB) or "", folders)})
+        self._switch(units, [*copying(folders), *TO_DISK, *mounting(folders)])
+
+    def wait_for_switch(self) -> None:
+        """Wait until the one has ended that an earlier run began. Raises HomelabError."""
+        self._wait(0, SWITCH)
+
+    def _check_pods_can_stop(self, units: Sequence[str]) -> None:
+        if units and self._root.run(["ls", KILLALL]).exit_code:
+            why = f"{KILLALL} is missing, by which pods are stopped"
+            raise self._failed(why, "run the install script of k3s in the VM again")
+
+    def _copy_first(self, folders: Sequence[str], total_bytes: int) -> None:
+        """While k3s runs."""
+        codes = self._run([shlex.join(words) for words in (["mkdir", "-p", *folders], *copying(folders))], total_bytes)
+        self._check(codes, {"0", VANISHED})
+
+    def _switch(self, units: Sequence[str], commands: Sequence[Sequence[str]]) -> None:
+        """Run the commands, up to the first that fails, while k3s and its pods are stopped."""
         stop = map(shlex.join, stopping(units))
-        codes = self._run([*stop, " && ".join(map(shlex.join, switch))], 0, units, SWITCH)
+        codes = self._run([*stop, " && ".join(map(shlex.join, commands))], 0, units, SWITCH)
         self._check(codes[-1:], {"0"}, SWITCH)
 
     def _forecast(self, total_bytes: int) -> str:

@@ -177,8 +177,10 @@ class DeletionRisks(NamedTuple):
 
     `data` describes what is stored only on this VM. `nodeless_members` are etcd members without a Node; they count in
     the quorum. `other_cluster` is the CA hash of the cluster that the VM belongs to instead; empty: it belongs to this.
+    `movable` are folders among `data` that could move to the data disk if the VM ran.
     """
 
     data: tuple[str, ...] | None = ()
     nodeless_members: tuple[str, ...] | None = ()
     other_cluster: str | None = ""
+    movable: tuple[str, ...] = ()

@@ -196,6 +196,7 @@ DATA_DISK_LINE = _line(
 )
 DISK_BY_UUID = "data disk mounted by UUID"
 DISK_BY_UUID_LINE = _line(DISK_BY_UUID)
+HOST_PATHS_LINE = _line(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
 
 
 def with_new_data_disk(notes: str) -> str:
@@ -210,7 +211,17 @@ def with_data_disk(notes: str, disk: DataDisk) -> str:
 
 
 def without_data_disk(notes: str) -> str:
-    return _without(_without(notes, DATA_DISK_LINE), DISK_BY_UUID_LINE)
+    return _without(_without(_without(notes, DATA_DISK_LINE), DISK_BY_UUID_LINE), HOST_PATHS_LINE)
+
+
+def with_host_paths(notes: str, folders: Collection[str]) -> str:
+    """Says that these folders of pods, whose names have no blanks, are on the data disk too."""
+    return _with(notes, HOST_PATHS_LINE, f"data disk also has {' '.join(sorted({*host_paths_in(notes), *folders}))}")
+
+
+def host_paths_in(notes: str) -> tuple[str, ...]:
+    line = HOST_PATHS_LINE.search(notes)
+    return tuple(line["folders"].split()) if line else ()
 
 
 def is_disk_by_uuid(notes: str) -> bool:

@@ -127,6 +127,8 @@ class Rebuilder:
             with prepared(vm.config.uuid, is_running=runs_old_system) as took_time:
                 if took_time:
                     check()
+                if begun is None:
+                    self._k3s.move_host_paths(node)
                 rebuild = self._begin(vm, disk, stays_member=stays)
                 self.begun.add(node.name)
                 return self._finish(node, rebuild, disk)
