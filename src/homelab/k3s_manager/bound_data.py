@@ -222,8 +222,8 @@ def read_deletion_risks(
         names.append(name)  # its Node is gone, or was that of the VM from which this one was cloned
     is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in own)
     has_etcd = any(node.is_etcd for node in k3s.nodes)
-    nodeless_members = _nodeless_members(servers, k3s.nodes) if is_server and has_etcd else ()
-    return _data(servers, names, k3s.nodes, kept, may_move=may_move)._replace(nodeless_members=nodeless_members)
+    risks = _data(servers, names, k3s.nodes, kept, may_move=may_move)
+    return risks._replace(nodeless_members=_nodeless_members(servers, k3s.nodes) if is_server and has_etcd else ())
 
 
 def _data(
