@@ -16,6 +16,7 @@ from homelab.model import (
     BACKUP_TASK,
     CREATE_TASKS,
     DELETE_TASK,
+    MOST_CLOCK_DIFFERENCE_S,
     RESTORING_TASKS,
     START_TASK,
     START_TEST_VM,
@@ -370,8 +371,17 @@ class VMHealthChecker:
         may_be_only_server = k3s.problem is not None and (node.is_down or node.past.is_due) and k3s.knows_as_server(vm)
         if not (k3s.has_member(vm) or may_be_only_server):
             return False
-        has_old_data = node.power.has_old_disks and self._k3s.is_shared(vm, k3s)
+        has_old_data = self._k3s.is_shared(vm, k3s) and (node.power.has_old_disks or self._may_have_gone_back(vm, k3s))
         return not has_old_data and self._k3s.keeps_its_place(node.config, vm)
+
+    def _may_have_gone_back(self, vm: VmFacts, k3s: K3sFacts) -> bool:
+        """Was the VM restored or rolled back since its Node last reported, even if somebody has started it since?"""
+        member = k3s.node(vm.config.name.lower())
+        if member is None or member.is_ready:
+            return False
+        tasks = _or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS))
+        reported_at = (member.not_ready_since or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
+        return tasks is None or has_old_disks(tasks, int(reported_at))
 
     def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
         """See data_disk.trouble; None for a VM that this run has to rebuild, and for one whose k3s is well again.

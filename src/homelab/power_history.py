@@ -79,9 +79,9 @@ def last_start(vm: VmFacts, now: int | None, tasks: Sequence[TaskRow]) -> int | 
     return max((task.start_time for task in starts if task.start_time >= made_at), default=None)
 
 
-def has_old_disks(tasks: Sequence[TaskRow], started_at: int | None) -> bool:
-    """Has the VM come back from a backup or snapshot since its last start?"""
-    return any(task.kind in RESTORING_TASKS and task.start_time >= (started_at or 0) for task in tasks)
+def has_old_disks(tasks: Sequence[TaskRow], since: int | None) -> bool:
+    """Has the VM come back from a backup or snapshot since this time, such as that of its last start? None: ever."""
+    return any(task.kind in RESTORING_TASKS and task.start_time >= (since or 0) for task in tasks)
 
 
 def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | None) -> TaskRow | None:

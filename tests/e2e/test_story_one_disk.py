@@ -118,20 +118,27 @@ def test_scheduled_run_leaves_a_long_copy_to_a_run_by_hand(lab: Lab, homelab: Ho
     assert member(lab, AGENT) == before
 
 
-def test_server_that_was_rolled_back_is_not_started_with_its_old_data_but_joins_anew(
-    lab: Lab, homelab: Homelab
+@pytest.mark.parametrize("is_started", [False, True], ids=["off", "started-by-its-owner"])
+def test_server_that_was_rolled_back_does_not_go_on_with_its_old_data_but_joins_anew(
+    lab: Lab, homelab: Homelab, is_started: bool
 ) -> None:
     lab.reset("healthy", disks=1)
     before = k3s(lab)["nodes"][SERVER]["uid"]
     lab.shell("pve1", "qm snapshot 100 earlier")
     lab.shell("k3s-server", "kubectl label node k3s-server later=yes")
     lab.shell("pve1", "qm rollback 100 earlier")
+    if is_started:
+        lab.shell("pve1", "qm start 100")
+        lab.wait_until(lambda: lab.shell(SERVER, "systemctl is-active ssh || true") == "active\n")
+        lab.shell(SERVER, "systemctl stop k3s")
+        until_not_ready(lab, SERVER)
+    lost = k3s(lab)["lost_writes"]
 
-    run = homelab()
+    run = homelab(*(("--replace", SERVER) if is_started else ()))
 
     assert run.exit_code == 0, run.text
     assert k3s(lab)["nodes"][SERVER]["uid"] != before
-    assert (ready_members(lab), k3s(lab)["lost_writes"]) == (ALL_MEMBERS, [])
+    assert (ready_members(lab), k3s(lab)["lost_writes"]) == (ALL_MEMBERS, lost if is_started else [])
 
 
 def test_k3s_of_a_server_is_not_stopped_for_the_copy_while_another_server_is_down(lab: Lab, homelab: Homelab) -> None:
