@@ -209,7 +209,8 @@ def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_syste
     lab.shell("pve3", f"qm stop {vm_on(lab, 'pve3')[0]}")
     until_not_ready(lab, NAME)
 
-    assert "recreated" in succeeds(homelab, **ONLY_PVE3)
+    told = succeeds(homelab, **ONLY_PVE3)
 
+    assert "recreated" in told and "joined" not in told, told
     assert system(lab) != first_system
     assert (member(lab), mounts_of_k3s(lab)) == (before, 1)
