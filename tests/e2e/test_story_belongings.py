@@ -275,6 +275,25 @@ def test_folder_on_a_disk_of_the_owner_stays_there(lab: Lab, homelab: Homelab) -
     assert (lab.shell(NAME, "ls /mnt/films"), "data/mnt" in read(lab, "/etc/fstab")) == ("a\n", False)
 
 
+@pytest.mark.parametrize("place", ["/var/lib/rancher/k3s/storage", "/mnt"], ids=["volumes", "folder-of-a-pod"])
+def test_old_system_comes_back_if_the_new_one_cannot_mount_what_pods_use(
+    lab: Lab, homelab: Homelab, place: str
+) -> None:
+    line = f"/srv/own {place} none bind,nofail"
+    lab.shell(NAME, f"mkdir -p /srv/own/films {place}; echo '{line}' >> /etc/fstab; mount {place}")
+    lab.shell(NAME, f"echo mine > {place}/films/a; sed -i '/srv.own/d' /etc/fstab")
+    lab.shell(NAME, f"echo '//nas/films {place} cifs nofail' >> /etc/fstab")  # the lab has no NAS
+    add_pod(lab, f"{place}/films")
+    old = system_disk(vm_on(lab, "pve3")[1])
+
+    run = homelab("--replace", NAME, **ONLY_PVE3)
+
+    assert (run.exit_code, system_disk(vm_on(lab, "pve3")[1])) == (3, old), run.text
+    assert f"pods would start without their files: {place} is not mounted" in " ".join(run.text.split())
+    assert (read(lab, "/srv/own/films/a"), NAME in ready_members(lab)) == ("mine", True)
+    assert f"does not mount {place}" in succeeds(homelab, "--replace", NAME, "--allow-data-loss", NAME)
+
+
 def test_move_that_is_killed_before_it_is_noted_is_finished_by_the_same_command(lab: Lab, homelab: Homelab) -> None:
     lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
     add_pod(lab, APP)

@@ -61,6 +61,23 @@ def test_old_system_disk_is_deleted_after_its_time(
     assert "0 changed" in homelab("--via", via, **LIMITED).out
 
 
+def test_disk_with_files_that_were_too_large_to_come_along_stays(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("fresh")
+    assert homelab().exit_code == 0
+    lab.fault("pod-data", machine=f"k3s-vm-{IN_FILES}", gib=0.6)
+    lab.shell(f"k3s-vm-{IN_FILES}", "cp /var/lib/rancher/k3s/storage/*/data /home/ubuntu/film")
+    assert "has left /home/ubuntu/film" in homelab("--replace", IN_FILES).out
+    with_film = kept(lab, IN_FILES)
+    assert homelab("--replace", IN_FILES).exit_code == 0
+    shared_clock.advance(MONTH_S)
+
+    run = homelab(**LIMITED)
+
+    assert (run.exit_code, "deleted" in run.out, kept(lab, IN_FILES)) == (0, True, with_film), run.text
+
+
 def test_disk_that_has_the_name_of_the_old_one_stays(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock, renewed_home: dict[str, set[str]]
 ) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab import json_text
-from homelab.data_disk import HOME_LIMITS
+from homelab.data_disk import FOLDERS, HOME_LIMITS
 from homelab.k3s_manager import owner_mounts
 from homelab.k3s_manager.belongings_copy import COPY, SAVE_TIMEOUT_S, too_large
 from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, folders_in, host_paths_in, with_host_paths
@@ -143,6 +144,18 @@ def restored_in(shell: Shell) -> Restored:
         return Restored(**json_text.read(get_text(shell, RESULT_FILE) or ""))
     except (ValueError, TypeError):
         return Restored()
+
+
+def missing_mounts(result: Restored, folders: Collection[str]) -> dict[str, str]:
+    """The mounts that have not come along and hold one of these folders or a part of it, each with the reason."""
+
+    def is_needed(place: str) -> bool:
+        return any(
+            PurePosixPath(place).is_relative_to(one) or PurePosixPath(one).is_relative_to(place) for one in folders
+        )
+
+    on_data_disk = set(FOLDERS) - {LONGHORN}
+    return {place: why for place, why in result.not_mounted.items() if place not in on_data_disk and is_needed(place)}
 
 
 def outcomes(node: NodePlan, result: Restored, *, has_old_disk: bool) -> Iterator[Outcome]:

@@ -426,10 +426,28 @@ class K3sManager:
         """
         self.guests.forget(vm)
         shell = self.guests.login(plan.config, vm)
+        if is_in_use(vm.config):
+            self._check_mounts_of_pods(plan, vm, shell)
         if stays_member and is_in_use(vm.config):
             from homelab.k3s_manager.mounting import start_k3s
 
             start_k3s(shell, plan.facts.vm_title)
+
+    def _check_mounts_of_pods(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
+        """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
+        from homelab.k3s_manager.belongings_restore import missing_mounts, restored_in
+
+        rebuild, name = rebuild_in(vm.config.notes), plan.config.vm_name
+        if not (rebuild and rebuild.is_new) or plan.config.number in self._context.config.request.data_loss:
+            return
+        if missing := missing_mounts(restored_in(shell), (*FOLDERS, *self._host_paths.get(vm.config.uuid, ()))):
+            consent = command(f"--replace {name} --allow-data-loss {name}")
+            raise NodeFailed(
+                "pods would start without their files",
+                "; ".join(f"{place} is not mounted: {why}" for place, why in missing.items()),
+                "see that the disk or share is there, that CLOUD_PACKAGES has what mounts it (such as cifs-utils), and "
+                f"that its credentials lie below /home; then run again; or, to do without it: {consent}",
+            )
 
     def prepare_new_join(self, plan: NodePlan, vm: VmFacts) -> None:
         """For a VM that has left the cluster, and has its k3s on its data disk: have it join as if it were new."""
@@ -536,6 +554,8 @@ class K3sManager:
         from homelab.k3s_manager.belongings_restore import outcomes, restored_in
 
         result = restored_in(self.guests.login(plan.config, vm))
+        if result.left_out and not rebuild.is_lost:
+            vm_notes.note_only_copy(self._context.pve, vm, rebuild.volume)
         return tuple(outcomes(plan, result, has_old_disk=old_system_in(vm.config) is not None and not rebuild.is_lost))
 
     def ready_workloads(self) -> Mapping[str, int]:

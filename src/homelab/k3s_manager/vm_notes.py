@@ -33,6 +33,12 @@ def note_finished(pve: Proxmox, vm: VmFacts) -> None:
     _write(pve, vm, config, notes.of_finished_vm(config), _finished_tags(config))
 
 
+def note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
+    """Write to the VM's notes that the disk of an old system has files that the present one lacks."""
+    config = pve.vm_config(vm.node, vm.vmid)
+    _write(pve, vm, config, notes.with_only_copy(config.notes, volume), config.tags)
+
+
 def complete_notes(context: Context, servers: Servers, vm: VmFacts) -> None:
     """Add a member's cluster and role if they are missing; errors are left to the next run.
 

@@ -251,6 +251,7 @@ REBUILD_LINE = _line(r"rebuilding (?P<fields>\{.*\})")
 DUE_LINE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
 DISK_NUMBER = re.compile(r"vm-\d+-disk-\d+")
 OLD_SYSTEM_LINE = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
+ONLY_COPY_LINE = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
 
 
 def with_due(config: VmConfig, now: float) -> str:
@@ -386,6 +387,17 @@ def without_old_disks(notes: str, volumes: Collection[str]) -> str:
         return line[0].replace(line["volume"], "none", 1) if line["volume"] in volumes else line[0]
 
     return without_old_systems(OLD_SYSTEM_LINE.sub(without_volume, without_old_systems(notes, {"none"})), volumes)
+
+
+def with_only_copy(notes: str, volume: str) -> str:
+    """Says that the disk of an old system has files that the next one did not get: it is never deleted by age."""
+    volumes = ({old.volume for old in old_systems(notes)} & only_copies(notes)) | {volume}
+    return _with(notes, ONLY_COPY_LINE, f"files that did not come along are on {' '.join(sorted(volumes))}")
+
+
+def only_copies(notes: str) -> set[str]:
+    line = ONLY_COPY_LINE.search(notes)
+    return set(line["volumes"].split()) if line else set()
 
 
 def disk_title(old: OldSystem) -> str:

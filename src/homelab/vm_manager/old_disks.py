@@ -37,8 +37,8 @@ SHUTDOWN_S = 3_600
 def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tuple[OldSystem, ...]:
     """The old systems of which the VM's own config says that they may go. `keep_days` is None if all are kept.
 
-    Never one of a VM that somebody else made, or that once had one disk, since it may have volumes of that time. A
-    snapshot may need any of them.
+    Never one with files that were too large to come along; nor one of a VM that somebody else made, or that once had
+    one disk, since it may have volumes of that time. A snapshot may need any of them.
     """
     text = config.notes
     data, unused = notes.data_disk_in(text), {drive.volume for drive in config.unused_drives}
@@ -47,7 +47,7 @@ def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tup
     is_held = had_one_disk or DESCRIPTION not in text or config.is_protected or "parent" in config.values
     if keep_days is None or data is None or is_held or not is_as_left:
         return ()
-    olds = (old for old in notes.old_systems(text) if old.volume in unused)
+    olds = (old for old in notes.old_systems(text) if old.volume in unused - notes.only_copies(text))
     return tuple(old for old in olds if now - old.replaced_at >= keep_days * DAY_S)
 
 
