@@ -98,10 +98,12 @@ def stuck_first_boot(site: Site, vm: str = ALL) -> None:
 
 @FAULTS.add("broken-system")
 def broken_system(site: Site, vm: str = ALL) -> None:
-    """As stuck-boot, but only a system that has booted before is stuck; a fresh one comes up."""
+    """As stuck-boot, but only the system that the VM has now is stuck at its next boot; any other comes up."""
     guest_faults.check_machine(site, vm)
-    site.guests.stuck_when_old.add(vm)
-    site.repairs.append(lambda: site.guests.stuck_when_old.discard(vm))
+    for one in site.world.vms.values():
+        if vm in (ALL, one.name):
+            site.guests.break_system(one)
+    site.repairs.append(site.guests.broken.clear)
 
 
 @FAULTS.add("agent-missing")

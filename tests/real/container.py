@@ -33,6 +33,8 @@ _AGENT_PORT = (
     'ENV{SYSTEMD_WANTS}="qemu-guest-agent.service"'
 )
 """This device starts the guest agent at a boot, if that is installed; it listens at a socket in the shared folder."""
+_RULES = "/run/udev/rules.d/10-pvelab.rules"
+_PARTITION_AT, _PARTITION_BYTES = 1 << 20, 2 << 30
 _numbers = itertools.count()
 
 
@@ -70,6 +72,8 @@ class BlockDevice:
     image: Path
     size_bytes: int
     udev: str
+    system: Path | None = None
+    """Of another system's disk: what that has written over the image. This becomes its first partition."""
 
 
 @dataclass(eq=False)
@@ -172,8 +176,8 @@ class Container:
 
     def plug(self, disks: Sequence[BlockDevice]) -> None:
         """These are its disks from now on, while it runs."""
-        if self._loops.keys() - {disk.image for disk in disks}:
-            raise NotImplementedError("no disk can be taken out of a real guest that runs")
+        for image in self._loops.keys() - {disk.image for disk in disks}:
+            self.run(self._detach(image))
         for disk in disks:
             if disk.image not in self._loops:
                 self.run(self._attach(disk))
@@ -194,19 +198,34 @@ class Container:
         disk.image.parent.mkdir(parents=True, exist_ok=True)
         disk.image.touch()
         os.truncate(disk.image, disk.size_bytes)
-        device = call("losetup", "--find", "--show", disk.image)
+        device = call("losetup", "--find", "--show", "--partscan", disk.image)
         self._loops[disk.image] = os.open(device, os.O_RDWR)
         call("losetup", "--detach", device)
-        name, number = device.removeprefix("/dev/"), os.fstat(self._loops[disk.image]).st_rdev
-        make_node = f"mknod -m 660 {device} b {os.major(number)} {os.minor(number)}"
-        rule = f'KERNEL=="{name}", {disk.udev}'
-        return f"{make_node}\n{_announcing(f'/sys/block/{name}', rule)}"
+        name = device.removeprefix("/dev/")
+        commands = [_making_node(name), _announcing(f"/sys/block/{name}", f'KERNEL=="{name}", {disk.udev}')]
+        if disk.system:
+            blocks = ("-E", f"offset={_PARTITION_AT}", disk.image, f"{_PARTITION_BYTES >> 10}k")
+            call("mkfs.ext4", "-qF", "-L", "cloudimg-rootfs", "-d", disk.system / "upper", *blocks)
+            call("addpart", device, 1, _PARTITION_AT // 512, _PARTITION_BYTES // 512)
+            commands += [_making_node(f"{name}p1"), f"udevadm trigger --settle --action=add /sys/class/block/{name}p1"]
+        return "\n".join(commands)
+
+    def _detach(self, image: Path) -> str:
+        """Let go of a disk's loop device; the commands by which the guest loses it. What is mounted of it stays so."""
+        descriptor = self._loops.pop(image)
+        name = f"loop{os.minor(os.fstat(descriptor).st_rdev)}"
+        os.close(descriptor)
+        return f"sed -i '/\"{name}\"/d' {_RULES}; rm -f /dev/{name} /dev/{name}p1"
+
+
+def _making_node(name: str) -> str:
+    return f"mknod -m 660 /dev/{name} b {_text(f'/sys/class/block/{name}/dev').strip().replace(':', ' ')}"
 
 
 def _announcing(device: str, rule: str) -> str:
     """The commands that have a guest's udev find a device, and name it by a rule."""
     return (
-        f"echo {shlex.quote(rule)} >>/run/udev/rules.d/10-pvelab.rules\n"
+        f"echo {shlex.quote(rule)} >>{_RULES}\n"
         f"udevadm control --reload && udevadm trigger --settle --action=add {device}"
     )
 

@@ -1,8 +1,8 @@
 """The lab's guests with real Linux in them: Proxmox and k3s stay emulated, all between them is genuine.
 
 k3s servers outside of Proxmox stay emulated too. What real guests cannot do raises NotImplementedError: snapshots and
-backups of disks, and taking a disk out of a VM that runs. The image is younger than the lab says it is, so `renew`
-takes its packages for those of the VM's owner.
+backups of disks. Another system's disk shows what that system has written, and what is written to it then is lost. The
+image is younger than the lab says it is, so `renew` takes its packages for those of the VM's owner.
 """
 
 from __future__ import annotations
@@ -168,11 +168,14 @@ class RealGuests(Guests):
 
     def _block_devices(self, machine: GuestMachine) -> list[BlockDevice]:
         """Each also has the name that the kernel of a VM would give it, such as /dev/sdb, as a link."""
-        return [
-            BlockDevice(self._place(one.volume), one.volume.size_bytes, f'{udev_rule(one)}, SYMLINK+="{name}"')
-            for name, one in machine.devices.disks.items()
-            if isinstance(one.held, DataDisk)
-        ]
+        found = []
+        for name, one in machine.devices.disks.items():
+            place, rule = self._place(one.volume), f'{udev_rule(one)}, SYMLINK+="{name}"'
+            if isinstance(one.held, DataDisk):
+                found.append(BlockDevice(place, one.volume.size_bytes, rule))
+            elif one.held is not machine.disk:
+                found.append(BlockDevice(place / "as-disk", one.volume.size_bytes, rule, system=place))
+        return found
 
     def _place(self, volume: Volume) -> Path:
         """Where what is on a volume lies: a folder for a system, a file for any other disk."""

@@ -18,6 +18,7 @@ BUSES = ("scsi", "sata", "ide", "virtio")
 """In the order in which the kernel finds their disks."""
 SYSTEM_PARTITIONS = {"1": 0, "14": 4 << 20, "15": 106 << 20, "16": 913 << 20}
 """Those of the cloud image with their sizes; the first has the rest of the disk."""
+SYSTEM_TYPES = {"1": "ext4", "14": "", "15": "vfat", "16": "ext4"}
 _USABLE = 0.923
 """The part of a disk that mkfs.ext4 leaves for files."""
 _LOST_AND_FOUND_BYTES = 24 << 10
@@ -135,6 +136,12 @@ class Devices:
         """The name of the disk that a path leads to, empty if none does."""
         name = self.root.resolved(path).removeprefix("/dev/") if self.root.exists(path) else ""
         return name if name in self.disks else ""
+
+    def system_at(self, path: str) -> Disk | None:
+        """The system whose root partition a path leads to."""
+        name = self.root.resolved(path).removeprefix("/dev/") if self.root.exists(path) else ""
+        held = self.disks[name[:-1]].held if name.endswith("1") and name[:-1] in self.disks else None
+        return None if isinstance(held, DataDisk) else held
 
     def name_root(self, held: Disk | DataDisk) -> None:
         """The system is on this disk."""

@@ -82,7 +82,8 @@ class Guests:
     record: Callable[[Served], None] = lambda _: None
     stuck: set[str] = field(default_factory=set)
     stuck_when_new: set[str] = field(default_factory=set)
-    stuck_when_old: set[str] = field(default_factory=set)
+    broken: set[Disk] = field(default_factory=set)
+    """Systems that no longer boot."""
     silent: set[str] = field(default_factory=set)
     crashing: set[str] = field(default_factory=set)
     world: World = field(init=False)
@@ -120,8 +121,8 @@ class Guests:
         machine.devices.name_root(machine.disk)
         inside = Inside(machine, Agent(machine))
         self._inside[vm.vmid] = inside
-        by_age = self.stuck_when_old if machine.disk.boots else self.stuck_when_new
-        is_stuck = self._is_hit(self.stuck, vm) or self._is_hit(by_age, vm)
+        is_stuck_when_new = self._is_hit(self.stuck_when_new, vm) and not machine.disk.boots
+        is_stuck = self._is_hit(self.stuck, vm) or is_stuck_when_new or disk in self.broken
         if disk is not None and not is_stuck:
             self._boot(vm, inside, read_seed(vm.cloudinit_seed) if cloudinit.drive(self.world, vm) else None)
 
@@ -204,6 +205,10 @@ class Guests:
         return inside.agent.ask(command, params)
 
     # --- what the lab's other rooms ask ---
+
+    def break_system(self, vm: Vm) -> None:
+        """The system on the disk from which the VM boots comes up no more."""
+        self.broken.update(filter(None, [self._system_on(self._boot_volume(vm))]))
 
     def machine_in(self, vm: Vm) -> GuestMachine:
         """The machine in a VM that is switched on. Raises NotRunning."""
@@ -307,7 +312,7 @@ class Guests:
         self._disks.clear()
         self._saved.clear()
         self._outside.clear()
-        for hit in (self.stuck, self.stuck_when_new, self.stuck_when_old, self.silent, self.crashing):
+        for hit in (self.stuck, self.stuck_when_new, self.broken, self.silent, self.crashing):
             hit.clear()
         self.ailments.clear()
         self.clusters.forget()

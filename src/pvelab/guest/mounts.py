@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from pvelab.guest.disks import DataDisk
+from pvelab.guest.disks import SYSTEM_TYPES, DataDisk
 from pvelab.machine import Misused, read_options
 
 if TYPE_CHECKING:
@@ -174,10 +174,12 @@ def holds_pods(guest: GuestMachine, point: str) -> bool:
 
 
 async def mount(guest: GuestMachine, process: Process) -> int:
-    """`mount FOLDER`, as /etc/fstab says"""
-    options, words = read_options(process)
+    """`mount FOLDER`, as /etc/fstab says, and `mount -o ro PARTITION FOLDER` for another system"""
+    options, words = read_options(process, "o:")
+    if options == {"-o": "ro"} and len(words) == 2:
+        return _mount_system(guest, process, *map(process.path, words))
     if options or len(words) != 1:
-        raise Misused("only a folder of /etc/fstab is known here")
+        raise Misused("only a folder of /etc/fstab, and -o ro PARTITION FOLDER, are known here")
     point = process.path(words[0])
     line = next((line for line in read_fstab(guest.files) if line.point == point), None)
     if line is None:
@@ -196,6 +198,19 @@ async def mount(guest: GuestMachine, process: Process) -> int:
             return 1
         process.complain(f"mount: {point}: {failed}{_DMESG}")
         return FAILED
+    return 0
+
+
+def _mount_system(guest: GuestMachine, process: Process, device: str, point: str) -> int:
+    system = guest.devices.system_at(device)
+    if not guest.files.exists(device):
+        process.complain(f"mount: {point}: special device {device} does not exist.{_DMESG}")
+        return FAILED
+    if system is None or system is guest.disk:
+        raise Misused("only the root partition of another system is known here")
+    system.files.mounted[0].device = device
+    guest.files.mount(point, system.files)
+    guest.devices.show_mounts()
     return 0
 
 
@@ -284,7 +299,7 @@ async def mkfs_ext4(guest: GuestMachine, process: Process) -> int:
 
 
 async def lsblk(guest: GuestMachine, process: Process) -> int:
-    """`lsblk -b -n -o SIZE DEVICE`, and `lsblk -dnpo NAME,SERIAL` or `lsblk -rnpo NAME,UUID` for all disks"""
+    """lsblk (-b -n -o SIZE | -rnpo NAME,FSTYPE) DEVICE; for all disks: -dnpo NAME,SERIAL or -rnpo NAME,UUID"""
     options, words = read_options(process, "bdnpro:")
     if options == {"-r": "", "-n": "", "-p": "", "-o": "NAME,UUID"} and not words:
         for name, disk in sorted(guest.devices.disks.items()):
@@ -296,13 +311,19 @@ async def lsblk(guest: GuestMachine, process: Process) -> int:
         for name, disk in disks:
             process.print(f"/dev/{name:<{width}} {disk.shown_serial}")
         return 0
-    if options != {"-b": "", "-n": "", "-o": "SIZE"} or len(words) != 1:
-        raise Misused("only -b -n -o SIZE DEVICE, -dnpo NAME,SERIAL and -rnpo NAME,UUID are known here")
+    asks_types = options == {"-r": "", "-n": "", "-p": "", "-o": "NAME,FSTYPE"}
+    if not (asks_types or options == {"-b": "", "-n": "", "-o": "SIZE"}) or len(words) != 1:
+        raise Misused("only SIZE or NAME,FSTYPE of a device, and NAME,SERIAL or NAME,UUID of all are known here")
     name = guest.devices.at(process.path(words[0]))
     if not name:
         process.complain(f"lsblk: {words[0]}: not a block device")
         return FAILED
     disk = guest.devices.disks[name]
+    if asks_types:
+        process.print(f"/dev/{name} {'ext4' if isinstance(disk.held, DataDisk) and disk.held.files else ''}")
+        for number in disk.partitions:
+            process.print(f"/dev/{name}{number} {SYSTEM_TYPES[number]}")
+        return 0
     sizes = [disk.volume.size_bytes, *disk.partitions.values()]
     for size_bytes in sizes:
         process.print(f"{size_bytes:>{len(str(sizes[0]))}}")

@@ -15,6 +15,7 @@ from pvelab.shell.files import Entry, FileSystem
 
 BLOCK_BYTES = 4096
 _UMASK = 0o022
+_TO_TOP = "s,^,/,S"
 
 
 async def cp(process: Process) -> int:
@@ -138,9 +139,12 @@ def _taken_bytes(entry: Entry) -> int:
 async def tar(process: Process) -> int:
     """tar -cPf FILE (-T NAMES | NAME...) [--ignore-failed-read] [--no-recursion] [--one-file-system]; tar -xPf FILE
 
-    Input and output are -.
+    Input and output are -. `--transform=s,^,/,S` puts a slash before each name.
     """
-    options, words = read_options(process, "cxPf:T:", ["ignore-failed-read", "no-recursion", "one-file-system"])
+    long_options = ["ignore-failed-read", "no-recursion", "one-file-system", "transform="]
+    options, words = read_options(process, "cxPf:T:", long_options)
+    if options.get("--transform", _TO_TOP) != _TO_TOP:
+        raise Misused(f"only --transform={_TO_TOP} is known here", 2)
     is_known = options.keys() >= {"-P", "-f"} and ("-c" in options) != ("-x" in options)
     source = options.get("-f" if "-x" in options else "-T", "")
     if not is_known or bool(source) == bool(words):
@@ -171,6 +175,7 @@ def _pack(process: Process, options: dict[str, str], names: list[str]) -> int:
                 continue
             for member, entry in _members(files, process.path(name), name, options):
                 data = entry.content.data() if entry.content else b""
+                member.name = "/" * ("--transform" in options) + member.name
                 member.size = len(data)
                 tape.addfile(member, io.BytesIO(data))
     try:

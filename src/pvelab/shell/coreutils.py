@@ -186,6 +186,18 @@ def _bits(mode: str) -> int:
     return int(mode, 8)
 
 
+async def ln(process: Process) -> int:
+    """ln -s TARGET NAME"""
+    options, words = read_options(process, "s")
+    if "-s" not in options or len(words) != 2:
+        raise Misused("only -s TARGET NAME is known here")
+    try:
+        process.machine.files.make_link(process.path(words[1]), words[0])
+    except OSError as failed:
+        raise Misused(f"failed to create symbolic link '{words[1]}': {failed.strerror}") from None
+    return 0
+
+
 async def mv(process: Process) -> int:
     """mv [-f] SOURCE TARGET: into the target when that is a folder"""
     _, words = read_options(process, "f")
@@ -404,6 +416,7 @@ COMMANDS: Mapping[str, Command] = MappingProxyType(
         "find": find,
         "grep": grep,
         "hostname": hostname,
+        "ln": ln,
         "ls": ls,
         "mkdir": _for_each(mkdir, "cannot create directory '{}'", "pm:"),
         "mktemp": _for_each(mktemp, "failed to create file via template '{}'"),
