@@ -290,7 +290,7 @@ def test_old_system_comes_back_if_the_new_one_cannot_mount_what_pods_use(
 
     assert (run.exit_code, system_disk(vm_on(lab, "pve3")[1])) == (3, old), run.text
     assert f"pods would start without their files: {place} is not mounted" in " ".join(run.text.split())
-    assert (read(lab, "/srv/own/films/a"), NAME in ready_members(lab)) == ("mine", True)
+    assert (read(lab, "/srv/own/films/a"), NAME in ready_members(lab)) == ("mine", True), run.text
     assert f"does not mount {place}" in succeeds(homelab, "--replace", NAME, "--allow-data-loss", NAME)
 
 

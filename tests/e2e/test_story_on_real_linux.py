@@ -214,3 +214,22 @@ def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_syste
     assert "recreated" in told and "joined" not in told, told
     assert system(lab) != first_system
     assert (member(lab), mounts_of_k3s(lab)) == (before, 1)
+
+
+def test_vm_of_an_earlier_version_that_no_longer_boots_is_read_by_its_new_system(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
+    add_volume(lab)
+    write(lab, "notes", "mine")
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    add_pod(lab, APP)
+    lab.fault("pod-on", node=NAME, kind="local-path")
+    before = member(lab)
+    lab.fault("broken-system", vm=NAME)
+    lab.shell("pve3", f"qm stop {vm_on(lab, 'pve3')[0]}")
+    until_not_ready(lab, NAME)
+
+    told = succeeds(homelab, VM_START_TIMEOUT="120", **ONLY_PVE3)
+
+    assert "its k3s data is read from its old disk" in told
+    assert (member(lab), mounts_of_k3s(lab)) == (before, 1)
+    assert (read(lab, f"{APP}/state"), read(lab, f"{HOME}/notes")) == ("first", "mine")

@@ -68,25 +68,6 @@ def test_running_vm_that_is_named_is_the_same_member_too(lab: Lab, homelab: Home
     assert (member(lab, SERVER), ready_members(lab)) == (before, ALL_MEMBERS)
 
 
-def test_system_that_no_longer_boots_keeps_its_volumes_until_somebody_accepts_their_loss(
-    lab: Lab, homelab: Homelab
-) -> None:
-    lab.reset("healthy", disks=1)
-    with_photo(lab, AGENT)
-    old_system = system_disk(vm_on(lab, "pve3")[1])
-    lab.fault("broken-system", vm=AGENT)
-    lab.shell("pve3", "qm stop 102")
-
-    run = homelab()
-
-    assert run.exit_code == 3, run.text
-    assert "its k3s data cannot come along" in run.out and "would be lost: default/web-0-data" in run.out
-    assert system_disk(vm_on(lab, "pve3")[1]) == old_system
-    assert f"--replace {AGENT} --allow-data-loss {AGENT}" in run.text
-    assert homelab("--replace", AGENT, "--allow-data-loss", AGENT).exit_code == 0
-    assert (vm_on(lab, "pve3")[1]["config"]["unused0"], ready_members(lab)) == (old_system, ALL_MEMBERS)
-
-
 def test_system_that_no_longer_boots_and_has_no_volumes_is_replaced_by_a_new_member(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped", disks=1)
     before = k3s(lab)["nodes"][AGENT]["uid"]

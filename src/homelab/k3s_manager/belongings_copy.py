@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 
 from homelab.data_disk import HOME_ENTRY_MIB, HOME_MIB
 from homelab.errors import Refused
@@ -17,7 +18,8 @@ from homelab.remote.ssh import Shell
 logger = logging.getLogger(__name__)
 
 COPY = f"{DATA}/belongings"
-LARGE = ("du", "-axB1", "-d", "2", "-t", f"{HOME_ENTRY_MIB}M", "/home")
+LARGE = ("du", "-axB1", "-d", "2", "-t", f"{HOME_ENTRY_MIB}M")
+RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=.ssh/authorized_keys*")
 IN_A_HOME = "/home/[^/]*/.*"
 SCRIPT_FILE = "/var/lib/homelab/save-belongings.sh"
 SCRIPT = f"""# Written by homelab. Copies /etc/fstab and /home to the data disk, for the next system.
@@ -27,10 +29,10 @@ rm -f final
 lsblk -rnpo NAME,UUID >uuids
 cp {FSTAB} fstab.new && sync fstab.new && mv fstab.new fstab || exit 1
 date +%s >saved-at.new
-{" ".join(LARGE)} | grep -o '{IN_A_HOME}' >left-out
+{" ".join(LARGE)} /home | grep -o '{IN_A_HOME}' >left-out
 du -sxB1 -X left-out -t {HOME_MIB}M /home | grep -q . && echo /home >left-out
 df --output=pcent . | grep -qE '([89].|100)%' && echo /home >left-out # k3s needs the room
-rsync -aHAXSx --delete --delete-excluded --exclude-from=left-out '--exclude=.ssh/authorized_keys*' /home ./
+{shlex.join(RSYNC)} --exclude-from=left-out /home ./
 echo $? | grep -qE '^(0|24)$' || echo /home/ >>left-out
 df --output=pcent . | grep -qE '(9.|100)%' && echo /home >left-out
 grep -q '^/home$' left-out && rm -rf home
@@ -92,9 +94,10 @@ def save(shell: Shell) -> None:
     Sudo(shell).run(SAVE, timeout_s=SAVE_TIMEOUT_S)
 
 
-def too_large(root: Sudo) -> list[str]:
-    """The paths that a copy would leave out now for their size."""
-    rows = (row.partition("\t") for row in root.run(LARGE, timeout_s=SAVE_TIMEOUT_S).stdout.splitlines())
-    sizes = {path: int(size) for size, _, path in rows if size.isdigit()}
+def too_large(root: Sudo, below: str = "") -> list[str]:
+    """The paths that a copy would leave out now for their size; of another system if it is mounted `below` a folder."""
+    listed = root.run([*LARGE, f"{below}/home"], timeout_s=SAVE_TIMEOUT_S)
+    rows = (row.partition("\t") for row in listed.stdout.splitlines())
+    sizes = {path.removeprefix(below): int(size) for size, _, path in rows if size.isdigit()}
     large = sorted(path for path in sizes if re.fullmatch(IN_A_HOME, path))
     return ["/home"] if sizes.get("/home", 0) - sum(sizes[path] for path in large) >= HOME_MIB << 20 else large

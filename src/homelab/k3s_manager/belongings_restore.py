@@ -177,6 +177,14 @@ def outcomes(node: NodePlan, result: Restored, *, has_old_disk: bool) -> Iterato
         yield Outcome(node.name, Status.SKIPPED, f"{title} has left {what} on its other system disk", why, cure)
 
 
+def left_on_unused_disk(node: NodePlan, result: Restored, volume: str) -> Iterator[Outcome]:
+    """What has stayed on the disk of a system that cannot be booted again."""
+    vm = node.facts.found
+    for left in _left_behind(result):
+        cure = f"to read that in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
+        yield Outcome(node.name, Status.SKIPPED, f"{vm.title} has left {left.what} on {volume}", left.why, cure)
+
+
 class _Left(NamedTuple):
     what: str
     why: str

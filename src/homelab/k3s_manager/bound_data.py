@@ -68,12 +68,12 @@ def movable_folders(
         paths = [path_of(one) for one in volumes if _is_bound(one, (name, labels), others, claimed)]
         paths += [path for pod in pinned for path in _paths_of(pod)]
         roaming = [path for pod in own_pods if pod not in pinned for path in _paths_of(pod)]
-    folders = {path.rstrip("/") for path in paths if _is_owners(path.rstrip("/"))}
+    folders = {path.rstrip("/") for path in paths if is_owners(path.rstrip("/"))}
     folders = {one for one in folders if not any(_is_below(path, [one]) for path in roaming)}
     return tuple(sorted(one for one in folders if not _is_below(one, list(folders - {one}))))
 
 
-def _is_owners(path: str) -> bool:
+def is_owners(path: str) -> bool:
     """Is it a place that neither Ubuntu nor Kubernetes uses, such as /opt/homeassistant or a folder in a home?"""
     if not PLAIN_PATH.fullmatch(path) or _is_below(path, KUBERNETES_PATHS):
         return False

@@ -229,6 +229,12 @@ class K3sManager:
         self._host_paths.setdefault(vm.config.uuid, set()).update(risks.movable)
         return risks._replace(movable=())
 
+    def folders_of_pods(self, vm: VmFacts) -> tuple[str, ...] | None:
+        """The VM's folders that pods use, beside those of k3s; None if the cluster cannot tell."""
+        facts = self.observe()
+        is_told = facts.is_known and self.risks_of_new_system(vm, facts).data is not None
+        return tuple(self._host_paths.get(vm.config.uuid, ())) if is_told else None
+
     def move_host_paths(self, plan: NodePlan) -> None:
         """Bring the folders that `risks_of_new_system` has left out to the data disk, and note them in the VM.
 
@@ -551,11 +557,13 @@ class K3sManager:
         rebuild = rebuild_in(vm.config.notes)
         if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
             return ()
-        from homelab.k3s_manager.belongings_restore import outcomes, restored_in
+        from homelab.k3s_manager.belongings_restore import left_on_unused_disk, outcomes, restored_in
 
         result = restored_in(self.guests.login(plan.config, vm))
         if result.left_out and not rebuild.is_lost:
             vm_notes.note_only_copy(self._context.pve, vm, rebuild.volume)
+        if rebuild.copies_data:
+            return (*outcomes(plan, result, has_old_disk=False), *left_on_unused_disk(plan, result, rebuild.volume))
         return tuple(outcomes(plan, result, has_old_disk=old_system_in(vm.config) is not None and not rebuild.is_lost))
 
     def ready_workloads(self) -> Mapping[str, int]:
@@ -590,7 +598,7 @@ class K3sManager:
     def working_on(self, node: NodePlan) -> Iterator[None]:
         """While a server's VM is started or gets a new system, the time that others wait for k3s does not count."""
         vm = node.facts.vm
-        if not (vm and TAG_SERVER in vm.config.tags and node.is_write):
+        if not (vm and node.is_write and (TAG_SERVER in vm.config.tags or self._last_facts.knows_as_server(vm))):
             yield
             return
         done = threading.Event()

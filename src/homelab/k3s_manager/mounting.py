@@ -90,10 +90,11 @@ LOOKS = 5
 COPY_TIMEOUT_S = 6 * 3600
 
 
-def mount_data(shell: Shell, title: str, *, may_format: bool, install: InstallPackage) -> Use:
+def mount_data(shell: Shell, title: str, *, may_format: bool, awaits_copy: bool, install: InstallPackage) -> Use:
     """Mount the data disk. In a system that is new to it, put k3s and the owner's belongings in place.
 
-    Can be repeated. Raises BeingMoved for a moment of `homelab data-disk`, NodeFailed if the disk cannot be used.
+    `awaits_copy`: it is being filled from the disk of the old system. Can be repeated.
+    Raises BeingMoved for a moment of `homelab data-disk`, NodeFailed if the disk cannot be used.
     """
     root = Sudo(shell)
     compared = root.run(["cmp", "-s", SYSTEM_ID, DATA_ID])
@@ -112,7 +113,7 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, install: InstallPa
     _mount_disk(shell, title, may_format=may_format)
     is_in_use = root.run(["ls", DATA_ID]).exit_code == 0
     if not is_in_use and not are_mounted(shell, FOLDERS[0]):  # else all are copied, the last ones maybe not mounted
-        if unit_states(shell, title):
+        if awaits_copy or unit_states(shell, title):
             return Use.NOT_YET
         _do(root, title, ["rm", "-rf", *(f"{DATA}{folder}" for folder in FOLDERS)])  # of a move that was given up
         there = [folder for folder in FOLDERS if root.run(["ls", "-A", folder]).stdout.strip()]
@@ -199,12 +200,15 @@ def _put_uuid_into_fstab(shell: Shell, title: str, device: str) -> None:
         write_fstab(shell, text)
 
 
-def copying(folders: Sequence[str]) -> list[list[str]]:
-    """The commands that copy folders to the disk; repeated, they copy only what has changed."""
+def copying(folders: Sequence[str], below: str = "") -> list[list[str]]:
+    """The commands that copy folders to the disk; repeated, they copy only what has changed.
+
+    They are those of another system if that is mounted `below` a folder.
+    """
     if not folders:
         return []
     # -x: what is mounted below them, such as the volumes of pods, is not on the system disk
-    copies = (["rsync", "-aHAXSx", "--numeric-ids", "--delete", f"{one}/", f"{DATA}{one}/"] for one in folders)
+    copies = (["rsync", "-aHAXSx", "--numeric-ids", "--delete", f"{below}{one}/", f"{DATA}{one}/"] for one in folders)
     return [["mkdir", "-p", *(f"{DATA}{one}" for one in folders)], *copies]
 
 

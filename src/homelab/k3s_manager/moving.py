@@ -110,6 +110,10 @@ class Mover:
         put_short_files(self._root, {NEW_FSTAB: with_host_paths(get_text(self._shell, FSTAB) or "", folders)})
         self._switch(units, [*copying(folders), *TO_DISK, *mounting(folders)])
 
+    def run_all(self, lines: list[str], total_bytes: int) -> None:
+        """Run command lines that copy so much to the data disk. Raises HomelabError if any of them fails."""
+        self._check(self._run(lines, total_bytes), {"0"})
+
     def wait_for_switch(self) -> None:
         """Wait until the one has ended that an earlier run began. Raises HomelabError."""
         self._wait(0, SWITCH)

@@ -86,7 +86,8 @@ class Rebuild(NamedTuple):
     rebuild changes; None: there was none. `boot_id` is that of the VM's Node in k3s, by which it can be told from the
     Node of the new system; empty if it had none. `is_lost`: the old disk was gone from its storage, so that the new one
     may have its name. `generation` is the VM's vmgenid, as in DataDisk; empty in the notes of earlier versions.
-    `host_key` is that of the old system, if known: the new one gets it from the data disk.
+    `host_key` is that of the old system, if known: the new one gets it from the data disk. `copies_data`: the VM
+    has had one disk, and its new system copies the k3s data from that to a data disk.
     """
 
     at: float
@@ -100,6 +101,7 @@ class Rebuild(NamedTuple):
     is_lost: bool = False
     generation: str = ""
     host_key: str = ""
+    copies_data: bool = False
 
     @property
     def volume(self) -> str:

@@ -115,6 +115,7 @@ class NodeFacts(NamedTuple):
     may be started or deleted. `overridden` are guards that a command-line option overrides. `test_vms` are the VMIDs of
     start tests that a killed run left behind. `may_be_off`: the node is off, and that is no failure.
     `moves_data`: the VM has one disk, and would get a data disk before a new system, to go on as the same member.
+    `copies_data`: its old system has turned out to be of no use for that, so that the new one reads its disk.
     """
 
     config: NodeConfig
@@ -130,6 +131,7 @@ class NodeFacts(NamedTuple):
     test_vms: tuple[int, ...] = ()
     may_be_off: bool = False
     moves_data: bool = False
+    copies_data: bool = False
 
     @property
     def name(self) -> str:

@@ -306,6 +306,7 @@ def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
         is_lost=bool(fields["is_lost"]),
         generation=str(fields.get("generation", "")),
         host_key=str(fields.get("host_key", "")),
+        copies_data=bool(fields.get("copies_data")),
     )
 
 

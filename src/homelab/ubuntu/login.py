@@ -25,6 +25,7 @@ from homelab.errors import (
     TimedOut,
     Undecided,
     Unreachable,
+    UnusableDisk,
 )
 from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, VmConfig, VmFacts
 from homelab.program import command
@@ -78,6 +79,12 @@ def is_new(vm: VmFacts) -> bool:
     return not MEMBER_TAGS & tags and (is_unfinished or notes.is_host_key_unseen(text))
 
 
+def _awaits_copy(vm: VmFacts) -> bool:
+    """Is the VM in a rebuild that copies its k3s data from the old disk? Only the data disk tells if that is done."""
+    rebuild = notes.rebuild_in(vm.config.notes)
+    return rebuild is not None and rebuild.copies_data
+
+
 InstallPackage = Callable[[str], object]
 """Installs a package in a VM, with those of CLOUD_PACKAGES, as far as they can be had."""
 
@@ -88,7 +95,9 @@ class MountData(Protocol):
     Raises BeingMoved while k3s is stopped for a moment, other HomelabErrors if the disk cannot be used.
     """
 
-    def __call__(self, shell: Shell, title: str, *, may_format: bool, install: InstallPackage) -> Use: ...
+    def __call__(
+        self, shell: Shell, title: str, *, may_format: bool, awaits_copy: bool, install: InstallPackage
+    ) -> Use: ...
 
 
 class Guests:
@@ -112,12 +121,15 @@ class Guests:
         self._trust_store = TrustStore(state_root() / "trust")
         self._trust_lock = threading.Lock()
 
-    def login(self, node: NodeConfig, vm: VmFacts, least_s: float = MIN_TIMEOUT_S) -> Shell:
+    def login(self, node: NodeConfig, vm: VmFacts, least_s: float = MIN_TIMEOUT_S, *, to_copy: bool = False) -> Shell:
         """Wait until the VM answers over SSH, and return a shell on it. Raises HomelabError if it does not in time.
 
         The address is the VM's static one, else the one that its guest agent reports, else the VM itself is asked
         through its Proxmox node, at its link-local address. The time limit counts from the VM's start, and is `least_s`
         at least. If it `is_read_only`, as in a dry run, nothing changes in the VM, nor what is noted of it.
+
+        While the VM's k3s data is to be copied from its old disk, only who comes `to_copy` gets a shell: to all
+        others k3s would seem to be gone from the VM.
         """
         if known := self._shells.get(notes.system_id(vm.config)):
             return known
@@ -148,9 +160,14 @@ class Guests:
                 raise _not_let_in(self.pve, vm, failure) from error
             hint = NO_WAY if isinstance(failure, NoAnswer) else ""
             raise self._not_responding(vm, f"{error.what}, {error.why}", hint) from error
+        use = Use.NOT_YET
         if drive_of(vm.config) and not self.is_read_only:  # until it is mounted, k3s seems to be gone from the VM
-            shell = self._with_data(node, vm, shell)
-        self._shells[notes.system_id(vm.config)] = shell
+            shell, use = self._with_data(node, vm, shell)
+        if use is not Use.NOT_YET or self.is_read_only or not _awaits_copy(vm):
+            self._shells[notes.system_id(vm.config)] = shell
+        elif not to_copy:
+            why = "its k3s data is still on its old disk"
+            raise UnusableDisk(f"{vm.title} is half rebuilt", why, f"to finish that: {command()}")
         return shell
 
     def keep_for_disk(self, config: VmConfig) -> None:
@@ -161,6 +178,11 @@ class Guests:
         """Log in once more, after the VM's k3s data has moved to its data disk."""
         self._shells.pop(notes.system_id(vm.config), None)
         self.login(node, vm)
+
+    def log_out(self, vm: VmFacts) -> None:
+        """Have the next login be a new one, whichever system the VM has then: that may need its data disk mounted."""
+        for system in [one for one in list(self._shells) if one.partition(" ")[0] == vm.config.uuid]:
+            del self._shells[system]
 
     def forgetting_key(self, vm: VmFacts) -> str:
         """The command with which a person's ssh forgets the host key that the VM had before; empty without a login."""
@@ -323,17 +345,17 @@ class Guests:
             log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
         return address_of(interfaces, mac)
 
-    def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> Shell:
-        """Mount the VM's data disk; returns a shell with the host key that the VM has then. Raises HomelabError."""
-        text = vm.config.notes
-        title = vm.title
+    def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, Use]:
+        """Mount the VM's data disk; the shell has the host key that the VM has then. Raises HomelabError."""
+        text, title = vm.config.notes, vm.title
+        is_empty, awaits_copy = notes.is_data_disk_new(text), _awaits_copy(vm)
 
         def install(package: str) -> None:
             apt.install(shell, each_package_once([package, *node.packages]), self.clock)
 
         def mount() -> Use | str:
             try:
-                return self._mount_data(shell, title, may_format=notes.is_data_disk_new(text), install=install)
+                return self._mount_data(shell, title, may_format=is_empty, awaits_copy=awaits_copy, install=install)
             except BeingMoved as error:
                 return str(error)
 
@@ -349,7 +371,7 @@ class Guests:
             shell = self.shells.guest(at, port, self._user(vm), PinnedKey((key,)))
         if use is not Use.NOT_YET and not is_use_noted(vm.config):
             self._note_use(vm)
-        return shell
+        return shell, use if isinstance(use, Use) else Use.NOT_YET
 
     def _note_use(self, vm: VmFacts) -> None:
         """Write into the VM's notes that its data disk is in use, and may never be formatted again."""

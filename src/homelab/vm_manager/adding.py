@@ -26,7 +26,7 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
     The VM goes on meanwhile, with one short stop of k3s, unless it sees the disk only after a restart.
     """
     size_bytes = k3s.size_of_data(node)
-    vm = _with_data_disk(context, node, size_bytes)
+    vm = with_data_disk(context, node, size_bytes)
     if data_disk.drive_of(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
         vm = _restarted(context, k3s, node, vm)
     k3s.move_data(node, vm, size_bytes)
@@ -57,7 +57,7 @@ def _size_gib(node: NodePlan, used_bytes: int) -> int:
     return max(data_disk.shared(node.config.disk_bytes).data_gib, ceil(used_bytes * ROOM_TO_GROW / GIB))
 
 
-def _with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts:
+def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts:
     """Add a data disk if the VM has none.
 
     Its notes say first that the disk is empty: otherwise k3s would be thought to be on it.

@@ -89,7 +89,7 @@ class VmManager:
         self.k3s = k3s
         self.say = context.report.progress
         self.vmids = VmidPool(self.pve)
-        self.rebuilder = Rebuilder(self.pve, self.journal, self.config.guest, k3s, self.say)
+        self.rebuilder = Rebuilder(context, k3s)
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
 
     def prepare(self, plan: Plan) -> None:
@@ -180,7 +180,8 @@ class VmManager:
     def _replace_with_member(self, node: NodePlan) -> Result:
         """Give a member with one disk a data disk, then a new system.
 
-        If its data cannot be moved, it joins anew on the new system, unless a guard forbids that.
+        If its data cannot be moved, it joins anew on the new system. Where a guard forbids that and the old system lets
+        nobody in, the new one copies the data from the old disk.
         """
         vm, cluster = node.facts.found, self.k3s.observe()
         try:
@@ -191,9 +192,12 @@ class VmManager:
             node = self._as_it_is(node)
             if obstacle is None and not cluster.has_ready(vm):
                 cluster = one_disk.wait_until_back(self.context, self.k3s, node)
-            obstacle = obstacle or self._moved(node, cluster)
+            shut_out = None if obstacle else self._shut_out(self._as_it_is(node), cluster)
+            obstacle = obstacle or shut_out or self._moved(node, cluster)
             node = self._as_it_is(node)
-            if obstacle:
+            if shut_out and self.health.reasons_against_rebuilding(node.facts.found, node.config, cluster):
+                node = self._with_copy(node, shut_out)
+            elif obstacle:
                 self._allow_new_member(node, obstacle)
         except Interrupted:
             raise
@@ -212,11 +216,24 @@ class VmManager:
                 return error
         return None
 
+    def _shut_out(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
+        """Why nobody can log in to a VM that runs. Raises if k3s does not answer, unless that is since the VM hangs."""
+        trouble = one_disk.login_trouble(self.k3s, node)
+        if cluster.problem and node.facts.found.config.uuid not in self.k3s.guests.hanging:
+            raise NodeFailed(*cluster.problem)
+        return trouble
+
+    def _with_copy(self, node: NodePlan, trouble: HomelabError) -> NodePlan:
+        """Have the new system copy the k3s data from the old disk. Raises NodeFailed if it could not."""
+        from homelab.vm_manager.rescue import check_may_plug
+
+        check_may_plug(node.facts.found)
+        self.context.report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {trouble}")
+        return node._replace(facts=node.facts._replace(copies_data=True))
+
     def _moved(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
         """Have the k3s data of a VM that runs on a data disk; returns why it is not. Raises if the VM has to stay."""
         vm = node.facts.found
-        if cluster.problem:
-            raise NodeFailed(*cluster.problem)
         refuse_if_guarded(
             vm, self.health.reasons_against_rebuilding(vm, node.config, cluster, moves_data=True), "rebuilt"
         )
@@ -320,7 +337,7 @@ class VmManager:
         text = f"{node.facts.vm_title} {what or f'recreated ({node.reason})'}"
         rebuild = rebuild_in(now.config.notes)
         had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(now.config)  # else it is no way back
-        if rebuild and not rebuild.is_lost and had_data_disk:
+        if rebuild and not (rebuild.is_lost or rebuild.copies_data) and had_data_disk:
             text += f"; to take that back: {command(f'undo {node.config.vm_name}')}"
         changed = Outcome(node.name, Status.CHANGED, text)
         forget = "" if is_in_use(now.config) else self.k3s.guests.forgetting_key(now)  # a data disk has the keys too
@@ -340,6 +357,9 @@ class VmManager:
         is_told = isinstance(error, TakenBack | StillMember)
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
         problem = error.problem if is_told else Problem(f"{title} {result}", why, error.cure)
+        if node.facts.copies_data and not isinstance(error.__cause__, one_disk.TooLong):
+            consent = command("--replace", node.config.vm_name, "--allow-data-loss", node.config.vm_name)
+            problem = problem._replace(cure=f"{problem.cure or 'run again'}; or, to do without that data: {consent}")
         instead = node._replace(facts=node.facts._replace(vm=now)).dropped(problem)
         is_free = not (isinstance(error, InUse) or now.status.lock or now.status.is_ha_managed)
         may_start = instead.action is Action.START and is_free
@@ -353,8 +373,9 @@ class VmManager:
 
     def _refuse_if_guarded(self, node: NodePlan) -> None:
         """Check the guards again; raises NodeFailed."""
-        vm = node.facts.found
-        refuse_if_guarded(vm, self.health.reasons_against_rebuilding(vm, node.config, self.k3s.observe()), "rebuilt")
+        vm, cluster = node.facts.found, self.k3s.observe()
+        found = self.health.reasons_against_rebuilding(vm, node.config, cluster, moves_data=node.facts.copies_data)
+        refuse_if_guarded(vm, found, "rebuilt")
 
     def _make_again(self, node: NodePlan) -> Result:
         """Delete a VM that has never run, and make it anew."""

@@ -14,8 +14,6 @@ from homelab.program import command
 from homelab.state import notes
 from homelab.vm_manager.adding import check_room_with_new_system, move_to_data_disk
 
-BACK_S = 180
-"""For the Node of a VM that was started to be Ready."""
 PACE = Pace(first_s=2, longest_s=5)
 MOST_UNATTENDED_BYTES = 15 * GIB
 """What a single hard disk copies in 10 minutes, at 25 MiB a second."""
@@ -41,21 +39,39 @@ def no_longer_due(context: Context, vm: VmFacts) -> VmFacts:
 
 
 def wait_until_back(context: Context, k3s: K3sManager, node: NodePlan) -> K3sFacts:
-    """The cluster once the Node of a VM that was just started is Ready, or BACK_S later: its k3s may be broken."""
+    """The cluster once the Node of a VM that was just started is Ready, or after VM_START_TIMEOUT if it is not."""
     context.report.progress(f"{node.config.vm_name}: waiting for its old system to come up")
-    left_s = BACK_S if node.facts.is_down else max(BACK_S - node.facts.found.status.uptime_s, 0)
+    limit_s = context.config.guest.start_timeout_s
+    left_s = limit_s if node.facts.is_down else max(limit_s - node.facts.found.status.uptime_s, 0)
     with suppress(TimedOut):
         wait = Wait("", left_s, context.clock, pace=PACE)
         return wait_for(k3s.observe, lambda seen: seen.has_ready(node.facts.found), wait)
     return k3s.observe()
 
 
+def login_trouble(k3s: K3sManager, node: NodePlan) -> HomelabError | None:
+    """Why nobody can log in to the VM's old system; None if that works."""
+    try:
+        k3s.shell(node)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        return error
+    return None
+
+
+def check_unattended(context: Context, node: NodePlan, size_bytes: int) -> None:
+    """Raise TooLong if so much is more than a scheduled run copies."""
+    if context.config.request.is_unattended and size_bytes > MOST_UNATTENDED_BYTES:
+        why = f"its {size_bytes / GIB:.0f} GiB of k3s data may take more than 10 minutes to copy"
+        raise TooLong(f"{node.facts.vm_title} is not replaced", why, command(f"--replace {node.config.vm_name}"))
+
+
 def move_member(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """Bring the k3s data of a VM that runs to a data disk, if a new system has room too. Raises HomelabError."""
     vm = node.facts.found
-    if context.config.request.is_unattended and (size_bytes := k3s.size_of_data(node)) > MOST_UNATTENDED_BYTES:
-        why = f"its {size_bytes / GIB:.0f} GiB of k3s data may take more than 10 minutes to copy"
-        raise TooLong(f"{vm.title} is not replaced", why, command(f"--replace {node.config.vm_name}"))
+    if context.config.request.is_unattended:
+        check_unattended(context, node, k3s.size_of_data(node))
     check_room_with_new_system(context, k3s, node)
     k3s.check_may_stop(vm.config.uuid)
     try:

@@ -23,6 +23,7 @@ from homelab.model import (
     NodeFacts,
     NodePlan,
     Plan,
+    Rebuild,
     Rule,
     TaskRow,
     Verdict,
@@ -374,7 +375,7 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         return _plan_move(node)
     if number in request.patched and node.vm and not begun:
         return _plan_patch(node)
-    if number not in request.replaced and _is_still_due(node):
+    if (number not in request.replaced and _is_still_due(node)) or (begun and _is_copying(node, begun)):
         return NodePlan(node, Action.REPLACE, "an earlier run had begun to rebuild it")
     if begun:
         what = "rebuild it" if begun.is_new else "bring its earlier system back"
@@ -407,13 +408,19 @@ def _is_still_due(node: NodeFacts) -> bool:
     return has_old_system and not node.guards and not keep_tag_reason(node)
 
 
+def _is_copying(node: NodeFacts, begun: Rebuild) -> bool:
+    """Was a run broken off while the VM's new system copied from the old disk? The VM may have to restart then."""
+    config = node.found.config
+    return begun.copies_data and config.volume(begun.drive) != begun.volume and not is_in_use(config)
+
+
 def _plan_undo(node: NodeFacts) -> NodePlan:
     """Have the VM boot from the newest of the system disks that it had before, unless a guard prevents that.
 
     A rebuild that an earlier run began, and that has not changed the VM yet, is given up.
     """
     old, begun = old_system_in(node.found.config), node.past.rebuild
-    if begun and node.found.config.volume(begun.drive) == begun.volume:
+    if begun and (begun.copies_data or node.found.config.volume(begun.drive) == begun.volume):
         return NodePlan(node, Action.UNDO, "an earlier run had begun to rebuild it")
     if old is None:
         return _not_replaced(node, "no disk of an earlier system is left in it", "", "cannot go back")

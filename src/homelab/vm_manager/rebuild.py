@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from homelab.context import Context
 from homelab.data_disk import is_in_use, with_use_noted
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember
 from homelab.guards import must_leave_etcd_before_stop
@@ -26,7 +27,7 @@ from homelab.proxmox.busy import has_backup
 from homelab.proxmox.client import Proxmox
 from homelab.settings import GuestConfig
 from homelab.state import notes
-from homelab.state.journal import Journal, note_taken_out, taken_out
+from homelab.state.journal import note_taken_out, taken_out
 from homelab.vm_manager.create import note_new_disk, prepare_first_start
 from homelab.vm_manager.delete import check_unchanged
 from homelab.vm_spec import settings_of_new_system
@@ -85,14 +86,13 @@ def settle_restored(pve: Proxmox, vm: VmFacts) -> VmFacts:
 class Rebuilder:
     """Changes the system of one VM at a time."""
 
-    def __init__(
-        self, pve: Proxmox, journal: Journal, guest: GuestConfig, k3s: K3sManager, say: Callable[[str], None]
-    ) -> None:
-        self._pve = pve
-        self._journal = journal
-        self._guest = guest
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._pve = context.pve
+        self._journal = context.journal
+        self._guest = context.config.guest
         self._k3s = k3s
-        self._say = say
+        self._say = context.report.progress
         self.turn = threading.Lock()
         """Held while a member is away."""
         self.begun: set[str] = set()
@@ -129,7 +129,7 @@ class Rebuilder:
                     check()
                 if begun is None:
                     self._k3s.move_host_paths(node)
-                rebuild = self._begin(vm, disk, stays_member=stays)
+                rebuild = self._begin(node, disk, stays_member=stays)
                 self.begun.add(node.name)
                 return self._finish(node, rebuild, disk)
 
@@ -140,16 +140,17 @@ class Rebuilder:
         """
         vm, begun = node.facts.found, node.facts.past.rebuild
         if begun is None and is_new:
-            return self._k3s.stays_member(node.config, vm)
-        return is_in_use(vm.config) and not (begun and begun.boot_id)
+            return node.facts.copies_data or self._k3s.stays_member(node.config, vm)
+        return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
 
-    def _begin(self, vm: VmFacts, disk: SystemDisk, *, stays_member: bool) -> Rebuild:
+    def _begin(self, node: NodePlan, disk: SystemDisk, *, stays_member: bool) -> Rebuild:
         """Note in the VM what it is now, unless an earlier run has done so."""
+        vm, copies_data = node.facts.found, node.facts.copies_data
         config = self._pve.vm_config(vm.node, vm.vmid)
         text = config.notes
         self._k3s.keep_host_key(config)
         boot_id = "" if stays_member else self._k3s.boot_id(config.uuid)
-        rebuild = notes.rebuild_in(text) or self._seen(vm, config, disk, boot_id)
+        rebuild = notes.rebuild_in(text) or self._seen(vm, config, disk, boot_id)._replace(copies_data=copies_data)
         text = notes.without_host_key(text) if rebuild.is_lost else text  # a disk of the same name may get another
         now = {key: config.values.get(key) for key in disk.settings}
         rebuild = rebuild._replace(settings={**now, **rebuild.settings})
@@ -241,6 +242,7 @@ class Rebuilder:
             self._pve.put_disk(
                 host, vmid, rebuild.drive, text, import_path=disk.import_path, is_old_lost=rebuild.is_lost
             )
+        self._take_old_disk_out(node.facts.found, rebuild)
         if self._pve.status_when_free(host, vmid).status != "running":
             if disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
@@ -248,8 +250,19 @@ class Rebuilder:
                 prepare_first_start(self._pve, guest, host, vmid, disk.size_bytes, drive=rebuild.drive)
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
         now = VmFacts(host, vmid, self._pve.vm_status(host, vmid), self._pve.vm_config(host, vmid))
+        if rebuild.copies_data:
+            from homelab.vm_manager.rescue import copy_member
+
+            now = copy_member(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
         self._k3s.log_in(node, now, stays_member=not rebuild.boot_id)
         return now
+
+    def _take_old_disk_out(self, vm: VmFacts, rebuild: Rebuild) -> None:
+        """If it is still plugged in, for a copy that was broken off."""
+        if rebuild.copies_data:
+            from homelab.vm_manager.rescue import take_out
+
+            take_out(self._pve, vm, rebuild)
 
     def _switch_off(self, node: NodePlan) -> None:
         """In order, since the old system may be wanted again; a paused one cannot do that."""
@@ -271,7 +284,7 @@ class Rebuilder:
             has_new_disk = self.has_new_disk(vm, rebuild)
             # one that has not started cannot be the image's fault alone, as when the host has no memory left
             has_run = has_new_disk and self._pve.status_when_free(vm.node, vm.vmid).status == "running"
-            self.set_back(vm, rebuild, is_image_bad=has_run)
+            self.set_back(vm, rebuild, is_image_bad=has_run and not rebuild.copies_data)
         except Interrupted:
             raise
         except HomelabError as error:
@@ -306,6 +319,10 @@ class Rebuilder:
         `is_image_bad`: the new system has run, and could not be used.
         """
         host, vmid = vm.node, vm.vmid
+        if rebuild.copies_data and is_in_use(self._pve.vm_config(host, vmid)):
+            why = "its k3s goes on with the data disk, which that system does not know"
+            raise NodeFailed(f"{vm.title} cannot have its old system back", why, f"to finish the new one: {command()}")
+        self._take_old_disk_out(vm, rebuild)
         config = self._pve.vm_config(host, vmid)
         failed, has_new_disk = config.volume(rebuild.drive), self.has_new_disk(vm, rebuild)
         is_waiting = not has_new_disk and failed != rebuild.volume  # somebody started the VM: it comes at its next stop
@@ -315,6 +332,7 @@ class Rebuilder:
                 raise NodeFailed(title, f"{rebuild.volume} is gone", f"on {host}: qm config {vmid}")
             self._say(f"{host}: putting the old system disk of VM {vm.config.name} back")
             self._pve.stop_vm(host, vmid)
+            self._k3s.guests.log_out(vm)
         if has_new_disk or is_waiting:
             note_taken_out(self._journal, host, vmid, failed if rebuild.is_new else "")
             self._pve.put_disk(host, vmid, rebuild.drive, rebuild.disk)  # alone in its write: else it may be lost

@@ -1,0 +1,175 @@
+"""Reads the disk of a VM's old system, which is plugged into its new one, and fills the data disk from it.
+
+The data disk is then as if the old system had used it. Nothing of that system is run, and its disk is only read.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import PurePosixPath
+from typing import NamedTuple
+from uuid import uuid4
+
+from homelab.data_disk import FOLDERS
+from homelab.errors import NodeFailed
+from homelab.k3s_manager import belongings_copy, owner_mounts
+from homelab.k3s_manager.belongings_copy import COPY
+from homelab.k3s_manager.bound_data import is_owners
+from homelab.k3s_manager.downloads import BINARY
+from homelab.k3s_manager.flags import DATA_FOLDER
+from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, lines_in, with_host_paths
+from homelab.k3s_manager.mounting import NAMED_FILE, STEP_TIMEOUT_S, SYSTEM_FILES, copying
+from homelab.k3s_manager.moving import Mover, used_bytes
+from homelab.remote.files import Sudo, get_text, put_short_files
+from homelab.remote.ssh import Shell
+from homelab.ubuntu.login import HOST_KEY
+
+SERIAL = "homelab-old"
+"""By this alone the disk is found: its labels and UUIDs may be those of the new system's disk."""
+OLD = "/run/homelab-old"
+"""Where it is mounted."""
+LOOKS = 30
+"""How often its partitions are looked for, a second apart; they take about three."""
+NEW_ID = f"{COPY}/final"
+"""Becomes the data disk's DATA_ID, which also says that the old system has not run since the copy."""
+PACK_SYSTEM_FILES = (
+    f"ls -d {' '.join(path[1:] for path in SYSTEM_FILES)} >{DATA}/system-files 2>/dev/null; "
+    f"""grep -rohsE "{NAMED_FILE}" etc/rancher etc/systemd/system/k3s* | grep -v -e '^/etc/rancher' -e % """
+    f"| grep -o '[^/].*' >>{DATA}/system-files; "
+    f"tar --no-recursion --ignore-failed-read '--transform=s,^,/,S' -cPf {DATA}/system.tar -T {DATA}/system-files"
+)
+"""As mounting.SCRIPT does it, below the folder in which this runs."""
+
+
+class Contents(NamedTuple):
+    """What comes along of the old disk, by the paths that it has in the old system.
+
+    `folders` are those of k3s, `host_paths` those of pods. `left_out` is what is too large in /home.
+    """
+
+    folders: tuple[str, ...]
+    host_paths: tuple[str, ...]
+    left_out: tuple[str, ...]
+    size_bytes: int
+    fstab: str
+    host_key: str
+
+
+def is_copied(shell: Shell) -> bool:
+    """May k3s have run on the data disk? Then nothing is copied to it any more. Raises HomelabError."""
+    return get_text(shell, DATA_ID) is not None
+
+
+def mount(shell: Shell) -> None:
+    """Mount the partition that has the data of k3s, read-only. Raises NodeFailed."""
+    root, reasons = Sudo(shell), []
+    root.run(["mkdir", "-p", OLD])
+    for device, kind in _partitions(root).items():
+        if kind != "ext4":
+            reasons.append(f"{device} holds {kind}")
+        elif (mounted := root.run(["mount", "-o", "ro", device, OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
+            reasons.append(mounted.stderr.strip().partition("\n")[0])
+        elif root.run(["ls", "-d", f"{OLD}{DATA_FOLDER}"]).exit_code:
+            reasons.append(f"{device} has no {DATA_FOLDER}")
+            unmount(shell)
+        else:
+            return
+    raise _unreadable("; ".join(reasons) or "the VM sees no file system on it")
+
+
+def _partitions(root: Sudo) -> dict[str, str]:
+    """What they hold, by their devices, as soon as one holds ext4."""
+    found: dict[str, str] = {}
+    for look in range(LOOKS):
+        if look:
+            root.run(["sleep", "1"])
+        disks = (row.split() for row in root.run(["lsblk", "-dnpo", "NAME,SERIAL"]).stdout.splitlines())
+        if disk := next((row[0] for row in disks if row[1:] == [SERIAL]), ""):
+            rows = (row.split() for row in root.run(["lsblk", "-rnpo", "NAME,FSTYPE", disk]).stdout.splitlines())
+            found = {row[0]: row[1] for row in rows if len(row) == 2}
+        if "ext4" in found.values():
+            break
+    return found
+
+
+def unmount(shell: Shell) -> None:
+    """Raises NodeFailed: Proxmox would unplug a disk that is mounted without asking."""
+    if (result := Sudo(shell).run(["umount", OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
+        raise _unreadable(result.stderr.strip()[-300:])
+
+
+def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
+    """Look at the disk that is mounted. Raises HomelabError, also if not all that pods use can come along.
+
+    `host_paths` are the folders of pods. None: the cluster cannot tell, so that all count that are not Ubuntu's own.
+    """
+    root, fstab = Sudo(shell), get_text(shell, f"{OLD}{FSTAB}") or ""
+    if mounted := [line.place for line in lines_in(fstab) if line.place in FOLDERS and line.place != LONGHORN]:
+        raise _unreadable(f"{' and '.join(mounted)} is mounted from another disk there")
+    large = belongings_copy.too_large(root, OLD)
+    wanted = _owners_folders(root, large) if host_paths is None else host_paths
+    mounts = {line.place for line in owner_mounts.owners_lines(fstab)}
+    kinds = _kinds(root, [*FOLDERS, *(one for one in wanted if not _with_parents(one) & mounts)])
+    if others := [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]:
+        raise _unreadable("; ".join(others))
+    folders, of_pods = (tuple(one for one in paths if one in kinds) for paths in (FOLDERS, sorted(wanted)))
+    left_out = tuple(dict.fromkeys((*large, *(one for one in of_pods if one.startswith("/home/")))))
+    size_bytes = used_bytes(shell, [f"{OLD}{one}" for one in (*folders, *of_pods)])
+    return Contents(folders, of_pods, left_out, size_bytes, fstab, (get_text(shell, f"{OLD}{HOST_KEY}") or "").strip())
+
+
+def _owners_folders(root: Sudo, large: Collection[str]) -> list[str]:
+    """Those at the top that have files, and those in homes that are too large to come along as a part of /home."""
+    names = (f"/{name}" for name in root.run(["ls", "-A", OLD]).stdout.splitlines())
+    kinds = _kinds(root, [path for path in (*names, *large) if is_owners(path)])
+    folders = (path for path, kind in kinds.items() if kind == "directory" and is_owners(path))
+    return [path for path in folders if owner_mounts.has_files(root, f"{OLD}{path}")]
+
+
+def _kinds(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
+    """What stat calls those of these paths, and of the folders above them, that are there. A link would lead out."""
+    asked = sorted({f"{OLD}{one}" for path in paths for one in _with_parents(path) - {"/"}})
+    rows = root.run(["stat", "-c", "%n %F", *asked]).stdout.splitlines() if asked else []
+    return dict(row.removeprefix(OLD).partition(" ")[::2] for row in rows)
+
+
+def _with_parents(path: str) -> set[str]:
+    return {path, *map(str, PurePosixPath(path).parents)}
+
+
+def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:
+    """Copy to the data disk, which does not count until `complete`. Can be repeated. Raises HomelabError."""
+    left_out = [one for one in found.left_out if one not in found.host_paths]
+    records = {
+        f"{COPY}/fstab": with_host_paths(found.fstab, found.host_paths),
+        f"{COPY}/not-copied": "".join(f"{path}\n" for path in found.left_out),
+        f"{COPY}/left-out": "".join(f"{path}\n" for path in left_out),
+        f"{COPY}/saved-at": f"{now:.0f}\n",
+        NEW_ID: uuid4().hex,
+    }
+    put_short_files(Sudo(shell), records)
+    mover.run_all(list(_commands(found)), found.size_bytes)
+
+
+def _commands(found: Contents) -> Iterator[str]:
+    yield from map(shlex.join, copying((*found.folders, *found.host_paths), below=OLD))
+    home = [*belongings_copy.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"]
+    yield f"{shlex.join(home)} || echo /home/ >>{COPY}/left-out"
+    yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
+    yield f"cd {OLD}"
+    yield PACK_SYSTEM_FILES
+    yield f"sync -f {DATA}"
+
+
+def complete(shell: Shell) -> None:
+    """Have the copy count: the next login mounts it, and gives this system its k3s. Raises NodeFailed."""
+    root = Sudo(shell)
+    for words in (["cp", NEW_ID, f"{DATA_ID}.new"], ["mv", f"{DATA_ID}.new", DATA_ID], ["sync", "-f", DATA_ID]):
+        if (result := root.run(words, timeout_s=STEP_TIMEOUT_S)).exit_code:
+            raise NodeFailed("its data disk takes nothing", result.stderr.strip()[-300:], "run again")
+
+
+def _unreadable(why: str) -> NodeFailed:
+    cure = "repair the old system in Proxmox' console, or restore the VM from a backup"
+    return NodeFailed("its k3s data cannot be read from the old disk", why, cure)

@@ -1,0 +1,108 @@
+"""Brings the member of a VM with one disk along whose old system cannot be used: the new one reads its disk.
+
+A VM that starts with both disks may boot the old system. So the copy counts only once the old disk is out again, and
+a run that finds it in the VM switches that off, takes it out, and copies anew.
+"""
+
+from __future__ import annotations
+
+from homelab import data_disk
+from homelab.context import Context
+from homelab.errors import NodeFailed, Refused, TaskFailed
+from homelab.k3s_manager import K3sManager, old_disk
+from homelab.k3s_manager.moving import Mover
+from homelab.model import NodePlan, Rebuild, VmFacts
+from homelab.proxmox.client import Proxmox
+from homelab.state import notes
+from homelab.vm_manager.adding import with_data_disk
+from homelab.vm_manager.one_disk import check_unattended
+
+OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"
+UNPLUG_TRIES = 3
+"""Proxmox waits 5 s for the guest to let go; a busy one takes longer."""
+
+
+def check_may_plug(vm: VmFacts) -> None:
+    """Raise NodeFailed if Proxmox would not let a disk come and go while the VM runs."""
+    features = vm.config.values.get("hotplug", "1")
+    if vm.config.is_protected:
+        why, setting = "its protection is on", "--protection 0"
+    elif features != "1" and "disk" not in features.split(","):
+        why, setting = "it takes no disks while it runs", "--delete hotplug"
+    else:
+        return
+    cure = f"on {vm.node}: qm set {vm.vmid} {setting}; then run again"
+    raise NodeFailed("a new system cannot read its disk", why, cure)
+
+
+def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
+    """Fill a data disk from the old system disk, unless that is done; returns the VM as it is then.
+
+    The VM of `node` runs its new system. Raises HomelabError.
+    """
+    vm, pve, say = node.facts.found, context.pve, context.report.progress
+    k3s.guests.forget(vm)
+    shell = k3s.guests.login(node.config, vm, to_copy=True)
+    if data_disk.drive_of(vm.config) and old_disk.is_copied(shell):
+        return vm._replace(config=pve.vm_config(vm.node, vm.vmid))
+    say(f"{node.name}: reading the k3s data of {node.facts.vm_title} from its old disk")
+    host_paths = k3s.folders_of_pods(vm)
+    _plug_in(pve, vm, rebuild.volume)
+    old_disk.mount(shell)
+    found = old_disk.contents(shell, host_paths)
+    check_unattended(context, node, found.size_bytes)
+    vm = with_data_disk(context, node, found.size_bytes)
+    k3s.guests.login(node.config, vm, to_copy=True)  # which formats and mounts it
+    old_disk.copy(shell, Mover(shell, vm.title, context.clock, say), found, context.clock.now())
+    old_disk.unmount(shell)
+    _unplug(pve, vm, rebuild)
+    vm = _note_use(context, vm, found)
+    old_disk.complete(shell)
+    return vm
+
+
+def _plug_in(pve: Proxmox, vm: VmFacts, volume: str) -> None:
+    config = pve.vm_config(vm.node, vm.vmid)
+    slot = [slot for slot in data_disk.SLOTS if slot not in config.values][1]  # the first is for the data disk
+    pve.add_disk(vm.node, vm.vmid, slot, f"{volume},{OPTIONS}")
+    if not pve.vm_config(vm.node, vm.vmid, is_current=True).volume(slot):
+        cure = f"see why, on {vm.node}: qm config {vm.vmid}"
+        raise NodeFailed("its old disk cannot be plugged in while it runs", "Proxmox waits for its next start", cure)
+
+
+def _unplug(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> None:
+    why = "Proxmox waits for the VM to stop"
+    for _ in range(UNPLUG_TRIES):
+        try:
+            pve.set_vm(vm.node, vm.vmid, {}, delete=_slots(pve, vm, rebuild))
+        except (Refused, TaskFailed) as error:
+            why = str(error)
+        if not _slots(pve, vm, rebuild):
+            return
+    raise NodeFailed("its old disk cannot be unplugged", why, "run again")
+
+
+def take_out(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> None:
+    """If the old disk is in the VM beside the new one, switch the VM off and take it out. Raises HomelabError."""
+    if _slots(pve, vm, rebuild):
+        pve.shut_down_vm(vm.node, vm.vmid)
+        if slots := _slots(pve, vm, rebuild):
+            pve.set_vm(vm.node, vm.vmid, {}, delete=slots)
+
+
+def _slots(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> list[str]:
+    """Where the old disk is plugged in to be read, now or from the next start on."""
+    configs = (pve.vm_config(vm.node, vm.vmid, is_current=is_current) for is_current in (True, False))
+    drives = (drive for config in configs for drive in config.drives if drive not in config.unused_drives)
+    return sorted({drive.key for drive in drives if drive.volume == rebuild.volume and drive.key != rebuild.drive})
+
+
+def _note_use(context: Context, vm: VmFacts, found: old_disk.Contents) -> VmFacts:
+    """From now on the old system does not come back: its k3s data is about to be older than that on the data disk."""
+    config = context.pve.vm_config(vm.node, vm.vmid)
+    text = data_disk.with_use_noted(config.notes, config, context.clock.now())
+    if found.host_paths:
+        text = notes.with_host_paths(text, found.host_paths)
+    if rebuild := notes.rebuild_in(text):
+        text = notes.with_rebuild(text, rebuild._replace(host_key=" ".join(found.host_key.split()[:2])))
+    return vm._replace(config=context.pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest))
