@@ -80,6 +80,10 @@ class Arena:
         env_file = self.lab.write_env(self.home / "lab.env", **{**settings, **self._settings})
         return self.tool.run(command, ("--env", str(env_file), *arguments), self.home, self.patience)
 
+    def backups(self) -> list[Path]:
+        """The files in the folder for backups."""
+        return list(self.home.glob(".local/share/homelab/backups/*"))
+
     def fault(self, name: str, **options: object) -> None:
         """Break something, as the lab does by that name, or as `lead_elsewhere` does."""
         if name == LED_ELSEWHERE:

@@ -19,6 +19,11 @@ TOP_PARTS = 3
 _CHANCE = ("smbios1", "vmgenid", "meta", "digest")
 _NODE_FOLDERS = ("/root/", "/run/", "/tmp/", "/var/tmp/", "/var/lib/vz/", "/etc/cron.d/", "/home/", "/usr/local/")
 _GUEST_FOLDERS = ("/root/", "/tmp/", "/var/tmp/", "/home/", "/etc/rancher/", "/var/lib/homelab/")
+_DATABASE_COPIES = tuple(
+    f"/var/lib/rancher/k3s/server/{name}" for name in ("db/snapshots/backup-by-", "backup-by-", "homelab-restore")
+)
+_SET_ASIDE = re.compile(r"/(db\.before|etcd-old)-")
+"""Databases that a restore has moved aside: one that loads the snapshot twice has more of them."""
 
 
 def macs(lab: Lab) -> dict[str, str]:
@@ -123,9 +128,13 @@ def files_left(lab: Lab) -> dict[str, list[str]]:
     nodes = {node.name: _NODE_FOLDERS for node in lab.spec.nodes}
     vms = lab.snapshot()["vms"].values()
     running = [str(vm["config"]["name"]) for vm in vms if vm["status"] != "stopped" and "name" in vm["config"]]
-    guests = dict.fromkeys([*lab.k3s_servers, *running], _GUEST_FOLDERS)
+    guests = dict.fromkeys([*lab.k3s_servers, *running], (*_GUEST_FOLDERS, *_DATABASE_COPIES))
     return {
-        machine: sorted(re.sub(r"vm-\d+|/\d+/", "vm", path) for path in lab.files(machine) if path.startswith(folders))
+        machine: sorted(
+            re.sub(r"vm-\d+|/\d+/|vzdump-.*", "vm", path)
+            for path in lab.files(machine)
+            if path.startswith(folders) and not _SET_ASIDE.search(path)
+        )
         for machine, folders in (nodes | guests).items()
     }
 

@@ -71,6 +71,7 @@ def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_mac
     problems += [problem for run in runs for problem in never_said(run)]
     if runs[-1].exit_code not in reference.story.ends_in:
         problems.append(f"run again, it ended with {runs[-1].exit_code}: {last_lines(runs[-1])}")
+    problems += [f"{path.name} is left" for path in arena.backups() if path.suffix == ".part"]
     wanted = _compared(reference.end, reference, is_other_machine)
     problems += differences(wanted, _compared(end_state(arena.lab, reference.macs), reference, is_other_machine))
     return [*problems, f"run again, it said:\n{runs[-1].text}"] if problems else []

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from crash.arena import LED_ELSEWHERE, Arena
 from crash.processes import Ended
+from e2e.saved_home import save_vms
 
 WIRES = ("api", "ssh")
 AGENT_NODE, AGENT_VMID = "pve3", "102"
+FILE = "FILE"
+"""In a command, it stands for the newest backup."""
 ONE_DISK = {"disks": 1}
 """VMs of earlier versions: they get a data disk before a new system."""
 
@@ -22,6 +25,7 @@ class Story:
     `keeps_macs`: the VM that is replaced has been running, so its MAC addresses are to be kept. `lasts`: what is broken
     still is when it is done again for the first time; nothing may be lost by then. `command`: what is run, if that is
     not a plain run. `first`: a command that was run well before, and `typed`: what a person then typed on pve3.
+    `saved`: the nodes whose VMs Proxmox has saved; they come back from that after the faults, and are not started.
     """
 
     name: str
@@ -36,6 +40,7 @@ class Story:
     lasts: bool = False
     first: str = ""
     typed: str = ""
+    saved: tuple[str, ...] = ()
 
     def begin(self, arena: Arena) -> None:
         """The world before the first run."""
@@ -44,14 +49,17 @@ class Story:
             assert arena.homelab(*self.first.split()).exit_code == 0
         if self.typed:
             arena.lab.shell("pve3", self.typed)
+        bring_back = save_vms(arena.lab, *self.saved)
         for name, options in self.faults:
             arena.fault(name, **options)
+        bring_back()
 
     def run(self, arena: Arena, via: str) -> Ended:
         """What the person does."""
         if self.is_deletion:
             return arena.delete(AGENT_NODE, AGENT_VMID, "--yes", "--via", via, **self.settings)
-        return arena.homelab(*self.command.split(), "--via", via, **self.settings)
+        words = [str(max(arena.backups())) if word == FILE else word for word in self.command.split()]
+        return arena.homelab(*words, "--via", via, **self.settings)
 
 
 def _fault(name: str, **options: object) -> tuple[tuple[str, Mapping[str, Any]], ...]:
@@ -65,6 +73,15 @@ DAMAGED = _fault("on", do="error", command="du -sxB1", status=1, text="du: Input
 """The k3s data of a VM with one disk cannot come along: with its new system it leaves the cluster, and joins anew."""
 NO_BOOT = (*_fault("pod-on", node="k3s-vm-pve3", kind="local-path"), *_fault("broken-system", vm="k3s-vm-pve3"))
 """The VM has a volume, and its system no longer boots: the new one reads the old disk."""
+_RESTORE = Story(
+    "restore",
+    "self-founded",
+    first="backup",
+    faults=_fault("burnt-down"),
+    command=f"restore {FILE} --yes",
+    ends_in=(0, 1),
+)
+"""Once it is done, the same command is refused."""
 
 _ALL = (
     Story("stuck", "stopped"),
@@ -85,6 +102,10 @@ _ALL = (
     Story("renew", "healthy", settings=dict.fromkeys(("NODE_ENABLED_1", "NODE_ENABLED_2"), "0"), command="renew"),
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
     Story("create-cluster", "bare", command="create-cluster", ends_in=(0, 1)),
+    Story("backup", "healthy", command="backup"),
+    Story("backup-sqlite", "fresh", {"datastore": "sqlite"}, command="backup"),
+    _RESTORE,
+    replace(_RESTORE, name="restore-saved-vms", saved=("pve1", "pve2", "pve3")),
     Story("join-fails", "fresh", faults=_fault("join-fails", how="token-unreadable")),
     Story("no-join", "fresh", settings={"K3S_EXISTING_NODE_IP": None}),
     Story("bridge-missing", "fresh", faults=_fault("bridge-missing", node="pve3")),

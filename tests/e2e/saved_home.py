@@ -57,14 +57,7 @@ class SavedHome:
         self.lab.shell(vm, f"mkdir -p {volume_of(pod)}; echo precious > {volume_of(pod)}/file")
 
     def save_vms(self, *nodes):
-        """Have Proxmox save the VMs of these nodes; returns what brings them back, without starting them."""
-        lines = {}
-        for vmid, vm in self.lab.snapshot()["vms"].items():
-            if vm["node"] in nodes:
-                self.lab.shell(vm["node"], f"vzdump {vmid} --storage local")
-                listed = self.lab.shell(vm["node"], "pvesm list local --content backup")
-                lines[vm["node"]] = f"qmrestore {re.findall(r'local:backup/[^ ]+', listed)[-1]} {vmid}"
-        return lambda: [self.lab.shell(node, line) for node, line in lines.items()]
+        return save_vms(self.lab, *nodes)
 
     def let_pods_try_again(self):
         """A kubelet looks for a missing volume every two minutes."""
@@ -84,6 +77,17 @@ class SavedHome:
         assert later.exit_code == 0, later.text
         assert later.text.count("already in cluster, skipping") == len(self.vms), later.text
         assert lab.writes[written:] == []
+
+
+def save_vms(lab, *nodes):
+    """Have Proxmox save the VMs of these nodes; returns what brings them back, without starting them."""
+    lines = {}
+    for vmid, vm in lab.snapshot()["vms"].items():
+        if vm["node"] in nodes:
+            lab.shell(vm["node"], f"vzdump {vmid} --storage local")
+            listed = lab.shell(vm["node"], "pvesm list local --content backup")
+            lines[vm["node"]] = f"qmrestore {re.findall(r'local:backup/[^ ]+', listed)[-1]} {vmid}"
+    return lambda: [lab.shell(node, line) for node, line in lines.items()]
 
 
 def volume_of(pod):
