@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import sqlite3
 import tarfile
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from e2e.conftest import Homelab, over_api_and_ssh
 from e2e.interruptions import killed_at_command
@@ -41,6 +45,10 @@ def unwrapped(text: str) -> str:
 
 def left_on_servers(lab: Lab) -> list[str]:
     return [path for name in servers(lab) for path in lab.files(name) if "backup-by-homelab" in path]
+
+
+def snapshots_taken(lab: Lab) -> int:
+    return sum(any({"etcd-snapshot", "save"} <= set(words) for words in one.programs) for one in lab.requests)
 
 
 # --- by hand -----------------------------------------------------------------------------------------------------
@@ -234,6 +242,42 @@ def test_share_that_is_away_is_told_daily_and_the_run_does_its_work(
     assert not share.exists()
     share.mkdir()
     assert (cron(1).exit_code, len(list(share.iterdir()))) == (0, 1)
+
+
+def test_folder_that_cannot_be_written_costs_no_snapshot(
+    lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab.reset("healthy")
+    opening = os.open
+
+    def read_only(path, *arguments, **options):
+        if str(path).startswith(f"{usual(homelab)}/"):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return opening(path, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", read_only)
+        by_hand, scheduled = homelab("backup"), homelab("--cron")
+
+    assert (by_hand.exit_code, scheduled.exit_code, snapshots_taken(lab)) == (1, 3, 0)
+    assert f"{usual(homelab)}, cannot be used: Read-only file system" in scheduled.err
+    assert (homelab("--cron").exit_code, len(files(homelab))) == (0, 1)
+
+
+def test_backup_that_fails_late_stays_a_failure_and_is_tried_again_after_four_hours(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    lab.fault("on", do="error", command=f"cat {SNAPSHOTS}/*", status=1, text="Input/output error")
+    seen = []
+
+    for hours in (0, 3, 1):
+        shared_clock.advance(hours * HOUR_S)
+        run = homelab("--cron")
+        seen.append((run.exit_code, "did not arrive whole" in run.err, snapshots_taken(lab)))
+        lab.clear_faults()
+
+    assert seen == [(3, True, 1), (3, False, 1), (0, False, 2)]
 
 
 def test_cluster_in_a_database_of_its_owner_is_no_trouble_for_scheduled_runs(lab: Lab, homelab: Homelab) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from homelab import private_files
 from homelab.backup import folder as folders
 from homelab.context import Context
 from homelab.model import DAY_S, KnownCluster
@@ -57,6 +58,21 @@ def series_of(context: Context, cluster: KnownCluster) -> Series:
     """A home is one k3s cluster on one Proxmox: a cluster that is made anew never deletes the old one's backups."""
     home = f"{context.folder.name}\n{cluster.uid or cluster.ca_hash}"
     return Series(folders.of(context.config), hashlib.sha256(home.encode()).hexdigest()[:8])
+
+
+def prepare(context: Context, series: Series) -> None:
+    """Delete what killed runs have left, and try to write a .part file. Raises HomelabError if that fails."""
+    folders.prepare(context.config, is_dry_run=context.is_dry_run)
+    if context.is_dry_run:
+        return
+    trial = Path(f"{series.path_at(context.clock.now())}.part")
+    try:
+        for part in series.parts():
+            part.unlink(missing_ok=True)
+        private_files.write_new(trial, "\n")
+        trial.unlink()
+    except OSError as error:
+        raise folders.unusable(series.folder, error) from error
 
 
 def is_due(last: Kept | None, now: float) -> bool:

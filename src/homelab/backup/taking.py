@@ -44,7 +44,7 @@ class Taking:
 
     def take(self) -> tuple[Path, Backup]:
         """Write the file, except in a dry run. Raises HomelabError."""
-        folder.prepare(self._context.config, is_dry_run=self._context.is_dry_run)
+        keeping.prepare(self._context, self._series)
         (node, shell, files), *others = self._read_servers()
         server, settings = K3sServer(shell, shell.machine.host), files.settings()
         if settings.get(flags.DATASTORE):
@@ -82,8 +82,6 @@ class Taking:
     def _write(self, path: Path, backup: Backup, shell: Shell, settings: flags.Settings) -> None:
         self._context.report.progress(f"{backup.manifest.taken_on}: saving the cluster's database")
         try:
-            for part in self._series.parts():
-                part.unlink(missing_ok=True)
             with tempfile.TemporaryFile(dir=self._context.folder) as database:  # /tmp may be in memory
                 if backup.manifest.has_etcd:
                     snapshots.fetch_etcd(shell, settings, database.write, snapshots.TEMPORARY)

@@ -15,12 +15,13 @@ from homelab.commands import last_backups
 from homelab.commands.starting import exit_code_with_vms
 from homelab.config import files
 from homelab.context import Context
-from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed
+from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed, Problem
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager, flags
 from homelab.model import K3sFacts, KnownCluster, Outcome, Status, VmFacts
 from homelab.program import command
 from homelab.proxmox.answers import UNITS
+from homelab.redact import redacted
 from homelab.settings import Request
 from homelab.state.known import ClusterMemory
 from homelab.state.notes import stamp
@@ -28,6 +29,9 @@ from homelab.state.notes import stamp
 if TYPE_CHECKING:
     from homelab.backup.contents import Backup, Volume
 
+FAILED = "backup-failed"
+"""An event in the journal."""
+AGAIN_AFTER_S = 4 * 3600
 PROXMOX_MACS = "BC:24:11:"
 """How the MAC addresses begin that Proxmox VE gives to guests, since 8.1."""
 
@@ -158,8 +162,9 @@ def make_one_if_due(context: Context) -> None:
     of_all_nodes = replace(context, config=replace(context.config, request=Request(is_unattended=True)))
     try:
         cluster, now = ClusterMemory(context.folder).recall(), context.clock.now()
-        if cluster and keeping.is_due(keeping.series_of(context, cluster).last(now), now):
-            interruption.run_to_its_end(lambda: make(of_all_nodes), report.on_interrupt)
+        if cluster and keeping.is_due((series := keeping.series_of(context, cluster)).last(now), now):
+            keeping.prepare(context, series)
+            interruption.run_to_its_end(lambda: _make_unless_failed(of_all_nodes), report.on_interrupt)
     except Interrupted:
         return
     except HomelabError as error:
@@ -167,6 +172,21 @@ def make_one_if_due(context: Context) -> None:
         report.add([Outcome("k3s", Status.FAILED, "no backup was made", str(error), cure)])
     except Exception as defect:  # noqa: BLE001
         report.add_defect("k3s", defect)
+
+
+def _make_unless_failed(context: Context) -> None:
+    """After a failure, the runs of the next hours raise it again, and spare the cluster another snapshot."""
+    failed = context.journal.latest((FAILED,))
+    if failed and 0 <= context.clock.now() - failed["at"] < AGAIN_AFTER_S:
+        raise HomelabError(*(str(failed.get(key, "")) for key in Problem._fields))
+    try:
+        make(context)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        texts = {key: redacted(text, context.report.secrets) for key, text in error.problem._asdict().items()}
+        context.journal.note(FAILED, **texts)
+        raise
 
 
 def _can_be_saved(k3s: K3sFacts) -> bool:
