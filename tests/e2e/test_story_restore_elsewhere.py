@@ -238,7 +238,7 @@ class TestOneVm:
         assert offer.out.index("That is everything") < offer.out.index("comes back"), offer.text
         home.paste(offered(offer))
 
-        home.succeeds(*re.search(r"^  (?!ssh)\w.*home\.env (.*)", offer.out, re.MULTILINE)[1].split(), typed="y\n")
+        home.succeeds(*re.findall(r"^  (?!ssh)\w.*home\.env (.*)", offer.out, re.MULTILINE)[-1].split(), typed="y\n")
         assert lab.shell(FIRST, f"cat {VOLUME}/file") == "precious\n"
         home.assert_is_back(FIRST)
         home.save()  # which has to log in to the VM

@@ -143,6 +143,24 @@ def test_vm_that_a_scheduled_run_has_made_meanwhile_is_no_living_server(lab, hom
     home.assert_is_back()
 
 
+def test_proxmox_backup_is_offered_in_place_of_the_empty_vm_that_a_scheduled_run_has_made(lab, homelab):
+    home = with_etcd(lab, homelab)
+    home.add_volume(FIRST, "db-0")
+    home.save_vms("pve1")
+    home.save()
+    lab.fault("burnt-down")
+    home("--cron")
+    home.save_vms("pve1")  # the nightly job saves the empty one too
+
+    offer = home.restore("--dry-run").out
+
+    assert offer.index(" schedule --off") < offer.index("qm destroy 100") < offer.index("qmrestore")
+    lab.shell("pve1", "; ".join(re.findall(r"^  ssh .*?root@\S+ (qm stop.*|qm destroy.*|qmrestore.*)", offer, re.M)))
+    assert home.restore().exit_code == 0
+    assert lab.shell(FIRST, f"cat {volume_of('db-0')}/file") == "precious\n"
+    home.assert_is_back()
+
+
 def test_old_vm_gets_the_key_of_a_new_computer_before_it_starts(lab, home):
     lost_key = (Path(__file__).parent / "somebody.pub").read_text().strip()
     lab.shell("pve1", f"echo '{lost_key}' > /root/key; qm set 100 --sshkeys /root/key")

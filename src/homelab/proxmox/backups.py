@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 
 from homelab.errors import HomelabError, Interrupted
@@ -29,8 +30,11 @@ class LastBackup(NamedTuple):
         return self.volume.partition(":")[0]
 
 
-def last_backup(pve: Reads, vm: VmFacts) -> LastBackup:
-    """From all storages of the VM's node. Backups that are older than the VM are of an earlier one with its VMID."""
+def last_backup(pve: Reads, vm: VmFacts, before: float = inf) -> LastBackup:
+    """From all storages of the VM's node. Backups that are older than the VM are of an earlier one with its VMID.
+
+    `before` is when a later VM got that VMID, in Unix seconds.
+    """
     found: list[tuple[int, str]] = []
     doubts, places = [], []
     try:
@@ -41,7 +45,7 @@ def last_backup(pve: Reads, vm: VmFacts) -> LastBackup:
                 doubts.append(f"the storage {storage.name} cannot be read")
             else:
                 places.append(storage)
-                found += [one for one in saved if one[0] >= vm.config.created_at]
+                found += [one for one in saved if vm.config.created_at <= one[0] < before]
         if not found and not _sees_all(pve, vm):
             doubts.append("the API token may not see all backups, which --via ssh does")
     except Interrupted:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
+from math import inf
 from typing import NamedTuple
 
 from homelab import network_validator
-from homelab.backup.contents import Vm
-from homelab.commands.restore.survey import Survey
+from homelab.backup.contents import Member, Vm
+from homelab.commands.restore.survey import Place, Survey
 from homelab.config.files import as_typed
 from homelab.context import Context
 from homelab.data_disk import drive_of, is_in_use
@@ -26,11 +27,15 @@ _GONE = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=
 
 
 class Gone(NamedTuple):
-    """A VM as the backup file describes it, the node that it is to be on, and Proxmox' newest backup there."""
+    """A VM as the backup file describes it, the node that it is to be on, and Proxmox' newest backup there.
+
+    `stand_in` is an empty VM that a run has made in its place, and could not join.
+    """
 
     vm: Vm
     node: NodeConfig
     last: LastBackup
+    stand_in: VmFacts | None
 
     @property
     def has_volumes(self) -> bool:
@@ -41,15 +46,22 @@ class Gone(NamedTuple):
 
 def offer(context: Context, survey: Survey) -> None:
     """Say which of them Proxmox can bring back, and how; nothing if it certainly has no backups."""
-    lost = [(one.member.vm, one.config) for one in survey.places if not one.facts.vm and one.member and one.member.vm]
+    lost = [(one.member.vm, one) for one in survey.places if one.member and one.member.vm and _is_gone(one, one.member)]
+    made_at = {place.facts.vm.vmid: place.facts.vm.config.created_at for _, place in lost if place.facts.vm}
 
-    def look(vm: Vm, node: NodeConfig) -> Gone:
-        return Gone(vm, node, last_backup(context.pve, VmFacts(node.name, vm.vmid, _GONE, vm.config)))
+    def look(vm: Vm, place: Place) -> Gone:
+        as_it_was = VmFacts(place.config.name, vm.vmid, _GONE, vm.config)
+        return Gone(vm, place.config, last_backup(context.pve, as_it_was, made_at.get(vm.vmid) or inf), place.facts.vm)
 
     with context.report.at_work(text="looking for backups of the VMs"), Workers() as pool:
         gone = list(pool.map(lambda one: look(*one), lost))
     for line in _lines(context, gone, is_everything=len(survey.backup.manifest.members) == 1):
         context.report.say(line)
+
+
+def _is_gone(place: Place, member: Member) -> bool:
+    vm = place.facts.vm
+    return vm is None or (place.is_to_be_made and vm.config.uuid != member.system_uuid)
 
 
 def _lines(context: Context, gone: list[Gone], *, is_everything: bool) -> Iterator[str]:
@@ -65,7 +77,13 @@ def _lines(context: Context, gone: list[Gone], *, is_everything: bool) -> Iterat
         yield "Proxmox has a backup of your only VM. That is everything, the cluster and its volumes, so take it first:"
     else:
         yield "Proxmox has backups of VMs that are gone. Only these have the volumes, so bring them back first:"
-    taken = {row.vmid for row in context.pve.cluster_vms()}
+    yield f"  # if you have a schedule, which would make or start VMs meanwhile; afterwards: {command('schedule')}"
+    yield f"  {command('schedule', '--off')}"
+    empty = [one.stand_in for one in saved if one.stand_in]
+    for vm in empty:
+        yield f"  # the empty {vm.config.name} that a run has made since"
+        yield from (f"  {context.pve.login(vm.node)} qm {verb} {vm.vmid}" for verb in ("stop", "destroy"))
+    taken = {row.vmid for row in context.pve.cluster_vms()} - {vm.vmid for vm in empty}
     for one in saved:
         others = taken | {other.vm.vmid for other in gone}
         vmid = one.node.vmid or (max(others) + 1 if one.vm.vmid in taken else one.vm.vmid)
