@@ -132,6 +132,39 @@ def test_a_file_with_other_members_is_refused(path, change, said):
     assert refusal(path).startswith(said)
 
 
+def with_files(files):
+    """As if somebody had edited the archive, and its checksums too."""
+
+    def change(members):
+        members |= {f"servers/one/files{path}": content for path, content in files.items()}
+        hashes = {name: hashlib.sha256(members[name]).hexdigest() for name in members.keys() - {"manifest.json"}}
+        in_manifest(sha256=hashes)(members)
+
+    return change
+
+
+@pytest.mark.parametrize("other", ["/etc/motd", "/etc/rancher/k3s/notes.txt", "/srv/server/manifests/a.skip"])
+def test_a_file_that_no_setting_leads_to_is_refused_by_its_name(path, other):
+    repack(path, with_files({other: b"text"}))
+
+    assert refusal(path) == f"is damaged: it has the file {other!r}, which no setting of k3s on one names"
+
+
+def test_only_files_that_settings_lead_to_are_written_to_a_server(path):
+    named = {
+        "/etc/audit.yaml": b"webhook: hooks/ca.pem",
+        "/etc/hooks/ca.pem": b"a certificate",
+        "/etc/rancher/k3s/registries.yaml": b"configs: {nas: {tls: {ca_file: /etc/nas.pem}}}",
+        "/etc/nas.pem": b"a certificate",
+    }
+    settings = b"kube-apiserver-arg: [audit-policy-file=/etc//audit.yaml]\ndata-dir: /srv/k3s"
+    repack(path, with_files({**named, FILES[0].path: settings, "/srv/k3s/server/manifests/traefik.yaml.skip": b""}))
+
+    written = archive.read(path).servers[0].to_write("/data")
+
+    assert {file.path for file in written} == {*named, "/data/server/manifests/traefik.yaml.skip"}
+
+
 def test_keys_of_a_later_version_are_ignored(path):
     repack(path, in_manifest(comment="new"))
 

@@ -7,7 +7,7 @@
     servers/NAME/unit             the systemd unit of k3s on that server
     servers/NAME/files/PATH       its files, with their modes
 
-Nothing is ever extracted to a path that the file names.
+Nothing is extracted on this machine. A server gets only those files that its settings lead to.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import IO, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from homelab import json_text, private_files
 from homelab.backup.contents import Backup, Manifest, ServerFiles
-from homelab.errors import CannotBegin
+from homelab.errors import CannotBegin, Misunderstood
 from homelab.k3s_manager.inheritance import CopiedFile
 from homelab.model import GIB, MIB
 from homelab.settings import Secret
@@ -123,7 +123,7 @@ def read(path: Path) -> Backup:
             scans[entry.name] = _scan(content if is_database else io.BytesIO(files[entry.name].content))
     try:
         return _checked(path, files, scans)
-    except ValueError as error:
+    except (ValueError, Misunderstood) as error:
         raise _damaged(path, str(error)) from error
 
 
@@ -205,7 +205,10 @@ def _server(name: str, files: Mapping[str, CopiedFile]) -> ServerFiles:
     )
     if odd := [file.path for file in own if posixpath.normpath(file.path) != file.path]:
         raise ValueError(f"{odd[0]!r} is no plain path")
-    return ServerFiles(name, Secret(files[f"servers/{name}/unit"].content.decode()), own)
+    server = ServerFiles(name, Secret(files[f"servers/{name}/unit"].content.decode()), own)
+    if unnamed := server.unnamed():
+        raise ValueError(f"it has the file {unnamed[0]!r}, which no setting of k3s on {name} names")
+    return server
 
 
 def _typed(kind: Any, value: Any, name: str) -> Any:

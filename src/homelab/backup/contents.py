@@ -7,9 +7,11 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from homelab.k3s_manager import flags
-from homelab.k3s_manager.inheritance import CopiedFile
+from homelab.k3s_manager.inheritance import MANIFESTS, PRIVATE, SKIP, CopiedFile, paths_named_by
 from homelab.model import VmConfig
 from homelab.settings import Secret
+
+OF_POD = "hostPath of a pod"
 
 
 class Vm(NamedTuple):
@@ -97,6 +99,34 @@ class ServerFiles(NamedTuple):
     def settings(self) -> flags.Settings:
         """What K3sServer.settings returned on that server. Raises Misunderstood."""
         return flags.read_settings(self.unit.reveal(), self.text, self.names_in, self.name)
+
+    def to_write(self, data_folder: str) -> tuple[CopiedFile, ...]:
+        """The files that the settings name, and the `.skip` files, for a server with this data folder.
+
+        Not those that the settings come from: they say where the server joined. Raises Misunderstood.
+        """
+        named = paths_named_by(self.settings(), self.text) - self._sources()
+        skips = (f"{data_folder}/{MANIFESTS}/{posixpath.basename(path)}" for path in self._skips())
+        return (*(one for one in self.files if one.path in named), *(CopiedFile(one, PRIVATE, b"") for one in skips))
+
+    def unnamed(self) -> list[str]:
+        """The paths of files that `backup` would not have taken. Raises Misunderstood."""
+        known = {*paths_named_by(self.settings(), self.text), *self._sources(), *self._skips()}
+        return [file.path for file in self.files if file.path not in known]
+
+    def _sources(self) -> set[str]:
+        paths = set()
+
+        def text(path: str) -> str | None:
+            paths.add(posixpath.normpath(path))
+            return self.text(path)
+
+        flags.read_settings(self.unit.reveal(), text, self.names_in, self.name)
+        return paths
+
+    def _skips(self) -> list[str]:
+        folder = posixpath.normpath(f"{flags.data_folder(self.settings())}/{MANIFESTS}")
+        return [f"{folder}/{name}" for name in self.names_in(folder) if name.endswith(SKIP)]
 
 
 class Backup(NamedTuple):

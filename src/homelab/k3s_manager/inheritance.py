@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -120,11 +120,26 @@ def read_setup(server: K3sServer, unit: str) -> tuple[tuple[CopiedFile, ...], li
         return text
 
     settings = flags.read_settings(unit, text_of, server.names_in, server.where)
-    read = {name: value for name, value in settings.items() if name not in OUTPUTS}
-    named, missing = _read_files(server, [Named(REGISTRIES, "k3s", is_needed=False), *_named_in_settings(read)])
+    named, missing = _read_files(server, _read_by_k3s(settings))
     skips = (CopiedFile(path, PRIVATE, b"") for path in _skip_files(server, settings))
     by_path = {posixpath.normpath(file.path): file for file in (*found.values(), *named, *skips)}
     return tuple(replace(file, path=path) for path, file in by_path.items()), [file.why for file in missing]
+
+
+def paths_named_by(settings: flags.Settings, text_of: Callable[[str], str | None]) -> set[str]:
+    """Where read_setup looks for the files that these settings name, and for those that the files name."""
+    found: set[str] = set()
+    left = _read_by_k3s(settings)
+    while left:
+        if (path := posixpath.normpath(left.pop().path)) not in found:
+            found.add(path)
+            left += _named_in_file(path, text_of(path) or "")
+    return found
+
+
+def _read_by_k3s(settings: flags.Settings) -> list[Named]:
+    read = {name: value for name, value in settings.items() if name not in OUTPUTS}
+    return [Named(REGISTRIES, "k3s", is_needed=False), *_named_in_settings(read)]
 
 
 def _skip_files(server: K3sServer, settings: flags.Settings) -> list[str]:
