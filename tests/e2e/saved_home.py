@@ -43,8 +43,21 @@ class SavedHome:
         return self
 
     def _create(self, name):
-        text = json.dumps({"kind": "ConfigMap", "metadata": {"name": name, "namespace": "default"}})
+        self.create("ConfigMap", name)
+
+    def create(self, kind, name, **fields):
+        place = {} if kind == "PersistentVolume" else {"namespace": "default"}
+        text = json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name, **place}, **fields})
         self.lab.shell(FIRST, f"echo '{text}' > /tmp/new.json; k3s kubectl create -f /tmp/new.json")
+
+    def add_pod(self, name, vm, *volumes, **spec):
+        """One that runs. A volume is the path of a folder in the VM, or a document."""
+        sources = [
+            {"hostPath": {"path": one, "type": "DirectoryOrCreate"}} if isinstance(one, str) else one for one in volumes
+        ]
+        spec |= {"nodeName": vm, "containers": [{"name": name, "image": "busybox"}]}
+        spec["volumes"] = [{"name": f"v{number}", **one} for number, one in enumerate(sources)]
+        self.create("Pod", name, spec=spec, status={"phase": "Running"})
 
     def identities(self):
         """VMID, network card and address of each VM, by its name."""

@@ -71,8 +71,11 @@ def test_cluster_comes_back_from_the_file_alone_and_pods_wait_for_their_volumes(
 
 
 def test_vms_from_proxmox_backups_join_with_their_volumes_and_never_run_their_old_cluster(lab, home):
+    lab.shell(AGENT, "mkdir -p /srv/files /srv/pinned")
     bring_back = home.save_vms(*NODES)
     home.add_volume(AGENT, "newer-0")
+    home.add_pod("roaming", AGENT, "/srv/files")
+    home.add_pod("pinned", AGENT, "/srv/pinned", nodeSelector={"kubernetes.io/hostname": AGENT})
     home.save()
     lab.fault("burnt-down")
     bring_back()
@@ -88,6 +91,8 @@ def test_vms_from_proxmox_backups_join_with_their_volumes_and_never_run_their_ol
     home.let_pods_try_again()
     assert [home.phase(pod) for pod in ("db-0", "web-0", "newer-0")] == ["Running", "Running", "Pending"]
     assert run.err.count("their volume is not on") == 1
+    assert run.err.count(f"their volume was on {AGENT}") == 3
+    assert lab.shell(SECOND, "ls /srv; stat -c %F /srv/files") == "files\nregular empty file\n"
     for vm, pod in ((FIRST, "db-0"), (AGENT, "web-0")):
         assert lab.shell(vm, f"cat {volume_of(pod)}/file") == "precious\n"
     for server in (FIRST, SECOND, THIRD):

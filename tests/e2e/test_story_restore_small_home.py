@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from e2e.interruptions import killed_at_command
-from e2e.saved_home import FIRST, KEY, SavedHome, volume_of
+from e2e.saved_home import FIRST, KEY, SavedHome, lines_for_vm, volume_of
 from e2e.world import address, k3s, power_off, ready_members, vm_on
 
 ONE_NODE = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
@@ -23,6 +23,10 @@ def with_sqlite(lab, homelab):
     """Somebody has installed k3s in the VM as its front page says."""
     lab.reset("bare")
     assert homelab(**ONE_NODE).exit_code == 0
+    return with_k3s_by_hand(lab, homelab)
+
+
+def with_k3s_by_hand(lab, homelab):
     lab.as_admin(lambda admin: admin.install_k3s(admin.site.machine(FIRST), "server"))
     lab.wait_until(lambda: lab.snapshot()["k3s"] and ready_members(lab))
     home = SavedHome(lab, homelab, **ONE_NODE, **{KEY: address(lab, FIRST)})
@@ -61,6 +65,52 @@ def test_home_of_one_vm_comes_back(lab, homelab, made, has_vm_backup, via):
     home.let_pods_try_again()
     assert home.phase("db-0") == ("Running" if has_vm_backup else "Pending")
     assert lab.shell(FIRST, f"cat {volume_of('db-0')}/file || true") == ("precious\n" if has_vm_backup else "")
+
+
+def test_pods_wait_for_their_host_paths_and_for_volumes_that_name_no_node(lab, homelab):
+    home = with_etcd(lab, homelab)
+    claim = {"namespace": "default", "name": "db"}
+    home.create("PersistentVolume", "by-hand", spec={"hostPath": {"path": "/srv/db/"}, "claimRef": claim})
+    home.add_pod("db", FIRST, {"persistentVolumeClaim": {"claimName": "db"}})
+    home.add_pod("app", FIRST, "/opt/app", "/opt/app/cache", {"hostPath": {"path": "/opt/key", "type": "File"}})
+    home.add_pod("probe", FIRST, "/var/lib/rancher/k3s/server", "/run/probe")
+    lab.shell(FIRST, "mkdir -p /srv/db /opt/app/cache")
+    assert f"  default/app (/opt/app): 8 KiB on {FIRST}\n" in home("backup").out
+    home.save()
+    lab.fault("burnt-down")
+    with killed_at_command("sync /opt/app"):
+        home.restore()
+
+    run = home.restore()
+
+    assert run.exit_code == 0, run.text
+    home.let_pods_try_again()
+    assert [home.phase(pod) for pod in ("db", "app", "probe")] == ["Pending", "Pending", "Running"]
+    assert "/opt/key" not in lab.files(FIRST)
+    assert run.err.count("their volume is not on") == 2
+    lab.shell(FIRST, "; ".join(lines_for_vm(run.err)[1::2]))
+    home.let_pods_try_again()
+    assert [home.phase(pod) for pod in ("db", "app")] == ["Running", "Running"]
+
+
+@pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "gone"])
+def test_server_with_a_data_dir_keeps_it_and_a_new_one_uses_its_data_disk(lab, homelab, is_kept):
+    lab.reset("bare")
+    assert homelab(**ONE_NODE).exit_code == 0
+    lab.shell(FIRST, "mkdir -p /etc/rancher/k3s; echo 'data-dir: /srv/k3s' > /etc/rancher/k3s/config.yaml")
+    home = with_k3s_by_hand(lab, homelab)
+    lab.shell(FIRST, "mkdir -p /srv/k3s/server/manifests; touch /srv/k3s/server/manifests/traefik.yaml.skip")
+    home.save()
+    power_off(lab, "pve1") if is_kept else lab.fault("burnt-down")
+
+    run = home.restore()
+
+    assert run.exit_code == 0, run.text
+    assert ("keeps its old database in /srv/k3s/server/db.before-" in run.out) == is_kept
+    folder = "/srv/k3s" if is_kept else "/var/lib/rancher/k3s"
+    lab.shell(FIRST, f"ls {folder}/server/db/state.db {folder}/server/manifests/traefik.yaml.skip")
+    assert is_kept or "storage-path: /srv/k3s/storage" in lab.shell(FIRST, "cat /etc/rancher/k3s/config.yaml")
+    home.assert_is_back()
 
 
 def test_vm_backup_that_turns_up_after_a_restore_brings_the_volumes_by_a_second_one(lab, homelab):

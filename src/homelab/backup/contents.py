@@ -40,10 +40,12 @@ class Member(NamedTuple):
 
 
 class Volume(NamedTuple):
-    """A PersistentVolume, whose data is not in the backup.
+    """A PersistentVolume, or a host path of a pod, whose data is not in the backup.
 
     `claim` is NAMESPACE/NAME, `kind` the key of its source, such as hostPath, local, nfs or csi. `claim`, `node` and
     `path` are empty if it has none. `size` is its capacity, such as 2Gi; `used_bytes` is None if unknown.
+    `may_move`: nothing binds its pods to `node`, and on another one they would get a folder of the same path.
+    For the kind OF_POD, `claim` is the pod.
     """
 
     name: str
@@ -53,6 +55,11 @@ class Volume(NamedTuple):
     path: str
     size: str
     used_bytes: int | None = None
+    may_move: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"{self.claim} ({self.path})" if self.kind == OF_POD else self.claim or self.name
 
 
 class Manifest(NamedTuple):
@@ -94,6 +101,7 @@ class ServerFiles(NamedTuple):
         return next((file.content.decode(errors="replace") for file in found), None)
 
     def names_in(self, folder: str) -> list[str]:
+        folder = posixpath.normpath(folder)
         return [posixpath.basename(file.path) for file in self.files if posixpath.dirname(file.path) == folder]
 
     def settings(self) -> flags.Settings:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from homelab.backup import archive, folder, keeping
 from homelab.backup.contents import Backup, Manifest, Member, ServerFiles, Vm, Volume
+from homelab.backup.volumes import volumes_in
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import authority, flags, snapshots
-from homelab.k3s_manager.bound_data import only_node_of, path_of
 from homelab.k3s_manager.inheritance import read_setup
 from homelab.k3s_manager.member_login import log_in_to_member
 from homelab.k3s_manager.mounting import mount_data
-from homelab.k3s_manager.objects import Document, understanding
 from homelab.k3s_manager.releases import etcd_in
 from homelab.k3s_manager.server import K3sServer
 from homelab.k3s_manager.tokens import read_tokens
@@ -27,7 +26,6 @@ from homelab.settings import Secret
 from homelab.ubuntu.login import Guests
 
 MEASURE_TIMEOUT_S = 60
-SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
 
 
 class Taking:
@@ -59,7 +57,9 @@ class Taking:
             authorities=self._cluster.authorities,
             cluster_uid=self._cluster.uid,
             members=self._members(),
-            volumes=self._measured(volumes_in(server.objects("pv"), self._facts.k3s.nodes)),
+            volumes=self._measured(
+                volumes_in(server.objects("pv"), server.objects("pods", "-A"), self._facts.k3s.nodes)
+            ),
         )
         backup = Backup(manifest, token, (files, *(one for _, _, one in others)), self._context.config.texts)
         path = self._series.path_at(manifest.made_at)
@@ -162,7 +162,7 @@ class Taking:
         """With what those in our VMs take up. Unattended runs show no sizes, and spare the disks that walk."""
         used: dict[tuple[str, str], int] = {}
         for node in () if self._context.config.request.is_unattended else self._facts.k3s.nodes:
-            paths = [one.path for one in volumes if one.node == node.name and one.path.startswith("/")]
+            paths = sorted({one.path for one in volumes if one.node == node.name and one.path.startswith("/")})
             if paths and node.system_uuid in self._vms:
                 with suppress(HomelabError):
                     shown = Sudo(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
@@ -175,22 +175,3 @@ def _vm(node: NodeFacts) -> Vm:
     vm = node.found
     values = {key: text for key, text in vm.config.values.items() if key != "cipassword"}
     return Vm(node.config.number, vm.node, vm.vmid, values, vm.pool)
-
-
-def volumes_in(documents: Sequence[Document], nodes: Sequence[K3sNode]) -> list[Volume]:
-    """From the PersistentVolumes of Kubernetes. Raises Misunderstood."""
-    with understanding("the list of volumes"):
-        return [_volume(one, {node.name: node.labels for node in nodes}) for one in documents]
-
-
-def _volume(document: Document, labels: Mapping[str, Mapping[str, str]]) -> Volume:
-    spec = document["spec"]
-    claim = spec.get("claimRef")
-    return Volume(
-        name=str(document["metadata"]["name"]),
-        claim=f"{claim['namespace']}/{claim['name']}" if claim else "",
-        kind=next((kind for kind in SOURCES if kind in spec), "other"),
-        node=only_node_of(document, labels),
-        path=path_of(document),
-        size=str(spec.get("capacity", {}).get("storage", "")),
-    )

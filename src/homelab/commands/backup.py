@@ -104,7 +104,7 @@ def _lines(made: Made, *, is_dry_run: bool) -> Iterator[str]:
         return
     yield f"Not in it: the data of {_count(len(manifest.volumes), 'volume')}"
     for one in manifest.volumes:
-        yield f"  {one.claim or one.name}: {_size_of(one)}{f' on {one.node}' if one.node else f' ({one.kind})'}"
+        yield f"  {one.title}: {_size_of(one)}{f' on {one.node}' if one.node else f' ({one.kind})'}"
 
 
 def _count(number: int, noun: str) -> str:

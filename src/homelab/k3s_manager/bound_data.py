@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
+from typing import NamedTuple
 
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import Servers
@@ -25,6 +26,8 @@ SYSTEM_PATHS = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/tmp"
 STORES = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
 """Where a DaemonSet keeps the volumes of a cluster's own storage: its pods stay when the Node is drained."""
 KUBERNETES_PATHS = ("/opt/cni", "/var/lib/cni", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/rancher/k3s/agent")
+FOLDER_TYPES = frozenset({"", "Directory", "DirectoryOrCreate"})
+"""The types of a hostPath that is no file, socket or device."""
 PLAIN_PATH = re.compile(r"(/\w[\w.-]*)+", re.ASCII)
 Labels = Mapping[str, str]
 
@@ -71,6 +74,39 @@ def movable_folders(
     folders = {path.rstrip("/") for path in paths if is_owners(path.rstrip("/"))}
     folders = {one for one in folders if not any(_is_below(path, [one]) for path in roaming)}
     return tuple(sorted(one for one in folders if not _is_below(one, list(folders - {one}))))
+
+
+class PlacedPod(NamedTuple):
+    """A pod that is to run on `node`. `name` and `claims` are NAMESPACE/NAME; `folders` are host paths with data."""
+
+    name: str
+    node: str
+    is_pinned: bool
+    claims: tuple[str, ...]
+    folders: tuple[str, ...]
+
+
+def placed_pods(nodes: Mapping[str, Labels], pods: Sequence[Document]) -> list[PlacedPod]:
+    """Those of all pods that are on a Node, or may run on only one."""
+    found = []
+    for name, labels in nodes.items():
+        own, others = (name, labels), [theirs for other, theirs in nodes.items() if other != name]
+        for pod in pods:
+            if pod["spec"].get("nodeName", "") in (name, "") and _is_active(pod) and _belongs_here(pod, own, others):
+                title, claims = "{namespace}/{name}".format_map(pod["metadata"]), tuple(map("/".join, _claims(pod)))
+                found.append(PlacedPod(title, name, _runs_only_here(pod, own, others), claims, _folders_of(pod)))
+    return found
+
+
+def _folders_of(pod: Document) -> tuple[str, ...]:
+    sources = (volume["hostPath"] for volume in pod["spec"].get("volumes", []) if "hostPath" in volume)
+    paths = (one.get("path", "/") for one in sources if one.get("type", "") in FOLDER_TYPES)
+    return tuple(filter(_may_hold_data, paths))
+
+
+def _may_hold_data(path: str) -> bool:
+    """Is it a path outside of the folders of the system and of Kubernetes?"""
+    return path != "/" and not _is_below(path, (*SYSTEM_PATHS, *KUBERNETES_PATHS))
 
 
 def is_owners(path: str) -> bool:
@@ -188,7 +224,7 @@ def _claims(pod: Document) -> Iterator[tuple[str, str]]:
 def _host_paths(pod: Document, kept: Sequence[str]) -> Iterator[str]:
     """The pod's hostPath volumes, except those in `kept` folders and in those of the system and of Kubernetes."""
     for path in _paths_of(pod):
-        if path != "/" and not _is_below(path, (*SYSTEM_PATHS, *KUBERNETES_PATHS, *kept)):
+        if _may_hold_data(path) and not _is_below(path, kept):
             yield f"host path {path} (pod {pod['metadata']['namespace']}/{pod['metadata']['name']})"
 
 

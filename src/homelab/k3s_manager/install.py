@@ -56,7 +56,7 @@ class LocalK3s:
         return self.state in RUNNING_STATES
 
 
-def look_at_k3s(shell: Shell, name: str) -> LocalK3s:
+def look_at_k3s(shell: Shell, name: str, data_folder: str = flags.DATA_FOLDER) -> LocalK3s:
     """Raises NodeFailed if both units are installed (they would use the same ports), or if systemd does not answer."""
     states = unit_states(shell, name)
     if len(states) > 1:
@@ -68,8 +68,9 @@ def look_at_k3s(shell: Shell, name: str) -> LocalK3s:
             "if it is a server, the same with k3s-agent",
         )
     unit, state = next(iter(states.items()), ("", ""))
-    authority_pem = shell.run(["sudo", "-n", "cat", *CA_FILES]).stdout
-    etcd_name = shell.run(["sudo", "-n", "cat", ETCD_NAME_FILE]).stdout.strip() if unit == "k3s" else ""
+    name_file, *ca_files = (path.replace(flags.DATA_FOLDER, data_folder) for path in (ETCD_NAME_FILE, *CA_FILES))
+    authority_pem = shell.run(["sudo", "-n", "cat", *ca_files]).stdout
+    etcd_name = shell.run(["sudo", "-n", "cat", name_file]).stdout.strip() if unit == "k3s" else ""
     return LocalK3s(unit, state, authority.fingerprints(authority_pem), etcd_name)
 
 

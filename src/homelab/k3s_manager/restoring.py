@@ -5,13 +5,14 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab.errors import Misunderstood, NodeFailed
 from homelab.k3s_manager import flags, install
 from homelab.k3s_manager.downloads import COPY_TIMEOUT_S, Releases
 from homelab.k3s_manager.install import JoinOrder
-from homelab.k3s_manager.server import PLACES, last_line
+from homelab.k3s_manager.server import PLACES, K3sServer, last_line
 from homelab.k3s_manager.stopping import stopping
 from homelab.redact import without_tokens
 from homelab.remote.files import PRIVATE, Sudo, Target, put_file, put_private_file
@@ -21,13 +22,14 @@ STEP_TIMEOUT_S = 120
 RESET_TIMEOUT_S = 900
 TIMED_OUT = 124
 """The exit code of timeout(1)."""
+EMPTY_FILE = "regular empty file"
 LOCK = "/run/homelab-restore.lock"
 """Held while k3s loads the snapshot, which goes on in the VM if homelab is killed."""
 SERVED_CERTIFICATE = "server/tls/dynamic-cert.json"
 """A cache. After a first attempt it is signed by a CA that the snapshot has replaced, and k3s would wait without end
 for its own port 6443: it removes the file only if it finds db/reset-flag, which is set aside with the database."""
-NOT_RESTORED = re.compile(r"server|token(-file)?|cluster-(init|reset.*)|config")
-"""Settings of the saved server that say where it joined, and where its settings were."""
+NOT_RESTORED = re.compile(r"server|token(-file)?|cluster-(init|reset.*)|config|data-dir")
+"""Settings of the saved server that say where it joined, and where its settings and its data were."""
 RESET_DONE = "restart without --cluster-reset flag"
 """Newer releases end with exit code 0 after a failure of etcd too."""
 FATAL = re.compile(r"^panic: |level=fatal|level=error.*Shutdown request")
@@ -41,10 +43,21 @@ class Database(NamedTuple):
     is_etcd: bool
 
 
-def own_settings(saved: Mapping[str, object], *, is_etcd: bool) -> flags.Settings:
-    """Those with which the saved server runs the cluster alone."""
+def own_settings(saved: Mapping[str, object], data_folder: str, *, is_etcd: bool) -> flags.Settings:
+    """Those with which the saved server runs the cluster alone, with its data in this folder. Volumes do not move."""
     kept = {name: value for name, value in saved.items() if not NOT_RESTORED.fullmatch(name)}
+    if data_folder != flags.DATA_FOLDER:
+        kept[flags.DATA_DIR] = data_folder
+    if data_folder != flags.data_folder(saved):
+        kept.setdefault(flags.STORAGE_PATH, f"{flags.data_folder(saved)}/storage")
     return {"cluster-init": True, **kept} if is_etcd else kept
+
+
+def data_folder_in(shell: Shell, name: str) -> str:
+    """Where k3s in this VM keeps its data. In a new VM that is the usual folder, which is on its data disk."""
+    files = K3sServer(shell, shell.machine.host)
+    unit = "".join(shell.run(["systemctl", "cat", one]).stdout for one in install.unit_states(shell, name))
+    return flags.data_folder(flags.read_settings(unit, files.file, files.names_in, name))
 
 
 def stop_k3s(shell: Shell, name: str) -> None:
@@ -57,7 +70,7 @@ def stop_k3s(shell: Shell, name: str) -> None:
     _do(shell, name, ["sync", "-f", "/etc"])
 
 
-def set_database_aside(shell: Shell, name: str, stamp: str, data_folder: str = flags.DATA_FOLDER) -> str:
+def set_database_aside(shell: Shell, name: str, stamp: str, data_folder: str) -> str:
     """Rename the folder with a server's database and snapshots; returns the new path, empty if there was none.
 
     The token that decrypts them, and config.yaml, are copied into it.
@@ -75,13 +88,18 @@ def set_database_aside(shell: Shell, name: str, stamp: str, data_folder: str = f
 def block_missing(shell: Shell, name: str, paths: Collection[str]) -> tuple[str, ...]:
     """Put an empty file in place of each of these folders that is missing; returns all that are blocked so.
 
-    The kubelet would make an empty folder, and start the pod on it. With a file there, the pod waits.
+    The kubelet would make an empty folder, and start the pod on it. With a file there, the pod waits. Of folders
+    within one another, the outermost is blocked.
     """
     found = _existing(shell, name, paths)
-    if missing := sorted(path for path in paths if path not in found):
+    lacking = {path for path in paths if found.get(path, EMPTY_FILE) == EMPTY_FILE}
+    files = lacking | {path for path, kind in found.items() if kind.startswith("regular")}
+    blocked = sorted(path for path in lacking if files.isdisjoint(map(str, PurePosixPath(path).parents)))
+    if missing := [path for path in blocked if path not in found]:
         _do(shell, name, ["mkdir", "-p", *sorted(set(map(posixpath.dirname, missing)))], ["touch", *missing])
-        _do(shell, name, ["sync", *missing])
-    return tuple(sorted(path for path in paths if path in missing or found[path] == "regular empty file"))
+    if blocked:
+        _do(shell, name, ["sync", *blocked])
+    return tuple(blocked)
 
 
 def load_database(shell: Shell, order: JoinOrder, releases: Releases, database: Database, stamp: str) -> None:
@@ -128,7 +146,7 @@ def _existing(shell: Shell, name: str, paths: Collection[str]) -> dict[str, str]
         return {}
     listed = Sudo(shell).run(["stat", "-c", "%F:%n", *paths])
     found = {path: kind for kind, _, path in (line.partition(":") for line in listed.stdout.splitlines())}
-    if sum(path not in found for path in paths) != listed.stderr.count("No such file"):
+    if sum(path not in found for path in paths) != len(re.findall("No such file|Not a directory", listed.stderr)):
         raise Misunderstood(
             f"{name}: its folders cannot be examined", last_line(listed.stderr), "the same command again"
         )

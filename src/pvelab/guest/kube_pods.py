@@ -210,9 +210,10 @@ class PodController:
         return is_there
 
     def _host_paths(self, pod: Document) -> list[str]:
-        """The folders of its node behind the claims of a pod."""
-        claims = [value_at(one, "persistentVolumeClaim.claimName") for one in pod["spec"].get("volumes", [])]
-        return [
+        """The folders of its node behind the claims of a pod, and its own host paths of the type DirectoryOrCreate."""
+        volumes = pod["spec"].get("volumes", [])
+        claims = [value_at(one, "persistentVolumeClaim.claimName") for one in volumes]
+        return [one["hostPath"]["path"] for one in volumes if value_at(one, "hostPath.type") == "DirectoryOrCreate"] + [
             path
             for volume in (self._store.list("persistentvolumes") if any(claims) else ())
             if value_at(volume, "spec.claimRef.namespace") == pod["metadata"]["namespace"]

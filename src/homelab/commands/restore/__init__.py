@@ -190,9 +190,8 @@ def _join_others(context: Context, settings: Config, backup: Backup, progress: P
 
 def _waiting_pods(settings: Config, backup: Backup, progress: Progress) -> Iterator[Outcome]:
     for node in settings.nodes_in_run:
-        blocked = progress.blocked_paths(node.vm_name)
-        for volume in (one for one in backup.manifest.volumes if one.node == node.vm_name and one.path in blocked):
-            yield from Outcome.noted(node.name, texts.waiting_for(volume))
+        for folder in progress.blocked_paths(node.vm_name):
+            yield from Outcome.noted(node.name, texts.waiting_for(backup.manifest, node.vm_name, folder))
 
 
 def _save_servers(context: Context, settings: Config) -> str:

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from homelab import main
 from homelab.backup import archive
-from homelab.backup.contents import Member, ServerFiles
+from homelab.backup.contents import Member
 from homelab.commands.restore.obstacles import AGAIN, first_server, old_address, setting_address
 from homelab.commands.restore.survey import Place, Survey
-from homelab.commands.restore.texts import volumes_on
+from homelab.commands.restore.texts import held_on
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import authority, flags, install, restoring, roles
 from homelab.k3s_manager.downloads import releases_for
-from homelab.k3s_manager.inheritance import CopiedFile, Inheritance
+from homelab.k3s_manager.inheritance import Inheritance
 from homelab.k3s_manager.install import JoinOrder
 from homelab.k3s_manager.joining import READY_TIMEOUT_S
 from homelab.k3s_manager.mounting import mount_data
@@ -142,20 +142,21 @@ class Procedure:
     def _prepare(self, place: Place, vm: VmFacts) -> None:
         """End the k3s that the VM has, give it the release of the backup, and block the volumes that it lacks."""
         name, shell = place.name, self._guests.login(place.config, vm)
-        local = install.look_at_k3s(shell, name)
+        data_folder = restoring.data_folder_in(shell, name)
+        local = install.look_at_k3s(shell, name, data_folder)
         if not self._progress.has_done(Step.PREPARED, name, vm.config):  # else its CA is of a failed attempt
             install.check_same_cluster(local, name, frozenset(self._survey.cluster.authorities), shell.login)
         if local.unit:
             self._say(f"{name}: stopping its old k3s")
             restoring.stop_k3s(shell, name)
-            if aside := restoring.set_database_aside(shell, name, stamp(self._context.clock.now())):
+            if aside := restoring.set_database_aside(shell, name, stamp(self._context.clock.now()), data_folder):
                 what = f"{name} keeps its old database in {aside}"
                 self._context.report.add([Outcome(place.config.name, Status.CHANGED, what)])
             self._releases.copy_to(shell, name, self._manifest.k3s_release)
         else:
             self._say(f"{name}: waiting for cloud-init to end")
             wait_for_cloud_init(name, shell, self._context.clock)
-        blocked = restoring.block_missing(shell, name, {one.path for one in volumes_on(self._survey, name)})
+        blocked = restoring.block_missing(shell, name, {one.path for one in held_on(self._manifest, name)})
         self._progress.note(Step.PREPARED, name, vm.config, blocked=blocked)
 
     # --- the first server ------------------------------------------------------------------------------------
@@ -164,9 +165,10 @@ class Procedure:
         context, manifest = self._context, self._manifest
         self._say(f"{place.name}: loading the database, with k3s {manifest.k3s_release}")
         saved = next(server for server in self._survey.backup.servers if server.name == place.name)
-        settings = restoring.own_settings(saved.settings(), is_etcd=manifest.has_etcd)
+        data_folder = restoring.data_folder_in(shell, place.name)
+        settings = restoring.own_settings(saved.settings(), data_folder, is_etcd=manifest.has_etcd)
         context.report.hide(*(Secret(str(settings[one])) for one in (*flags.SECRETS, "agent-token") if one in settings))
-        inherited = Inheritance(server_files=_files_beside_settings(saved))
+        inherited = Inheritance(server_files=saved.to_write(data_folder))
         token, script = Secret(self._survey.backup.token.reveal().strip()), self._releases.install_script()
         order = JoinOrder(place.name, Role.SERVER, "", token, manifest.k3s_release, script, settings, (), inherited)
         with archive.open_database(self._file) as content:
@@ -232,12 +234,6 @@ def _as_it_was(member: Member) -> CarriedOver | None:
     kept = {key: text for key, text in old.kept.items() if key != "description"}
     kept |= {"smbios1": f"uuid={config.uuid}"} if config.uuid else {}
     return old._replace(kept=kept, volumes=(), is_unfinished=True)
-
-
-def _files_beside_settings(server: ServerFiles) -> tuple[CopiedFile, ...]:
-    """Without those that the settings came from: they say where the server joined, and config.yaml has the rest."""
-    sources = (flags.CONFIG_FILE, *flags.environment_files(server.unit.reveal()))
-    return tuple(file for file in server.files if not file.path.startswith(sources))
 
 
 def _check_address(place: Place, vm: VmFacts, shell: Shell) -> None:

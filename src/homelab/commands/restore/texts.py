@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import posixpath
+import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from pathlib import PurePosixPath
 
-from homelab.backup.contents import Volume
+from homelab.backup.contents import Manifest, Volume
 from homelab.commands.restore.obstacles import first_server
 from homelab.commands.restore.survey import Place, Survey
 from homelab.errors import Problem
+from homelab.k3s_manager.bound_data import HOST_NAME_LABEL
 from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.program import command
 from homelab.state.notes import stamp
+
+OF_SYSTEM = re.compile(r"/+(boot|dev|etc|lib|proc|run|sys|usr(?!/local/))(/|$)")
+"""No file is made there to block a volume, whatever the backup says."""
 
 
 def of_plan(survey: Survey) -> Iterator[str]:
@@ -42,7 +49,7 @@ def _origin(survey: Survey, place: Place) -> str:
 
 
 def _volumes(survey: Survey, place: Place) -> str:
-    volumes = volumes_on(survey, place.name)
+    volumes = _volumes_on(survey, place.name)
     if not volumes or not place.is_to_be_made:
         return ""
     return f". Its volumes are not in the backup, so the pods of {_claims(volumes)} will wait"
@@ -55,30 +62,43 @@ def _fate(survey: Survey, name: str) -> str:
     text = "is taken out of the cluster"
     if any(server.name == name for server in survey.servers):
         text += f"; before k3s ever starts there, move {DATA_FOLDER}/server/db aside and set server: in its config.yaml"
-    if volumes := volumes_on(survey, name):
+    if volumes := [one for one in _volumes_on(survey, name) if not one.may_move]:
         text += f"; the pods of {_claims(volumes)} wait for a Node of that name, and would start empty on a new one"
     return text
 
 
-def volumes_on(survey: Survey, name: str) -> tuple[Volume, ...]:
+def _volumes_on(survey: Survey, name: str) -> list[Volume]:
     """Those that are a folder on the Node with this name."""
-    return tuple(one for one in survey.backup.manifest.volumes if one.node == name and one.path.startswith("/"))
+    return [one for one in held_on(survey.backup.manifest, name) if one.node == name]
 
 
-def _claims(volumes: tuple[Volume, ...]) -> str:
-    return ", ".join(volume.claim or volume.name for volume in volumes)
+def held_on(manifest: Manifest, name: str) -> list[Volume]:
+    """Those whose pods could start on an empty folder on this Node."""
+    near = (one for one in manifest.volumes if one.node == name or one.may_move)
+    return [one for one in near if one.path.startswith("/") and not OF_SYSTEM.match(posixpath.normpath(one.path))]
 
 
-def waiting_for(volume: Volume) -> Problem:
-    """That a volume is missing, and how to let its pods start."""
-    path, filled = shlex.quote(volume.path), shlex.quote(f"{volume.path}.new")
+def _claims(volumes: Sequence[Volume]) -> str:
+    return ", ".join(dict.fromkeys(volume.title for volume in volumes))
+
+
+def waiting_for(manifest: Manifest, name: str, folder: str) -> Problem:
+    """That a folder is blocked on the Node `name`, and how to let its pods start."""
+    volumes = [one for one in held_on(manifest, name) if PurePosixPath(one.path).is_relative_to(folder)]
+    path, filled = shlex.quote(folder), shlex.quote(f"{folder}.new")
 
     def replacing(by: str) -> str:
-        return command("ssh", volume.node, shlex.quote(f"sudo rm {path} && sudo {by} {path}"))
+        return command("ssh", name, shlex.quote(f"sudo rm {path} && sudo {by} {path}"))
 
+    empty = f"or, to start empty: {replacing('mkdir -m 777')}"
+    if volumes and all(one.node not in (name, "") for one in volumes):
+        return Problem(
+            f"the pods of {_claims(volumes)} wait if they come to {name}",
+            f"their volume was on {volumes[0].node}, and nothing binds them to it",
+            f"give them the nodeSelector {HOST_NAME_LABEL}: {volumes[0].node}; {empty}",
+        )
     return Problem(
-        f"the pods of {volume.claim or volume.name} wait",
-        f"their volume is not on {volume.node}",
-        f"copy its data to {filled} there, then: {replacing(f'mv {filled}')}; or, to start empty: "
-        f"{replacing('mkdir -m 777')}",
+        f"the pods of {_claims(volumes) or folder} wait",
+        f"their volume is not on {name}",
+        f"copy its data to {filled} there, then: {replacing(f'mv {filled}')}; {empty}",
     )

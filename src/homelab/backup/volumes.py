@@ -1,0 +1,52 @@
+"""Lists the data that a backup does not hold: PersistentVolumes, and the host paths of pods. Pure functions."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
+
+from homelab.backup.contents import OF_POD, Volume
+from homelab.k3s_manager import flags
+from homelab.k3s_manager.bound_data import STORES, Labels, PlacedPod, only_node_of, path_of, placed_pods
+from homelab.k3s_manager.objects import Document, understanding
+from homelab.model import K3sNode
+
+SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
+NOT_OF_PODS = ("/etc/rancher", "/var/lib/rancher", "/var/lib/homelab", *STORES)
+"""A file in place of a folder there would break k3s, or a store whose volumes are listed by themselves."""
+
+
+def volumes_in(documents: Sequence[Document], pods: Sequence[Document], nodes: Sequence[K3sNode]) -> list[Volume]:
+    """From all PersistentVolumes and pods of Kubernetes. Raises Misunderstood."""
+    labels = {node.name: node.labels for node in nodes}
+    left_out = {*NOT_OF_PODS, *(flags.data_folder(node.settings or {}) for node in nodes)}
+    with understanding("the list of volumes"):
+        placed = placed_pods(labels, pods)
+        volumes = [_volume(one, labels, placed) for one in documents]
+    return volumes + [
+        Volume(path, pod.name, OF_POD, pod.node, path, size="", may_move=not pod.is_pinned)
+        for pod in placed
+        for path in dict.fromkeys(map(posixpath.normpath, pod.folders))
+        if not any(
+            PurePosixPath(path).is_relative_to(one) or PurePosixPath(one).is_relative_to(path) for one in left_out
+        )
+    ]
+
+
+def _volume(document: Document, labels: Mapping[str, Labels], pods: Sequence[PlacedPod]) -> Volume:
+    """A hostPath volume that may be on several Nodes is taken to be where its pod runs."""
+    spec, path = document["spec"], path_of(document)
+    claim = spec.get("claimRef")
+    volume = Volume(
+        name=str(document["metadata"]["name"]),
+        claim=f"{claim['namespace']}/{claim['name']}" if claim else "",
+        kind=next((kind for kind in SOURCES if kind in spec), "other"),
+        node=only_node_of(document, labels),
+        path=path and posixpath.normpath(path),
+        size=str(spec.get("capacity", {}).get("storage", "")),
+    )
+    if volume.node or volume.kind != "hostPath" or not claim:
+        return volume
+    user = next((pod for pod in pods if volume.claim in pod.claims), None)
+    return volume._replace(node=user.node if user else "", may_move=not (user and user.is_pinned))
