@@ -89,6 +89,10 @@ def run(context: Context) -> int:
         from homelab.commands import hanging
 
         hanging.offer_rebuilds(context)
+    if context.report.plan and context.report.plan.k3s.problem:
+        from homelab.commands import backup
+
+        backup.name_last_if_servers_are_lost(context, context.report.plan)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
         from homelab.commands import renew
 

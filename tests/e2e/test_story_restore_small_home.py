@@ -199,7 +199,8 @@ def test_proxmox_backup_is_offered_in_place_of_the_empty_vm_that_a_scheduled_run
     home.save_vms("pve1")
     home.save()
     lab.fault("burnt-down")
-    home("--cron")
+    for run in (home("--cron"), home("plan")):
+        assert re.search(f"this brings the cluster back: .* restore .*/{home.file.name}\n", run.err)
     home.save_vms("pve1")  # the nightly job saves the empty one too
 
     offer = home.restore("--dry-run").out

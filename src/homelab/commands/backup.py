@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -15,10 +16,11 @@ from homelab.commands import last_backups
 from homelab.commands.starting import exit_code_with_vms
 from homelab.config import files
 from homelab.context import Context
+from homelab.data_disk import is_restored
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed, Problem
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager, flags
-from homelab.model import K3sFacts, KnownCluster, Outcome, Status, VmFacts
+from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
 from homelab.program import command
 from homelab.proxmox.answers import UNITS
 from homelab.redact import redacted
@@ -192,6 +194,28 @@ def _make_unless_failed(context: Context) -> None:
 def _can_be_saved(k3s: K3sFacts) -> bool:
     """Does the cluster answer, and has it a database of its own?"""
     return k3s.is_known and not any(flags.DATASTORE in (node.settings or {}) for node in k3s.nodes)
+
+
+# --- when the cluster is lost -----------------------------------------------------------------------------------------
+
+
+def name_last_if_servers_are_lost(context: Context, plan: Plan) -> None:
+    """Point to `restore` if each server was a VM that is gone, or has come back from a backup and is still off."""
+    cluster, now = ClusterMemory(context.folder).recall(), context.clock.now()
+    nodes = {node.config.vm_name: node for node in (*(one.facts for one in plan.nodes), *plan.others)}
+
+    def is_lost(server: KnownServer) -> bool:
+        node = nodes.get(server.name)
+        if node is None or node.vm is None:
+            return node is not None and node.verdict is Verdict.ABSENT
+        return node.vm.config.uuid != server.uuid or (is_restored(node.vm.config) and not node.vm.is_running)
+
+    if not (cluster and cluster.servers and all(map(is_lost, cluster.servers))):
+        return
+    with suppress(HomelabError):
+        if last := keeping.series_of(context, cluster).last(now):
+            restore = command("restore", files.as_typed(last.path))
+            context.report.warn(f"no k3s server is left as it was; this brings the cluster back: {restore}")
 
 
 # --- for status -------------------------------------------------------------------------------------------------------
