@@ -103,5 +103,14 @@ def test_upgrade_that_was_killed_ends_with_the_new_release_everywhere_and_nobody
     assert not (wrong := _unhealed(arena, chosen)), wrong
 
 
+@pytest.mark.parametrize(("name", "words"), [("backup", "etcd-snapshot save"), ("restore-saved-vms", "db.before-")])
+def test_backup_and_restore_that_were_killed_leave_nothing_over(arena: Arena, name: str, words: str) -> None:
+    """After the snapshot is taken, and after an old database is moved aside; `scripts/bench` has all writes."""
+    reference = without_crash(arena, STORIES[name], "api")
+    point = next(one for one in reference.points if words in one.write.what and one.moment is Moment.AFTER)
+
+    assert not (wrong := _unhealed(arena, [(reference, point)])), wrong
+
+
 def test_every_line_on_the_list_of_what_does_not_heal_yet_has_a_reason() -> None:
     assert all(one.pattern and one.reason for one in KNOWN)
