@@ -46,6 +46,7 @@ def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
     unfinished.finish_earlier_writes(context)
     vm = None if vmid is None else _find(context, node, vmid)
     if vm is None:
+        context.marker.note_pools(context.pve.resources().pools)  # a run that was killed at its end has left its lock
         report.say(f"VM {node.vm_name if vmid is None else vmid} is not there: nothing to delete")
         return NOT_THERE
     for line in description(vm):
