@@ -78,7 +78,7 @@ date +%s >saved-at.new
 du -axB1 -d 2 -t 500M /home | grep -o '/home/[^/]*/.*' >left-out
 du -sxB1 -X left-out -t 2048M /home | grep -q . && echo /home >left-out
 df --output=pcent . | grep -qE '([89].|100)%' && echo /home >left-out # k3s needs the room
-rsync -aHAXSx --delete --delete-excluded --exclude-from=left-out '--exclude=.ssh/authorized_keys*' /home ./
+rsync -aHAXSx --delete --delete-excluded '--exclude=.ssh/authorized_keys*' --exclude-from=left-out /home ./
 echo $? | grep -qE '^(0|24)$' || echo /home/ >>left-out
 df --output=pcent . | grep -qE '(9.|100)%' && echo /home >left-out
 grep -q '^/home$' left-out && rm -rf home

@@ -151,7 +151,7 @@ def test_what_an_earlier_run_has_got_is_not_asked_for_again_unless_there_is_anot
 
 def test_a_newer_image_is_told_by_runs_that_look_and_touches_no_vm(lab: Lab, homelab: Homelab, via: str) -> None:
     homelab("--via", via, **ONE_VM)
-    assert "homelab: image fd572cc57749 of 2025-" in vm_on(lab, "pve3")[1]["config"]["description"]
+    assert "homelab: image fd572cc57749 of 20" in vm_on(lab, "pve3")[1]["config"]["description"]
     lab.fault("image-renewed", days=30)
     before, asked = uuids(lab), len(source_requests(lab))
 

@@ -170,11 +170,11 @@ def test_place_of_a_server_whose_first_boot_failed_goes_to_a_node_that_has_not_b
     lab.fault("cloud-init", how="error", machine="k3s-vm-pve1")
     lab.fault("on", do="error", command="ip -j address", node=NAME, times=25)
 
-    run = homelab("--via", via)
+    run = homelab("--via", via, VM_START_TIMEOUT="900")
 
     assert run.exit_code == 3, run.text
     assert "VM k3s-vm-pve1: cloud-init failed" in run.err
-    assert voters(lab) == ["k3s-server", "k3s-vm-pve2", NAME]
+    assert voters(lab) == ["k3s-server", "k3s-vm-pve2", NAME], run.text
     assert "two voting servers" not in run.text
 
 

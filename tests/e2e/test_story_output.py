@@ -70,7 +70,8 @@ def test_quiet_reports_when_something_is_not(lab: Lab, homelab: Homelab, via: st
 
 
 def test_quiet_run_that_mends_says_nothing_of_its_steps(lab: Lab, homelab: Homelab, via: str) -> None:
-    lab.reset("stopped")
+    lab.reset("healthy")
+    lab.shell("pve3", "qm shutdown 102")  # what went off at once has left changes in /home, which is a warning
 
     run = homelab("--quiet", "--via", via)
 
