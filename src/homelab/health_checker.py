@@ -377,10 +377,10 @@ class VMHealthChecker:
     def _may_have_gone_back(self, vm: VmFacts, k3s: K3sFacts) -> bool:
         """Was the VM restored or rolled back since its Node last reported, even if somebody has started it since?"""
         member = k3s.node(vm.config.name.lower())
-        if member is None or member.is_ready:
+        if not k3s.problem and (member is None or member.is_ready):
             return False
         tasks = _or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS))
-        reported_at = (member.not_ready_since or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
+        reported_at = ((member.not_ready_since if member else None) or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
         return tasks is None or has_old_disks(tasks, int(reported_at))
 
     def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:

@@ -76,9 +76,10 @@ def test_vm_is_the_same_member_with_its_volumes_and_its_owners_files(
     ("command", "text"),
     [
         ("mount -o ro", "mount: /run/homelab-old: can't read superblock on /dev/sdb1."),
+        ("stat -c", "stat: cannot statx '/run/homelab-old/etc/rancher': Structure needs cleaning"),
         ("du -sxB1", "du: cannot read directory: Input/output error"),
     ],
-    ids=["unreadable", "damaged"],
+    ids=["unreadable", "folder-damaged", "damaged"],
 )
 def test_old_system_comes_back_if_its_disk_cannot_be_read_until_somebody_accepts_the_loss(
     lab: Lab, homelab: Homelab, broken: tuple[object, str], command: str, text: str

@@ -146,7 +146,7 @@ def restored_in(shell: Shell) -> Restored:
         return Restored()
 
 
-def missing_mounts(result: Restored, folders: Collection[str]) -> dict[str, str]:
+def missing_mounts(shell: Shell, folders: Collection[str]) -> dict[str, str]:
     """The mounts that have not come along and hold one of these folders or a part of it, each with the reason."""
 
     def is_needed(place: str) -> bool:
@@ -155,7 +155,10 @@ def missing_mounts(result: Restored, folders: Collection[str]) -> dict[str, str]
         )
 
     on_data_disk = set(FOLDERS) - {LONGHORN}
-    return {place: why for place, why in result.not_mounted.items() if place not in on_data_disk and is_needed(place)}
+    left = restored_in(shell).not_mounted
+    needed = [place for place in left if place not in on_data_disk and is_needed(place)]
+    devices = mounted_devices(shell) if needed else {}  # the owner may have mounted it since
+    return {place: left[place] for place in needed if devices.get(place) in (None, devices.get(DATA))}
 
 
 def outcomes(node: NodePlan, result: Restored, *, has_old_disk: bool) -> Iterator[Outcome]:

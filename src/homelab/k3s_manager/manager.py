@@ -441,12 +441,12 @@ class K3sManager:
 
     def _check_mounts_of_pods(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
         """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
-        from homelab.k3s_manager.belongings_restore import missing_mounts, restored_in
+        from homelab.k3s_manager.belongings_restore import missing_mounts
 
         rebuild, name = rebuild_in(vm.config.notes), plan.config.vm_name
         if not (rebuild and rebuild.is_new) or plan.config.number in self._context.config.request.data_loss:
             return
-        if missing := missing_mounts(restored_in(shell), (*FOLDERS, *self._host_paths.get(vm.config.uuid, ()))):
+        if missing := missing_mounts(shell, (*FOLDERS, *self._host_paths.get(vm.config.uuid, ()))):
             consent = command(f"--replace {name} --allow-data-loss {name}")
             raise NodeFailed(
                 "pods would start without their files",

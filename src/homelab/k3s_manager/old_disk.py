@@ -31,6 +31,8 @@ OLD = "/run/homelab-old"
 """Where it is mounted."""
 LOOKS = 30
 """How often its partitions are looked for, a second apart; they take about three."""
+PLACES_OF_APPS = ("/var/lib/rook", "/var/openebs", "/var/www")
+"""Folders of pods that lie among those of Ubuntu."""
 NEW_ID = f"{COPY}/final"
 """Becomes the data disk's DATA_ID, which also says that the old system has not run since the copy."""
 PACK_SYSTEM_FILES = (
@@ -120,18 +122,28 @@ def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
 
 
 def _owners_folders(root: Sudo, large: Collection[str]) -> list[str]:
-    """Those at the top that have files, and those in homes that are too large to come along as a part of /home."""
-    names = (f"/{name}" for name in root.run(["ls", "-A", OLD]).stdout.splitlines())
-    kinds = _kinds(root, [path for path in (*names, *large) if is_owners(path)])
-    folders = (path for path, kind in kinds.items() if kind == "directory" and is_owners(path))
-    return [path for path in folders if owner_mounts.has_files(root, f"{OLD}{path}")]
+    """Those with files at the top, in /root and in PLACES_OF_APPS, and those too large to come along with /home."""
+    names = [f"{top}/{name}" for top in ("", "/root") for name in _read(root, ["ls", "-A", f"{OLD}{top}"]).splitlines()]
+    wanted = [*PLACES_OF_APPS, *(path for path in (*names, *large) if is_owners(path))]
+    kinds = _kinds(root, wanted)
+    folders = (path for path in wanted if kinds.get(path) == "directory")
+    return [one for one in folders if _read(root, ["find", f"{OLD}{one}", "-xdev", "-type", "f", "-print0", "-quit"])]
 
 
 def _kinds(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
     """What stat calls those of these paths, and of the folders above them, that are there. A link would lead out."""
     asked = sorted({f"{OLD}{one}" for path in paths for one in _with_parents(path) - {"/"}})
-    rows = root.run(["stat", "-c", "%n %F", *asked]).stdout.splitlines() if asked else []
+    rows = _read(root, ["stat", "-c", "%n %F", *asked]).splitlines() if asked else []
     return dict(row.removeprefix(OLD).partition(" ")[::2] for row in rows)
+
+
+def _read(root: Sudo, words: Sequence[str]) -> str:
+    """What a command prints. Raises NodeFailed at any complaint but that of a missing file: the disk is damaged."""
+    result = root.run(words, timeout_s=STEP_TIMEOUT_S)
+    complaints = [line for line in result.stderr.splitlines() if "No such file" not in line]
+    if result.exit_code and (complaints or not result.stderr):
+        raise _unreadable(complaints[0] if complaints else f"{words[0]}: exit code {result.exit_code}")
+    return result.stdout
 
 
 def _with_parents(path: str) -> set[str]:
@@ -154,8 +166,7 @@ def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:
 
 def _commands(found: Contents) -> Iterator[str]:
     yield from map(shlex.join, copying((*found.folders, *found.host_paths), below=OLD))
-    home = [*belongings_copy.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"]
-    yield f"{shlex.join(home)} || echo /home/ >>{COPY}/left-out"
+    yield shlex.join([*belongings_copy.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"])
     yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
     yield f"cd {OLD}"
     yield PACK_SYSTEM_FILES

@@ -89,7 +89,7 @@ def _obstacle(root: Sudo, line: Line, coming: Collection[str]) -> str:
     for path in filter(None, (*_needed_paths(line), _helper(line))):
         if not _is_below(path, coming) and not _exists(root, path):
             return f"{path} is missing"
-    if not _is_below(line.place, coming) and has_files(root, line.place):
+    if not _is_below(line.place, coming) and _has_files(root, line.place):
         return "it would hide files of this system"
     return ""
 
@@ -122,5 +122,5 @@ def _exists(root: Sudo, path: str) -> bool:
     return root.run(["ls", "-d", path]).exit_code == 0
 
 
-def has_files(root: Sudo, folder: str) -> bool:
+def _has_files(root: Sudo, folder: str) -> bool:
     return bool(root.run(["find", folder, "-xdev", "-type", "f", "-print0", "-quit"]).stdout)

@@ -357,7 +357,8 @@ class VmManager:
         is_told = isinstance(error, TakenBack | StillMember)
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
         problem = error.problem if is_told else Problem(f"{title} {result}", why, error.cure)
-        if node.facts.copies_data and not isinstance(error.__cause__, one_disk.TooLong):
+        is_agent = node.facts.copies_data and not self.k3s.observe().knows_as_server(vm)  # etcd may need a server
+        if is_agent and not isinstance(error.__cause__, one_disk.TooLong):
             consent = command("--replace", node.config.vm_name, "--allow-data-loss", node.config.vm_name)
             problem = problem._replace(cure=f"{problem.cure or 'run again'}; or, to do without that data: {consent}")
         instead = node._replace(facts=node.facts._replace(vm=now)).dropped(problem)

@@ -124,7 +124,9 @@ class Rebuilder:
                 self._k3s.keep_away_from(node.config.vm_name)  # another node's check may have chosen this VM meanwhile
             check()
             prepared = self._k3s.pausing if stays else self._k3s.preparing_removal
-            with prepared(vm.config.uuid, is_running=runs_old_system) as took_time:
+            # with both disks in it, as after a power cut during the copy, the old system may have come up
+            may_be_member = runs_old_system or (vm.is_running and begun is not None and _has_both(vm.config, begun))
+            with prepared(vm.config.uuid, is_running=may_be_member) as took_time:
                 if took_time:
                     check()
                 if begun is None:
@@ -246,7 +248,8 @@ class Rebuilder:
         if self._pve.status_when_free(host, vmid).status != "running":
             if disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
-            if disk.is_new:
+            # a password that is set again has cloud-init make new host keys
+            if disk.is_new and not (rebuild.copies_data and self._has_let_us_in(host, vmid)):
                 prepare_first_start(self._pve, guest, host, vmid, disk.size_bytes, drive=rebuild.drive)
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
         now = VmFacts(host, vmid, self._pve.vm_status(host, vmid), self._pve.vm_config(host, vmid))
@@ -256,6 +259,10 @@ class Rebuilder:
             now = copy_member(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
         self._k3s.log_in(node, now, stays_member=not rebuild.boot_id)
         return now
+
+    def _has_let_us_in(self, host: str, vmid: int) -> bool:
+        config = self._pve.vm_config(host, vmid)
+        return bool(notes.host_key_in(config.notes, notes.system_id(config)))
 
     def _take_old_disk_out(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """If it is still plugged in, for a copy that was broken off."""
@@ -368,6 +375,12 @@ class Rebuilder:
                 self._pve.set_vm(vm.node, vm.vmid, {}, delete=(unused,), digest=config.digest)
             except HomelabError as error:
                 self._say(f"{vm.node}: {volume}, of the system that failed, is left as {unused}: {error}")
+
+
+def _has_both(config: VmConfig, rebuild: Rebuild) -> bool:
+    """Is the old disk plugged in to be read?"""
+    in_use = (drive.volume for drive in config.drives if drive not in config.unused_drives)
+    return rebuild.copies_data and rebuild.volume in in_use
 
 
 def _options_of(disk: str) -> str:
