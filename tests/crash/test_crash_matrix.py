@@ -20,7 +20,7 @@ ELSEWHERE = (
 
 PARTS = 3
 """The longest test is split, so that no core is left with it at the end."""
-EACH_WHILE_BROKEN = 9
+EACH_WHILE_BROKEN = 18
 """Every so-many-th point of a story in which something stays broken; `scripts/bench --crash-matrix` has all."""
 
 
@@ -59,11 +59,12 @@ def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
 def test_stories_that_were_killed_at_one_write_of_each_kind_end_as_if_they_had_not_been(
     arena: Arena, via: str, part: int
 ) -> None:
+    """Every second of them; `scripts/bench --crash-matrix` has all."""
     references = [without_crash(arena, STORIES[name], via) for name in ELSEWHERE]
     points = [(one, point) for one, point in one_of_each_kind(references) if _is_tried(point, via)]
 
     assert len(points) > len(ELSEWHERE)
-    assert not (wrong := _unhealed(arena, points[part::PARTS])), wrong
+    assert not (wrong := _unhealed(arena, points[part :: 2 * PARTS])), wrong
 
 
 @pytest.mark.parametrize("via", WIRES)
