@@ -88,7 +88,6 @@ BELONGINGS_UNIT = f"""# Written by homelab.
 [Unit]
 Description=Copy /etc/fstab and /home to the data disk at shutdown
 After=var-lib-homelab-data.mount home.mount remote-fs.target
-Before=systemd-user-sessions.service
 
 [Service]
 Type=oneshot

@@ -204,7 +204,6 @@ def test_member_that_restarted_itself_five_times_is_upgraded_like_any_other(lab:
 
 def test_vm_of_an_earlier_version_that_is_stuck_gets_a_data_disk_and_a_new_system(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1, datastore="sqlite", without="pve1+pve2")
-    lab.shell(NAME, "systemctl add-wants multi-user.target qemu-guest-agent || true")  # as udev does in a VM
     add_volume(lab)
     before, first_system = member(lab), system(lab)
     lab.shell("pve3", f"qm stop {vm_on(lab, 'pve3')[0]}")

@@ -28,8 +28,11 @@ REBOOTED = 133
 """How systemd-nspawn ends when its guest reboots."""
 _CLONE_NEWNET = 0x40000000
 _CGROUPS = Path("/sys/fs/cgroup")
-_AGENT_PORT = 'KERNEL=="null", TAG+="systemd", SYMLINK+="virtio-ports/org.qemu.guest_agent.0"'
-"""The unit of the guest agent wants this device. Unlike the port of a VM, it does not start the agent at a boot."""
+_AGENT_PORT = (
+    'KERNEL=="null", TAG+="systemd", SYMLINK+="virtio-ports/org.qemu.guest_agent.0", '
+    'ENV{SYSTEMD_WANTS}="qemu-guest-agent.service"'
+)
+"""This device starts the guest agent at a boot, if that is installed; it listens at a socket in the shared folder."""
 _RULES = "/run/udev/rules.d/10-pvelab.rules"
 _PARTITION_AT, _PARTITION_BYTES = 1 << 20, 2 << 30
 _numbers = itertools.count()

@@ -54,7 +54,6 @@ FILES = {
 [Unit]
 Description=Copy /etc/fstab and /home to the data disk at shutdown
 After=var-lib-homelab-data.mount home.mount remote-fs.target
-Before=systemd-user-sessions.service
 
 [Service]
 Type=oneshot
@@ -67,7 +66,10 @@ TimeoutStopSec=45
 WantedBy=multi-user.target
 """,
 }
-"""`final` says that the system with this ID has not run since the copy was made. `qm shutdown` waits for 60 s."""
+"""`final` says that the system with this ID has not run since the copy was made. `qm shutdown` waits for 60 s.
+
+The unit comes before no other one: it waits for the data disk, and while that is missing, a login has to be possible.
+"""
 
 
 def set_up(shell: Shell) -> None:
