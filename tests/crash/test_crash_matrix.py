@@ -104,9 +104,12 @@ def test_upgrade_that_was_killed_ends_with_the_new_release_everywhere_and_nobody
     assert not (wrong := _unhealed(arena, chosen)), wrong
 
 
-@pytest.mark.parametrize(("name", "words"), [("backup", "etcd-snapshot save"), ("restore-saved-vms", "db.before-")])
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [("backup", "etcd-snapshot save"), ("restore-saved-vms", "db.before-"), ("restore", "delete node")],
+)
 def test_backup_and_restore_that_were_killed_leave_nothing_over(arena: Arena, name: str, words: str) -> None:
-    """After the snapshot is taken, and after an old database is moved aside; `scripts/bench` has all writes."""
+    """After the snapshot is taken, an old database is moved aside, an old Node is deleted; see scripts/bench."""
     reference = without_crash(arena, STORIES[name], "api")
     point = next(one for one in reference.points if words in one.write.what and one.moment is Moment.AFTER)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -13,7 +14,7 @@ from homelab.commands.restore.obstacles import AGAIN, first_server, old_address,
 from homelab.commands.restore.survey import Place, Survey
 from homelab.commands.restore.texts import held_on
 from homelab.context import Context
-from homelab.errors import NodeFailed
+from homelab.errors import NodeFailed, Refused
 from homelab.k3s_manager import authority, flags, install, restoring, roles
 from homelab.k3s_manager.downloads import releases_for
 from homelab.k3s_manager.inheritance import Inheritance
@@ -179,7 +180,6 @@ class Procedure:
         """Start k3s, and wait until its Node is Ready. Until its kubelet has reported, that is as in the backup."""
         name, server = place.name, K3sServer(shell, shell.machine.host)
         boot_id = shell.run(["cat", BOOT_ID]).stdout.strip()
-        since = install.restart_service(shell, "k3s")
 
         @cache
         def forget_password() -> None:
@@ -191,6 +191,9 @@ class Procedure:
             forget_password()
             return next((one for one in nodes if one.name == name and one.boot_id == boot_id), None)
 
+        with suppress(Refused):  # k3s of an earlier attempt may have stored it already, and does so once for each start
+            forget_password()
+        since = install.restart_service(shell, "k3s")
         self._say(f"{name}: waiting until its Node is Ready")
         log = partial(install.service_log, shell, "k3s", since)
         awaited = Awaited(name, vm, log, goes_on=self._say, is_server=True, is_etcd=self._manifest.has_etcd)
