@@ -120,3 +120,13 @@ def test_server_that_is_just_starting_is_waited_for(lab: Lab, homelab: Homelab, 
 
     assert run.err.count("waiting for k3s, which is just starting") == 1
     assert "cannot be asked" not in run.text
+
+
+def test_servers_of_a_release_that_does_not_say_who_votes_make_a_cluster(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("bare")
+
+    made = homelab("create-cluster", K3S_VERSION="v1.27.2+k3s1")
+
+    assert made.exit_code == 0, made.text
+    assert "EtcdIsVoter" not in lab.shell("k3s-vm-pve1", "k3s kubectl get nodes -o json")
+    assert len(voters(lab)) == 3

@@ -233,6 +233,17 @@ def test_a_member_of_etcd_that_does_not_answer_counts_all_the_same(
     assert is_member(node, vm()) is (counts and healthy)
 
 
+@pytest.mark.parametrize(
+    ("release", "votes"),
+    [("v1.22.3", True), ("v1.27.7", True), ("v1.27.8", False), ("v1.28.3", True), ("v1.29.0", False)],
+)
+def test_a_server_whose_release_does_not_say_whether_it_votes_counts(release: str, votes: bool) -> None:
+    info = {**item()["status"]["nodeInfo"], "kubeletVersion": f"{release}+k3s1"}
+    node = parsed(status={"conditions": [{"type": "Ready", "status": "True"}], "nodeInfo": info})
+
+    assert (node.is_etcd_voter, is_member(node, vm())) == (votes, votes)
+
+
 def test_it_is_known_since_when_a_member_votes() -> None:
     voter = {"type": "EtcdIsVoter", "status": "True", "lastTransitionTime": "2025-11-22T08:00:00Z"}
 

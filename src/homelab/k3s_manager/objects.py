@@ -21,6 +21,8 @@ AGENT_ARGUMENTS = re.compile(r'\[("-[^"]*",)*"agent"')
 """How that annotation begins on an agent: options of k3s itself may stand before the command."""
 UNHEALTHY = "Unhealthy"
 """Reason of the condition EtcdIsVoter=False if a voter does not answer. Learners and non-members have other reasons."""
+TELLS_VOTES_FROM = {25: 16, 26: 11, 27: 8, 28: 4}
+"""The first patch of each minor version of k3s that sets that condition (November 2023); all later ones do."""
 Document = Mapping[str, Any]
 """An object of Kubernetes."""
 
@@ -59,14 +61,16 @@ def _node(item: Mapping[str, Any]) -> K3sNode:
     conditions = {_text(one, "type"): {**one, "status": _text(one, "status")} for one in status.get("conditions", [])}
     ready, voter = conditions.get("Ready", {}), conditions.get("EtcdIsVoter", {})
     is_voter, is_unhealthy = voter.get("status") == "True", voter.get("reason") == UNHEALTHY
+    version = _text(info, "kubeletVersion")
+    votes_untold = ETCD in labels and not voter and not _tells_votes(version)
     return K3sNode(
         name=_text(metadata, "name"),
         is_ready=ready.get("status") == "True" and "deletionTimestamp" not in metadata,
         system_uuid=_text(info, "systemUUID").lower(),
-        version=_text(info, "kubeletVersion"),
+        version=version,
         is_server=CONTROL_PLANE in labels,
         is_etcd=ETCD in labels,
-        is_etcd_voter=is_voter or is_unhealthy,
+        is_etcd_voter=is_voter or is_unhealthy or votes_untold,
         addresses=tuple(_text(address, "address") for address in status.get("addresses", [])),
         boot_id=_text({"bootID": "", **info}, "bootID"),
         is_cordoned=bool(_fields(item.get("spec", {})).get("unschedulable")),
@@ -79,6 +83,15 @@ def _node(item: Mapping[str, Any]) -> K3sNode:
         settings=_settings(annotations),
         is_started_as_agent=AGENT_ARGUMENTS.match(str(annotations.get(NODE_ARGUMENTS))) is not None,
     )
+
+
+def _tells_votes(version: str) -> bool:
+    """Does a server of this release say whether it votes? Else each member of etcd counts, for its quorum too."""
+    numbers = re.match(r"v1\.(\d{1,3})\.(\d{1,3})", version)
+    if numbers is None:
+        return True
+    minor, patch = map(int, numbers.groups())
+    return minor >= min(TELLS_VOTES_FROM) and patch >= TELLS_VOTES_FROM.get(minor, 0)
 
 
 def _settings(annotations: Mapping[str, Any]) -> Mapping[str, object] | None:

@@ -325,7 +325,7 @@ class Cluster:
                 self._change_node(other, self._name_left_out)
 
     def _name_left_out(self, node: Document) -> None:
-        kube_nodes.set_condition(node, "EtcdIsVoter", _LEFT_OUT, self.timer.now())
+        kube_nodes.set_vote(node, _LEFT_OUT, self.timer.now())
 
     def kubelet_started(self, kubelet: Kubelet, node_deleted: Callable[[], None]) -> None:
         """A kubelet registers its Node, or reports for the one it has."""
@@ -368,7 +368,7 @@ class Cluster:
     def _tell_vote(self, member: Member) -> None:
         if member in self.etcd.members and self.store.find("nodes", member.node_name):
             texts, now = _LEARNER if member.is_learner else _VOTER, self.timer.now()
-            self._change_node(member.node_name, lambda node: kube_nodes.set_condition(node, "EtcdIsVoter", texts, now))
+            self._change_node(member.node_name, lambda node: kube_nodes.set_vote(node, texts, now))
 
     def renew_leases(self) -> None:
         """Write down what the kubelets have renewed: before each answer about Leases, since nobody else sees them."""

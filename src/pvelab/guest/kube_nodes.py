@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from pvelab.guest.k3s_release import kubernetes_minor
+from pvelab.guest.k3s_release import kubernetes_minor, release_of
 from pvelab.guest.kube_objects import Document
 from pvelab.guest.timestamps import timestamp
 
@@ -28,6 +28,7 @@ NOT_READY = "node.kubernetes.io/not-ready"
 UNREACHABLE = "node.kubernetes.io/unreachable"
 UNSCHEDULABLE = "node.kubernetes.io/unschedulable"
 _FIRST_MINOR_WITHOUT_MASTER = (1, 34)
+_FIRST_WITH_VOTE = (1, 27, 8)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +146,12 @@ def set_condition(node: Document, kind: str, texts: tuple[str, str, str], now: f
     if found.get("status") != status:
         found["lastTransitionTime"] = timestamp(now)
     found |= {"status": status, "reason": reason, "message": message}
+
+
+def set_vote(node: Document, texts: tuple[str, str, str], now: float) -> None:
+    """Say whether a server votes in etcd, if its release does that. Source: k3s, pull request 8724."""
+    if release_of(node["status"]["nodeInfo"]["kubeletVersion"]) >= _FIRST_WITH_VOTE:
+        set_condition(node, "EtcdIsVoter", texts, now)
 
 
 def _keep_taint(node: Document, key: str, now: float, *, is_wanted: bool) -> None:
