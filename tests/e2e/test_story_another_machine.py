@@ -45,10 +45,11 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
             for number, vmid in enumerate(VMIDS.values(), start=1):
                 in_shell(line.replace("192.168.4.11", lab.network.node(number)).replace(" 100 ", f" {vmid} "))
         elif program == "homelab":
-            said[words[0]] = at_terminal(*words, typed={"init": "\ny\n\n", "trust": "y\n" * 3}.get(words[0], "")).text
+            said[words[0]] = at_terminal(*words, typed="\n\n" if words[0] == "init" else "").text
         else:
             in_shell(line)
 
+    assert "shows a host key" not in "".join(said.values()), "those of the VMs are in their notes"
     assert "qm guest exec 100 --pass-stdin 1" in said["init"]
     assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
     assert "~/.kube/config leads there too" in said["kubeconfig"]

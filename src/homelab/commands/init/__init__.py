@@ -152,7 +152,7 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
         inventory = Inventory(prompts, general, shells, first)
         nodes = inventory.nodes()
         ip_configs = inventory.ip_configs(nodes)
-        found = "" if environment.get(SERVERS) else inventory.servers_of_homelab()
+        found = "" if environment.get(SERVERS) else inventory.servers_of_homelab(identities.store)
         servers = inventory.servers(nodes, environment.get(SERVERS, ""), found)
         blocks = [
             connection_block(environment),

@@ -18,9 +18,11 @@ from homelab.errors import HomelabError, NodeFailed
 from homelab.model import TAG_SERVER, Member, VmRow
 from homelab.preflight.addresses import Guest, all_guests, holder_of, neighbours
 from homelab.program import command
-from homelab.remote.host_keys import KeyRefused
+from homelab.remote.host_keys import HostKey, KeyRefused, host_name
 from homelab.remote.ssh import Shells
 from homelab.settings import Config, is_address
+from homelab.state import notes
+from homelab.state.known import TrustStore
 from homelab.ubuntu.address import known_address
 from homelab.vm_spec import static_address
 from homelab.workers import Workers
@@ -193,21 +195,29 @@ class Inventory:
             failed = servers
             self.prompts.say("  To use that address anyway, enter it again.")
 
-    def servers_of_homelab(self) -> str:
-        """The k3s servers that homelab made, for K3S_EXISTING_NODE_IP: running VMs whose address is known."""
+    def servers_of_homelab(self, trusted: TrustStore) -> str:
+        """The k3s servers that homelab made, for K3S_EXISTING_NODE_IP: running VMs whose address is known.
+
+        The host keys in their notes are `trusted` from now on, as after a run that has made them.
+        """
         rows = [row for row in self.first.pve.cluster_vms() if row.is_running and not row.is_container]
         with Workers() as pool:
-            found = pool.map(self._address_of_server, sorted(rows, key=lambda row: row.name))
-            return ",".join(filter(None, found))
+            found = dict(pool.map(self._address_and_key, sorted(rows, key=lambda row: row.name)))
+        for address, key in found.items():
+            if address and key:
+                with suppress(HomelabError, ValueError):
+                    trusted.keep_host_key(host_name(address, self.general.ssh.guest_port), str(HostKey.parse(key)))
+        return ",".join(filter(None, found))
 
-    def _address_of_server(self, row: VmRow) -> str:
-        """Empty if the VM is no k3s server that homelab made, or if its address is not known."""
+    def _address_and_key(self, row: VmRow) -> tuple[str, str]:
+        """Of a k3s server that homelab made; each is empty for another VM, or if it is not known."""
         pve = self.first.pve
         with suppress(HomelabError):
             config = pve.vm_config(row.node, row.vmid)
             if TAG_SERVER in config.tags:
-                return known_address(pve, row.node, row.vmid, config)
-        return ""
+                key = notes.host_key_in(config.notes, notes.system_id(config))
+                return known_address(pve, row.node, row.vmid, config), key
+        return "", ""
 
     def _is_usable(self, server: str, *, is_own: bool) -> bool:
         """Try an SSH login to this k3s server, which asks about an unknown host key; prints the error if it fails.
