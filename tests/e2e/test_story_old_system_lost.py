@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from e2e.conftest import Homelab
-from e2e.interruptions import killed_at_command, left_over
+from e2e.interruptions import killed, killed_at_command, left_over
 from e2e.test_story_belongings import APP, HOME, add_pod
 from e2e.test_story_one_disk import AGENT, PHOTO, SERVER, member, with_photo
 from e2e.world import ALL_MEMBERS, k3s, ready_members, system_disk, vm_on
@@ -159,3 +159,20 @@ def test_undo_does_not_bring_back_old_data_once_the_copy_counts(
 
     assert (refused.exit_code, "cannot have its old system back" in refused.text) == (3, True), refused.text
     assert (run.exit_code, member(lab, AGENT), ready_members(lab)) == (0, broken[0], ALL_MEMBERS), run.text
+
+
+@pytest.mark.parametrize("is_repaired", [False, True], ids=["still-hangs", "repaired-by-its-owner"])
+def test_run_that_was_killed_before_the_old_system_was_switched_off_is_finished_unless_that_works_again(
+    lab: Lab, homelab: Homelab, broken: tuple[object, str], is_repaired: bool
+) -> None:
+    with killed("POST", "/nodes/pve3/qemu/102/status/shutdown"):
+        homelab()
+    if is_repaired:
+        lab.clear_faults()
+        lab.shell("pve3", "qm stop 102; qm start 102")
+        lab.wait_until(lambda: AGENT in ready_members(lab))
+
+    run = homelab()
+
+    assert (run.exit_code, member(lab, AGENT), ready_members(lab)) == (0, broken[0], ALL_MEMBERS), run.text
+    assert (disks(lab)["scsi0"] == broken[1]) == is_repaired

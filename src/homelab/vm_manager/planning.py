@@ -375,7 +375,7 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         return _plan_move(node)
     if number in request.patched and node.vm and not begun:
         return _plan_patch(node)
-    if (number not in request.replaced and _is_still_due(node)) or (begun and _is_copying(node, begun)):
+    if (number not in request.replaced and _is_still_due(node)) or (begun and _is_copying(node, begun, k3s)):
         return NodePlan(node, Action.REPLACE, "an earlier run had begun to rebuild it")
     if begun:
         what = "rebuild it" if begun.is_new else "bring its earlier system back"
@@ -408,10 +408,14 @@ def _is_still_due(node: NodeFacts) -> bool:
     return has_old_system and not node.guards and not keep_tag_reason(node)
 
 
-def _is_copying(node: NodeFacts, begun: Rebuild) -> bool:
-    """Was a run broken off while the VM's new system copied from the old disk? The VM may have to restart then."""
+def _is_copying(node: NodeFacts, begun: Rebuild, k3s: K3sFacts) -> bool:
+    """Was a run broken off before the VM's new system had copied from the old disk? The VM may have to restart then.
+
+    An old system that is a Ready member again, since somebody has repaired it, stays.
+    """
     config = node.found.config
-    return begun.copies_data and config.volume(begun.drive) != begun.volume and not is_in_use(config)
+    is_repaired = config.volume(begun.drive) == begun.volume and k3s.has_ready(node.found)
+    return begun.copies_data and not is_repaired and not is_in_use(config)
 
 
 def _plan_undo(node: NodeFacts) -> NodePlan:
