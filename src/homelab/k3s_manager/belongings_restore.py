@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab import json_text
@@ -14,6 +13,7 @@ from homelab.k3s_manager import owner_mounts
 from homelab.k3s_manager.belongings_copy import COPY, SAVE_TIMEOUT_S, too_large
 from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, folders_in, host_paths_in, with_host_paths
 from homelab.k3s_manager.mount_table import mounted_devices, write_fstab
+from homelab.k3s_manager.paths import is_below
 from homelab.model import NodePlan, Outcome, Status
 from homelab.program import command
 from homelab.remote.files import Sudo, get_text, put_short_files
@@ -150,9 +150,7 @@ def missing_mounts(shell: Shell, folders: Collection[str]) -> dict[str, str]:
     """The mounts that have not come along and hold one of these folders or a part of it, each with the reason."""
 
     def is_needed(place: str) -> bool:
-        return any(
-            PurePosixPath(place).is_relative_to(one) or PurePosixPath(one).is_relative_to(place) for one in folders
-        )
+        return is_below(place, folders) or any(is_below(one, [place]) for one in folders)
 
     on_data_disk = set(FOLDERS) - {LONGHORN}
     left = restored_in(shell).not_mounted

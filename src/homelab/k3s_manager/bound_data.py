@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import Servers
 from homelab.k3s_manager.membership import membership_of
 from homelab.k3s_manager.objects import Document, EtcdMember, understanding
+from homelab.k3s_manager.paths import is_below
 from homelab.k3s_manager.server import K3sServer
 from homelab.model import TAG_SERVER, DeletionRisks, K3sFacts, K3sNode, VmFacts
 from homelab.ubuntu.belongings import SYSTEM_FOLDERS
@@ -51,7 +51,7 @@ def bound_to(
         own_pods = [pod for pod in pods if _is_active(pod) and _belongs_here(pod, (name, labels), others)]
         claimed = {claim for pod in own_pods for claim in _claims(pod)}
         bound = (one for one in volumes if _is_bound(one, (name, labels), others, claimed))
-        found = [_volume(one) for one in bound if not _is_below(path_of(one), kept)]
+        found = [_volume(one) for one in bound if not is_below(path_of(one), kept)]
         return (*found, *(text for pod in own_pods for text in _host_paths(pod, kept)))
 
 
@@ -72,8 +72,8 @@ def movable_folders(
         paths += [path for pod in pinned for path in _paths_of(pod)]
         roaming = [path for pod in own_pods if pod not in pinned for path in _paths_of(pod)]
     folders = {path.rstrip("/") for path in paths if is_owners(path.rstrip("/"))}
-    folders = {one for one in folders if not any(_is_below(path, [one]) for path in roaming)}
-    return tuple(sorted(one for one in folders if not _is_below(one, list(folders - {one}))))
+    folders = {one for one in folders if not any(is_below(path, [one]) for path in roaming)}
+    return tuple(sorted(one for one in folders if not is_below(one, list(folders - {one}))))
 
 
 class PlacedPod(NamedTuple):
@@ -106,12 +106,12 @@ def _folders_of(pod: Document) -> tuple[str, ...]:
 
 def _may_hold_data(path: str) -> bool:
     """Is it a path outside of the folders of the system and of Kubernetes?"""
-    return path != "/" and not _is_below(path, (*SYSTEM_PATHS, *KUBERNETES_PATHS))
+    return path != "/" and not is_below(path, (*SYSTEM_PATHS, *KUBERNETES_PATHS))
 
 
 def is_owners(path: str) -> bool:
     """Is it a place that neither Ubuntu nor Kubernetes uses, such as /opt/homeassistant or a folder in a home?"""
-    if not PLAIN_PATH.fullmatch(path) or _is_below(path, KUBERNETES_PATHS):
+    if not PLAIN_PATH.fullmatch(path) or is_below(path, KUBERNETES_PATHS):
         return False
     top, *below = path[1:].split("/")
     return len(below) > 1 if top == "home" else top not in SYSTEM_FOLDERS and path != "/root"
@@ -187,7 +187,7 @@ def _is_active(pod: Document) -> bool:
 
     A shutdown of its machine ends a pod too: as Terminated, or as if it had done its work, which only a Job's pod has.
     """
-    if any(_is_below(path, STORES) for path in _paths_of(pod)):
+    if any(is_below(path, STORES) for path in _paths_of(pod)):
         return True
     owners = {owner["kind"] for owner in pod["metadata"].get("ownerReferences", [])}
     status = pod.get("status", {})
@@ -224,16 +224,12 @@ def _claims(pod: Document) -> Iterator[tuple[str, str]]:
 def _host_paths(pod: Document, kept: Sequence[str]) -> Iterator[str]:
     """The pod's hostPath volumes, except those in `kept` folders and in those of the system and of Kubernetes."""
     for path in _paths_of(pod):
-        if _may_hold_data(path) and not _is_below(path, kept):
+        if _may_hold_data(path) and not is_below(path, kept):
             yield f"host path {path} (pod {pod['metadata']['namespace']}/{pod['metadata']['name']})"
 
 
 def _paths_of(pod: Document) -> Iterator[str]:
     return (volume["hostPath"].get("path", "/") for volume in pod["spec"].get("volumes", []) if "hostPath" in volume)
-
-
-def _is_below(path: str, folders: Sequence[str]) -> bool:
-    return any(PurePosixPath(path).is_relative_to(one) for one in folders)
 
 
 # --- reading from the cluster -----------------------------------------------------------------------------------------
@@ -271,7 +267,7 @@ def _data(
         volumes, waiting = server.objects("pv"), pods_on(server, "")
         pods = {name: [*pods_on(server, name), *waiting] for name in names}
         folders = {one for name in names if kept for one in movable_folders(name, labels, volumes, pods[name])}
-        movable = tuple(sorted(one for one in folders if not _is_below(one, kept)))
+        movable = tuple(sorted(one for one in folders if not is_below(one, kept)))
         safe = (*kept, *(movable if may_move else ()))
         found = (text for name in names for text in bound_to(name, labels, volumes, pods[name], safe))
         return DeletionRisks(data=tuple(dict.fromkeys(found)), movable=movable)

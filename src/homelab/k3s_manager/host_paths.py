@@ -6,7 +6,6 @@ They are not copied now and then like /home: a pod must never get an older state
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from pathlib import PurePosixPath
 
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import belongings_copy, owner_mounts
@@ -14,6 +13,7 @@ from homelab.k3s_manager.fstab import DATA, FSTAB, host_paths_in
 from homelab.k3s_manager.mount_table import mounted_devices
 from homelab.k3s_manager.mounting import STEP_TIMEOUT_S, are_mounted
 from homelab.k3s_manager.moving import Mover, used_bytes
+from homelab.k3s_manager.paths import with_parents
 from homelab.model import GIB
 from homelab.remote.files import Sudo, get_text
 from homelab.remote.ssh import Shell
@@ -30,9 +30,9 @@ def bring_to_data_disk(shell: Shell, mover: Mover, folders: Sequence[str], noted
     mover.wait_for_switch()
     fstab, devices = get_text(shell, FSTAB) or "", mounted_devices(shell)
     coming = {line.place for line in owner_mounts.owners_lines(fstab)} - set(owner_mounts.known_to_stay(fstab))
-    wanted = [one for one in folders if not _with_parents(one) & coming & devices.keys()]
+    wanted = [one for one in folders if not with_parents(one) & coming & devices.keys()]
     moved = [one for one in host_paths_in(fstab) if are_mounted(shell, one)]
-    if to_move := [one for one in wanted if not _with_parents(one) & set(moved)]:
+    if to_move := [one for one in wanted if not with_parents(one) & set(moved)]:
         if why := "; ".join(_obstacles(shell, to_move, devices.keys() - {"/"}, noted)):
             raise NodeFailed("they cannot move to its data disk", why, "put that right in the VM; then run again")
         mover.move_host_paths(to_move)
@@ -48,12 +48,12 @@ def bring_to_data_disk(shell: Shell, mover: Mover, folders: Sequence[str], noted
 
 def _obstacles(shell: Shell, folders: Sequence[str], places: Collection[str], noted: Collection[str]) -> Iterator[str]:
     root = Sudo(shell)
-    paths = sorted({path for folder in folders for path in _with_parents(folder)})
+    paths = sorted({path for folder in folders for path in with_parents(folder)})
     for line in root.run(["stat", "-c", "%n is a %F", *paths]).stdout.splitlines():  # one that is missing is made
         if not line.endswith(" is a directory"):
             yield line
     for place in places:
-        if place in paths or _with_parents(place) & set(folders):
+        if place in paths or with_parents(place) & set(folders):
             yield f"{place} has a mount of its own"
     for folder in folders:
         if folder in noted:
@@ -64,7 +64,3 @@ def _obstacles(shell: Shell, folders: Sequence[str], places: Collection[str], no
         yield "the room on that disk is unknown"
     elif (int(used) + needed) * 100 > int(size) * FULLEST_PERCENT:
         yield f"with their {needed / GIB:.1f} GiB that disk would be more than {FULLEST_PERCENT} % full"
-
-
-def _with_parents(path: str) -> set[str]:
-    return {path, *map(str, PurePosixPath(path).parents)}

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterator, Sequence
-from pathlib import PurePosixPath
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -21,6 +20,7 @@ from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, lines_in, with_host_paths
 from homelab.k3s_manager.mounting import NAMED_FILE, STEP_TIMEOUT_S, SYSTEM_FILES, copying
 from homelab.k3s_manager.moving import Mover, used_bytes
+from homelab.k3s_manager.paths import with_parents
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
 from homelab.ubuntu.login import HOST_KEY
@@ -112,7 +112,7 @@ def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
     large = belongings_copy.too_large(root, OLD)
     wanted = _owners_folders(root, large) if host_paths is None else host_paths
     mounts = {line.place for line in owner_mounts.owners_lines(fstab)}
-    kinds = _kinds(root, [*FOLDERS, *(one for one in wanted if not _with_parents(one) & mounts)])
+    kinds = _kinds(root, [*FOLDERS, *(one for one in wanted if not with_parents(one) & mounts)])
     if others := [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]:
         raise _unreadable("; ".join(others))
     folders, of_pods = (tuple(one for one in paths if one in kinds) for paths in (FOLDERS, sorted(wanted)))
@@ -132,7 +132,7 @@ def _owners_folders(root: Sudo, large: Collection[str]) -> list[str]:
 
 def _kinds(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
     """What stat calls those of these paths, and of the folders above them, that are there. A link would lead out."""
-    asked = sorted({f"{OLD}{one}" for path in paths for one in _with_parents(path) - {"/"}})
+    asked = sorted({f"{OLD}{one}" for path in paths for one in with_parents(path) - {"/"}})
     rows = _read(root, ["stat", "-c", "%n %F", *asked]).splitlines() if asked else []
     return dict(row.removeprefix(OLD).partition(" ")[::2] for row in rows)
 
@@ -144,10 +144,6 @@ def _read(root: Sudo, words: Sequence[str]) -> str:
     if result.exit_code and (complaints or not result.stderr):
         raise _unreadable(complaints[0] if complaints else f"{words[0]}: exit code {result.exit_code}")
     return result.stdout
-
-
-def _with_parents(path: str) -> set[str]:
-    return {path, *map(str, PurePosixPath(path).parents)}
 
 
 def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:

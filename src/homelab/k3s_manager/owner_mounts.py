@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab.data_disk import FOLDERS
 from homelab.k3s_manager.fstab import BEFORE_K3S, DATA, LONGHORN, Line, lines_in, unescaped, with_folders, with_lines
+from homelab.k3s_manager.paths import is_below
 from homelab.remote.files import Sudo
 from homelab.ubuntu.belongings import MOUNTS_OF_IMAGE
 from homelab.ubuntu.login import InstallPackage
@@ -63,7 +63,7 @@ def known_to_stay(fstab: str) -> list[str]:
     return [
         line.place
         for line in lines
-        if line.kind == "swap" or not all(_is_below(path, coming) for path in _needed_paths(line))
+        if line.kind == "swap" or not all(is_below(path, coming) for path in _needed_paths(line))
     ]
 
 
@@ -87,9 +87,9 @@ def _obstacle(root: Sudo, line: Line, coming: Collection[str]) -> str:
     if NUMBERED_DISK.fullmatch(line.source):
         return f"{line.source} may be another disk now"
     for path in filter(None, (*_needed_paths(line), _helper(line))):
-        if not _is_below(path, coming) and not _exists(root, path):
+        if not is_below(path, coming) and not _exists(root, path):
             return f"{path} is missing"
-    if not _is_below(line.place, coming) and _has_files(root, line.place):
+    if not is_below(line.place, coming) and _has_files(root, line.place):
         return "it would hide files of this system"
     return ""
 
@@ -112,10 +112,6 @@ def _helper(line: Line) -> str:
     if line.kind == "swap" or IN_KERNEL.fullmatch(line.kind):
         return ""
     return f"/usr/bin/{line.kind.removeprefix('fuse.')}" if "." in line.kind else f"/sbin/mount.{line.kind}"
-
-
-def _is_below(path: str, folders: Collection[str]) -> bool:
-    return any(PurePosixPath(path).is_relative_to(folder) for folder in folders)
 
 
 def _exists(root: Sudo, path: str) -> bool:
