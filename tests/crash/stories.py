@@ -70,7 +70,7 @@ NO_BUS = "org.freedesktop.DBus.Error.FileNotFound: Failed to connect to socket /
 NO_KVM = {"text": "start failed: QEMU exited with code 1", "log": "kvm: CPU model 'host' requires KVM or HVF"}
 """Two reasons why a host starts no VM, in the words of its tasks."""
 DAMAGED = _fault("on", do="error", command="du -sxB1", status=1, text="du: Input/output error")
-"""The k3s data of a VM with one disk cannot come along: with its new system it leaves the cluster, and joins anew."""
+"""The k3s data of a VM with one disk cannot come along: if that is allowed, it leaves the cluster and joins anew."""
 NO_BOOT = (*_fault("pod-on", node="k3s-vm-pve3", kind="local-path"), *_fault("broken-system", vm="k3s-vm-pve3"))
 """The VM has a volume, and its system no longer boots: the new one reads the old disk."""
 _RESTORE = Story(
@@ -89,8 +89,8 @@ _ALL = (
     Story("stuck-one-disk", "stopped", ONE_DISK),
     Story("stuck-server-one-disk", "stopped-server", ONE_DISK),
     Story("old-disk", "healthy", ONE_DISK, typed="qm stop 102", faults=NO_BOOT, lasts=True),
-    Story("new-agent", "stopped", ONE_DISK, faults=DAMAGED, lasts=True),
-    Story("new-server", "stopped-server", ONE_DISK, faults=DAMAGED, lasts=True),
+    Story("new-agent", "stopped", ONE_DISK, faults=DAMAGED, command="--allow-data-loss pve3", lasts=True),
+    Story("new-server", "stopped-server", ONE_DISK, faults=DAMAGED, command="--allow-data-loss pve1", lasts=True),
     Story("fresh", "fresh"),
     Story("paused", "paused"),
     Story("power-cut", "power-cut"),

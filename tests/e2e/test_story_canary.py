@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from e2e.conftest import Homelab, Run, over_api_and_ssh
-from e2e.world import address_of, cannot_move_data, ready_members
+from e2e.world import address_of, cannot_move_data, giving_up, ready_members
 from pvelab.lab import Action, Lab
 
 ONLY_PVE3 = {"NODE_ENABLED_1": "0", "NODE_ENABLED_2": "0"}
@@ -202,7 +202,7 @@ def test_no_secret_is_left_by_a_member_that_joins_again_or_is_replaced(
     secrets = [*passwords(lab), *of_kubeconfig(lab.env["KUBECONFIG"])]
     before = places(lab, secrets)
 
-    run = homelab("-v", CLOUD_PASSWORD=PASSWORD)
+    run = homelab(*giving_up("pve3"), "-v", CLOUD_PASSWORD=PASSWORD)
 
     assert run.exit_code == 0, run.text
     assert f"{NAME} {told}" in run.out

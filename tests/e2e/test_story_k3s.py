@@ -11,6 +11,7 @@ from e2e.world import (
     ONLY_PVE3,
     address_of,
     cannot_move_data,
+    giving_up,
     k3s,
     ready_members,
     servers,
@@ -385,7 +386,7 @@ def test_vm_is_not_replaced_by_one_whose_k3s_would_be_too_old_for_the_cluster(la
     cannot_move_data(lab)
     before = uuids(lab)
 
-    run = homelab(K3S_VERSION="v1.27.16+k3s1")
+    run = homelab(*giving_up("pve3"), K3S_VERSION="v1.27.16+k3s1")
 
     assert "K3S_VERSION=v1.27.16+k3s1 is too old for the cluster: the servers run v1.33.5+k3s1" in run.err
     assert uuids(lab) == before

@@ -15,6 +15,7 @@ from e2e.world import (
     ONLY_PVE3,
     address_of,
     cannot_move_data,
+    giving_up,
     k3s,
     nodes_with_running_vm,
     ready_members,
@@ -82,7 +83,7 @@ def test_member_is_started_not_replaced_while_the_new_machine_could_not_join(
     other_cluster(lab)
     before = uuids(lab)
 
-    run = homelab("--via", via)
+    run = homelab(*giving_up("pve3"), "--via", via)
 
     assert run.exit_code == 0, run.text
     assert uuids(lab) == before
@@ -106,7 +107,7 @@ def test_member_is_started_not_replaced_while_k3s_of_its_version_is_not_at_hand(
     base = lab.env["ISO_URL"].partition("/images/")[0]
     lab.publish("/no-release/v1.32.9+k3s1/sha256sum-amd64.txt", b"0" * 64 + b"  k3s-arm64\n")
 
-    run = homelab("--via", via, K3S_ARTIFACT_URL=f"{base}/{folder}", K3S_VERSION="v1.32.9+k3s1")
+    run = homelab(*giving_up("pve3"), "--via", via, K3S_ARTIFACT_URL=f"{base}/{folder}", K3S_VERSION="v1.32.9+k3s1")
 
     assert run.exit_code == 0, run.text
     assert said in run.err
@@ -217,7 +218,7 @@ def test_member_is_not_replaced_while_the_program_of_k3s_cannot_be_downloaded(la
     base = lab.env["ISO_URL"].partition("/images/")[0]
     lab.publish("/half/v1.33.5+k3s1/sha256sum-amd64.txt", b"0" * 64 + b"  k3s\n")
 
-    run = homelab(K3S_ARTIFACT_URL=f"{base}/half")
+    run = homelab(*giving_up("pve3"), K3S_ARTIFACT_URL=f"{base}/half")
 
     assert (run.exit_code, uuids(lab)) == (0, before), run.text
     assert ready_members(lab) == ALL_MEMBERS

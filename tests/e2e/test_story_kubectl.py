@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from e2e.conftest import Homelab, Run
-from e2e.world import cannot_move_data, vm_on
+from e2e.world import cannot_move_data, giving_up, vm_on
 from pvelab.lab import Lab
 
 pytestmark = pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
@@ -86,7 +86,7 @@ def test_members_that_the_report_names_are_those_that_kubectl_shows(
     cannot_move_data(lab)
     before = {} if seed == "fresh" else nodes(lab)
 
-    run = homelab("--json")
+    run = homelab(*giving_up("pve1" if seed == "stopped-server" else "pve3"), "--json")
 
     assert run.exit_code == 0, run.text
     assert len(JOINED.findall(told(run))) == joined

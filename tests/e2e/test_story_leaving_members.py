@@ -13,6 +13,7 @@ from e2e.world import (
     before,
     cannot_move_data,
     create,
+    giving_up,
     k3s,
     nodes_with_running_vm,
     power_off,
@@ -267,7 +268,7 @@ def test_server_is_started_not_deleted_when_etcd_cannot_be_saved(lab: Lab, homel
     text = "level=fatal msg=no space left on device"
     lab.fault("on", do="error", command="k3s etcd-snapshot", node="k3s-server", status=1, text=text)
 
-    run = homelab("--via", via)
+    run = homelab(*giving_up("pve1"), "--via", via)
 
     assert run.exit_code == 0, run.text
     assert uuids(lab) == there
@@ -304,7 +305,7 @@ def test_ghost_in_etcd_keeps_a_server_from_being_taken_out(lab: Lab, homelab: Ho
     lab.fault("ghost-member", node="gone", ending="deadbeef", up=1)
     there = uuids(lab)
 
-    run = homelab()
+    run = homelab(*giving_up("pve1"))
 
     assert uuids(lab) == there
     assert "etcd has a member without a Node (gone-deadbeef)" in run.text
@@ -323,7 +324,7 @@ def test_server_with_a_new_system_joins_when_its_old_member_has_left_etcd(lab: L
 
     before(lab, looks_after_the_removal, lambda: lab.fault("ghost-member", node=name))
 
-    run = homelab()
+    run = homelab(*giving_up("pve1"))
 
     assert run.exit_code == 3, run.text
     assert f"{name}: its etcd member is still there" in run.err
@@ -370,7 +371,7 @@ def test_vm_whose_node_cannot_be_removed_is_started_again(lab: Lab, homelab: Hom
     there = uuids(lab)
     lab.fault("on", do=trouble, times=1, node="k3s-server", command="k3s kubectl delete")
 
-    run = homelab()
+    run = homelab(*giving_up("pve3"))
 
     assert uuids(lab) == there
     assert vm_on(lab, "pve3")[1]["status"] == "running", run.text

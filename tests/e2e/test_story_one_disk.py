@@ -8,7 +8,7 @@ import pytest
 
 from e2e.conftest import Homelab
 from e2e.interruptions import left_over
-from e2e.world import ALL_MEMBERS, k3s, power_off, ready_members, system_disk, until_not_ready, vm_on
+from e2e.world import ALL_MEMBERS, cannot_move_data, k3s, power_off, ready_members, system_disk, until_not_ready, vm_on
 from pvelab.lab import Lab
 
 AGENT, SERVER = "k3s-vm-pve3", "k3s-vm-pve1"
@@ -68,17 +68,44 @@ def test_running_vm_that_is_named_is_the_same_member_too(lab: Lab, homelab: Home
     assert (member(lab, SERVER), ready_members(lab)) == (before, ALL_MEMBERS)
 
 
-def test_system_that_no_longer_boots_and_has_no_volumes_is_replaced_by_a_new_member(lab: Lab, homelab: Homelab) -> None:
+@pytest.mark.parametrize("machine", ["pc", "q35"])
+def test_system_that_no_longer_boots_and_has_no_volumes_stays_the_member_unless_its_hardware_is_untried(
+    lab: Lab, homelab: Homelab, machine: str
+) -> None:
     lab.reset("stopped", disks=1)
     before = k3s(lab)["nodes"][AGENT]["uid"]
+    lab.shell("pve3", f"qm set 102 --machine {machine}")
     lab.fault("broken-system", vm=AGENT)
 
     run = homelab()
 
     assert run.exit_code == 0, run.text
-    assert "joins anew, since its k3s data cannot come along" in run.text
-    assert k3s(lab)["nodes"][AGENT]["uid"] != before
+    assert ("joins anew, since its k3s data cannot come along" in run.text) == (machine == "q35")
+    assert (k3s(lab)["nodes"][AGENT]["uid"] != before) == (machine == "q35")
     assert ready_members(lab) == ALL_MEMBERS
+
+
+@pytest.mark.parametrize(("seed", "name"), [("stopped", AGENT), ("stopped-server", SERVER)], ids=["agent", "server"])
+@pytest.mark.parametrize("boots", [True, False], ids=["boots", "does-not-boot"])
+def test_vm_whose_data_cannot_be_copied_keeps_its_system_until_somebody_asks_for_a_new_member(
+    lab: Lab, homelab: Homelab, seed: str, name: str, boots: bool
+) -> None:
+    lab.reset(seed, disks=1)
+    node = name.removeprefix("k3s-vm-")
+    before, old_system = k3s(lab)["nodes"][name]["uid"], system_disk(vm_on(lab, node)[1])
+    cannot_move_data(lab)
+    if not boots:
+        lab.fault("broken-system", vm=name)
+
+    run = homelab()
+
+    assert (run.exit_code, "Input/output error" in run.text) == (0 if boots else 3, True), run.text
+    assert (k3s(lab)["nodes"][name]["uid"], system_disk(vm_on(lab, node)[1])) == (before, old_system)
+    assert f"--force-replace {name}" in run.text
+    forced = homelab("--force-replace", name)
+    assert (forced.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), forced.text
+    assert k3s(lab)["nodes"][name]["uid"] != before
+    assert vm_on(lab, node)[1]["config"]["unused0"] == old_system
 
 
 def test_scheduled_run_leaves_a_long_copy_to_a_run_by_hand(lab: Lab, homelab: Homelab) -> None:

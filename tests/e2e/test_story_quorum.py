@@ -16,6 +16,7 @@ from e2e.world import (
     ONLY_PVE3,
     address_of,
     cannot_move_data,
+    giving_up,
     k3s,
     power_off,
     ready_members,
@@ -129,7 +130,7 @@ def test_first_server_that_is_made_anew_joins_the_survivors_and_founds_no_cluste
     before = uuids(lab)
     down(lab, "pve1")
 
-    run = homelab("--via", via, K3S_EXISTING_NODE_IP=addresses, SSH_KNOWN_HOSTS=None)
+    run = homelab(*giving_up("pve1"), "--via", via, K3S_EXISTING_NODE_IP=addresses, SSH_KNOWN_HOSTS=None)
 
     assert run.exit_code == 0, run.text
     assert replaced(lab, before) == [100]

@@ -18,6 +18,7 @@ from e2e.world import (
     before,
     cannot_move_data,
     change,
+    giving_up,
     k3s,
     never_joined,
     pool_members,
@@ -379,7 +380,7 @@ def test_notes_that_a_person_writes_while_the_vm_leaves_the_cluster_stay(lab: La
     cannot_move_data(lab)
     before(lab, ".*delete node.*", lambda: change_notes(lab))
 
-    run = homelab("--via", via)
+    run = homelab(*giving_up("pve3"), "--via", via)
 
     assert run.exit_code == 0, run.text
     config = lab.snapshot()["vms"][102]["config"]

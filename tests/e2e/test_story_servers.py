@@ -14,6 +14,7 @@ from e2e.world import (
     ONLY_PVE3,
     address_of,
     cannot_move_data,
+    giving_up,
     k3s,
     ready_members,
     server_of,
@@ -358,7 +359,9 @@ def test_vm_of_the_only_server_listed_is_started_and_not_replaced(
     cannot_move_data(lab)
     lab.shell("pve1", "qm stop 100")
 
-    run = homelab(SSH_KNOWN_HOSTS=None, K3S_EXISTING_NODE_IP=first if listed == "address" else "master")
+    run = homelab(
+        *giving_up("pve1"), SSH_KNOWN_HOSTS=None, K3S_EXISTING_NODE_IP=first if listed == "address" else "master"
+    )
 
     assert run.exit_code == 0, run.text
     assert uuids(lab) == before

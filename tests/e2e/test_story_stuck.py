@@ -13,6 +13,7 @@ from e2e.world import (
     ALL_MEMBERS,
     cannot_move_data,
     change,
+    giving_up,
     k3s,
     nodes_with_running_vm,
     power_off,
@@ -74,7 +75,7 @@ def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_et
     cannot_move_data(lab)
     before = uuids(lab)
 
-    run = homelab("--via", via)
+    run = homelab(*giving_up("pve1"), "--via", via)
 
     assert run.exit_code == 0, run.text
     assert "VM k3s-vm-pve1 (vmid=100) recreated (VM is stopped); to take that back: " in run.out

@@ -16,6 +16,7 @@ from e2e.world import (
     before,
     cannot_move_data,
     change,
+    giving_up,
     never_joined,
     ready_members,
     system_disk,
@@ -109,7 +110,7 @@ def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(
     cannot_move_data(lab)
     lab.shell("pve3", "qm snapshot 102 before")
     old, _, _ = seen(lab)
-    homelab()
+    homelab(*giving_up("pve3"))
     new, _, _ = seen(lab)
     lab.shell("pve3", "qm stop 102 && qm rollback 102 before")
     assert seen(lab)[:2] == (old, {new})

@@ -166,8 +166,13 @@ def change(lab: Lab, vmid: int, **values: str) -> None:
     lab.shell(lab.snapshot()["vms"][vmid]["node"], f"qm set {vmid} {' '.join(words)}")
 
 
+def giving_up(node: str) -> tuple[str, str]:
+    """The option with which a VM that `cannot_move_data` joins anew on a new system."""
+    return "--allow-data-loss", node
+
+
 def cannot_move_data(lab: Lab) -> None:
-    """No VM can read all of its k3s data, as on a damaged disk: one with one disk joins anew on a new system."""
+    """No VM can read all of its k3s data, as on a damaged disk."""
     lab.fault("on", do="error", command="du -sxB1", status=1, text="du: cannot read directory: Input/output error")
 
 

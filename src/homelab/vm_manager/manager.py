@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -22,12 +22,14 @@ from homelab.errors import (
     TimedOut,
     Undecided,
 )
-from homelab.guards import combined
+from homelab.guards import combined, respected_by_allow_data_loss
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
+    PASSTHROUGH_KEY,
     Action,
+    Guard,
     ImageOnNode,
     K3sFacts,
     NodeFacts,
@@ -180,8 +182,8 @@ class VmManager:
     def _replace_with_member(self, node: NodePlan) -> Result:
         """Give a member with one disk a data disk, then a new system.
 
-        If its data cannot be moved, it joins anew on the new system. Where a guard forbids that and the old system lets
-        nobody in, the new one copies the data from the old disk.
+        If the old system lets nobody in, the new one copies the data from the old disk. A VM whose data cannot come
+        along keeps its system, unless it `_may_join_anew` or Proxmox cannot start it with that.
         """
         vm, cluster = node.facts.found, self.k3s.observe()
         try:
@@ -189,22 +191,33 @@ class VmManager:
             check_unchanged(self.pve, vm, "rebuilt")
             one_disk.note_due(self.context, vm)
             obstacle = self._started(node)
+            may_join_anew = obstacle is not None or self._may_join_anew(node)
             node = self._as_it_is(node)
             if obstacle is None and not cluster.has_ready(vm):
                 cluster = one_disk.wait_until_back(self.context, self.k3s, node)
             shut_out = None if obstacle else self._shut_out(self._as_it_is(node), cluster)
             obstacle = obstacle or shut_out or self._moved(node, cluster)
             node = self._as_it_is(node)
-            if shut_out and self.health.reasons_against_rebuilding(node.facts.found, node.config, cluster):
+            if shut_out and (not may_join_anew or self._reasons_against_new_member(node, cluster)):
                 node = self._with_copy(node, shut_out)
             elif obstacle:
-                self._allow_new_member(node, obstacle)
+                self._allow_new_member(node, obstacle, is_wanted=may_join_anew)
         except Interrupted:
             raise
         except HomelabError as error:
             return self._not_replaced(node, error)
         result = self._change_system(node, self._new_system)
         return result._replace(cluster=cluster) if node.name in self.rebuilder.begun else result
+
+    def _may_join_anew(self, node: NodePlan) -> bool:
+        """Has its owner given its data up? Or has it hardware with which no old disk was ever plugged in and out?"""
+        values = node.facts.found.config.values
+        is_unusual = values.get("bios") == "ovmf" or "q35" in values.get("machine", "")
+        is_unusual = is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, values))
+        return is_unusual or node.config.number in self.config.request.data_loss
+
+    def _reasons_against_new_member(self, node: NodePlan, cluster: K3sFacts) -> tuple[Guard, ...]:
+        return self.health.reasons_against_rebuilding(node.facts.found, node.config, cluster)
 
     def _started(self, node: NodePlan) -> HomelabError | None:
         """Have the VM run; returns why it does not."""
@@ -246,13 +259,14 @@ class VmManager:
             return error
         return None
 
-    def _allow_new_member(self, node: NodePlan, obstacle: HomelabError) -> None:
+    def _allow_new_member(self, node: NodePlan, obstacle: HomelabError, *, is_wanted: bool) -> None:
         """Say that the VM's k3s data stays behind; raises NodeFailed if it may not."""
         vm, cluster, why = node.facts.found, self.k3s.observe(), f"its k3s data cannot come along: {obstacle}"
-        if guards := self.health.reasons_against_rebuilding(vm, node.config, cluster):
-            without, cure = combined(guards)
-            cures = "; or ".join(filter(None, (obstacle.cure, cure)))
-            raise NodeFailed(f"{node.facts.vm_title} is not replaced", f"{why}; and {without}", cures) from obstacle
+        guards = self._reasons_against_new_member(node, cluster)
+        if guards or not is_wanted:
+            without, cure = combined(guards) if guards else ("", _as_new_member(node, ()))
+            why, cures = "; and ".join(filter(None, (why, without))), "; or ".join(filter(None, (obstacle.cure, cure)))
+            raise NodeFailed(f"{node.facts.vm_title} is not replaced", why, cures) from obstacle
         left = ", ".join(self.k3s.deletion_risks(vm, cluster).data or ())  # with --allow-data-loss
         self.context.report.note(f"{vm.config.name} joins anew, since {why}{left and f'; its old disk keeps {left}'}")
 
@@ -357,10 +371,10 @@ class VmManager:
         is_told = isinstance(error, TakenBack | StillMember)
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
         problem = error.problem if is_told else Problem(f"{title} {result}", why, error.cure)
-        is_agent = node.facts.copies_data and not self.k3s.observe().knows_as_server(vm)  # etcd may need a server
-        if is_agent and not isinstance(error.__cause__, one_disk.TooLong):
-            consent = command("--replace", node.config.vm_name, "--allow-data-loss", node.config.vm_name)
-            problem = problem._replace(cure=f"{problem.cure or 'run again'}; or, to do without that data: {consent}")
+        if node.facts.copies_data and not isinstance(error.__cause__, one_disk.TooLong):
+            left = self.health.reasons_against_rebuilding(now, node.config, self.k3s.observe())
+            if not respected_by_allow_data_loss(left):  # else etcd may need this server
+                problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {_as_new_member(node, left)}")
         instead = node._replace(facts=node.facts._replace(vm=now)).dropped(problem)
         is_free = not (isinstance(error, InUse) or now.status.lock or now.status.is_ha_managed)
         may_start = instead.action is Action.START and is_free
@@ -521,6 +535,13 @@ class VmManager:
         cure = "; ".join(problem.cure for problem in node.problems)
         outcome = Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title} {what}", cure=cure)
         return Result((outcome,), self._seen(vm.node, vm.vmid))
+
+
+def _as_new_member(node: NodePlan, data_guards: Sequence[Guard]) -> str:
+    """How to have the VM join anew on a new system."""
+    name = node.config.vm_name
+    words = ("--replace", name, "--allow-data-loss", name) if data_guards else ("--force-replace", name)
+    return f"make a new member, and leave that data on the old disk: {command(*words)}"
 
 
 def _both(first: HomelabError, then: str, second: HomelabError) -> NodeFailed:
