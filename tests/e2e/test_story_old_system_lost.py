@@ -68,6 +68,7 @@ def test_vm_is_the_same_member_with_its_volumes_and_its_owners_files(
     assert lab.shell(name, "cat /mnt/notes") == "notes\n"
     may_be_used = name == AGENT or seed == "self-founded"  # by a pod; or the cluster could not be asked
     assert lab.shell(name, f"cat {APP}/db || true") == "state\n" * may_be_used
+    assert (f"as below /var or /etc, is only on {old}" in run.err) == (seed == "self-founded")
     assert k3s(lab)["lost_writes"] == []
     assert "cannot go back" in homelab("undo", name, "--yes").text
 
@@ -176,3 +177,16 @@ def test_run_that_was_killed_before_the_old_system_was_switched_off_is_finished_
 
     assert (run.exit_code, member(lab, AGENT), ready_members(lab)) == (0, broken[0], ALL_MEMBERS), run.text
     assert (disks(lab)["scsi0"] == broken[1]) == is_repaired
+
+
+def test_vm_of_the_older_script_that_nobody_can_log_in_to_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
+    """It has neither notes nor a guest agent, so that its address and its host key are unknown."""
+    lab.reset("healthy", disks=1)
+    with_photo(lab, AGENT)
+    before = member(lab, AGENT)
+    lab.shell("pve3", "qm stop 102; qm set 102 --delete tags,description,agent")
+
+    run = homelab()
+
+    assert (run.exit_code, "is read from its old disk" in run.err) == (0, True), run.text
+    assert (member(lab, AGENT), ready_members(lab)) == (before, ALL_MEMBERS)

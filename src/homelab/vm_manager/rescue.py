@@ -58,6 +58,12 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     _unplug(pve, vm, rebuild)
     vm = _note_use(context, vm, found)
     old_disk.complete(shell)
+    if host_paths is None:
+        copied = ", ".join((*found.folders, *found.host_paths))
+        context.report.warn(
+            f"{node.config.vm_name}: k3s could not tell which folders its pods use; {copied} and /home came along, "
+            f"and what they have elsewhere, as below /var or /etc, is only on {rebuild.volume}"
+        )
     return vm
 
 
