@@ -165,6 +165,8 @@ class Vm:
     created_at: float
     pending: dict[str, str] = field(default_factory=dict)
     unplug: dict[str, bool] = field(default_factory=dict)
+    half_unplugged: set[str] = field(default_factory=set)
+    """The SCSI disks that QEMU has removed, while the guest holds on to their controllers."""
     snapshots: dict[str, dict[str, str]] = field(default_factory=dict)
     qmp: str = "stopped"
     pid: int = 0

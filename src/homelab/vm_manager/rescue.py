@@ -19,7 +19,7 @@ from homelab.vm_manager.one_disk import check_unattended
 
 OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"
 UNPLUG_TRIES = 3
-"""Proxmox waits 5 s for the guest to let go; a busy one takes longer."""
+"""If the guest does not let go of the disk's controller within 15 s, Proxmox fails; the next try works without it."""
 
 
 def check_may_plug(vm: VmFacts) -> None:

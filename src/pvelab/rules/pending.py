@@ -35,6 +35,7 @@ def apply(world: World, vm: Vm, changed: Collection[str], log: Log, who: Who) ->
 
 def apply_stopped(world: World, vm: Vm, log: Log, who: Who = ROOT_SSH) -> dict[str, str]:
     """Make everything that waits hold: the VM is off. Returns what went wrong, by option."""
+    vm.half_unplugged.clear()
     if not vm.pending and not vm.unplug:
         return {}
     problems: dict[str, str] = {}
@@ -149,7 +150,11 @@ def _require_unpluggable(world: World, vm: Vm, option: str) -> None:
         raise refused(f"can't unplug bootdisk '{option}'")
     if option.startswith(("ide", "sata")):
         raise refused(f"can't unplug device '{option}'")
-    if (device := _pci_device(vm, option)) and not world.guests.obeys_acpi(vm):
+    if option in vm.half_unplugged:  # Proxmox finds no such disk any more, and leaves its controller
+        vm.half_unplugged.remove(option)
+    elif (device := _pci_device(vm, option)) and not world.guests.obeys_acpi(vm):
+        if option.startswith("scsi"):
+            vm.half_unplugged.add(option)
         raise refused(f"error on hot-unplugging device '{device}' - still busy in guest?")
 
 
