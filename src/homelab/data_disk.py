@@ -23,6 +23,11 @@ LARGEST_SYSTEM_BYTES = 16 * GIB
 OPTIONS = f"serial={SERIAL},discard=on,iothread=1"
 
 
+def options_in(config: VmConfig) -> str:
+    """For a disk that is added. With another controller, as of the older script, each start would warn of iothread."""
+    return OPTIONS if config.values.get("scsihw") == "virtio-scsi-single" else OPTIONS.removesuffix(",iothread=1")
+
+
 class Sizes(NamedTuple):
     """How VM_DISK_SIZE is shared between the disks of a VM."""
 

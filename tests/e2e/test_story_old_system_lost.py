@@ -184,9 +184,10 @@ def test_vm_of_the_older_script_that_nobody_can_log_in_to_is_the_same_member_too
     lab.reset("healthy", disks=1)
     with_photo(lab, AGENT)
     before = member(lab, AGENT)
-    lab.shell("pve3", "qm stop 102; qm set 102 --delete tags,description,agent")
+    lab.shell("pve3", "qm stop 102; qm set 102 --delete tags,description,agent --scsihw virtio-scsi-pci")
 
     run = homelab()
 
     assert (run.exit_code, "is read from its old disk" in run.err) == (0, True), run.text
     assert (member(lab, AGENT), ready_members(lab)) == (before, ALL_MEMBERS)
+    assert "iothread" not in vm_on(lab, "pve3")[1]["config"]["scsi20"], "Proxmox would warn of it at each start"

@@ -72,7 +72,7 @@ def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts
         config = pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest)
         note_new_disk(pve, context.journal, vm.node, vm.vmid, storage)
         slot = data_disk.free_slot(config)
-        config = pve.add_disk(vm.node, vm.vmid, slot, f"{storage}:{size_gib},{data_disk.OPTIONS}")
+        config = pve.add_disk(vm.node, vm.vmid, slot, f"{storage}:{size_gib},{data_disk.options_in(config)}")
     return vm._replace(config=config)
 
 
