@@ -124,6 +124,11 @@ def test_deadline_ends_a_hanging_command(shell: Shell) -> None:
     assert shell.run(["usable"]).stdout == "usable"
 
 
+def test_command_that_takes_too_long_is_named_without_what_starts_it(shell: Shell) -> None:
+    with pytest.raises(TimedOut, match=r": apt-get install \.\.\."):
+        shell.run(["sudo", "-n", "env", "LC_ALL=C", "apt-get", "install", "jq"], timeout_s=0)
+
+
 @pytest.mark.parametrize(("command", "timeout_s"), [("mute", 0.2), ("any", 0)], ids=["no-exit-code", "no-time"])
 def test_deadline_holds_whatever_is_waited_for(shell: Shell, command: str, timeout_s: float) -> None:
     with pytest.raises(TimedOut):

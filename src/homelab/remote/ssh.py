@@ -304,7 +304,8 @@ class _Run:
         except (paramiko.SSHException, EOFError, OSError) as error:
             if time.monotonic() < self._deadline:
                 raise self._dropped(str(error) or type(error).__name__) from error
-            what = f"{self._where}: {' '.join(line.split()[:2])} ..."
+            words = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
+            what = f"{self._where}: {' '.join(words[:2])} ..."
             raise TimedOut(what, "no end within its time", "see what it is doing on that machine") from error
 
     def _start(self, line: str) -> None:
