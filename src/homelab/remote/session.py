@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from homelab.errors import Unreachable
@@ -29,11 +31,24 @@ def run(machine: Machine, key: HostKey, command: Sequence[str], home: Path) -> i
         options = _options(machine, known_hosts.name, is_terminal=os.isatty(0) and os.isatty(1))
         try:
             ssh = ["ssh", *config_options(home), *options, "--", machine.host, *command]
-            code = subprocess.run(ssh, check=False).returncode
+            with _ctrl_c_left_to_ssh():
+                code = subprocess.run(ssh, check=False).returncode
         except (OSError, KeyError) as error:
             why = f"ssh cannot be started ({getattr(error, 'strerror', 'this user is not in /etc/passwd')})"
             raise Unreachable(f"SSH to {machine.where}", why, "install OpenSSH's client") from error
     return code if code >= 0 else KILLED_BY_SIGNAL - code
+
+
+@contextmanager
+def _ctrl_c_left_to_ssh() -> Iterator[None]:
+    """The terminal sends it to ssh too, whose end is waited for. Main thread only; SIG_IGN would be inherited."""
+    before = signal.getsignal(signal.SIGINT)
+    if before is not signal.SIG_IGN:
+        signal.signal(signal.SIGINT, lambda *_: None)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def _options(machine: Machine, known_hosts: str, *, is_terminal: bool) -> list[str]:
