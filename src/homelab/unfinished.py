@@ -80,7 +80,7 @@ LEAST_WAIT_S = 60.0
 """For a task that is older than WAIT_S: one that hangs for days delays each run by no more."""
 CREATION = re.compile(r"POST /nodes/[^/]+/qemu")
 ANOTHER_DISK = re.compile(r"POST /nodes/[^/]+/qemu/\d+/config")
-FILE = re.compile(r"(?:upload of|snippet) (?P<volume>\S+)")
+FILE = re.compile(r"upload of (?P<volume>\S+)")
 FILE_TASKS = frozenset({"imgcopy", "download"})
 """Tasks that write a file to a storage."""
 CREATE_TASK = "qmcreate"

@@ -32,8 +32,6 @@ from homelab.settings import GuestConfig, NodeConfig
 from homelab.state import notes
 
 MIN_MEMORY_MIB = 2048
-OLD_SNIPPET = re.compile(r"vendor=([^,:]+:snippets/homelab-vendor-[0-9a-f]+\.yaml)")
-"""The `cicustom` that earlier versions gave their VMs."""
 
 
 def cores(node: NodeConfig, host: HostStatus) -> int:

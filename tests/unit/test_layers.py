@@ -43,7 +43,8 @@ ROOMS: dict[str, frozenset[str]] = {
     "kubeconfigs": frozenset({"errors", "private_files", "settings"}),
     "kubernetes": frozenset({"errors", "kubeconfigs", "settings", "urls"}),
     "proxmox": EVERYWHERE | {"clock", "json_text", "remote"},
-    "state": EVERYWHERE | {"clock", "json_text", "private_files"},
+    "earlier_versions": EVERYWHERE | {"proxmox"},
+    "state": EVERYWHERE | {"clock", "earlier_versions", "json_text", "private_files"},
     "renewal": EVERYWHERE | {"data_disk", "guards", "state"},
     "run_marker": EVERYWHERE | {"clock", "proxmox", "state"},
     "network_validator": EVERYWHERE | {"proxmox"},
@@ -87,6 +88,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "clock",
         "context",
         "data_disk",
+        "earlier_versions",
         "image_manager",
         "lost_storage",
         "network_validator",
@@ -97,7 +99,7 @@ ROOMS: dict[str, frozenset[str]] = {
     },
     "vm_manager": EVERYWHERE
     | {"clock", "context", "health_checker", "image_manager", "k3s_manager", "preflight", "proxmox", "state"}
-    | {"data_disk", "guards", "network_validator", "ubuntu", "unfinished", "vm_spec"},
+    | {"data_disk", "earlier_versions", "guards", "network_validator", "ubuntu", "unfinished", "vm_spec"},
     "backup": EVERYWHERE
     | {
         "clock",

@@ -10,17 +10,16 @@ from homelab.errors import HomelabError, Misunderstood
 from homelab.model import CarriedOver, Creation, FormerNode, KnownCluster, KnownServer, Past, VmConfig
 from homelab.state import journal, notes
 from homelab.state.journal import (
-    GIVEN_UP,
-    REPLACED,
     STARTED_UNATTENDED,
     TAKEN_OVER,
     Journal,
     creation_of,
+    end_replacement,
     former_node,
     note_creating,
     note_deleting,
     note_leaving,
-    note_vm,
+    note_unattended_start,
     past_of,
 )
 from homelab.state.known import ClusterMemory
@@ -47,7 +46,6 @@ CARRIED = CarriedOver(
     {"startup": "order=1"},
     frozenset({"a", "b"}),
     "lab",
-    "homelab-agent",
     ("local-lvm:vm-107-disk-0",),
 )
 
@@ -55,8 +53,8 @@ CARRIED = CarriedOver(
 def test_past_of_a_vm_is_told_by_the_notes_about_it(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     assert past_of(journal, "vm") == Past()
-    note_vm(journal, STARTED_UNATTENDED, "vm")
-    note_vm(journal, REPLACED, "other")
+    note_unattended_start(journal, "vm", "u-1")
+    journal.note("replaced", vm="other")
 
     assert past_of(Journal(path, clock), "vm") == Past(unattended_start_at=START)
 
@@ -73,9 +71,9 @@ def test_what_happened_to_one_machine_is_not_the_past_of_another_that_a_person_g
     path: Path, clock: SteppingClock
 ) -> None:
     journal = Journal(path, clock)
-    note_vm(journal, STARTED_UNATTENDED, "vm", "u-1", "u-0")
+    journal.note(STARTED_UNATTENDED, vm="vm", uuids=("u-1", "u-0"))
     clock.sleep(60)
-    note_vm(journal, STARTED_UNATTENDED, "vm", "u-9")
+    note_unattended_start(journal, "vm", "u-9")
 
     for known in (journal, Journal(path, clock)):
         pasts = [past_of(known, "vm", machine(uuid)) for uuid in ("u-1", "u-0", "u-9", "u-2")]
@@ -94,22 +92,31 @@ def test_replacement_that_was_begun_is_known_until_it_is_done(path: Path, clock:
     note_deleting(journal, "vm", "pve1", CARRIED)
     assert past_of(Journal(path, clock), "vm").replacing == CARRIED
 
-    note_vm(journal, REPLACED, "vm")
+    end_replacement(journal, "vm", machine("u-2"))
     assert past_of(Journal(path, clock), "vm") == Past()
+
+
+def begun_by_an_earlier_version(path: Path, clock: SteppingClock, **more: object) -> Journal:
+    """The journal as this version reads it, after one that noted the VM's Node with the replacement."""
+    carried = {**CARRIED._asdict(), "tags": sorted(CARRIED.tags), "role": "homelab-agent", **more}
+    Journal(path, clock).note("replacing", vm="vm", node="pve1", carried=carried)
+    return Journal(path, clock)
 
 
 def test_machine_that_took_the_place_of_another_is_known_by_the_role_of_that_one(
     path: Path, clock: SteppingClock
 ) -> None:
-    journal = Journal(path, clock)
-    assert past_of(journal, "vm", machine("u-2")).role == ""
-    note_deleting(journal, "vm", "pve1", CARRIED)
-    assert past_of(journal, "vm", machine("u-2")).role == ""
-    note_vm(journal, REPLACED, "vm", "u-2", "u-1")
+    assert past_of(Journal(path, clock), "vm", machine("u-2")).role == ""
+    journal = begun_by_an_earlier_version(path, clock)
+    assert past_of(journal, "vm") == Past(replacing=CARRIED, role="homelab-agent")
+    assert past_of(journal, "other") == Past()
+    end_replacement(journal, "vm", machine("u-2"))
 
     for known in (journal, Journal(path, clock)):
-        assert past_of(known, "vm", machine("u-2")).role == "homelab-agent"
-        assert past_of(known, "vm", machine("u-3")).role == ""
+        assert past_of(known, "vm", machine("u-2")) == Past(role="homelab-agent")
+    assert past_of(Journal(path, clock), "vm", machine("u-3")).role == ""
+    journal.note(TAKEN_OVER, uuid="u-2")
+    assert past_of(journal, "vm", machine("u-2")) == past_of(Journal(path, clock), "vm", machine("u-2")) == Past()
 
 
 def test_node_that_left_the_cluster_is_known_until_the_next_one_is_like_it(path: Path, clock: SteppingClock) -> None:
@@ -125,22 +132,38 @@ def test_node_that_left_the_cluster_is_known_until_the_next_one_is_like_it(path:
     assert former_node(Journal(path, clock), "vm", machine("u-1")) is None
 
 
-@pytest.mark.parametrize(("end", "is_known"), [(REPLACED, True), (GIVEN_UP, False)])
+@pytest.mark.parametrize(("end", "is_known"), [("replaced", True), ("given-up", False)])
 def test_labels_that_an_earlier_version_noted_of_a_vm_are_for_the_one_in_its_place(
     path: Path, clock: SteppingClock, end: str, is_known: bool
 ) -> None:
-    journal = Journal(path, clock)
-    note_deleting(journal, "vm", "pve1", CARRIED._replace(labels=("zigbee=true",)))
-    note_vm(journal, end, "vm", "u-1" if end == GIVEN_UP else "u-2")
+    uuid = "u-1" if end == "given-up" else "u-2"
+    begun_by_an_earlier_version(path, clock, labels=["zigbee=true"]).note(end, vm="vm", uuids=(uuid,))
 
-    former = former_node(journal, "vm", machine("u-1" if end == GIVEN_UP else "u-2"))
+    former = former_node(Journal(path, clock), "vm", machine(uuid))
     assert former == (FormerNode("homelab-agent", ("zigbee=true",)) if is_known else None)
+
+
+@pytest.mark.parametrize(("tags", "is_known"), [("homelab;homelab-unfinished", True), ("homelab", False)])
+def test_vm_that_an_earlier_version_did_not_delete_gets_the_noted_labels_only_with_a_new_system(
+    path: Path, clock: SteppingClock, tags: str, is_known: bool
+) -> None:
+    journal = begun_by_an_earlier_version(path, clock, labels=["zigbee=true"])
+    end_replacement(journal, "vm", VmConfig({"smbios1": "uuid=u-1", "tags": tags}))
+
+    for known in (journal, Journal(path, clock)):
+        assert (former_node(known, "vm", machine("u-1")) is not None) is is_known
+
+
+def test_snippet_that_an_earlier_version_was_writing_is_an_upload(path: Path, clock: SteppingClock) -> None:
+    Journal(path, clock).begin("snippet local:snippets/a.yaml", "pve1")
+
+    assert [one.what for one in Journal(path, clock).unfinished()] == ["upload of local:snippets/a.yaml"]
 
 
 def test_replacement_that_was_given_up_is_none(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     note_deleting(journal, "vm", "pve1", CARRIED)
-    note_vm(journal, GIVEN_UP, "vm")
+    journal.note("given-up", vm="vm", uuids=())
 
     assert past_of(Journal(path, clock), "vm") == Past()
 

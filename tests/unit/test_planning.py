@@ -264,7 +264,7 @@ def test_asking_for_the_vm_of_a_node_without_one_is_a_mistake() -> None:
 
 def leaving(uuid: str = UUID, **changes: Any) -> NodeFacts:
     """A VM of a node that is down, while the journal says that its replacement was begun."""
-    return stopped(past=Past(replacing=CarriedOver(107, uuid, role="homelab-server")), power=POWER_CUT, **changes)
+    return stopped(past=Past(replacing=CarriedOver(107, uuid), role="homelab-server"), power=POWER_CUT, **changes)
 
 
 def plan_beside(node: NodeFacts, k3s: K3sFacts, **policy: Any) -> NodePlan:

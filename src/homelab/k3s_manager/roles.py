@@ -107,9 +107,8 @@ def _known_role(plan: NodePlan, nodes: Sequence[K3sNode], replaced_tags: Mapping
         return plan.config.role
     if node:
         return role_of(node)
-    vm, unfinished = plan.facts.vm, plan.facts.past.replacing
+    vm = plan.facts.vm
     tags = vm.config.tags | {replaced_tags.get(vm.config.uuid, "")} if vm else frozenset()
-    tags |= {unfinished.role} if unfinished else frozenset()
     if not tags & MEMBER_TAGS:
         tags = frozenset({_predecessor_tag(plan.facts.past.role, nodes)})
     if TAG_SERVER in tags:

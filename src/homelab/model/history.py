@@ -14,11 +14,10 @@ DAILY_S = DAY_S - 1800
 
 
 class CarriedOver(NamedTuple):
-    """What a new VM takes over from the one before it, which has never run, or was deleted by an earlier version.
+    """What a new VM takes over from the one before it, which is deleted.
 
-    `volumes` are the disks of the old VM, deleted with it; `kept` are config values to copy. `is_unfinished`: it never
-    ran, so this does not count as replacement. Earlier versions also noted its `uuid`, its `role` tag, and the `labels`
-    (key=value) and `taints` that people had given its Node.
+    `uuid` and `volumes` are those of the old VM; `kept` are config values to copy. `is_unfinished`: it never ran, so
+    this does not count as replacement.
     """
 
     vmid: int
@@ -27,11 +26,8 @@ class CarriedOver(NamedTuple):
     kept: Mapping[str, str] = NOTHING
     tags: frozenset[str] = frozenset()
     pool: str = ""
-    role: str = ""
     volumes: tuple[str, ...] = ()
     is_unfinished: bool = False
-    labels: tuple[str, ...] = ()
-    taints: tuple[str, ...] = ()
 
 
 class FormerNode(NamedTuple):

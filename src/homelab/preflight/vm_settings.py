@@ -7,6 +7,7 @@ from collections.abc import Collection
 import yaml
 
 from homelab import vm_spec
+from homelab.earlier_versions.snippets import OLD_SNIPPET
 from homelab.errors import NodeFailed, Refused
 from homelab.model import HostStatus, Size, VmFacts, property_string
 from homelab.proxmox.client import Proxmox
@@ -61,7 +62,7 @@ def _number(vm: VmFacts, key: str) -> int:
 def own_files(vm: VmFacts) -> dict[str, str]:
     """The volumes by their kind, such as `user`; without the snippet of earlier versions, which a run removes."""
     named = vm.config.values.get("cicustom", "")
-    return {} if vm_spec.OLD_SNIPPET.fullmatch(named) else property_string(named)
+    return {} if OLD_SNIPPET.fullmatch(named) else property_string(named)
 
 
 def check_own_file(pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user: str, keys: Collection[str]) -> None:

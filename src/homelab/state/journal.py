@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 
 from homelab import json_text
 from homelab.clock import Clock, Interruption
+from homelab.earlier_versions.journal_entries import translated
 from homelab.errors import HomelabError, Misunderstood, TimedOut, Undecided
-from homelab.model import CarriedOver, Creation, FormerNode, Past, VmConfig
+from homelab.model import TAG_UNFINISHED, CarriedOver, Creation, FormerNode, Past, VmConfig
 from homelab.state import notes
 from homelab.state.folder import unusable
 
@@ -78,10 +79,11 @@ class Journal:
         self._clock = clock
         self.interruption = Interruption()
         self._lock = threading.Lock()
-        self._entries: list[Entry] = list(_read(path))
+        stored = list(_read(path))
+        self._entries: list[Entry] = list(translated(stored))
         self._last_number = max((one["number"] for one in self._entries if one["event"] == "intended"), default=0)
         if not is_read_only and path.exists() and path.stat().st_size > REWRITTEN_AT_BYTES:
-            self._rewrite()
+            self._rewrite(stored)
 
     @property
     def now(self) -> float:
@@ -156,17 +158,17 @@ class Journal:
                     return entry
         return None
 
-    def _rewrite(self) -> None:
+    def _rewrite(self, stored: Sequence[Entry]) -> None:
         """Replace the file by one without old entries. Unfinished work is kept, with all entries since."""
         since = min([self._clock.now() - KEPT_S, *(at - RUN_S for at in self._unfinished_since())])
-        kept = [entry for entry in self._entries if entry["at"] > since]
-        if len(kept) == len(self._entries):
+        kept = [entry for entry in stored if entry["at"] > since]
+        if len(kept) == len(stored):
             return
-        self._entries = kept
+        self._entries = list(translated(kept))
         new = self._path.with_suffix(".new")
         try:
             new.unlink(missing_ok=True)
-            _append(new, self._entries)
+            _append(new, kept)
             new.replace(self._path)
         except OSError as error:
             raise unusable(self._path.parent, error) from error
@@ -236,21 +238,19 @@ STARTED_UNATTENDED, START_FAILED, CREATING = "struck", "start-failed", "creating
 def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
     """What earlier runs noted about the VM with this name, in the journal and in the VM's own notes.
 
-    `config` is that of the present VM. Entries about an earlier VM of the same name but another UUID are ignored;
-    entries of early versions have no UUID and always count.
+    `config` is that of the present VM. Entries about an earlier VM of the same name but another UUID are ignored.
     """
 
     def latest_start(event: str) -> Entry:
         return journal.latest((event,), lambda entry: _is_about(entry, config), vm=vm) or {}
 
-    latest = journal.latest((REPLACING, REPLACED, GIVEN_UP), vm=vm)
     vm_notes = config.notes if config else ""
-    former = former_node(journal, vm, config) if config else None
+    former = former_node(journal, vm, config)
     return Past(
         replaced_at=notes.replaced_at(vm_notes),
         unattended_start_at=latest_start(STARTED_UNATTENDED).get("at"),
         config_not_started=str(latest_start(START_FAILED).get("digest", "")),
-        replacing=_carried(latest) if latest and latest["event"] == REPLACING else None,
+        replacing=_begun_replacement(journal, vm),
         image=notes.image_in(vm_notes),
         rebuild=None if config is None or notes.is_rebuild_over(config) else notes.rebuild_in(vm_notes),
         claimed_by=_claim_of_others(journal, vm_notes),
@@ -276,25 +276,37 @@ def _is_about(entry: Entry, config: VmConfig | None) -> bool:
 
 def note_deleting(journal: Journal, vm: str, node: str, carried: CarriedOver) -> None:
     """Note what the next VM takes over from one that is deleted. Call before that: nobody could tell any more."""
-    journal.note(REPLACING, vm=vm, node=node, carried={**carried._asdict(), "tags": sorted(carried.tags)})
+    fields = {**carried._asdict(), "tags": sorted(carried.tags), "role": ""}  # the format has a role, always empty
+    journal.note(REPLACING, vm=vm, node=node, carried=fields)
 
 
-def note_vm(journal: Journal, event: str, vm: str, *uuids: str) -> None:
-    """Note the event REPLACED, GIVEN_UP (the replacement was not carried out) or STARTED_UNATTENDED.
+def _begun_replacement(journal: Journal, vm: str) -> CarriedOver | None:
+    entry = journal.latest((REPLACING, REPLACED, GIVEN_UP), vm=vm)
+    return _carried(entry) if entry and entry["event"] == REPLACING else None
 
-    `uuids` are the VMs that it concerns: for a replacement the new VM and the old one.
-    """
-    journal.note(event, vm=vm, uuids=uuids)
+
+def end_replacement(journal: Journal, vm: str, running: VmConfig) -> None:
+    """End what note_deleting began, if anything, since a VM of this name runs: a new one, or the old one after all."""
+    if (old := _begun_replacement(journal, vm)) is None:
+        return
+    if running.uuid == old.uuid and not (old.is_unfinished or TAG_UNFINISHED in running.tags):
+        journal.note(TAKEN_OVER, uuid=old.uuid)  # it still has all that it had
+    journal.note(GIVEN_UP if old.is_unfinished else REPLACED, vm=vm, uuids=(running.uuid, old.uuid))
 
 
 def has_replaced(journal: Journal, uuid: str) -> bool:
-    """Was the VM with this UUID replaced, or made in place of another? Earlier versions noted it nowhere else."""
+    """Was the VM with this UUID replaced, or made in place of another?"""
 
     def is_about(entry: Entry) -> bool:
         old = _carried(entry)
         return uuid in (entry.get("uuids") or ()) or (old is not None and old.uuid == uuid)
 
     return journal.latest((REPLACING, REPLACED, GIVEN_UP), is_about) is not None
+
+
+def note_unattended_start(journal: Journal, vm: str, uuid: str) -> None:
+    """Note that a --cron run found the VM down, and started it."""
+    journal.note(STARTED_UNATTENDED, vm=vm, uuids=(uuid,))
 
 
 def note_start_failed(journal: Journal, vm: str, config: VmConfig) -> None:
@@ -338,11 +350,8 @@ def _carried(entry: Entry) -> CarriedOver | None:
             kept={str(key): str(value) for key, value in fields["kept"].items()},
             tags=frozenset(map(str, fields["tags"])),
             pool=str(fields["pool"]),
-            role=str(fields["role"]),
             volumes=tuple(map(str, fields["volumes"])),
             is_unfinished=bool(fields["is_unfinished"]),
-            labels=tuple(map(str, fields.get("labels", ()))),
-            taints=tuple(map(str, fields.get("taints", ()))),
         )
     except (KeyError, TypeError, ValueError, AttributeError):
         return None
@@ -356,25 +365,17 @@ def note_leaving(journal: Journal, uuid: str, node: FormerNode) -> None:
     journal.note(LEFT, uuid=uuid, **node._asdict())
 
 
-def former_node(journal: Journal, vm: str, config: VmConfig) -> FormerNode | None:
+def former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNode | None:
     """What the VM's Node was when it left the cluster; None if it has not, or if its new Node has got all of that."""
-    entry: Any = journal.latest(
-        (LEFT, TAKEN_OVER, REPLACING), lambda one: config.uuid == one.get("uuid") or vm == one.get("vm")
-    )
+
+    def is_about(entry: Entry) -> bool:
+        return vm == entry.get("vm") or (config is not None and config.uuid == entry.get("uuid"))
+
+    entry = journal.latest((LEFT, TAKEN_OVER), is_about)
     if entry is None or entry["event"] == TAKEN_OVER:
         return None
-    if entry["event"] == REPLACING:
-        return _node_of_deleted_vm(journal, vm, config, _carried(entry))
     labels, taints = (tuple(map(str, entry.get(name, ()))) for name in ("labels", "taints"))
     return FormerNode(str(entry.get("role", "")), labels, taints)
-
-
-def _node_of_deleted_vm(journal: Journal, vm: str, config: VmConfig, old: CarriedOver | None) -> FormerNode | None:
-    """That of the VM in whose place an earlier version has made this one."""
-    ended = journal.latest((REPLACED, GIVEN_UP), lambda entry: config.uuid in (entry.get("uuids") or ()), vm=vm)
-    if old is None or ended is None or (ended["event"] == GIVEN_UP and old.uuid == config.uuid):
-        return None
-    return FormerNode(old.role, old.labels, old.taints)
 
 
 def is_cordoned_by_us(journal: Journal, uuid: str) -> bool:

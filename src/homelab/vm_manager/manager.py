@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.data_disk import is_in_use, size_of_system
+from homelab.earlier_versions.snippets import remove_old_snippet
 from homelab.errors import (
     HomelabError,
     Interrupted,
@@ -57,7 +58,6 @@ from homelab.vm_manager.create import (
     refuse_duplicate,
 )
 from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
-from homelab.vm_manager.old_snippets import remove_old_snippet
 from homelab.vm_manager.planning import is_replaced_next
 from homelab.vm_manager.rebuild import HalfRebuilt, Rebuilder, SystemDisk, TakenBack, new_system, settle_restored
 from homelab.vm_manager.start_check import CannotStartVms, remove_test_vm, require_start
@@ -110,6 +110,8 @@ class VmManager:
                 vm, left = remove_old_snippet(self.pve, node.name, settle_restored(self.pve, node.facts.vm))
                 node = node._replace(facts=node.facts._replace(vm=vm))
             result = self._apply(node)
+            if result.running:
+                journal.end_replacement(self.journal, node.config.vm_name, result.running.config)
             return result._replace(outcomes=(*result.outcomes, *left))
         except HomelabError as error:
             return Result((Outcome.failed(node.name, error.problem),))
@@ -134,8 +136,6 @@ class VmManager:
                 outcome = install_updates(self.context, self.k3s, node)
                 return Result((outcome,), self._seen(node.facts.found.node, node.facts.found.vmid))
             case Action.KEEP | Action.NOTHING:
-                if node.ends_running:
-                    self._note_replacement_over(node)
                 return report_kept(node)
 
     def _create(self, node: NodePlan) -> Result:
@@ -157,9 +157,6 @@ class VmManager:
             self.say(f"{node.name}: creating VM {spec.name}")
             vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
         vm = self._seen(node.name, vmid)
-        if spec.carried:
-            how = journal.GIVEN_UP if spec.carried.is_unfinished else journal.REPLACED
-            journal.note_vm(self.journal, how, spec.name, vm.config.uuid, spec.carried.uuid)
         what = f"{what}: {spec.cores} core{'s' * (spec.cores > 1)}, {spec.memory_mib} MiB"
         lines = (
             Outcome(node.name, Status.CHANGED, f"{vm.title} {what}, running"),
@@ -346,8 +343,6 @@ class VmManager:
 
     def _rebuilt(self, node: NodePlan, now: VmFacts, what: str = "") -> Result:
         """Report the change of a VM's system, with the way back if the old disk is not lost."""
-        if node.facts.past.replacing:
-            journal.note_vm(self.journal, journal.REPLACED, node.config.vm_name, now.config.uuid)
         text = f"{node.facts.vm_title} {what or f'recreated ({node.reason})'}"
         rebuild = rebuild_in(now.config.notes)
         had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(now.config)  # else it is no way back
@@ -364,7 +359,6 @@ class VmManager:
         """The VM has the system that it had. If it is down, it is started instead, unless it is kept off or in use."""
         title, vm = node.facts.vm_title, node.facts.found
         now = one_disk.no_longer_due(self.context, self._seen(vm.node, vm.vmid))
-        self._note_replacement_over(node)
         why = error.why if error.what.startswith(title) else str(error)
         if node.action is Action.FINISH:  # what an earlier run had begun is over, and the VM like any that is down
             node = node._replace(action=Action.REPLACE, facts=node.facts._replace(verdict=Verdict.STOPPED))
@@ -436,7 +430,6 @@ class VmManager:
         """Give up a rebuild that has not changed the VM yet, or only its system disk."""
         vm = node.facts.found
         self.rebuilder.set_back(vm, begun)
-        self._note_replacement_over(node)
         now = self._seen(vm.node, vm.vmid)
         what = f"{node.facts.vm_title} keeps the system that it had: {node.reason}, which is given up now"
         return Result((Outcome(node.name, Status.OK, what),), now if now.is_running else None)
@@ -453,13 +446,6 @@ class VmManager:
                 raise NodeFailed(error.what, why, error.cure) from error
             raise _both(reason, "nor does it start", error) from error
 
-    def _note_replacement_over(self, node: NodePlan) -> None:
-        """Record the end of a replacement that an earlier run began: the new VM runs, or the old one does again."""
-        if begun := node.facts.past.replacing:
-            uuid = node.facts.found.config.uuid
-            how = journal.GIVEN_UP if begun.is_unfinished or uuid == begun.uuid else journal.REPLACED
-            journal.note_vm(self.journal, how, node.config.vm_name, uuid, begun.uuid)
-
     def _start(self, node: NodePlan) -> Result:
         vm = node.facts.found
         self.say(f"{node.name}: starting {node.facts.vm_title}")
@@ -468,8 +454,7 @@ class VmManager:
         except (TaskFailed, TimedOut, Undecided) as error:
             raise self._start_failed(node, error) from error
         if node.rule is Rule.UNATTENDED_START:  # if it is down again within 24 h, it will be replaced
-            journal.note_vm(self.journal, journal.STARTED_UNATTENDED, node.config.vm_name, vm.config.uuid)
-        self._note_replacement_over(node)
+            journal.note_unattended_start(self.journal, node.config.vm_name, vm.config.uuid)
         return self._running(node, f"started ({node.reason})")
 
     def _start_failed(self, node: NodePlan, error: TaskFailed | TimedOut | Undecided) -> NodeFailed:
@@ -510,7 +495,6 @@ class VmManager:
             self.pve.start_vm(vm.node, vm.vmid, timeout_s=self.config.guest.start_timeout_s)
         elif not vm.is_running:
             self._power_on(vm)
-        self._note_replacement_over(node)
         if node.facts.found.is_running:
             what = f"{node.facts.vm_title} is running; this run went on with what an earlier one had left unfinished"
             return Result((Outcome(node.name, Status.OK, what),), self._seen(vm.node, vm.vmid))

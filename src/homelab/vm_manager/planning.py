@@ -6,6 +6,7 @@ from collections.abc import Container, Sequence
 from dataclasses import replace
 
 from homelab.data_disk import drive_of, is_in_use, shared
+from homelab.earlier_versions.replacements import resumed
 from homelab.errors import Problem
 from homelab.guards import combined, starting, was_member
 from homelab.model import (
@@ -396,7 +397,7 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         case Verdict.UNFINISHED:
             return _plan_unfinished(node, config)
     planned = plan_down(node, config, k3s, is_power_cut=is_power_cut)
-    return _resumed(planned, k3s) if planned.rule not in (Rule.CHOICE, Rule.GRACE) else planned
+    return resumed(planned, k3s) if planned.rule not in (Rule.CHOICE, Rule.GRACE) else planned
 
 
 def _is_still_due(node: NodeFacts) -> bool:
@@ -470,16 +471,6 @@ def _changed_settings(node: NodeFacts) -> str:
         size = f"{shared(node.config.disk_bytes).data_gib}G" if data else show_size(node.config.disk_bytes)
         disk = f"; on {node.name}, qm resize {node.found.vmid} {drive.key} {size} grows the disk"
     return f"{', '.join(changed)}: only for a new VM, see --replace{disk}"
-
-
-def _resumed(planned: NodePlan, k3s: K3sFacts) -> NodePlan:
-    """A VM that an earlier run already removed from k3s is replaced, not started, unless it was restored since."""
-    node = planned.facts
-    was_member = node.past.replacing is not None and node.past.replacing.role != ""
-    has_left = k3s.is_known and node.found.config.uuid not in {one.system_uuid for one in k3s.nodes}
-    if not (node.is_being_replaced and was_member and has_left) or node.power.is_unused or node.guards:
-        return planned
-    return NodePlan(node, Action.REPLACE, f"{node.reason}; an earlier run had begun to replace it")
 
 
 def _plan_disabled(node: NodeFacts, *, is_named: bool) -> NodePlan:

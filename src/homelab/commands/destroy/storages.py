@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from homelab.commands.destroy import decisions
 from homelab.context import Context
+from homelab.earlier_versions.snippets import SNIPPET
 from homelab.errors import HomelabError, Problem
 from homelab.model import StorageState, VmFacts
 from homelab.proxmox.backups import last_backup
@@ -16,7 +17,6 @@ from homelab.proxmox.backups import last_backup
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")
 UBUNTU = "cloudimg"
 """In the name of every cloud image of Ubuntu, also one that ISO_URL named earlier."""
-SNIPPET = re.compile(r"[^:]+:snippets/homelab-vendor-[0-9a-f]+\.yaml")
 OF_FILES = frozenset({"import", "iso", "snippets"})
 
 

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 from homelab.errors import HomelabError
 from homelab.model import Outcome, Status, VmFacts
 from homelab.proxmox.client import Proxmox
-from homelab.vm_spec import OLD_SNIPPET
+
+SNIPPET = re.compile(r"[^,:]+:snippets/homelab-vendor-[0-9a-f]+\.yaml")
+OLD_SNIPPET = re.compile(f"vendor=({SNIPPET.pattern})")
+"""The `cicustom` of a VM that has one."""
 
 
 def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, tuple[Outcome, ...]]:
