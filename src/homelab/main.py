@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from homelab.health_checker import VMHealthChecker
     from homelab.image_manager import ImageManager
     from homelab.k3s_manager import K3sManager
-    from homelab.model import K3sFacts, NodePlan, Plan, VmFacts
+    from homelab.model import K3sFacts, NodeFacts, NodePlan, Plan, VmFacts
     from homelab.report import Report
     from homelab.vm_manager import VmManager
 
@@ -104,10 +104,10 @@ def run(context: Context) -> int:
     return context.report.finish()
 
 
-def bring_up(context: Context) -> dict[str, VmFacts]:
+def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = None) -> dict[str, VmFacts]:
     """Observe, plan, check, then work on all nodes, one node's failure never stopping the others.
 
-    Returns the VMs that run then, by node.
+    Returns the VMs that run then, by node. See `planned` for `decide`.
     """
     from homelab import vm_manager
     from homelab.health_checker import VMHealthChecker
@@ -122,22 +122,14 @@ def bring_up(context: Context) -> dict[str, VmFacts]:
     images = ImageManager(context)
     vms = vm_manager.VmManager(context, health, images, k3s)
 
-    plan = k3s.note_obstacles(images.note_age(planned(context, health, images)))
+    plan = k3s.note_obstacles(images.note_age(planned(context, health, images, decide)))
     plan = old_disks.with_expired(context, plan)
     report.show_plan(plan)
     running: dict[str, VmFacts] = {}
     if context.is_dry_run:
         return running
-    groups = vm_manager.in_order(plan.nodes)
-
-    def has_failed(node: NodePlan) -> bool:
-        """Has its VM got a new system that did not prove itself?"""
-        is_begun = node.name in vms.rebuilder.begun
-        return is_begun and report.has_failed(node.name) and not context.journal.interruption.is_requested
 
     def work(node: NodePlan) -> None:
-        if node in groups[0] and (failed := next(filter(has_failed, groups[0]), None)):
-            node = vm_manager.kept_after(failed, node)
         if vm := bring(node, plan.k3s, vms, k3s, report):
             running[node.name] = vm
 
@@ -145,7 +137,7 @@ def bring_up(context: Context) -> dict[str, VmFacts]:
         context.marker.acquire()  # runs from other machines see it
     vms.prepare(plan)
     k3s.prepare(plan)
-    side_by_side(work, groups, context)
+    side_by_side(work, plan.nodes, context, vms)
     images.remove_old_images()
     if not context.journal.interruption.is_requested:
         report.add(k3s.summary(plan.k3s))
@@ -196,13 +188,20 @@ def settle_earlier_runs(context: Context) -> None:
             unfinished.finish_earlier_writes(context)
 
 
-def planned(context: Context, health: VMHealthChecker, images: ImageManager) -> Plan:
-    """What a run would do. Read-only."""
+def planned(
+    context: Context,
+    health: VMHealthChecker,
+    images: ImageManager,
+    decide: Callable[[NodeFacts], NodePlan] | None = None,
+) -> Plan:
+    """What a run would do. Read-only. A command that has its own work for a VM passes `decide`, which plans that."""
     from homelab import vm_manager
     from homelab.k3s_manager import names, roles
 
     facts = health.observe()  # all nodes side by side
     plan = vm_manager.plan(context.config, facts)  # pure
+    if decide:
+        plan = plan._replace(nodes=tuple(decide(node.facts) for node in plan.nodes))
     if any(node.is_write for node in plan.nodes):
         from homelab.preflight.checks import Preflight
 
@@ -211,8 +210,8 @@ def planned(context: Context, health: VMHealthChecker, images: ImageManager) -> 
     return roles.check_roles(plan)
 
 
-def side_by_side(work: Callable[[NodePlan], None], groups: Sequence[Sequence[NodePlan]], context: Context) -> None:
-    """Work on all groups at once, on the nodes of each in turn.
+def side_by_side(work: Callable[[NodePlan], None], nodes: Sequence[NodePlan], context: Context, vms: VmManager) -> None:
+    """Work on all nodes at once; those whose running VM is replaced take turns.
 
     Ctrl-C lets writes in flight end and begins nothing new; the second one ends at once.
     A defect of this program that one node brings to light is that node's failure, and does not stop the others.
@@ -220,17 +219,27 @@ def side_by_side(work: Callable[[NodePlan], None], groups: Sequence[Sequence[Nod
     from functools import partial
 
     from homelab.clock import start_thread
+    from homelab.model import Action
+    from homelab.vm_manager.replacing_in_turn import replace_in_turn
 
-    def guarded(group: Sequence[NodePlan]) -> None:
-        for node in group:
-            with context.report.at_work(node.name):
-                try:
-                    work(node)
-                except Exception as defect:  # noqa: BLE001
-                    context.report.add_defect(node.name, defect)
+    report = context.report
+    in_turn = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
 
-    started = [start_thread(partial(guarded, group), group[0].name) for group in groups if group]
-    context.journal.interruption.wait_for(started, context.report.on_interrupt)
+    def guarded(node: NodePlan, job: Callable[[], None]) -> None:
+        try:
+            job()
+        except Exception as defect:  # noqa: BLE001
+            report.add_defect(node.name, defect)
+
+    def work_on(node: NodePlan) -> None:
+        with report.at_work(node.name):
+            guarded(node, partial(work, node))
+
+    started = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in in_turn]
+    if in_turn:
+        turns = partial(replace_in_turn, context, vms, in_turn, work_on)
+        started.append(start_thread(partial(guarded, in_turn[0], turns), in_turn[0].name))
+    context.journal.interruption.wait_for(started, report.on_interrupt)
 
 
 def start() -> NoReturn:

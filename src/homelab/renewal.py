@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from homelab.data_disk import is_in_use
+from homelab.errors import Problem
 from homelab.guards import combined
-from homelab.model import DAY_S, TAG_KEEP, Action, K3sFacts, KnownImage, NodePlan, Verdict
+from homelab.model import DAY_S, TAG_KEEP, Action, K3sFacts, KnownImage, NodeFacts, NodePlan, Verdict
 from homelab.program import command
 from homelab.state import notes
 
@@ -25,14 +25,13 @@ class Step(NamedTuple):
     """What renewal does with the VM of one node.
 
     `node` is what `--replace` would do with it. `why` and `cure` say why it gets no fresh system, or what that will
-    lack, and what to do about it. `moves_data`: its k3s data gets a disk of its own first.
+    lack, and what to do about it.
     """
 
     node: NodePlan
     work: Work
     why: str = ""
     cure: str = ""
-    moves_data: bool = False
     is_named: bool = False
 
     @property
@@ -45,6 +44,11 @@ class Step(NamedTuple):
         return self.node.action is Action.FINISH and self.node.facts.past.rebuild is not None
 
     @property
+    def moves_data(self) -> bool:
+        """Does its k3s data get a disk of its own first?"""
+        return self.work is Work.FRESH and self.node.facts.moves_data
+
+    @property
     def description(self) -> str:
         """For the list of what is going to be done."""
         first = "a disk of its own for its k3s data, then " if self.moves_data else ""
@@ -54,7 +58,7 @@ class Step(NamedTuple):
         return f"{self.name}: {first}{self.work.value}{why}{cure}"
 
 
-def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool, is_member_wanted: bool) -> Step:
+def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> Step:
     """What to do with a VM, as far as Proxmox and the cluster tell; `newest` is None if that image is not known."""
     step = Step(node, Work.NOTHING, is_named=is_named)
     if step.is_begun:
@@ -75,13 +79,24 @@ def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool, is_me
     if newest is None and not is_named:
         why = "with IMAGE_UNVERIFIED nobody can tell whether there is a newer image"
         return step._replace(work=Work.UPDATES, why=why, cure=by_name)
-    if is_member_wanted and not is_in_use(node.facts.found.config):  # what k3s would lose, it keeps on a data disk
-        if all(guard.is_of_k3s or guard.is_data for guard in node.facts.guards):
-            return step._replace(work=Work.FRESH, moves_data=True)
-    elif node.action is Action.REPLACE:
+    # what the new system of a VM with one disk lacks is told once the size of its data is known
+    if node.action is Action.REPLACE or (node.facts.moves_data and not node.facts.guards):
         return step._replace(work=Work.FRESH)
     why, cure = (node.problem.why, node.problem.cure) if node.problem else (node.reason, "")
-    return step._replace(work=Work.NOTHING if is_named else Work.UPDATES, why=why, cure=cure)
+    return without_fresh_system(step, why, cure)
+
+
+def without_fresh_system(step: Step, why: str, cure: str) -> Step:
+    """Updates instead, unless the VM was named."""
+    return step._replace(work=Work.NOTHING if step.is_named else Work.UPDATES, why=why, cure=cure)
+
+
+def plan_updates(node: NodeFacts) -> NodePlan:
+    """Update the packages of a VM, if it still runs."""
+    planned = NodePlan(node, Action.PATCH, "its packages are updated")
+    if node.vm and node.vm.is_running and node.is_changeable and node.verdict is not Verdict.UNFINISHED:
+        return planned
+    return planned.dropped(Problem(f"{node.vm_title} is not updated", node.reason, node.cure or command()))
 
 
 def _not_now(node: NodePlan, *, is_named: bool) -> tuple[str, str] | None:
@@ -103,7 +118,7 @@ def with_belongings(step: Step, found: Sequence[str]) -> Step:
     if not found or step.work is not Work.FRESH:
         return step
     cure = f"to give it a fresh one all the same: {command(f'renew {step.name}')}"
-    return step._replace(work=Work.UPDATES, moves_data=False, why=f"its system disk has {'; '.join(found)}", cure=cure)
+    return step._replace(work=Work.UPDATES, why=f"its system disk has {'; '.join(found)}", cure=cure)
 
 
 def in_order(steps: Sequence[Step], k3s: K3sFacts) -> list[Step]:

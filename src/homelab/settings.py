@@ -277,9 +277,9 @@ class Request(NamedTuple):
 
     `only`: the nodes of this run; None: all. `replaced`: --replace and --force-replace; `forced`: only the latter.
     `data_loss`: --allow-data-loss. `undone`: the VMs whose old system is to come back. `moved`: those whose k3s data is
-    to be on a disk of its own, on `data_storage` if that is not that of the VM. `patched`: those whose packages are to
-    be updated. `unnamed`: those of `replaced` that nobody has named. `is_confirmed`: --yes. `output` is the file that a
-    command writes. `is_restore`: the run is a part of `restore`.
+    to be on a disk of its own, on `data_storage` if that is not that of the VM. `unnamed`: those of `replaced` that
+    `renew` has chosen, not a person. `is_confirmed`: --yes. `output` is the file that a command writes. `is_restore`:
+    the run is a part of `restore`.
     """
 
     is_unattended: bool = False
@@ -289,7 +289,6 @@ class Request(NamedTuple):
     data_loss: frozenset[int] = frozenset()
     undone: frozenset[int] = frozenset()
     moved: frozenset[int] = frozenset()
-    patched: frozenset[int] = frozenset()
     unnamed: frozenset[int] = frozenset()
     data_storage: str = ""
     is_confirmed: bool = False

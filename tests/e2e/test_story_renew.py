@@ -238,7 +238,7 @@ def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
     assert systems(lab)["pve3"] != old_home["pve3"]
 
 
-def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+def degrade_a_volume(lab: Lab) -> None:
     volume = {"apiVersion": "longhorn.io/v1beta2", "kind": "Volume", "spec": {"numberOfReplicas": 2}}
     volume["metadata"] = {"name": "pvc-1", "namespace": "longhorn-system"}
     volume["status"] = {"state": "attached", "robustness": "degraded"}
@@ -247,6 +247,22 @@ def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old
     replica["spec"] |= {"nodeID": "k3s-vm-pve1", "healthyAt": "", "failedAt": ""}
     create(lab, volume)
     create(lab, replica)
+
+
+def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_well(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    old, both = systems(lab), ("--replace", "pve2", "--replace", "pve3")
+    before(lab, "POST /nodes/pve2/qemu/[0-9]+/status/shutdown.*", lambda: degrade_a_volume(lab))
+
+    run = homelab(*both)
+
+    assert (run.exit_code, renewed(run.err), systems(lab)["pve3"]) == (3, ["k3s-vm-pve2"], old["pve3"]), run.text
+    assert "not well since the replacement of k3s-vm-pve2: Longhorn rebuilds 1 volume (pvc-1)" in run.err
+    assert renewed(homelab(*both).err) == ["k3s-vm-pve2", "k3s-vm-pve3"]
+
+
+def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+    degrade_a_volume(lab)
 
     by_hand, at_night = homelab("renew"), homelab("--cron", **UNATTENDED)
 

@@ -45,7 +45,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "proxmox": EVERYWHERE | {"clock", "json_text", "remote"},
     "earlier_versions": EVERYWHERE | {"proxmox"},
     "state": EVERYWHERE | {"clock", "earlier_versions", "json_text", "private_files"},
-    "renewal": EVERYWHERE | {"data_disk", "guards", "state"},
+    "renewal": EVERYWHERE | {"guards", "state"},
     "run_marker": EVERYWHERE | {"clock", "proxmox", "state"},
     "network_validator": EVERYWHERE | {"proxmox"},
     "lost_storage": EVERYWHERE | {"proxmox"},
@@ -53,6 +53,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "identities": EVERYWHERE | {"clock", "remote", "report", "state"},
     "context": EVERYWHERE
     | {"clock", "config", "identities", "preflight", "proxmox", "remote", "report", "run_marker", "state"},
+    "turns": EVERYWHERE | {"clock", "context"},
     "unfinished": EVERYWHERE | {"context", "identities", "proxmox", "state"},
     "image_manager": EVERYWHERE | {"clock", "context", "download", "proxmox"},
     "ubuntu": EVERYWHERE | {"clock", "context", "data_disk", "json_text", "proxmox", "remote", "state", "vm_spec"},
@@ -70,7 +71,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "redact",
         "remote",
     }
-    | {"data_disk", "state", "ubuntu", "vm_spec"},
+    | {"data_disk", "state", "turns", "ubuntu", "vm_spec"},
     "health_checker": EVERYWHERE
     | {
         "context",
@@ -99,7 +100,7 @@ ROOMS: dict[str, frozenset[str]] = {
     },
     "vm_manager": EVERYWHERE
     | {"clock", "context", "health_checker", "image_manager", "k3s_manager", "preflight", "proxmox", "state"}
-    | {"data_disk", "earlier_versions", "guards", "network_validator", "ubuntu", "unfinished", "vm_spec"},
+    | {"data_disk", "earlier_versions", "guards", "network_validator", "turns", "ubuntu", "unfinished", "vm_spec"},
     "backup": EVERYWHERE
     | {
         "clock",

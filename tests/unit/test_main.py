@@ -21,7 +21,7 @@ def test_defect_met_on_one_node_is_its_failure_and_the_others_go_on(capsys: pyte
         done.append(node.name)
 
     plans = [node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, number=number)) for number in (1, 2)]
-    main.side_by_side(work, [[plan] for plan in plans], context(None, report=report))
+    main.side_by_side(work, plans, context(None, report=report), None)
 
     assert done == ["pve2"]
     assert report.finish() == 1

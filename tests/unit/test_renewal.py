@@ -5,7 +5,7 @@ import pytest
 from homelab.config.parsers import BadValue, window
 from homelab.errors import Problem
 from homelab.model import DAY_S, Action, Guard, KnownImage, Verdict
-from homelab.renewal import Work, in_order, is_due, step_for, with_belongings
+from homelab.renewal import Work, in_order, is_due, plan_updates, step_for, with_belongings
 from unit.builders import agent_node, k3s_cluster, k3s_node, node_facts, node_plan, past, vm
 
 OLD, NEW = KnownImage("a" * 64, 1000.0 * DAY_S), KnownImage("b" * 64, 1030.0 * DAY_S)
@@ -20,8 +20,8 @@ def planned(action=Action.REPLACE, image=OLD, *, number=1, facts=None, **changes
     return node_plan(action, node_facts(seen.pop("verdict"), found, number=number, **seen), **changes)
 
 
-def work(node, newest=NEW, *, is_named=False, is_member_wanted=True):
-    return step_for(node, newest, is_named=is_named, is_member_wanted=is_member_wanted)
+def work(node, newest=NEW, *, is_named=False):
+    return step_for(node, newest, is_named=is_named)
 
 
 KEPT = {"action": Action.KEEP, "problem": Problem("not replaced", "it uses host hardware", "--replace it")}
@@ -66,10 +66,26 @@ def test_vm_gets_what_its_state_allows(node, wanted, when_named):
 
 
 def test_vm_with_one_disk_gets_a_data_disk_first_which_keeps_its_volumes():
-    node = planned(**KEPT, facts={"guards": (VOLUMES,)}, values={"scsi20": "none"})
+    node = planned(facts={"moves_data": True}, values={"scsi20": "none"})
+    without_member = planned(**KEPT, facts={"guards": (VOLUMES,)}, values={"scsi20": "none"})
 
     assert work(node)[1] is Work.FRESH and work(node).moves_data
-    assert work(node, is_member_wanted=False).work is Work.UPDATES
+    assert work(without_member).work is Work.UPDATES
+
+
+@pytest.mark.parametrize(
+    ("facts", "action"),
+    [
+        ({}, Action.PATCH),
+        ({"is_changeable": False}, Action.KEEP),
+        ({"verdict": Verdict.UNFINISHED}, Action.KEEP),
+    ],
+    ids=["as-before", "busy", "unfinished"],
+)
+def test_updates_are_left_out_if_the_vm_has_changed_until_its_turn(facts, action):
+    plan = plan_updates(planned(facts=facts).facts)
+
+    assert (plan.action, plan.problem is None) == (action, action is Action.PATCH)
 
 
 def test_without_a_known_newest_image_only_packages_are_updated():

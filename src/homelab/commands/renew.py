@@ -3,36 +3,33 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from functools import cache, partial
 
 from homelab import cli
 from homelab import main as run
-from homelab.clock import Clock, Pace, Wait, minute_of_day, wait_for
+from homelab.clock import Clock, minute_of_day
 from homelab.commands import last_backups
 from homelab.commands.starting import exit_code_with_vms
 from homelab.context import Context
+from homelab.data_disk import is_in_use
 from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.belongings_restore import staying_behind
-from homelab.model import Action, K3sFacts, NodePlan, Outcome, Plan, Status, without_name
+from homelab.model import Outcome, Plan, Status, without_name
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
-from homelab.renewal import Step, Work, in_order, is_due, step_for, with_belongings
+from homelab.renewal import Step, Work, in_order, is_due, plan_updates, step_for, with_belongings, without_fresh_system
 from homelab.report import Report
 from homelab.settings import Request, RequestByName
+from homelab.turns import Turn, take_turns
 from homelab.ubuntu.apt import AGENT
 from homelab.ubuntu.belongings import on_system_disk
 from homelab.ubuntu.packages import FOR_VOLUMES
 from homelab.vm_manager.adding import check_room_with_new_system
 from homelab.workers import Workers
-
-STEADY_S = 60
-"""So long has a VM to be well before the next one is touched."""
-PATIENCE_S = 1800
-"""How long a run by hand waits for the cluster before each VM."""
-PACE = Pace(first_s=5, longest_s=15)
 
 
 def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab renew") -> int:
@@ -47,19 +44,20 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
 
 def _renew(context: Context, names: Sequence[str]) -> int:
     """Say what each VM gets, then give it to them. Raises HomelabError if the cluster cannot be asked."""
-    report, k3s, named = context.report, K3sManager(context), context.config.request.replaced
+    report, k3s = context.report, K3sManager(context)
     report.resumed_by = command("renew", *names)
     run.settle_earlier_runs(context)
-    plan, steps = _find(context, k3s, named)
+    plan, steps = _find(context, k3s)
     if plan.k3s.problem and not any(step.is_begun for step in steps):  # the VM of one may be the only server
         raise HomelabError(*plan.k3s.problem)
     with report.at_work(text="looking at what is on the system disks"), Workers() as pool:
         steps = list(pool.map(lambda step: _looked_into(report, k3s, step), steps))
-        steps = list(pool.map(lambda step: _if_all_steps_can_follow(context, k3s, step, plan.k3s), steps))
+        steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
     for step in steps:
         report.say(step.description)
     wanted = [step for step in steps if step.work is not Work.NOTHING]
     if wanted:
+        report.resumed_by = command("renew", *(step.name for step in wanted if step.is_named))
         _announce(context, wanted)
     if context.is_dry_run:
         return ExitCode.OK
@@ -95,7 +93,7 @@ def renew_one_that_is_due(context: Context) -> None:
         return
     k3s = K3sManager(context)
     try:
-        plan, steps = _find(context, k3s, frozenset())
+        plan, steps = _find(context, k3s)
     except Interrupted:
         raise
     except HomelabError as error:  # such as an image server that is away: the home itself is well
@@ -104,8 +102,10 @@ def renew_one_that_is_due(context: Context) -> None:
     if plan.k3s.problem:
         return
     for step in steps:
-        if step.work is Work.NOTHING or step.moves_data or not is_due(step.node, now, policy.renew_after_days):
+        if step.work is Work.NOTHING or not is_due(step.node, now, policy.renew_after_days):
             continue
+        if step.work is Work.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
+            continue  # the copy of its k3s data is left to a run by hand
         looked_into = _looked_into(context.report, k3s, step)
         if looked_into.work is not Work.NOTHING:
             _work_on(context, k3s, [looked_into])
@@ -116,18 +116,19 @@ def renew_one_that_is_due(context: Context) -> None:
 # --- what is to be done -----------------------------------------------------------------------------------------------
 
 
-def _find(context: Context, k3s: K3sManager, named: frozenset[int]) -> tuple[Plan, list[Step]]:
-    """What the VMs with these numbers get, or all of them, in order, and the plan that this is from."""
-    wanted = named or frozenset(node.number for node in context.config.nodes_in_run)
-    looking = context.asking(Request(replaced=wanted, unnamed=wanted - named))
+def _find(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
+    """What the VMs that were named get, or all of them, in order, and the plan that this is from."""
+    named = context.config.request.replaced
+    looking = _renewing(context, named or frozenset(node.number for node in context.config.nodes_in_run))
     images = ImageManager(looking)
     plan = run.planned(looking, VMHealthChecker(looking, k3s), images)
     newest = images.newest()
-    steps = [
-        step_for(node, newest, is_named=bool(named), is_member_wanted=context.config.k3s.is_join_wanted)
-        for node in plan.nodes
-    ]
-    return plan, in_order(steps, plan.k3s)
+    return plan, in_order([step_for(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
+
+
+def _renewing(context: Context, numbers: frozenset[int]) -> Context:
+    """For a run that replaces the systems of these nodes' VMs, and leaves the others alone."""
+    return context.asking(Request(replaced=numbers, unnamed=numbers - context.config.request.replaced))
 
 
 def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
@@ -159,26 +160,19 @@ def _with_what_stays(report: Report, k3s: K3sManager, step: Step) -> Step:
     return step._replace(why=f"on the old disk stay {found}", cure=cure) if found else step
 
 
-def _if_all_steps_can_follow(context: Context, k3s: K3sManager, step: Step, cluster: K3sFacts) -> Step:
-    """The k3s data of a VM is not copied to a data disk unless the new system after it has all that it needs."""
+def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
+    """No fresh system for a VM with one disk unless the copy of its k3s data and the new system can both be made."""
     if not step.moves_data:
         return step
-    from homelab.preflight.checks import Preflight  # only a run that makes VMs needs it
-
+    problem = step.node.problem
     try:
         with context.report.at_work(step.node.name):
             check_room_with_new_system(context, k3s, step.node)
-            rebuilt = NodePlan(step.node.facts, Action.REPLACE, step.node.reason)
-            obstacles = Preflight(context, ImageManager(context)).check_node(rebuilt, cluster).obstacles
     except Interrupted:
         raise
     except HomelabError as error:
-        obstacles = (error.problem,)
-    if not obstacles:
-        return step
-    work = Work.NOTHING if step.is_named else Work.UPDATES
-    why = without_name(str(obstacles[0]), step.node.name)
-    return step._replace(work=work, moves_data=False, why=why, cure=obstacles[0].cure)
+        problem = error.problem
+    return without_fresh_system(step, without_name(str(problem), step.node.name), problem.cure) if problem else step
 
 
 # --- doing it ---------------------------------------------------------------------------------------------------------
@@ -186,70 +180,47 @@ def _if_all_steps_can_follow(context: Context, k3s: K3sManager, step: Step, clus
 
 def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
     """One VM after the other, until one fails or the cluster is not well. Everything is reported."""
-    report, before = context.report, None
-    for number, step in enumerate(steps):
-        if step.is_named:  # what is named again gets one more fresh system
-            report.resumed_by = command("renew", *(one.name for one in steps[number:]))
-        node, left = step.node.name, ", ".join(one.name for one in steps[number + 1 :])
-        try:
-            if not step.is_begun:
-                before = k3s.ready_workloads() if before is None else before
-                _wait_for_cluster(context, k3s, step, before, steady_s=STEADY_S if number else 0)
-        except Interrupted:
-            return
-        except HomelabError as error:
-            is_no_hurry = isinstance(error, TimedOut) and context.config.request.is_unattended
-            status = Status.SKIPPED if is_no_hurry else Status.FAILED
-            report.add([Outcome(node, status, error.what, error.why, error.cure)])
-            return
+    report, workloads_before = context.report, cache(k3s.ready_workloads)
+
+    def reasons_to_wait(step: Step) -> tuple[str, ...]:
+        vm = step.node.facts.found
+        found = k3s.reasons_to_wait(step.name, workloads_before())
+        return (*found, f"a backup runs on {vm.node}") if has_backup(context.pve, vm.node, vm.vmid) else found
+
+    def renew(step: Step) -> bool:
         _renew_one(context, step)
-        if report.has_failed(node):
-            report.add([Outcome(node, Status.SKIPPED, f"not renewed after that: {left}")] if left else [])
-            return
+        if report.has_failed(step.node.name):
+            return False
+        if step.is_named and (left := steps[steps.index(step) + 1 :]):  # what is named again gets one more fresh system
+            report.resumed_by = command("renew", *(one.name for one in left))
+        return True
+
+    turns = [
+        Turn(step.node.name, partial(renew, step), None if step.is_begun else partial(reasons_to_wait, step))
+        for step in steps
+    ]
+    begun, error = take_turns(context, turns)
+    if begun == len(steps) or isinstance(error, Interrupted):
+        return
+    if error is None:
+        left = ", ".join(step.name for step in steps[begun:])
+        report.add([Outcome(steps[begun - 1].node.name, Status.SKIPPED, f"not renewed after that: {left}")])
+    elif isinstance(error, TimedOut):
+        status = Status.SKIPPED if context.config.request.is_unattended else Status.FAILED
+        cure = f"nothing, if that ends by itself: {report.resumed_by or command('renew')} goes on"
+        report.add([Outcome(turns[begun].node, status, f"{steps[begun].name} is not renewed yet", error.why, cure)])
+    else:
+        report.add([Outcome.failed(turns[begun].node, error.problem)])
 
 
 def _renew_one(context: Context, step: Step) -> None:
-    """Run for this VM alone; a second time if its data is to move first, or an earlier run had got nowhere."""
-    one, nobody = frozenset({step.node.config.number}), frozenset[int]()
-    if begun := step.node.facts.past.rebuild:
-        now = run.bring_up(context.asking(Request(replaced=one))).get(step.node.name)
-        if now is None or now.config.volume(begun.drive) != begun.volume:
+    """Look at the VM once more, and give it what it is to get. What an earlier run had begun is settled first."""
+    alone = _renewing(context, frozenset({step.node.config.number}))
+    if step.is_begun and (begun := step.node.facts.past.rebuild):
+        now = run.bring_up(alone).get(step.node.name)
+        if now is None or now.config.volume(begun.drive) != begun.volume or context.report.has_failed(step.node.name):
             return
-    if step.moves_data:
-        run.bring_up(context.asking(Request(replaced=one, moved=one)))
-    if not context.report.has_failed(step.node.name):
-        patched = one if step.work is Work.UPDATES else nobody
-        run.bring_up(context.asking(Request(replaced=one, patched=patched, unnamed=nobody if step.is_named else one)))
-
-
-def _wait_for_cluster(
-    context: Context, k3s: K3sManager, step: Step, before: Mapping[str, int], steady_s: float
-) -> None:
-    """Wait until the VM may go down for a while, and still may `steady_s` later. With --cron, only look.
-
-    Raises TimedOut with the reasons why it may not.
-    """
-    clock, patience_s = context.clock, 0 if context.config.request.is_unattended else PATIENCE_S
-    vm = step.node.facts.found
-    found: tuple[str, ...] = ()
-
-    def reasons() -> tuple[str, ...]:
-        nonlocal found
-        found = k3s.reasons_to_wait(step.name, before)
-        found += (f"a backup runs on {vm.node}",) if has_backup(context.pve, vm.node, vm.vmid) else ()
-        if found:
-            context.report.progress(f"{step.name}: waiting: {'; '.join(found)}")
-        return found
-
-    try:
-        with context.report.at_work(step.node.name):
-            wait_for(reasons, lambda seen: not seen, Wait("", patience_s, clock, pace=PACE))
-            if steady_s:
-                clock.sleep(steady_s)
-                wait_for(reasons, lambda seen: not seen, Wait("", patience_s, clock, pace=PACE))
-    except TimedOut as error:
-        cure = f"nothing, if that ends by itself: {command('renew')} goes on"
-        raise TimedOut(f"{step.name} is not renewed yet", "; ".join(found), cure) from error
+    run.bring_up(alone, plan_updates if step.work is Work.UPDATES else None)
 
 
 def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab renew") -> argparse.Namespace:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,6 +32,7 @@ from homelab.remote.files import Sudo
 from homelab.remote.ssh import Shell
 from homelab.settings import Role, Secret
 from homelab.state.notes import stamp
+from homelab.turns import Turn, take_turns
 
 OLD_PROGRAM = f"{BINARY}.before"
 PUT_BACK = ("mv", "-f", OLD_PROGRAM, BINARY)
@@ -166,11 +168,16 @@ class Upgrading:
         members = [self._log_in(node) for node in nodes if _is_older(node, release)]
         self._joining.releases.bring(release)
         self._save_etcd(members)
-        for member in sorted(members, key=lambda one: (one.name != begun, *self._turn(one.node))):
-            self._context.journal.interruption.check()
-            self._wait_until_complete(member.name)
-            with self._report.at_work(member.name):
-                self._upgrade(member, release)
+        turns = [
+            Turn(one.name, partial(self._upgrade, one, release), partial(self._reasons_to_wait, one.name))
+            for one in sorted(members, key=lambda one: (one.name != begun, *self._turn(one.node)))
+        ]
+        _, error = take_turns(self._context, turns, patience_s=COMPLETE_TIMEOUT_S, steady_s=0)  # see _restart
+        if isinstance(error, TimedOut):
+            cure = "bring these back; then the same command goes on"
+            raise error.reworded("the upgrade of k3s stops before the next member", error.why, cure) from error
+        if error:
+            raise error
 
     def uncordon(self) -> None:
         """Let Nodes take pods again that an upgrade drained before it was cut off, but none that people drained."""
@@ -226,27 +233,26 @@ class Upgrading:
             raise NodeFailed(f"{node.name}: k3s was not installed by its own script", why, cure)
         return K3sMember(node, shell, unit)
 
-    def _wait_until_complete(self, except_name: str) -> None:
-        def missing() -> str:
-            try:
-                return self._missing(except_name)
-            except SERVER_FAILURES as error:
-                return str(error)
-
-        cure = "bring these back; then the same command goes on"
-        wait = Wait("the upgrade of k3s stops before the next member", COMPLETE_TIMEOUT_S, self._clock, cure, PACE)
-        wait_for(missing, lambda text: not text, wait)
+    def _reasons_to_wait(self, name: str) -> list[str]:
+        """Only Nodes and etcd count: pods may be away while servers with different releases install their charts."""
+        try:
+            return list(filter(None, [self._missing(name)]))
+        except SERVER_FAILURES as error:
+            return [str(error)]
 
     # --- one member ------------------------------------------------------------------------------------------
 
-    def _upgrade(self, member: K3sMember, release: str) -> None:
+    def _upgrade(self, member: K3sMember, release: str) -> bool:
+        """Raises HomelabError, so that no other member follows."""
         name, began = member.name, self._clock.now()
-        with ExitStack() as stack:
-            if line_of(member.node.version) != line_of(release):
-                self._move_pods(member.node, stack)
-            self._exchange(member, release)
-        self._members.uncordon(member.node)
-        self._report.say(f"{name} has k3s {release} ({duration(self._clock.now() - began)})")
+        with self._report.at_work(name):
+            with ExitStack() as stack:
+                if line_of(member.node.version) != line_of(release):
+                    self._move_pods(member.node, stack)
+                self._exchange(member, release)
+            self._members.uncordon(member.node)
+            self._report.say(f"{name} has k3s {release} ({duration(self._clock.now() - began)})")
+        return True
 
     def _move_pods(self, node: K3sNode, stack: ExitStack) -> None:
         """Drain the Node until the end of `stack`, if others can take its pods, as Kubernetes wants it."""

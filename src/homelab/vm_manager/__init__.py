@@ -2,6 +2,6 @@
 
 from homelab.vm_manager.delete import delete_vm
 from homelab.vm_manager.manager import VmManager
-from homelab.vm_manager.planning import in_order, kept_after, plan
+from homelab.vm_manager.planning import plan
 
-__all__ = ["VmManager", "delete_vm", "in_order", "kept_after", "plan"]
+__all__ = ["VmManager", "delete_vm", "plan"]

@@ -321,21 +321,6 @@ def _none_runs(node: NodePlan, count: int) -> Problem:
     return Problem(what, node.reason, f"{start}; to keep a VM off, give it the tag {TAG_KEEP}")
 
 
-def in_order(nodes: Sequence[NodePlan]) -> list[list[NodePlan]]:
-    """Groups to work on side by side. The first holds the nodes whose running VM is replaced, which take turns.
-
-    An image that does not boot, or a VM that cannot join, costs one member then.
-    """
-    in_turn = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
-    return [in_turn, *([node] for node in nodes if node not in in_turn)]
-
-
-def kept_after(failed: NodePlan, node: NodePlan) -> NodePlan:
-    """The plan for a running VM that was to be replaced after another one, and that one failed."""
-    why = f"the replacement of {failed.config.vm_name} has failed, and this one may fail too"
-    return node.dropped(Problem(f"{node.facts.vm_title} is not replaced", why, f"fix {failed.name} first"))
-
-
 def _is_power_cut(config: Config, facts: Facts) -> bool:
     """Are two or more VMs down that should run? With --cron, those that a user stopped or cordoned do not count."""
     down = [node for node in facts.nodes if node.is_off and not stays_off(node, config.policy.stopped_vm)]
@@ -374,8 +359,6 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         return _plan_undo(node)
     if number in request.moved and node.vm and not begun:
         return _plan_move(node)
-    if number in request.patched and node.vm and not begun:
-        return _plan_patch(node)
     if (number not in request.replaced and _is_still_due(node)) or (begun and _is_copying(node, begun, k3s)):
         return NodePlan(node, Action.REPLACE, "an earlier run had begun to rebuild it")
     if begun:
@@ -449,13 +432,6 @@ def _plan_move(node: NodeFacts) -> NodePlan:
     if not node.is_changeable:
         return _not_replaced(node, node.reason, node.cure, result)
     return NodePlan(node, Action.MOVE_DATA, "its k3s data gets a disk of its own")
-
-
-def _plan_patch(node: NodeFacts) -> NodePlan:
-    """Update the packages of a VM that runs."""
-    if not (node.found.is_running and node.is_changeable):
-        return _not_replaced(node, node.reason, node.cure, "is not updated")
-    return NodePlan(node, Action.PATCH, "its packages are updated")
 
 
 def _changed_settings(node: NodeFacts) -> str:
