@@ -196,7 +196,7 @@ def planned(
 ) -> Plan:
     """What a run would do. Read-only. A command that has its own work for a VM passes `decide`, which plans that."""
     from homelab import vm_manager
-    from homelab.k3s_manager import names, roles
+    from homelab.k3s_manager import roles
 
     facts = health.observe()  # all nodes side by side
     plan = vm_manager.plan(context.config, facts)  # pure
@@ -206,7 +206,6 @@ def planned(
         from homelab.preflight.checks import Preflight
 
         plan = Preflight(context, images).check(plan)  # a node that cannot be done drops out, with every reason
-        plan = names.without_taken_names(context, plan)
     return roles.check_roles(plan)
 
 

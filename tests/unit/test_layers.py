@@ -91,7 +91,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "data_disk",
         "earlier_versions",
         "image_manager",
-        "lost_storage",
+        "k3s_manager",
         "network_validator",
         "proxmox",
         "remote",

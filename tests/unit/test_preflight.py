@@ -137,7 +137,7 @@ def preflight(cluster: Cluster, *, lacks: PrivilegeCheck | HomelabError = NOTHIN
 @pytest.fixture(autouse=True)
 def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
     """What the token lacks is what the cluster says."""
-    monkeypatch.setattr("homelab.preflight.checks.check_privileges", lambda pve, *_: _said(pve.lacks))
+    monkeypatch.setattr("homelab.preflight.needs.check_privileges", lambda pve, *_: _said(pve.lacks))
 
 
 def checked(cluster: Cluster, *nodes: NodePlan, lacks: PrivilegeCheck | HomelabError = NOTHING_LACKING) -> Plan:

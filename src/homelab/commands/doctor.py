@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from homelab import context, vm_manager
+from homelab import context, lost_storage, vm_manager
 from homelab.clock import Clock
 from homelab.commands import create_cluster
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
-from homelab.k3s_manager import K3sManager, names, roles
+from homelab.k3s_manager import K3sManager, roles
 from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, without_name
 from homelab.plan_text import NOT_WANTED, way_to_cluster, way_to_new_cluster
 from homelab.preflight.checks import Preflight
+from homelab.preflight.needs import Asker
+from homelab.proxmox.nodes import with_node_keys
 from homelab.report import ALL_NODES, Report
 from homelab.settings import Config, Via
 from homelab.workers import Workers
@@ -54,9 +56,16 @@ def _check_node(context: Context, preflight: Preflight, node: NodePlan, k3s: K3s
     if name in context.unreached:
         return [Finding(name, context.unreached[name])]
     new_vm = NodePlan(facts, Action.REPLACE if facts.vm else Action.CREATE, node.reason)
-    findings = list(preflight.diagnose(new_vm, k3s))
-    if taken := names.taken_name(context, new_vm, k3s):
-        findings.append(Finding(name, taken))
+    findings = preflight.check_node(new_vm, k3s, Asker.DOCTOR).findings
+    if trouble := context.pve.link(name).trouble:
+        by_ssh = Problem(f"{name}: its API is not used, but SSH", str(trouble), trouble.cure)
+        findings.insert(0, Finding(name, by_ssh, Severity.WARNING))
+    if (vm := facts.vm) and vm.is_running and (lost := lost_storage.trouble(context.pve, vm)):
+        findings.append(Finding(name, lost._replace(what=f"{name}: {vm.title} would not start again: {lost.what}")))
+    findings = [
+        one._replace(problem=one.problem._replace(cure=with_node_keys(node.config, one.problem.cure)))
+        for one in findings
+    ]
     if facts.vm is None and facts.verdict is Verdict.UNKNOWN:
         is_reported = any(one.problem.cure == facts.cure for one in findings if one.severity is Severity.ERROR)
         findings[:0] = [] if is_reported else [Finding(name, Problem(f"{name}: {facts.reason}", "", facts.cure))]

@@ -4,22 +4,12 @@ from __future__ import annotations
 
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem
-from homelab.model import RENAMING, K3sFacts, K3sNode, NodeFacts, NodePlan, Plan
+from homelab.model import RENAMING, K3sFacts, K3sNode, NodeFacts, NodePlan
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.reads import OfflineVms, identified
 from homelab.state.journal import has_replaced
 from homelab.state.known import GuestKeys
-
-
-def without_taken_names(context: Context, plan: Plan) -> Plan:
-    """Drop new VMs that could not join under their name, before they are made."""
-
-    def checked(node: NodePlan) -> NodePlan:
-        taken = taken_name(context, node, plan.k3s) if node.makes_vm else None
-        return node.dropped(taken) if taken else node
-
-    return plan._replace(nodes=tuple(map(checked, plan.nodes)))
 
 
 def taken_name(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | None:

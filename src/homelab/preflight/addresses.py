@@ -1,4 +1,4 @@
-"""Checks that the static address of a new VM is free. Read-only."""
+"""Checks that the address of a new VM is free, has a route, and can be found out. Read-only."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from homelab.errors import HomelabError, NodeFailed
+from homelab.errors import ChangedIdentity, HomelabError, NodeFailed
 from homelab.model import K3sFacts, NodePlan, VmFacts, VmRow
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.over_ssh import output
 from homelab.proxmox.probing import Probes
-from homelab.vm_spec import fixed_addresses
+from homelab.settings import ImageConfig
+from homelab.vm_spec import fixed_addresses, static_address, vlan
 from homelab.workers import Workers
 
 READS_AT_ONCE = 8
@@ -66,6 +67,29 @@ def check_default_route(node: NodePlan) -> None:
             "k3s does not start without one",
             f"add gw= with the address of your router to {node.config.key('CLOUD_IP_CONFIG')}",
         )
+
+
+def check_way_to_vm(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
+    """Raise NodeFailed if homelab could not find out the address of a new VM, and so not join it to k3s.
+
+    With DHCP that takes SSH to its node, in the VM's own network, or a guest agent, which Ubuntu's own images lack.
+    """
+    node = plan.config
+    is_published = "-cloudimg-" in image.url and image.sha256 is None and not image.is_unverified
+    if static_address(node.ip_config) or not is_published:
+        return
+    try:
+        if tag := vlan(plan):
+            raise NodeFailed(f"{node.name} is not in VLAN {tag}")
+        pve.jump_host(node.name, node.bridges[0])
+    except ChangedIdentity:
+        return
+    except HomelabError as error:
+        raise NodeFailed(
+            f"{node.name}: a new VM could not be found on the network",
+            f"it gets its address by DHCP, and only its node could lead to it: {error}",
+            "; or ".join(filter(None, [error.cure, f"set {node.key('CLOUD_IP_CONFIG')} to a static address"])),
+        ) from error
 
 
 def _member(address: str, node: NodePlan, k3s: K3sFacts) -> str:
