@@ -51,6 +51,14 @@ def test_failed_task_says_why_with_its_log_and_a_cure() -> None:
     assert "NETWORK_IFACES_n" in failed.value.cure
 
 
+def test_privilege_that_only_the_task_misses_is_named_with_its_cure() -> None:
+    with pytest.raises(TaskFailed) as failed:
+        wait(stopped("403 Permission check failed (/vms/100, VM.Config.Disk)"), [])
+    assert failed.value.cure.startswith(
+        "the token lacks VM.Config.Disk on /vms/100: on a node: pveum user token modify root@pam home --privsep 0"
+    )
+
+
 def test_cause_that_stands_in_the_log_only_gives_the_cure() -> None:
     status = "unable to create VM 100 - copy failed: command '/usr/bin/qemu-img convert -p -n' failed: exit code 1"
     log = [

@@ -107,8 +107,10 @@ else works on the VM."""
 LOOK_THERE = "the node's own log may say more: journalctl -n 50 on the node"
 
 
-def cure_for(text: str) -> str:
-    """What to do about an error message of Proxmox; empty if nothing is known."""
+def cure_for(text: str, token: str = "") -> str:
+    """What to do about an error message of Proxmox; empty if nothing is known. `token` is USER!ID of who asked."""
+    if denied := PERMISSION.search(text):
+        return _grant(denied, token)
     for pattern, cure in CURES:
         found = re.search(pattern, text)
         if found:
@@ -164,9 +166,7 @@ def refusal(what: str, text: str, status: int, *, errors: Mapping[str, str] | No
     why = f"{text.strip()} {details}".strip()
     if any(NOT_THERE.search(words) for words in (text.strip(), *by_name.values())):
         return NotThere(what, why, "look where it is now: qm list on each node", status=status)
-    denied = PERMISSION.search(text)
-    cure = _grant(denied, token) if denied else cure_for(why)
-    return Refused(what, why, cure or LOOK_THERE, status=status)
+    return Refused(what, why, cure_for(why, token) or LOOK_THERE, status=status)
 
 
 def cure_for_token(user: str, token_id: str) -> str:

@@ -66,7 +66,7 @@ def wait(transport: Link | Api | Ssh, upid: str, *, clock: Clock, timeout_s: flo
         return state.exit_status
     if NOT_THERE.search(state.exit_status):
         raise NotThere(what, state.exit_status, "look where the VM is: GET /cluster/resources", status=500)
-    remedy = cure_for("\n".join([state.exit_status, *log])) or _see(path)
+    remedy = cure_for("\n".join([state.exit_status, *log]), token=upid.split(":")[7]) or _see(path)
     raise TaskFailed(f"{what} failed", _reason(state.exit_status, log), remedy)
 
 
