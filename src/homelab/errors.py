@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, TypeVar
 
 
 class ExitCode(IntEnum):
@@ -140,3 +140,14 @@ class Interrupted(HomelabError):
     """A person, or the system, wants the run to end: nothing new is begun."""
 
     exit_code = ExitCode.INTERRUPTED
+
+
+Read = TypeVar("Read")
+
+
+def or_none(read: Callable[[], Read]) -> Read | None:
+    """None if the read fails."""
+    try:
+        return read()
+    except HomelabError:
+        return None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 
 from homelab.data_disk import drive_of, is_in_use
 from homelab.model import (
@@ -14,15 +13,19 @@ from homelab.model import (
     TAG,
     TAG_AGENT,
     TAG_SERVER,
+    Attachments,
     DeletionRisks,
     Drive,
     Guard,
     K3sFacts,
     K3sNode,
+    NodeFacts,
+    Stakes,
     VmConfig,
     VmFacts,
 )
 from homelab.program import command
+from homelab.settings import NodeConfig, Request, Role
 from homelab.state import notes
 
 SYSTEM_DRIVES = ("efidisk", "tpmstate")
@@ -37,21 +40,56 @@ NO_RISKS = DeletionRisks()
 RESTORE_SERVERS = "bring the other servers to Ready: kubectl get nodes"
 
 
-@dataclass(frozen=True, slots=True)
-class Attachments:
-    """What belongs to a VM besides its config. None: could not be read, which forbids deleting.
+def of_node(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
+    """The node with the guards that its stakes lead to, apart from those that an option overrides."""
+    stakes, name = node.stakes, node.config.vm_name
+    if stakes is None:
+        return node
+    if node.is_half_made:
+        found = against_deleting(node.found, name, k3s, stakes, _consent_to_replace(name))
+    else:
+        found = against_new_system(node.found, node.config, k3s, stakes, request)
+    if unread := stakes.unread_names:
+        found += (Guard("the names of some VMs cannot be read, so another VM may have the same name", unread.cure),)
+    left = not_overridden(found, request, node.config.number)
+    return node._replace(guards=left, overridden=tuple(guard for guard in found if guard not in left))
 
-    `current_config` leaves out pending changes: a disk to be detached at the next start would still be destroyed now.
-    `missing_disks` are not listed by their storage, which may just not be mounted.
-    """
 
-    has_snapshots: bool | None = False
-    firewall: tuple[str, ...] | None = ()
-    acl_paths: tuple[str, ...] | None = ()
-    replication_jobs: tuple[str, ...] | None = ()
-    current_config: VmConfig | None = field(default_factory=lambda: VmConfig({}))
-    missing_disks: tuple[str, ...] | None = ()
-    runs_homelab: bool = False
+def against_deleting(vm: VmFacts, name: str, k3s: K3sFacts, stakes: Stakes, consent: str) -> tuple[Guard, ...]:
+    """`name` is the one that it should have; `consent` is the command that accepts the loss of local data."""
+    return (*proxmox_guards(vm, name, stakes.attached), *_against_leaving(vm, k3s, stakes, consent))
+
+
+def against_new_system(
+    vm: VmFacts, node: NodeConfig, k3s: K3sFacts, stakes: Stakes, request: Request
+) -> tuple[Guard, ...]:
+    """Fewer than against deleting, since the VM and all its disks stay."""
+    name, is_undone = node.vm_name, node.number in request.undone
+    consent = "" if is_undone else _consent_to_replace(name)
+    found = rebuild_guards(vm, name, stakes.attached, is_named=node.number in request.replaced - request.unnamed)
+    if stakes.keeps_member and not stakes.has_new_cluster:
+        return (*found, *same_member_guards(vm, k3s, stakes.risks, consent))
+    of_k3s = _against_leaving(vm, k3s, stakes, consent)
+    if not is_in_use(vm.config):  # else it joins anew with the volumes on its data disk
+        move = f"when the VM runs, give that data a disk of its own: {command(f'data-disk {name}')}"
+        cured = (one._replace(cure=f"{move}; or {one.cure}") if one.is_data else one for one in of_k3s)
+        of_k3s = (*moving_guard(vm), *cured)
+    return (*found, *(respected_by_leaving(of_k3s) if node.role is Role.AGENT or is_undone else of_k3s))
+
+
+def _against_leaving(vm: VmFacts, k3s: K3sFacts, stakes: Stakes, consent: str) -> tuple[Guard, ...]:
+    creating = (new_cluster_guard(vm),) if stakes.has_new_cluster else ()
+    return (*creating, *k3s_guards(vm, k3s, stakes.risks, is_resumed=stakes.is_begun, consent=consent))
+
+
+def _consent_to_replace(name: str) -> str:
+    return command(f"--replace {name} --allow-data-loss {name}")
+
+
+def not_overridden(found: tuple[Guard, ...], request: Request, number: int | None) -> tuple[Guard, ...]:
+    """The guards that hold whatever the command line says about the node with this number."""
+    left = respected_by_allow_data_loss(found) if number in request.data_loss else found
+    return respected_by_force_replace(left) if number in request.forced else left
 
 
 def new_cluster_guard(vm: VmFacts) -> Guard:

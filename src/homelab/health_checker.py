@@ -1,31 +1,27 @@
-"""Finds each node's VM and judges it: does it run, is it in the cluster, may it be deleted? Read-only."""
+"""Finds each node's VM and judges it: does it run, is it in the cluster, what is at stake with it? Read-only."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
 
 from homelab import data_disk, guards, lost_storage
 from homelab.context import Context
-from homelab.errors import HomelabError, NotThere, Problem
+from homelab.errors import HomelabError, NotThere, Problem, or_none
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import NOTICED_WITHIN_S
 from homelab.model import (
     BACKUP_TASK,
     CREATE_TASKS,
     DELETE_TASK,
-    MOST_CLOCK_DIFFERENCE_S,
     RESTORING_TASKS,
     START_TASK,
     START_TEST_VM,
     TAG_KEEP,
     TAG_UNFINISHED,
     DataDisk,
-    DeletionRisks,
     Facts,
-    Guard,
     K3sFacts,
     NodeFacts,
     Past,
@@ -49,13 +45,14 @@ from homelab.power_history import (
     last_power_task,
     last_start,
 )
-from homelab.program import OPENED, command, shows_call
+from homelab.program import OPENED, shows_call
 from homelab.proxmox.reads import OfflineVms, creation_task, with_name
 from homelab.proxmox.refusals import QEMU_FAILED, cure_for_token, is_outside_vm
 from homelab.proxmox.refusals import reason as failure_of
-from homelab.settings import ApiToken, NodeConfig, Role, StoppedVm
+from homelab.settings import ApiToken, NodeConfig, StoppedVm
+from homelab.stakes import StakesReader
 from homelab.state import notes
-from homelab.state.journal import past_of, vm_of_new_cluster
+from homelab.state.journal import past_of
 from homelab.state.known import GuestKeys
 from homelab.state.notes import is_rebuild_over
 from homelab.vm_ownership import (
@@ -112,7 +109,6 @@ NO_QUORUM = Problem(
     "nothing may be written until most of its members are back",
     "bring them up: pvecm status on a node shows which are missing; if they are gone for good, there: pvecm expected 1",
 )
-Read = TypeVar("Read")
 
 
 class VMHealthChecker:
@@ -122,6 +118,7 @@ class VMHealthChecker:
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
         self._k3s = k3s
+        self._stakes = StakesReader(context, k3s)
         self._pve = context.pve
         self._config = context.config
         self._cluster = context.cluster
@@ -180,7 +177,7 @@ class VMHealthChecker:
         if problem := self._unreached.get(node.name):
             is_off = node.is_often_off and node.name in self._silent
             reason = f"the node is off, as {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)
-            vm = _or_none(lambda: self._vm_elsewhere(node, inventory))
+            vm = or_none(lambda: self._vm_elsewhere(node, inventory))
             reason += f"; its VM {'runs' if vm.is_running else 'is down'} on {vm.node}" if vm else ""
             return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, vm, may_be_off=is_off)
         if inventory.problem:
@@ -265,8 +262,8 @@ class VMHealthChecker:
     def power_history(self, vm: VmFacts) -> PowerHistory:
         """Raises HomelabError if the host's tasks cannot be read."""
         with Workers() as pool:
-            uptime = pool.submit(_or_none, lambda: self._pve.host(vm.node).uptime_s)
-            clock = pool.submit(_or_none, lambda: self._pve.host_time(vm.node))
+            uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
+            clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
             tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
         uptime_s, now, our_now = uptime.result(), clock.result(), self._context.clock.now()
         started = last_start(vm, now, tasks)
@@ -287,8 +284,8 @@ class VMHealthChecker:
     def _start_failure(self, node: str, failed: TaskRow | None) -> StartFailure | None:
         if failed is None:
             return None
-        log = _or_none(lambda: self._pve.task_log(node, failed.upid)) if QEMU_FAILED in failed.exit_status else ()
-        starts = _or_none(lambda: self._pve.tasks(node, kind=START_TASK))
+        log = or_none(lambda: self._pve.task_log(node, failed.upid)) if QEMU_FAILED in failed.exit_status else ()
+        starts = or_none(lambda: self._pve.tasks(node, kind=START_TASK))
         why = failure_of(failed.exit_status, log or ())
         is_unclear = log is None or starts is None or is_fault_of_host(failed, starts)
         return StartFailure(why, is_unclear or is_outside_vm(why))
@@ -308,7 +305,7 @@ class VMHealthChecker:
 
     def _has_stopped_vms(self, node: str, backup: TaskRow) -> bool:
         """Was it in stop mode? Somebody may switch a VM off during any other. False if its log cannot be read."""
-        log = _or_none(lambda: self._pve.task_log(node, backup.upid)) or ()
+        log = or_none(lambda: self._pve.task_log(node, backup.upid)) or ()
         return any(STOPPED_BY_BACKUP in line for line in log)
 
     # --- with what k3s says ----------------------------------------------------------------------------------
@@ -328,8 +325,14 @@ class VMHealthChecker:
         uuids = {vm.config.uuid for vm in running} - {""}
         is_restarted = any(vm.status.uptime_s < RESTARTED_S for vm in running)
         ready = [one.name for one in k3s.nodes if is_restarted and one.is_ready and one.system_uuid in uuids]
-        silent = [name for name in ready if self._k3s.is_silent(name)]
+        silent = [name for name in ready if self._is_silent(name)]
         return [*(self._live_copy(node, k3s) for node in nodes), *silent]
+
+    def _is_silent(self, name: str) -> bool:
+        """Has the Node's machine stopped reporting to k3s? False if unknown."""
+        with suppress(HomelabError, ValueError):
+            return self._k3s.servers.is_silent(name)
+        return False
 
     def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
         if copy := self._live_copy(node, k3s):
@@ -343,52 +346,16 @@ class VMHealthChecker:
         if node.verdict is Verdict.ABSENT and self._may_create(node):
             return self._judge_absent(node, k3s, inventory)
         if node.vm and self._may_delete(node):
-            name = node.config.vm_name
-            if node.is_half_made:
-                of_k3s = self._reasons_of_k3s(
-                    node.vm, name, k3s, self._k3s.deletion_risks(node.vm, k3s), _replacing(name)
-                )
-                found = (*self._reasons_to_keep(node.vm, name), *of_k3s)
-            else:
-                node = node._replace(moves_data=self._may_move_data(node, k3s))
-                found = self._reasons_against_new_system(node.found, node.config, k3s, moves_data=node.moves_data)
-            found = (*found, *_name_conflict_guard(inventory))
-            left = self._not_overridden(found, name)
-            return node._replace(guards=left, overridden=tuple(guard for guard in found if guard not in left))
+            node = self._stakes.of_node(node, k3s)
+            return node._replace(stakes=node.stakes and node.stakes._replace(unread_names=inventory.unread))
         return node
-
-    def _may_move_data(self, node: NodeFacts, k3s: K3sFacts) -> bool:
-        """Has the VM one disk, and could it go on as the member that it is if its data got another?
-
-        Not with --force-replace, or if an earlier run has begun to make a new member. A server whose disk is from a
-        backup is not started once more: it would undo what the others have written since.
-        """
-        vm, request = node.found, self._config.request
-        is_asked_otherwise = node.config.number in request.forced | request.undone
-        is_begun = node.past.rebuild is not None or node.is_being_replaced
-        if data_disk.is_in_use(vm.config) or is_asked_otherwise or is_begun or node.power.start_failure:
-            return False
-        may_be_only_server = k3s.problem is not None and (node.is_down or node.past.is_due) and k3s.knows_as_server(vm)
-        if not (k3s.has_member(vm) or may_be_only_server):
-            return False
-        has_old_data = self._k3s.is_shared(vm, k3s) and (node.power.has_old_disks or self._may_have_gone_back(vm, k3s))
-        return not has_old_data and self._k3s.keeps_its_place(node.config, vm)
-
-    def _may_have_gone_back(self, vm: VmFacts, k3s: K3sFacts) -> bool:
-        """Was the VM restored or rolled back since its Node last reported, even if somebody has started it since?"""
-        member = k3s.node(vm.config.name.lower())
-        if not k3s.problem and (member is None or member.is_ready):
-            return False
-        tasks = _or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS))
-        reported_at = ((member.not_ready_since if member else None) or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
-        return tasks is None or has_old_disks(tasks, int(reported_at))
 
     def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
         """See data_disk.trouble; None for a VM that this run has to rebuild, and for one whose k3s is well again.
 
         Unless that one came back without its data disk: untold, it would be kept off after its next stop.
         """
-        vm, is_shared = node.found, self._k3s.is_shared(node.found, k3s)
+        vm, is_shared = node.found, k3s.is_shared_by(node.found)
         is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
         if node.verdict is Verdict.UNFINISHED or is_named or node.config.number in self._config.request.forced:
             return None
@@ -396,7 +363,7 @@ class VMHealthChecker:
         has_trouble = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None
         if not has_trouble or (is_well and data_disk.drive_of(vm.config)):
             return None
-        tasks = _or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)) or ()
+        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)) or ()
         restored_at = max((one.start_time for one in tasks if one.kind in RESTORING_TASKS), default=None)
         if is_well and not data_disk.came_back(vm.config, known, restored_at):
             return None
@@ -448,111 +415,6 @@ class VMHealthChecker:
             or (node.is_changeable and (node.past.is_due or self._is_replacement_requested(node.config)))
         )
 
-    def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s: K3sFacts) -> tuple[Guard, ...]:
-        """The guards of Proxmox and k3s that no command-line option overrides."""
-        consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {expected_name}")
-        of_k3s = self._reasons_of_k3s(vm, expected_name, k3s, self._k3s.deletion_risks(vm, k3s), consent)
-        found = (*self._reasons_to_keep(vm, expected_name), *of_k3s)
-        return self._not_overridden(found, expected_name)
-
-    def reasons_against_rebuilding(
-        self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts, *, moves_data: bool = False
-    ) -> tuple[Guard, ...]:
-        """Like reasons_against_deleting: fewer, since the VM and all its disks stay. See NodeFacts for `moves_data`."""
-        found = self._reasons_against_new_system(vm, node, k3s, moves_data=moves_data)
-        return self._not_overridden(found, node.vm_name)
-
-    def _reasons_against_new_system(
-        self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts, *, moves_data: bool
-    ) -> tuple[Guard, ...]:
-        found = self._reasons_to_keep_system(vm, node, k3s, moves_data=moves_data)
-        is_leaving = node.role is Role.AGENT or node.number in self._config.request.undone
-        return guards.respected_by_leaving(found) if is_leaving else found
-
-    def _reasons_to_keep(self, vm: VmFacts, expected_name: str) -> tuple[Guard, ...]:
-        with Workers() as pool:
-            snapshots = pool.submit(_or_none, lambda: self._pve.has_snapshots(vm.node, vm.vmid))
-            firewall = pool.submit(_or_none, lambda: self._pve.own_firewall(vm.node, vm.vmid))
-            acl_paths = pool.submit(_or_none, lambda: self._pve.vm_acl_paths(vm.vmid))
-            jobs = pool.submit(_or_none, lambda: self._pve.replication_jobs(vm.node, vm.vmid))
-            attached = self._attached(vm, expected_name)
-        attached = replace(
-            attached,
-            has_snapshots=snapshots.result(),
-            firewall=firewall.result(),
-            acl_paths=acl_paths.result(),
-            replication_jobs=jobs.result(),
-        )
-        return guards.proxmox_guards(vm, expected_name, attached)
-
-    def _reasons_to_keep_system(
-        self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts, *, moves_data: bool
-    ) -> tuple[Guard, ...]:
-        name, request = node.vm_name, self._config.request
-        is_named = node.number in request.replaced - request.unnamed
-        consent = "" if node.number in request.undone else _replacing(name)
-        of_proxmox = guards.rebuild_guards(vm, name, self._attached(vm, name), is_named=is_named)
-        if (moves_data or self._k3s.stays_member(node, vm)) and not self._has_new_cluster(vm, k3s):
-            risks = self._k3s.risks_of_new_system(vm, k3s)
-            return (*of_proxmox, *guards.same_member_guards(vm, k3s, risks, consent))
-        if data_disk.is_in_use(vm.config):  # it joins anew, in another role, with the volumes on that disk
-            risks = self._k3s.risks_of_new_system(vm, k3s)
-            return (*of_proxmox, *self._reasons_of_k3s(vm, name, k3s, risks, consent))
-        move = f"when the VM runs, give that data a disk of its own: {command(f'data-disk {name}')}"
-        of_k3s = self._reasons_of_k3s(vm, name, k3s, self._k3s.deletion_risks(vm, k3s), consent)
-        of_k3s = tuple(one._replace(cure=f"{move}; or {one.cure}") if one.is_data else one for one in of_k3s)
-        return (*of_proxmox, *guards.moving_guard(vm), *of_k3s)
-
-    def _attached(self, vm: VmFacts, expected_name: str) -> guards.Attachments:
-        """The VM's disks and its config without pending changes."""
-        with Workers() as pool:
-            current = pool.submit(_or_none, lambda: self._pve.vm_config(vm.node, vm.vmid, is_current=True))
-            is_resumed = self._is_being_deleted(vm, expected_name)
-            missing_disks = pool.submit(_or_none, lambda: () if is_resumed else self._missing_disks(vm))
-        return guards.Attachments(
-            current_config=current.result(),
-            missing_disks=missing_disks.result(),
-            runs_homelab=bool(self._context.own_macs & set(vm.config.macs.values())),
-        )
-
-    def _is_being_deleted(self, vm: VmFacts, expected_name: str) -> bool:
-        """Has an earlier run checked the guards, and begun to take the VM out of k3s?"""
-        past = past_of(self._context.journal, expected_name, vm.config)
-        begun = past.replacing
-        return past.rebuild is not None or (begun is not None and begun.uuid == vm.config.uuid)
-
-    def _reasons_of_k3s(
-        self, vm: VmFacts, expected_name: str, k3s: K3sFacts, risks: DeletionRisks, consent: str
-    ) -> tuple[Guard, ...]:
-        is_resumed = self._is_being_deleted(vm, expected_name)
-        return (
-            *((guards.new_cluster_guard(vm),) if self._has_new_cluster(vm, k3s) else ()),
-            *guards.k3s_guards(vm, k3s, risks, is_resumed=is_resumed, consent=consent),
-        )
-
-    def _has_new_cluster(self, vm: VmFacts, k3s: K3sFacts) -> bool:
-        """Has an earlier run begun to create the cluster on this VM?"""
-        return not k3s.is_wanted and vm.config.uuid == vm_of_new_cluster(self._context.journal) != ""
-
-    def _missing_disks(self, vm: VmFacts) -> tuple[str, ...] | None:
-        """The disks that their storage does not list; none for a VM that was never finished, None if unknown."""
-        if TAG_UNFINISHED in vm.config.tags:
-            return ()
-        volumes = [drive.volume for drive in vm.config.drives if not drive.is_cdrom and ":" in drive.volume]
-        on_storages = [volume for volume in volumes if not volume.startswith("/")]  # else it is a disk of the host
-        return self._pve.missing_disks(vm.node, vm.vmid, on_storages)
-
-    def _not_overridden(self, found: tuple[Guard, ...], vm_name: str) -> tuple[Guard, ...]:
-        request = self._config.request
-        numbers = {node.number for node in self._config.nodes if node.vm_name == vm_name}
-        left = guards.respected_by_allow_data_loss(found) if numbers & request.data_loss else found
-        return guards.respected_by_force_replace(left) if numbers & request.forced else left
-
-
-def _replacing(name: str) -> str:
-    """The command that gives a VM a new system although data in it is lost."""
-    return command(f"--replace {name} --allow-data-loss {name}")
-
 
 def _unless_changed(node: NodeFacts) -> NodeFacts:
     """Forget that the VM did not start if somebody has changed its configuration since, perhaps to repair it."""
@@ -564,13 +426,6 @@ def _unless_changed(node: NodeFacts) -> NodeFacts:
 
 def _leftover_test_vms(node: NodeFacts, inventory: Inventory) -> tuple[int, ...]:
     return tuple(row.vmid for row in inventory.named(START_TEST_VM) if row.node == node.name)
-
-
-def _name_conflict_guard(inventory: Inventory) -> tuple[Guard, ...]:
-    """If some names cannot be read, another VM may have the same name."""
-    if inventory.unread is None:
-        return ()
-    return (Guard("the names of some VMs cannot be read, so another VM may have the same name", inventory.unread.cure),)
 
 
 def live_copy(vm: VmFacts, k3s: K3sFacts) -> str:
@@ -643,11 +498,3 @@ def _token_problem(token: ApiToken | None) -> Problem:
 
 def _unknown(node: NodeConfig, problem: Problem) -> NodeFacts:
     return NodeFacts(node, Verdict.UNKNOWN, str(problem), problem.cure)
-
-
-def _or_none(read: Callable[[], Read]) -> Read | None:
-    """None if the read fails."""
-    try:
-        return read()
-    except HomelabError:
-        return None

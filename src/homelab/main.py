@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from homelab.health_checker import VMHealthChecker
     from homelab.image_manager import ImageManager
     from homelab.k3s_manager import K3sManager
+    from homelab.k3s_manager.completion import Completion
     from homelab.model import K3sFacts, NodeFacts, NodePlan, Plan, VmFacts
     from homelab.report import Report
     from homelab.vm_manager import VmManager
@@ -113,6 +114,8 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
     from homelab.health_checker import VMHealthChecker
     from homelab.image_manager import ImageManager
     from homelab.k3s_manager import K3sManager
+    from homelab.k3s_manager.completion import Completion
+    from homelab.k3s_manager.prerequisites import note_obstacles
     from homelab.vm_manager import old_disks
 
     report = context.report
@@ -121,8 +124,9 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
     health = VMHealthChecker(context, k3s)
     images = ImageManager(context)
     vms = vm_manager.VmManager(context, health, images, k3s)
+    completion = Completion(context, k3s)
 
-    plan = k3s.note_obstacles(images.note_age(planned(context, health, images, decide)))
+    plan = note_obstacles(context, k3s, images.note_age(planned(context, health, images, decide)))
     plan = old_disks.with_expired(context, plan)
     report.show_plan(plan)
     running: dict[str, VmFacts] = {}
@@ -130,51 +134,53 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
         return running
 
     def work(node: NodePlan) -> None:
-        if vm := bring(node, plan.k3s, vms, k3s, report):
+        if vm := bring(node, plan.k3s, vms, k3s, completion):
             running[node.name] = vm
 
     if plan.writes:
         context.marker.acquire()  # runs from other machines see it
     vms.prepare(plan)
-    k3s.prepare(plan)
+    k3s.roles.prepare(plan)
     side_by_side(work, plan.nodes, context, vms)
     images.remove_old_images()
     if not context.journal.interruption.is_requested:
-        report.add(k3s.summary(plan.k3s))
+        report.add(completion.summary(plan.k3s))
     return running
 
 
-def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, report: Report) -> VmFacts | None:
+def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, completion: Completion) -> VmFacts | None:
     """One node, step by step, until its VM is a Ready member of the cluster. Returns the VM if that runs.
 
     What fails is reported, and ends the work on this node. `before` is the cluster as it was before the run.
     """
     from homelab.errors import HomelabError
+    from homelab.vm_manager import belongings
 
+    report = vms.context.report
     with k3s.working_on(node):
         result = vms.apply(node)  # its VM is kept, started, made, or gets a fresh system
     report.add(result.outcomes)
     vm = result.running
     if vm is None:
-        k3s.exclude(node)
+        k3s.roles.exclude(node)
         return None
     report.add_running(node.name, vm.vmid)
     before = result.cluster or before
     try:
-        report.add(k3s.belongings(node, vm))
+        report.add(belongings.told(vms.context, k3s, node, vm))
         if before.is_wanted:
             joined = k3s.keep_member(node, vm, before)  # a healthy VM is not even logged in to
             if not joined:
                 shell = k3s.guests.login(node.config, vm)
-                report.add(k3s.wait_for_cloud_init(node, shell))
-                with k3s.packages.installing(node, vm, shell):  # beside the join, which saves minutes
-                    joined = k3s.join(node, vm, shell)
+                report.add(k3s.joining.wait_for_cloud_init(node, shell))
+                with k3s.joining.packages.installing(node, vm, shell):  # beside the join, which saves minutes
+                    joined = k3s.joining.join(node, vm, shell)
             report.add(joined)
-            report.add(k3s.note_member(node, vm))
-        report.add(k3s.finish(node, vm, before))
+            report.add(completion.note_member(node, vm))
+        report.add(completion.finish(node, vm, before))
         report.add(vms.delete_old_disks(node, vm))
     except HomelabError as error:
-        report.add(k3s.give_up(node, vm, before, error))
+        report.add(completion.give_up(node, vm, before, error))
     return vm
 
 

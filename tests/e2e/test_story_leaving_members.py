@@ -184,8 +184,9 @@ def test_member_that_is_not_ready_is_not_drained_in_vain(lab: Lab, homelab: Home
 # --- data ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("option", ["--force-replace", "--allow-data-loss"])
 def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
-    lab: Lab, homelab: Homelab, via: str
+    lab: Lab, homelab: Homelab, via: str, option: str
 ) -> None:
     lab.reset("stopped", disks=1)
     cannot_move_data(lab)
@@ -200,11 +201,11 @@ def test_vm_with_data_of_its_own_is_started_until_a_person_gives_the_data_up(
     lost = "data that exists only on this VM would be lost: media/photos (volume pvc-4711, local-path)"
     assert f"VM {AGENT} (vmid=102) started (not replaced, since its k3s data cannot come along: " in run.out
     assert lost in run.out
-    assert f" --replace {AGENT} --allow-data-loss {AGENT}\n" in run.err
+    assert f" --force-replace {AGENT}\n" in run.err
 
     power_off(lab, "pve3")
     lab.shell("k3s-server", "sleep 120")
-    allowed = homelab("--via", via, "--allow-data-loss", "pve3")
+    allowed = homelab("--via", via, option, "pve3")
 
     assert allowed.exit_code == 0, allowed.text
     assert uuids(lab)[102] != there[102]

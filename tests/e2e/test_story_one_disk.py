@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from e2e import world
 from e2e.conftest import Homelab
 from e2e.interruptions import left_over
 from e2e.world import ALL_MEMBERS, cannot_move_data, k3s, power_off, ready_members, system_disk, until_not_ready, vm_on
@@ -56,16 +57,31 @@ def test_stuck_vm_gets_a_new_system_and_is_the_same_member_with_its_volumes_also
     assert (member(lab, name), system_disk(vm_on(lab, node)[1])) == (before, old_system)
 
 
-def test_running_vm_that_is_named_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
+@pytest.mark.parametrize("option", ["--replace", "--force-replace"])
+def test_running_vm_with_a_volume_that_is_named_is_the_same_member_too(lab: Lab, homelab: Homelab, option: str) -> None:
     lab.reset("healthy", disks=1)
     with_photo(lab, SERVER)
     before, old_system = member(lab, SERVER), system_disk(vm_on(lab, "pve1")[1])
 
-    run = homelab("--replace", SERVER)
+    run = homelab(option, SERVER)
 
     assert run.exit_code == 0, run.text
     assert system_disk(vm_on(lab, "pve1")[1]) != old_system
     assert (member(lab, SERVER), ready_members(lab)) == (before, ALL_MEMBERS)
+
+
+def test_vm_that_proxmox_cannot_start_with_its_old_system_is_the_same_member_too(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    with_photo(lab, AGENT)
+    before = member(lab, AGENT)
+    power_off(lab, "pve3")
+    lab.fault("task-fails", kind="qmstart", node="pve3")
+    world.before(lab, "(POST|PUT) /nodes/pve3/qemu/102/resize", lab.clear_faults)  # it has the new disk then
+
+    run = homelab()
+
+    assert (run.exit_code, "its k3s data is read from its old disk" in run.text) == (0, True), run.text
+    assert (member(lab, AGENT), ready_members(lab)) == (before, ALL_MEMBERS)
 
 
 @pytest.mark.parametrize("machine", ["pc", "q35"])

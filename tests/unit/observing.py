@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
+from homelab import guards
 from homelab.errors import Problem, Unreachable
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
@@ -28,7 +29,8 @@ def observe(
     k3s: K3sFacts = NO_K3S,
 ) -> Facts:
     run = context(pve, config=config(*nodes), cluster=cluster, unreached=unreached or {})
-    return VMHealthChecker(run, cast(K3sManager, Asked(k3s))).observe()
+    facts = VMHealthChecker(run, cast(K3sManager, Asked(k3s))).observe()
+    return facts._replace(nodes=tuple(guards.of_node(node, k3s, run.config.request) for node in facts.nodes))
 
 
 @dataclass
@@ -40,11 +42,12 @@ class Asked:
     def observe(self) -> K3sFacts:
         return self.seen
 
-    def deletion_risks(self, _vm: VmFacts, _k3s: K3sFacts) -> DeletionRisks:
-        return DeletionRisks()
+    @property
+    def risks(self) -> Asked:
+        return self
 
-    def stays_member(self, _node: NodeConfig, _vm: VmFacts) -> bool:
-        return False
+    def of_deleting(self, _vm: VmFacts, _k3s: K3sFacts) -> DeletionRisks:
+        return DeletionRisks()
 
 
 def observed(pve: ProxmoxReads, node: NodeConfig | None = None, **more: Any) -> NodeFacts:

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from homelab.guards import (
-    Attachments,
     data_drives,
     k3s_guards,
     plugged_in_twice,
@@ -16,7 +15,7 @@ from homelab.guards import (
     respected_by_force_delete,
     respected_by_force_replace,
 )
-from homelab.model import Guard, K3sFacts, VmConfig, VmFacts
+from homelab.model import Attachments, Guard, K3sFacts, VmConfig, VmFacts
 from unit.builders import vm
 
 NAME = "k3s-vm-pve1"

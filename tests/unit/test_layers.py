@@ -72,6 +72,8 @@ ROOMS: dict[str, frozenset[str]] = {
         "remote",
     }
     | {"data_disk", "state", "turns", "ubuntu", "vm_spec"},
+    "stakes": EVERYWHERE
+    | {"context", "data_disk", "guards", "k3s_manager", "power_history", "state", "ubuntu", "vm_spec"},
     "health_checker": EVERYWHERE
     | {
         "context",
@@ -81,6 +83,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "lost_storage",
         "power_history",
         "proxmox",
+        "stakes",
         "state",
         "vm_ownership",
     },
@@ -100,7 +103,8 @@ ROOMS: dict[str, frozenset[str]] = {
     },
     "vm_manager": EVERYWHERE
     | {"clock", "context", "health_checker", "image_manager", "k3s_manager", "preflight", "proxmox", "state"}
-    | {"data_disk", "earlier_versions", "guards", "network_validator", "turns", "ubuntu", "unfinished", "vm_spec"},
+    | {"data_disk", "earlier_versions", "guards", "network_validator", "stakes", "turns", "ubuntu", "unfinished"}
+    | {"vm_spec"},
     "backup": EVERYWHERE
     | {
         "clock",

@@ -12,12 +12,13 @@ from homelab.commands.named_vms import named_vm
 from homelab.commands.starting import NO_TERMINAL, Ask, can_ask, exit_code_with_vms, typed
 from homelab.context import Context
 from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere
-from homelab.health_checker import VMHealthChecker, live_copy, wait_for_node_status
+from homelab.health_checker import live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
 from homelab.model import DeletionRisks, Guard, K3sFacts, VmFacts
 from homelab.preflight import checks
 from homelab.program import command
 from homelab.settings import NodeConfig, RequestByName, is_address
+from homelab.stakes import StakesReader
 from homelab.state.notes import old_systems, stamp
 from homelab.vm_manager.delete import delete_member, refuse_if_guarded
 from homelab.vm_ownership import misspelled_node_problem
@@ -83,8 +84,8 @@ def _refuse_if_guarded(
 ) -> tuple[K3sFacts, DeletionRisks]:
     """Observe the cluster and check all guards. Raises NodeFailed with every reason against deleting the VM."""
     cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [live_copy(vm, facts)])
-    risks = k3s.deletion_risks(vm, cluster)
-    found = VMHealthChecker(context, k3s).reasons_against_deleting(vm, node.vm_name, cluster)
+    risks = k3s.risks.of_deleting(vm, cluster)
+    found = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, cluster)
     if not vm.is_ours:
         why = "it lacks the tag homelab, so somebody else may have made it"
         found += (Guard(why, f"check that it is the right VM ({vm.vmid})"),)

@@ -12,6 +12,7 @@ from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager, roles
+from homelab.k3s_manager.prerequisites import check_joinable, settings_problems
 from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, without_name
 from homelab.plan_text import NOT_WANTED, way_to_cluster, way_to_new_cluster
 from homelab.preflight.checks import Preflight
@@ -44,7 +45,7 @@ def examine(context: Context) -> list[Finding]:
     plan = vm_manager.plan(context.config, facts)
     nodes = [node for node in plan.nodes if node.config.is_enabled]
     with Workers(len(nodes) + 1) as pool:
-        k3s_findings = pool.submit(_check_k3s, k3s, facts)
+        k3s_findings = pool.submit(_check_k3s, context, k3s, facts)
         by_node = list(pool.map(lambda node: _check_node(context, preflight, node, facts.k3s), nodes))
         problems = [Problem(text, "", "") for text in roles.check_roles(plan).warnings]
         warnings = [Finding("", one, Severity.WARNING) for one in (*problems, *create_cluster.unfinished(context))]
@@ -85,15 +86,15 @@ def _without_consequences(findings: list[Finding]) -> list[Finding]:
     return kept
 
 
-def _check_k3s(k3s: K3sManager, facts: Facts) -> list[Finding]:
+def _check_k3s(context: Context, k3s: K3sManager, facts: Facts) -> list[Finding]:
     """Check once for all nodes whether a new VM could join the cluster."""
     if facts.k3s.problem:
         return [Finding("", facts.k3s.problem)]
     if facts.k3s.remembered:
         return [Finding("", Problem(NOT_WANTED, "", way_to_cluster(facts.k3s)), Severity.WARNING)]
     try:
-        k3s.check_joinable()
-        problems = (*k3s.settings_problems(facts.k3s), *k3s.unreachable_servers())
+        check_joinable(context, k3s)
+        problems = (*settings_problems(context, k3s, facts.k3s), *k3s.servers.unreachable_servers())
     except HomelabError as error:
         return [Finding("", error.problem)]
     return [Finding("", problem, Severity.WARNING) for problem in problems]

@@ -9,7 +9,7 @@ from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed
 from homelab.identities import Questions
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.membership import MembershipReader, membership_of
-from homelab.k3s_manager.survivors import Survivors
+from homelab.k3s_manager.survivors import Survivors, find_survivors
 from homelab.model import MEMBER_TAGS, KnownCluster, VmConfig
 from homelab.program import command
 from homelab.remote.host_keys import UnknownHostKey
@@ -39,7 +39,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             report.say(f"remembered: {remembered}")
             report.say(f"answers now: {answering}")
         with report.at_work(text="asking the servers of the old cluster"):
-            survivors = k3s.find_survivors(known, listed)
+            survivors = find_survivors(k3s.servers, known, listed)
         if not _may_be_forgotten(survivors, known, report, is_confirmed=config.request.is_confirmed):
             report.say("nothing was forgotten")
             return ExitCode.FAILED
@@ -75,8 +75,10 @@ def _remembered(memory: ClusterMemory) -> tuple[KnownCluster | None, str]:
 
 def _answering(k3s: K3sManager) -> tuple[KnownCluster | None, str]:
     """The cluster at K3S_EXISTING_NODE_IP and its description; None if no server answers there."""
+    if not k3s.servers.config.is_join_wanted:
+        return None, "none (K3S_EXISTING_NODE_IP is not set)"
     try:
-        address, cluster = k3s.first_answering()
+        address, cluster = k3s.servers.first_answering()
     except HomelabError as error:
         return None, f"none ({error})"
     return cluster, f"the k3s cluster with the CA {cluster.ca_hash}, at {address}"

@@ -14,6 +14,7 @@ from homelab.config.files import as_typed, file_path, identity
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.admin_access import admin_access
 from homelab.plan_text import way_to_cluster
 from homelab.program import command
 from homelab.report import Report
@@ -41,7 +42,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             cure = way_to_cluster(K3sManager(opened).observe())
             raise NodeFailed("there is no k3s cluster to ask", "K3S_EXISTING_NODE_IP is not set", cure)
         if config.request.output == cli.STDOUT:
-            text, url = K3sManager(opened).admin_access()
+            text, url = admin_access(opened, K3sManager(opened).servers)
             report.say_secret(kubeconfigs.with_cluster_alone(text.reveal(), url).rstrip())
             return ExitCode.OK
         fetched = fetch(opened)
@@ -56,7 +57,7 @@ def fetch(context: Context) -> Fetched:
     """Add the cluster to a kubeconfig file. Unless --output names that, let plain kubectl use the cluster too."""
     config, report = context.config, context.report
     path = config.request.output or file_path(FILE)
-    secret, url = K3sManager(context).admin_access()
+    secret, url = admin_access(context, K3sManager(context).servers)
     text = secret.reveal()
     new = kubeconfigs.add_context(path, text, url, config.k3s.kubeconfigs)
     report.progress(f"{path} leads to the k3s cluster at {url}, as the context {new.name}")

@@ -16,7 +16,7 @@ from homelab.data_disk import is_in_use
 from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
-from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager import K3sManager, disruption
 from homelab.k3s_manager.belongings_restore import staying_behind
 from homelab.model import Outcome, Plan, Status, without_name
 from homelab.program import command
@@ -140,7 +140,9 @@ def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
     try:
         own = (*FOR_VOLUMES, AGENT, *(package.partition("=")[0] for package in step.node.config.packages))
         with report.at_work(step.node.name):
-            found = on_system_disk(k3s.shell(step.node), step.node.facts.past.image, own)
+            found = on_system_disk(
+                k3s.guests.login(step.node.config, step.node.facts.found), step.node.facts.past.image, own
+            )
         return with_belongings(step, found)
     except Interrupted:
         raise
@@ -152,7 +154,7 @@ def _with_what_stays(report: Report, k3s: K3sManager, step: Step) -> Step:
     """Name the mounts and files in /home that will not come along. The VM is renewed also if that cannot be seen."""
     try:
         with report.at_work(step.node.name):
-            found, cure = staying_behind(k3s.shell(step.node), step.name)
+            found, cure = staying_behind(k3s.guests.login(step.node.config, step.node.facts.found), step.name)
     except Interrupted:
         raise
     except HomelabError:
@@ -180,11 +182,11 @@ def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
 
 def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
     """One VM after the other, until one fails or the cluster is not well. Everything is reported."""
-    report, workloads_before = context.report, cache(k3s.ready_workloads)
+    report, workloads_before = context.report, cache(partial(disruption.read_ready_pods, k3s.servers))
 
     def reasons_to_wait(step: Step) -> tuple[str, ...]:
         vm = step.node.facts.found
-        found = k3s.reasons_to_wait(step.name, workloads_before())
+        found = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
         return (*found, f"a backup runs on {vm.node}") if has_backup(context.pve, vm.node, vm.vmid) else found
 
     def renew(step: Step) -> bool:

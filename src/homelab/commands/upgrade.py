@@ -17,6 +17,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.releases import line_of, may_return
 from homelab.k3s_manager.removals import unchecked_lines
 from homelab.k3s_manager.server import parse_version
+from homelab.k3s_manager.upgrading import Upgrading
 from homelab.model import K3sFacts
 from homelab.program import command
 
@@ -44,7 +45,7 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
         raise NodeFailed("there is no k3s cluster to upgrade", "K3S_EXISTING_NODE_IP is not set", "set it to a server")
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
-    upgrading = k3s.upgrading(facts.nodes, clock)
+    upgrading = Upgrading(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes, clock)
     plan = upgrading.plan(given.to or "")
     running = min((node.version for node in facts.k3s.nodes), key=parse_version)
     if plan.stops:

@@ -95,6 +95,16 @@ class Servers:
     def node(self, name: str) -> K3sNode | None:
         return next((node for node in self.nodes() if node.name == name), None)
 
+    def node_of(self, uuid: str) -> K3sNode | None:
+        """The Node of the machine with this system UUID; None also if no cluster is configured."""
+        nodes = self.nodes() if self.config.is_join_wanted else ()
+        return next((node for node in nodes if node.system_uuid == uuid), None)
+
+    def boot_id(self, uuid: str) -> str:
+        """Which boot of the machine with this system UUID its Node is from; empty if it has no Node."""
+        node = self.node_of(uuid)
+        return node.boot_id if node else ""
+
     def is_silent(self, node: str) -> bool:
         """Has the Node's machine stopped reporting to k3s? It may still be Ready. Raises HomelabError, ValueError.
 
@@ -152,7 +162,7 @@ class Servers:
     def unreachable_servers(self) -> tuple[Problem, ...]:
         """One problem for each listed server that cannot be asked; none if only one server is listed."""
         listed = self.config.existing_servers
-        if len(listed) == 1:
+        if len(listed) <= 1:
             return ()
         problems = []
         for address in listed:

@@ -163,7 +163,9 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def read_ready_pods(servers: Servers) -> dict[str, int]:
-    """See ready_pods. Raises HomelabError."""
+    """See ready_pods; none if no cluster is configured. Raises HomelabError."""
+    if not servers.config.is_join_wanted:
+        return {}
     objects = servers.ask(lambda server: server.objects(WORKLOADS, "-A"))
     with understanding("an object of Kubernetes"):
         return ready_pods(objects)
@@ -174,6 +176,8 @@ def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOT
 
     `before` is what read_ready_pods gave before the first machine went down. What cannot be read is a reason, too.
     """
+    if not servers.config.is_join_wanted:
+        return ()
     reasons: list[str] = []
     try:
         nodes = servers.nodes()

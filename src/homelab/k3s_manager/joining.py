@@ -68,7 +68,14 @@ class Joining:
         self._members = members
         self._progress = context.report.progress
         self._roles = assigned
-        self.changes = MembershipChanges(servers, context.clock, context.report.progress, context.journal)
+        self.changes = MembershipChanges(
+            servers,
+            context.clock,
+            self._progress,
+            context.journal,
+            context.config.k3s.is_join_wanted,
+            assigned.note_role,
+        )
         self.guests = Guests(context, mount_data)
         self.packages = PackageInstaller(context, self.guests)
         self.releases = releases_for(context)

@@ -17,6 +17,7 @@ from homelab.k3s_manager.readiness import PACE
 from homelab.k3s_manager.roles import as_former
 from homelab.k3s_manager.server import K3S, K3sServer, last_line
 from homelab.k3s_manager.snapshots import SAVE_BY_HAND, save_etcd
+from homelab.k3s_manager.vm_notes import role_tag
 from homelab.model import K3sFacts, K3sNode
 from homelab.settings import Role
 from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, note_leaving
@@ -84,13 +85,17 @@ VOTES_TIMEOUT_S = 180
 class MembershipChanges:
     """Takes VMs out of the cluster, and lets servers join and leave one at a time, with a pause in between.
 
-    `journal` notes which Nodes homelab has cordoned.
+    `journal` notes which Nodes homelab has cordoned. `note_role` is told the role of a VM that is about to leave, by
+    its UUID; `removed` are those that have left. Unless a cluster `is_wanted`, no VM is a member.
     """
 
     servers: Servers
     clock: Clock
     progress: Callable[[str], None]
     journal: Journal
+    is_wanted: bool = True
+    note_role: Callable[[str, str], None] = lambda _uuid, _role: None
+    removed: set[str] = field(default_factory=set)
     _turn: threading.Lock = field(default_factory=threading.Lock)
     _last_at: float | None = None
 
@@ -149,8 +154,16 @@ class MembershipChanges:
 
     @contextmanager
     def prepared(self, uuid: str, *, is_running: bool) -> Iterator[bool]:
-        """See K3sManager.preparing_removal. Does nothing for a VM without a Node."""
-        node = self._node_of(uuid)
+        """Drain the Node of the VM with this system UUID if it runs, and save an etcd snapshot if it is a server.
+
+        Meanwhile no other server joins or leaves; after an error the Node takes pods again. Yields whether this took
+        time, so that the guards have to be checked again. Raises StillMember.
+        """
+        node = None
+        if self.is_wanted:
+            self.journal.interruption.check()
+            node = self._node_of(uuid)
+            self.note_role(uuid, role_tag(node))
         if node is None:
             yield False
             return
@@ -169,8 +182,10 @@ class MembershipChanges:
 
         Yields whether this took time. Its Node takes pods again once it is back, or after an error. Raises StillMember.
         """
+        if self.is_wanted:
+            self.journal.interruption.check()
         try:
-            nodes = self.servers.nodes() if is_running else ()
+            nodes = self.servers.nodes() if is_running and self.is_wanted else ()
         except SERVER_FAILURES:
             nodes = ()  # it may be the only server
         node = next((one for one in nodes if one.system_uuid == uuid != ""), None)
@@ -241,6 +256,12 @@ class MembershipChanges:
         A Node of the same name with another UUID is kept, with its secret. Raises StillMember if nothing was removed,
         because no server answers or etcd would lose its quorum. `is_off` says whether the machine is switched off.
         """
+        if self.is_wanted:
+            self.journal.interruption.check()
+            self._remove(name, uuid, is_off=is_off)
+            self.removed.add(uuid)
+
+    def _remove(self, name: str, uuid: str, *, is_off: bool) -> None:
         try:
             nodes = self.servers.nodes()
             to_remove = nodes_of(uuid, nodes)

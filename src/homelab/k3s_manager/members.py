@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from homelab.errors import HomelabError
 from homelab.k3s_manager import roles
 from homelab.k3s_manager.cluster import Servers
@@ -57,6 +59,12 @@ class Members:
             return False
         self._journal.note(UNCORDONED, uuid=node.system_uuid)
         return True
+
+    def uncordon_machine(self, uuid: str) -> None:
+        """Let the Node of a machine that was paused take pods again. What fails here, the next run does."""
+        with suppress(HomelabError):
+            if node := self._servers.node_of(uuid):
+                self.uncordon(node)
 
     def take_over(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Give a VM's new Node the labels and taints that people had given to the one before, once."""

@@ -137,6 +137,15 @@ class K3sFacts(NamedTuple):
             return TAG_SERVER
         return TAG_AGENT if TAG_AGENT in vm.config.tags else ""
 
+    def is_shared_by(self, vm: VmFacts) -> bool:
+        """Are there other etcd members beside the VM, which is or was a server? True if that is unknown."""
+        runs_as_agent = any(one.is_started_as_agent and one.system_uuid == vm.config.uuid for one in self.nodes)
+        tag = self.role_tag(vm)
+        if tag == TAG_AGENT or (runs_as_agent and not tag):
+            return False
+        others = [one for one in self.nodes if one.is_etcd and one.system_uuid != vm.config.uuid]
+        return bool(others) or (self.problem is not None and len(self.known_servers) > 1)
+
     @property
     def answering_node(self) -> K3sNode | None:
         """The Node of the server that answered; None if unknown, as behind a VIP."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
+from homelab.errors import Problem
 from homelab.model.history import Past
-from homelab.model.k3s import K3sFacts
-from homelab.model.proxmox import PAUSE_TASKS, STOP_TASKS, TAG_KEEP, TaskRow, VmFacts
+from homelab.model.k3s import DeletionRisks, K3sFacts
+from homelab.model.proxmox import PAUSE_TASKS, STOP_TASKS, TAG_KEEP, TaskRow, VmConfig, VmFacts
 from homelab.settings import NodeConfig
 
 
@@ -108,14 +110,49 @@ class Guard(NamedTuple):
     may_leave: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Attachments:
+    """What belongs to a VM besides its config. None: could not be read, which forbids deleting.
+
+    `current_config` leaves out pending changes: a disk to be detached at the next start would still be destroyed now.
+    `missing_disks` are not listed by their storage, which may just not be mounted.
+    """
+
+    has_snapshots: bool | None = False
+    firewall: tuple[str, ...] | None = ()
+    acl_paths: tuple[str, ...] | None = ()
+    replication_jobs: tuple[str, ...] | None = ()
+    current_config: VmConfig | None = field(default_factory=lambda: VmConfig({}))
+    missing_disks: tuple[str, ...] | None = ()
+    runs_homelab: bool = False
+
+
+class Stakes(NamedTuple):
+    """What is at stake if a VM is deleted or gets another system; guards turns it into reasons.
+
+    `keeps_member`: its k3s would go on as the member that it is. `is_begun`: an earlier run has checked the guards, and
+    begun. `has_new_cluster`: an earlier run has begun to create the cluster on it. `unread_names`: why another VM may
+    have the same name.
+    """
+
+    attached: Attachments
+    risks: DeletionRisks
+    keeps_member: bool = False
+    is_begun: bool = False
+    has_new_cluster: bool = False
+    unread_names: Problem | None = None
+
+
 class NodeFacts(NamedTuple):
     """One configured node and its VM as observed.
 
     `is_changeable`: the VM is on this node, no task works on it, and the cluster has quorum; only checked for VMs that
-    may be started or deleted. `overridden` are guards that a command-line option overrides. `test_vms` are the VMIDs of
-    start tests that a killed run left behind. `may_be_off`: the node is off, and that is no failure.
+    may be started or deleted, as are the `stakes`. The plan makes `guards` of those, and `overridden` of what an option
+    overrides. `test_vms` are the VMIDs of start tests that a killed run left behind. `may_be_off`: the node is off, and
+    that is no failure.
     `moves_data`: the VM has one disk, and would get a data disk before a new system, to go on as the same member.
     `copies_data`: its old system has turned out to be of no use for that, so that the new one reads its disk.
+    `leaves_data`: nor can that be done, and --force-replace has given the data up.
     """
 
     config: NodeConfig
@@ -132,6 +169,8 @@ class NodeFacts(NamedTuple):
     may_be_off: bool = False
     moves_data: bool = False
     copies_data: bool = False
+    leaves_data: bool = False
+    stakes: Stakes | None = None
 
     @property
     def name(self) -> str:
@@ -142,6 +181,10 @@ class NodeFacts(NamedTuple):
         """Is this the old VM of an unfinished replacement?"""
         begun = self.past.replacing
         return begun is not None and self.vm is not None and begun.uuid == self.vm.config.uuid
+
+    @property
+    def keeps_member(self) -> bool:
+        return self.stakes is not None and self.stakes.keeps_member
 
     @property
     def is_half_made(self) -> bool:

@@ -8,10 +8,12 @@ from homelab import data_disk
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.prerequisites import check_data_folder
 from homelab.model import GIB, NodePlan, Outcome, Status, StorageState, VmFacts
 from homelab.preflight.storages import check_space, is_thin, takes_disks
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
+from homelab.vm_manager import power
 from homelab.vm_manager.create import note_new_disk
 
 ROOM_TO_GROW = 1.3
@@ -25,21 +27,38 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
 
     The VM goes on meanwhile, with one short stop of k3s, unless it sees the disk only after a restart.
     """
-    size_bytes = k3s.size_of_data(node)
+    from homelab.k3s_manager.moving import Mover
+
+    size_bytes = size_of_data(k3s, node)
     vm = with_data_disk(context, node, size_bytes)
     if data_disk.drive_of(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
         vm = _restarted(context, k3s, node, vm)
-    k3s.move_data(node, vm, size_bytes)
+    k3s.guests.mount_again(node.config, vm)  # it may have been restarted
+    Mover(k3s.guests.login(node.config, vm), node.facts.vm_title, context.clock, context.report.progress).move(
+        size_bytes
+    )
+    k3s.guests.mount_again(node.config, vm)
     what = f"{node.facts.vm_title} has its k3s data on a disk of its own"
     left = "what was copied stays on the system disk, until the VM gets a new one"
     return Outcome(node.name, Status.CHANGED, what, left)
+
+
+def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
+    """In bytes, what a VM that runs would have on a data disk. Raises HomelabError, also if it cannot be there."""
+    from homelab.k3s_manager.moving import check_folders, used_bytes
+
+    if k3s.servers.config.is_join_wanted:
+        check_data_folder(node.config.vm_name, k3s.servers.node(node.config.vm_name))
+    shell = k3s.guests.login(node.config, node.facts.found)
+    check_folders(shell, node.facts.vm_title)
+    return used_bytes(shell)
 
 
 def check_room_with_new_system(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """Raise NodeFailed unless the storage takes both the copy of the VM's k3s data and a new system disk after it."""
     vm, pve = node.facts.found, context.pve
     if data_disk.drive_of(vm.config) is None:  # else an earlier run has begun to copy
-        used_bytes = k3s.size_of_data(node)
+        used_bytes = size_of_data(k3s, node)
         size_gib = _size_gib(node, used_bytes)
         storage = _storage(
             pve,
@@ -81,8 +100,8 @@ def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -
     pve = context.pve
     pve.wait_for_backup(vm.node, vm.vmid)
     context.report.progress(f"{node.name}: restarting {node.facts.vm_title}, so that it sees its data disk")
-    with k3s.pausing(vm.config.uuid, is_running=True):
-        k3s.stop_for_shutdown(node)
+    with k3s.changes.paused(vm.config.uuid, is_running=True):
+        power.stop_k3s(context, k3s, node)
         pve.shut_down_vm(vm.node, vm.vmid)
         pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
     return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))

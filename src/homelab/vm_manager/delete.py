@@ -72,16 +72,16 @@ def delete_vm(
     """
     name, uuid = vm.config.name.lower(), vm.config.uuid
     check_unchanged(pve, vm)
-    prepared = members.preparing_removal(uuid, is_running=vm.is_running) if members else nullcontext(False)
+    prepared = members.changes.prepared(uuid, is_running=vm.is_running) if members else nullcontext(False)
     with prepared as needs_recheck:
         if needs_recheck:
             _recheck(look_again)
             check_unchanged(pve, vm)
         if members and leaves_first:
-            members.remove(name, uuid, is_off=False)
+            members.changes.remove(name, uuid, is_off=False)
         stopped = _power_off(pve, vm)
         if members:
-            members.remove(name, uuid)
+            members.changes.remove(name, uuid)
     check_unchanged(pve, stopped)
     if keeps_added_disks:
         return delete_all_but_added_disks(pve, stopped)

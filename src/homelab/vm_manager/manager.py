@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -23,14 +23,13 @@ from homelab.errors import (
     TimedOut,
     Undecided,
 )
-from homelab.guards import combined, respected_by_allow_data_loss
+from homelab.guards import respected_by_allow_data_loss
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.prerequisites import check_replaceable, check_same_member
 from homelab.model import (
-    PASSTHROUGH_KEY,
     Action,
-    Guard,
     ImageOnNode,
     K3sFacts,
     NodeFacts,
@@ -45,9 +44,10 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.program import command
+from homelab.stakes import StakesReader
 from homelab.state import journal
 from homelab.state.notes import old_system_in, rebuild_in, stamp
-from homelab.vm_manager import old_disks, one_disk
+from homelab.vm_manager import old_disks, one_disk, power
 from homelab.vm_manager.adding import move_to_data_disk
 from homelab.vm_manager.create import (
     VmidPool,
@@ -58,6 +58,7 @@ from homelab.vm_manager.create import (
     refuse_duplicate,
 )
 from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
+from homelab.vm_manager.member import SystemChanges
 from homelab.vm_manager.planning import is_replaced_next
 from homelab.vm_manager.rebuild import HalfRebuilt, Rebuilder, SystemDisk, TakenBack, new_system, settle_restored
 from homelab.vm_manager.start_check import CannotStartVms, remove_test_vm, require_start
@@ -91,7 +92,9 @@ class VmManager:
         self.k3s = k3s
         self.say = context.report.progress
         self.vmids = VmidPool(self.pve)
+        self.stakes = StakesReader(context, k3s)
         self.rebuilder = Rebuilder(context, k3s)
+        self.changes = SystemChanges(context, k3s, self.rebuilder)
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
 
     def prepare(self, plan: Plan) -> None:
@@ -166,7 +169,7 @@ class VmManager:
         return Result(lines, vm)
 
     def _seen(self, node: str, vmid: int) -> VmFacts:
-        return VmFacts(node, vmid, self.pve.vm_status(node, vmid), self.pve.vm_config(node, vmid))
+        return power.seen(self.pve, node, vmid)
 
     def _replace(self, node: NodePlan) -> Result:
         """Give the VM a new system, or go on with that if an earlier run began it."""
@@ -177,28 +180,10 @@ class VmManager:
         return self._change_system(node, self._new_system)
 
     def _replace_with_member(self, node: NodePlan) -> Result:
-        """Give a member with one disk a data disk, then a new system.
-
-        If the old system lets nobody in, the new one copies the data from the old disk. A VM whose data cannot come
-        along keeps its system, unless it `_may_join_anew` or Proxmox cannot start it with that.
-        """
-        vm, cluster = node.facts.found, self.k3s.observe()
+        """Give a member with one disk a data disk, then a new system."""
         try:
             self.images.ensure(node.config)
-            check_unchanged(self.pve, vm, "rebuilt")
-            one_disk.note_due(self.context, vm)
-            obstacle = self._started(node)
-            may_join_anew = obstacle is not None or self._may_join_anew(node)
-            node = self._as_it_is(node)
-            if obstacle is None and not cluster.has_ready(vm):
-                cluster = one_disk.wait_until_back(self.context, self.k3s, node)
-            shut_out = None if obstacle else self._shut_out(self._as_it_is(node), cluster)
-            obstacle = obstacle or shut_out or self._moved(node, cluster)
-            node = self._as_it_is(node)
-            if shut_out and (not may_join_anew or self._reasons_against_new_member(node, cluster)):
-                node = self._with_copy(node, shut_out)
-            elif obstacle:
-                self._allow_new_member(node, obstacle, is_wanted=may_join_anew)
+            node, cluster = one_disk.Preparation(self.context, self.k3s, self.changes.turn).prepare(node)
         except Interrupted:
             raise
         except HomelabError as error:
@@ -206,76 +191,12 @@ class VmManager:
         result = self._change_system(node, self._new_system)
         return result._replace(cluster=cluster) if node.name in self.rebuilder.begun else result
 
-    def _may_join_anew(self, node: NodePlan) -> bool:
-        """Has its owner given its data up? Or has it hardware with which no old disk was ever plugged in and out?"""
-        values = node.facts.found.config.values
-        is_unusual = values.get("bios") == "ovmf" or "q35" in values.get("machine", "")
-        is_unusual = is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, values))
-        return is_unusual or node.config.number in self.config.request.data_loss
-
-    def _reasons_against_new_member(self, node: NodePlan, cluster: K3sFacts) -> tuple[Guard, ...]:
-        return self.health.reasons_against_rebuilding(node.facts.found, node.config, cluster)
-
-    def _started(self, node: NodePlan) -> HomelabError | None:
-        """Have the VM run; returns why it does not."""
-        if not node.facts.found.is_running:
-            self.say(f"{node.name}: starting {node.facts.vm_title}, so that its k3s data can come along")
-            try:
-                self._power_on(node.facts.found)
-            except TaskFailed as error:
-                return error
-        return None
-
-    def _shut_out(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
-        """Why nobody can log in to a VM that runs. Raises if k3s does not answer, unless that is since the VM hangs."""
-        trouble = one_disk.login_trouble(self.k3s, node)
-        if cluster.problem and node.facts.found.config.uuid not in self.k3s.guests.hanging:
-            raise NodeFailed(*cluster.problem)
-        return trouble
-
-    def _with_copy(self, node: NodePlan, trouble: HomelabError) -> NodePlan:
-        """Have the new system copy the k3s data from the old disk. Raises NodeFailed if it could not."""
-        from homelab.vm_manager.rescue import check_may_plug
-
-        check_may_plug(node.facts.found)
-        self.context.report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {trouble}")
-        return node._replace(facts=node.facts._replace(copies_data=True))
-
-    def _moved(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
-        """Have the k3s data of a VM that runs on a data disk; returns why it is not. Raises if the VM has to stay."""
-        vm = node.facts.found
-        refuse_if_guarded(
-            vm, self.health.reasons_against_rebuilding(vm, node.config, cluster, moves_data=True), "rebuilt"
-        )
-        try:
-            with self.rebuilder.turn:
-                one_disk.move_member(self.context, self.k3s, node)
-        except (Interrupted, InUse, StillMember, one_disk.TooLong):
-            raise
-        except HomelabError as error:
-            return error
-        return None
-
-    def _allow_new_member(self, node: NodePlan, obstacle: HomelabError, *, is_wanted: bool) -> None:
-        """Say that the VM's k3s data stays behind; raises NodeFailed if it may not."""
-        vm, cluster, why = node.facts.found, self.k3s.observe(), f"its k3s data cannot come along: {obstacle}"
-        guards = self._reasons_against_new_member(node, cluster)
-        if guards or not is_wanted:
-            without, cure = combined(guards) if guards else ("", _as_new_member(node, ()))
-            why, cures = "; and ".join(filter(None, (why, without))), "; or ".join(filter(None, (obstacle.cure, cure)))
-            raise NodeFailed(f"{node.facts.vm_title} is not replaced", why, cures) from obstacle
-        left = ", ".join(self.k3s.deletion_risks(vm, cluster).data or ())  # with --allow-data-loss
-        self.context.report.note(f"{vm.config.name} joins anew, since {why}{left and f'; its old disk keeps {left}'}")
-
-    def _as_it_is(self, node: NodePlan) -> NodePlan:
-        return node._replace(facts=node.facts._replace(vm=self._seen(node.facts.found.node, node.facts.found.vmid)))
-
     def _change_system(self, node: NodePlan, find_disk: Callable[[NodePlan], SystemDisk], what: str = "") -> Result:
         """Have the VM boot from another disk if all is there that this needs; else it stays, and is started if down."""
         begun = node.facts.past.rebuild
         try:
             disk = find_disk(node)
-            now = self.rebuilder.rebuild(node, disk, lambda: self._refuse_if_guarded(node))
+            now = self.changes.change(node, disk, lambda: self._refuse_if_guarded(node))
             return self._rebuilt(node, now, what)
         except (Interrupted, HalfRebuilt):
             raise
@@ -288,8 +209,8 @@ class VmManager:
         """Raises HomelabError if anything is missing that the new system needs."""
         vm, begun = node.facts.found, node.facts.past.rebuild
         self.journal.interruption.check()
-        check = self.k3s.check_same_member if self.rebuilder.stays_member(node) else self.k3s.check_replaceable
-        check(node.config.vm_name)
+        check = check_same_member if self.changes.stays_member(node) else check_replaceable
+        check(self.context, self.k3s, node.config.vm_name)
         has_disk = begun is not None and self.rebuilder.has_new_disk(vm, begun)
         image = ImageOnNode("", needs_root=False) if has_disk else self.images.ensure(node.config)
         spec = self._spec(node, image)
@@ -366,14 +287,14 @@ class VmManager:
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
         problem = error.problem if is_told else Problem(f"{title} {result}", why, error.cure)
         if node.facts.copies_data and not isinstance(error.__cause__, one_disk.TooLong):
-            left = self.health.reasons_against_rebuilding(now, node.config, self.k3s.observe())
+            left = self.stakes.reasons_against_rebuilding(now, node.config, self.k3s.observe())
             if not respected_by_allow_data_loss(left):  # else etcd may need this server
-                problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {_as_new_member(node, left)}")
+                problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {one_disk.as_new_member(node)}")
         instead = node._replace(facts=node.facts._replace(vm=now)).dropped(problem)
         is_free = not (isinstance(error, InUse) or now.status.lock or now.status.is_ha_managed)
         may_start = instead.action is Action.START and is_free
         instead = instead._replace(reason=f"not replaced, since {why}")
-        is_started = may_start and node.facts.moves_data and vm.is_running and now.is_running  # for its data
+        is_started = may_start and node.facts.moves_data and now.is_running  # for its data
         if is_started and vm.config.uuid not in self.k3s.guests.hanging:
             return self._running(instead, f"started ({instead.reason})")
         if now.is_running or not may_start:
@@ -383,8 +304,8 @@ class VmManager:
     def _refuse_if_guarded(self, node: NodePlan) -> None:
         """Check the guards again; raises NodeFailed."""
         vm, cluster = node.facts.found, self.k3s.observe()
-        found = self.health.reasons_against_rebuilding(vm, node.config, cluster, moves_data=node.facts.copies_data)
-        refuse_if_guarded(vm, found, "rebuilt")
+        found = self.stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=node.facts.copies_data)
+        refuse_if_guarded(vm, respected_by_allow_data_loss(found) if node.facts.leaves_data else found, "rebuilt")
 
     def _make_again(self, node: NodePlan) -> Result:
         """Delete a VM that has never run, and make it anew."""
@@ -400,7 +321,7 @@ class VmManager:
             journal.note_deleting(self.journal, spec.name, node.name, spec.carried)
 
         def check_guards() -> None:
-            refuse_if_guarded(vm, self.health.reasons_against_deleting(vm, spec.name, self.k3s.observe()))
+            refuse_if_guarded(vm, self.stakes.reasons_against_deleting(vm, spec.name, self.k3s.observe()))
 
         check_guards()
         delete_vm(self.pve, vm, self.k3s, check_guards)
@@ -422,7 +343,7 @@ class VmManager:
             return result
         if has_new_disk:
             present = self.pve.vm_config(vm.node, vm.vmid, is_current=True).volume(begun.drive)
-            now = self.rebuilder.rebuild(node, SystemDisk(present), lambda: None)
+            now = self.changes.change(node, SystemDisk(present), lambda: None)
             return self._rebuilt(node, now, f"has its earlier system back ({node.reason})")
         return self._as_it_was(node, begun)
 
@@ -450,7 +371,7 @@ class VmManager:
         vm = node.facts.found
         self.say(f"{node.name}: starting {node.facts.vm_title}")
         try:
-            self._power_on(vm)
+            power.power_on(self.context, vm)
         except (TaskFailed, TimedOut, Undecided) as error:
             raise self._start_failed(node, error) from error
         if node.rule is Rule.UNATTENDED_START:  # if it is down again within 24 h, it will be replaced
@@ -479,12 +400,6 @@ class VmManager:
             return False
         return is_replaced_next(node.facts._replace(power=power), self.config)
 
-    def _power_on(self, vm: VmFacts) -> None:
-        if vm.status.status == "running":
-            self.pve.resume_vm(vm.node, vm.vmid)
-        else:
-            self.pve.start_vm(vm.node, vm.vmid, timeout_s=self.config.guest.start_timeout_s)
-
     def _finish(self, node: NodePlan) -> Result:
         if begun := node.facts.past.rebuild:
             return self._finish_rebuild(node, begun)
@@ -494,7 +409,7 @@ class VmManager:
             prepare_first_start(self.pve, self.config.guest, vm.node, vm.vmid, size_bytes)
             self.pve.start_vm(vm.node, vm.vmid, timeout_s=self.config.guest.start_timeout_s)
         elif not vm.is_running:
-            self._power_on(vm)
+            power.power_on(self.context, vm)
         if node.facts.found.is_running:
             what = f"{node.facts.vm_title} is running; this run went on with what an earlier one had left unfinished"
             return Result((Outcome(node.name, Status.OK, what),), self._seen(vm.node, vm.vmid))
@@ -519,13 +434,6 @@ class VmManager:
         cure = "; ".join(problem.cure for problem in node.problems)
         outcome = Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title} {what}", cure=cure)
         return Result((outcome,), self._seen(vm.node, vm.vmid))
-
-
-def _as_new_member(node: NodePlan, data_guards: Sequence[Guard]) -> str:
-    """How to have the VM join anew on a new system."""
-    name = node.config.vm_name
-    words = ("--replace", name, "--allow-data-loss", name) if data_guards else ("--force-replace", name)
-    return f"make a new member, and leave that data on the old disk: {command(*words)}"
 
 
 def _both(first: HomelabError, then: str, second: HomelabError) -> NodeFailed:

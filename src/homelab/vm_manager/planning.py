@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from dataclasses import replace
 
+from homelab import guards
 from homelab.data_disk import drive_of, is_in_use, shared
 from homelab.earlier_versions.replacements import resumed
 from homelab.errors import Problem
@@ -267,6 +268,7 @@ def plan(config: Config, facts: Facts) -> Plan:
     Whether there was a power cut is judged over all nodes. Beyond MAX_REPLACEMENTS, VMs are started instead.
     """
     request = config.request
+    facts = facts._replace(nodes=tuple(guards.of_node(node, facts.k3s, request) for node in facts.nodes))
     is_power_cut = _is_power_cut(config, facts)
     included = [node for node in facts.nodes if request.is_worked_on(node.config.number)]
     others = tuple(node for node in facts.nodes if not request.is_worked_on(node.config.number))

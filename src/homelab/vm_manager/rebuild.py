@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.data_disk import is_in_use, with_use_noted
-from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember
-from homelab.guards import must_leave_etcd_before_stop
+from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
     TAG_UNFINISHED,
@@ -23,13 +22,12 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.program import command
-from homelab.proxmox.busy import has_backup
 from homelab.proxmox.client import Proxmox
 from homelab.settings import GuestConfig
 from homelab.state import notes
 from homelab.state.journal import note_taken_out, taken_out
+from homelab.vm_manager import belongings, power
 from homelab.vm_manager.create import note_new_disk, prepare_first_start
-from homelab.vm_manager.delete import check_unchanged
 from homelab.vm_spec import settings_of_new_system
 
 CHANGED = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
@@ -84,7 +82,7 @@ def settle_restored(pve: Proxmox, vm: VmFacts) -> VmFacts:
 
 
 class Rebuilder:
-    """Changes the system of one VM at a time."""
+    """Changes the system disks of VMs; what happens to their members meanwhile is decided in member.py."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
@@ -93,65 +91,27 @@ class Rebuilder:
         self._guest = context.config.guest
         self._k3s = k3s
         self._say = context.report.progress
-        self.turn = threading.Lock()
-        """Held while a member is away."""
         self.begun: set[str] = set()
         """The nodes whose VM has been switched off to get another system."""
 
-    def rebuild(self, node: NodePlan, disk: SystemDisk, check_guards: Callable[[], object]) -> VmFacts:
-        """Have the VM boot from another disk. Returns it once that system answers and the old one has left k3s.
+    @contextmanager
+    def taken_back_on_errors(self, vm: VmFacts, rebuild: Rebuild) -> Iterator[None]:
+        """Raises TakenBack for an error inside the block, or HalfRebuilt if the next run has to go on."""
+        try:
+            yield
+        except (Interrupted, HalfRebuilt):
+            raise
+        except InUse as error:  # nor can it be taken back
+            raise HalfRebuilt(f"{vm.title} is half rebuilt", str(error), error.cure) from error
+        except HomelabError as error:
+            raise self._take_back(vm, rebuild, error) from error
 
-        Goes on with a rebuild that an earlier run began. If it fails, raises TakenBack, or HalfRebuilt if the next run
-        has to go on; anything else is raised before the VM is changed. `check_guards` raises NodeFailed if the VM has
-        to stay as it is.
-        """
-        vm, begun = node.facts.found, node.facts.past.rebuild
-        runs_old_system = vm.is_running and (begun is None or not self.has_new_disk(vm, begun))
-
-        def check() -> None:
-            if begun is None:
-                check_unchanged(self._pve, vm, "rebuilt")
-                check_guards()
-                if runs_old_system and has_backup(self._pve, vm.node, vm.vmid):
-                    cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --source active; then run again"
-                    raise InUse(f"{vm.title} is not rebuilt", f"a backup has begun on {vm.node}", cure)
-
-        if runs_old_system:  # or the backup may lock it while it is off
-            self._pve.wait_for_backup(vm.node, vm.vmid)
-        with self.turn:
-            stays = self.stays_member(node, is_new=disk.is_new)
-            if not stays:
-                self._k3s.keep_away_from(node.config.vm_name)  # another node's check may have chosen this VM meanwhile
-            check()
-            prepared = self._k3s.pausing if stays else self._k3s.preparing_removal
-            # with both disks in it, as after a power cut during the copy, the old system may have come up
-            may_be_member = runs_old_system or (vm.is_running and begun is not None and _has_both(vm.config, begun))
-            with prepared(vm.config.uuid, is_running=may_be_member) as took_time:
-                if took_time:
-                    check()
-                if begun is None:
-                    self._k3s.move_host_paths(node)
-                rebuild = self._begin(node, disk, stays_member=stays)
-                self.begun.add(node.name)
-                return self._finish(node, rebuild, disk)
-
-    def stays_member(self, node: NodePlan, *, is_new: bool = True) -> bool:
-        """Does the VM's k3s go on as the member that it is? A rebuild that has begun goes on as it began.
-
-        On a system that is not new, it does whatever `.env` says: k3s starts there as soon as it has its data.
-        """
-        vm, begun = node.facts.found, node.facts.past.rebuild
-        if begun is None and is_new:
-            return node.facts.copies_data or self._k3s.stays_member(node.config, vm)
-        return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
-
-    def _begin(self, node: NodePlan, disk: SystemDisk, *, stays_member: bool) -> Rebuild:
-        """Note in the VM what it is now, unless an earlier run has done so."""
+    def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str = "") -> Rebuild:
+        """Note in the VM what it is now, unless an earlier run has done so. See Rebuild for `boot_id`."""
         vm, copies_data = node.facts.found, node.facts.copies_data
         config = self._pve.vm_config(vm.node, vm.vmid)
         text = config.notes
-        self._k3s.keep_host_key(config)
-        boot_id = "" if stays_member else self._k3s.boot_id(config.uuid)
+        self._k3s.guests.keep_for_disk(config)
         rebuild = notes.rebuild_in(text) or self._seen(vm, config, disk, boot_id)._replace(copies_data=copies_data)
         text = notes.without_host_key(text) if rebuild.is_lost else text  # a disk of the same name may get another
         now = {key: config.values.get(key) for key in disk.settings}
@@ -162,6 +122,7 @@ class Rebuilder:
             text = with_use_noted(text, config, rebuild.at)
         tags = ";".join(sorted(config.tags | {TAG_UNFINISHED}))
         self._pve.set_vm(vm.node, vm.vmid, {"tags": tags, "description": text}, digest=config.digest)
+        self.begun.add(node.name)
         return rebuild
 
     def _seen(self, vm: VmFacts, config: VmConfig, disk: SystemDisk, boot_id: str) -> Rebuild:
@@ -189,50 +150,7 @@ class Rebuilder:
         """Is a disk of the VM gone from its storage? False if that cannot be read."""
         return bool(self._pve.missing_disks(vm.node, vm.vmid, (volume,)))
 
-    def _finish(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        vm = node.facts.found
-        # an earlier run may have taken the old system out of k3s
-        may_have_left = node.facts.past.rebuild is not None and not self.stays_member(node)
-        try:
-            if rebuild.boot_id and self._must_leave_first(vm, rebuild):
-                self._say(f"{node.name}: taking the VM out of etcd while it runs: with it down k3s would stop")
-                self._k3s.remove(node.config.vm_name, vm.config.uuid, is_off=False)
-            now = self._come_up(node, rebuild, disk)
-            boot_id = self._k3s.boot_id(vm.config.uuid) if rebuild.boot_id else ""
-            if boot_id == rebuild.boot_id != "":
-                may_have_left = True
-                self._k3s.remove(node.config.vm_name, vm.config.uuid)
-            if rebuild.boot_id and boot_id in ("", rebuild.boot_id) and is_in_use(now.config):
-                self._k3s.prepare_new_join(node, now)
-            return now
-        except Interrupted:
-            raise
-        except InUse as error:  # nor can it be taken back
-            raise HalfRebuilt(f"{vm.title} is half rebuilt", str(error), error.cure) from error
-        except HomelabError as error:
-            if may_have_left and not isinstance(error, StillMember) and self._has_left(vm, rebuild):
-                title = f"{vm.title} is not in the cluster yet"
-                back = f"to have its earlier system back: {command(f'undo {vm.config.name}')}"
-                raise HalfRebuilt(title, str(error), f"{error.cure or 'run again'}; or, {back}") from error
-            raise self._take_back(vm, rebuild, error) from error
-
-    def _must_leave_first(self, vm: VmFacts, rebuild: Rebuild) -> bool:
-        """Is it one of two etcd voters, which runs with its old system?"""
-        if not vm.is_running or self.has_new_disk(vm, rebuild):
-            return False
-        k3s = self._k3s.observe()
-        if k3s.problem:
-            raise StillMember(*k3s.problem)
-        return must_leave_etcd_before_stop(vm, k3s)
-
-    def _has_left(self, vm: VmFacts, rebuild: Rebuild) -> bool:
-        """Has the old system left k3s? Then it could not come back as the member that it was. True if unknown."""
-        try:
-            return self.has_new_disk(vm, rebuild) and rebuild.boot_id not in ("", self._k3s.boot_id(vm.config.uuid))
-        except HomelabError:
-            return True
-
-    def _come_up(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
+    def come_up(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         """Put the disk in, start the VM and wait until somebody can log in. Can be repeated."""
         host, vmid, guest = node.facts.found.node, node.facts.found.vmid, self._guest
         if not self.has_new_disk(node.facts.found, rebuild):
@@ -252,12 +170,15 @@ class Rebuilder:
             if disk.is_new and not (rebuild.copies_data and self._has_let_us_in(host, vmid)):
                 prepare_first_start(self._pve, guest, host, vmid, disk.size_bytes, drive=rebuild.drive)
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
-        now = VmFacts(host, vmid, self._pve.vm_status(host, vmid), self._pve.vm_config(host, vmid))
+        now = power.seen(self._pve, host, vmid)
         if rebuild.copies_data:
             from homelab.vm_manager.rescue import copy_member
 
             now = copy_member(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
-        self._k3s.log_in(node, now, stays_member=not rebuild.boot_id)
+        self._k3s.guests.forget(now)
+        self._k3s.guests.login(node.config, now)
+        if is_in_use(now.config):
+            belongings.check_mounts_of_pods(self._context, self._k3s, node, now)
         return now
 
     def _has_let_us_in(self, host: str, vmid: int) -> bool:
@@ -276,8 +197,8 @@ class Rebuilder:
         vm = node.facts.found
         if vm.is_running:
             self._say(f"{vm.node}: shutting VM {vm.config.name} down")
-            self._k3s.save_belongings(node)
-            self._k3s.stop_for_shutdown(node)
+            belongings.save(self._context, self._k3s, node)
+            power.stop_k3s(self._context, self._k3s, node)
             self._pve.shut_down_vm(vm.node, vm.vmid)
         else:
             self._pve.stop_vm(vm.node, vm.vmid)
@@ -375,12 +296,6 @@ class Rebuilder:
                 self._pve.set_vm(vm.node, vm.vmid, {}, delete=(unused,), digest=config.digest)
             except HomelabError as error:
                 self._say(f"{vm.node}: {volume}, of the system that failed, is left as {unused}: {error}")
-
-
-def _has_both(config: VmConfig, rebuild: Rebuild) -> bool:
-    """Is the old disk plugged in to be read?"""
-    in_use = (drive.volume for drive in config.drives if drive not in config.unused_drives)
-    return rebuild.copies_data and rebuild.volume in in_use
 
 
 def _options_of(disk: str) -> str:

@@ -8,7 +8,7 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem
-from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager import K3sManager, disruption
 from homelab.model import NodePlan
 from homelab.program import command
 from homelab.turns import Turn, take_turns
@@ -32,7 +32,11 @@ def replace_in_turn(
     def turn(node: NodePlan) -> Turn:
         if before is None or node is nodes[0] or node.config.number not in named:
             return Turn(node.name, partial(replace, node))
-        return Turn(node.name, partial(replace, node), partial(k3s.reasons_to_wait, node.config.vm_name, before))
+        return Turn(
+            node.name,
+            partial(replace, node),
+            partial(disruption.reasons_to_wait, k3s.servers, node.config.vm_name, before),
+        )
 
     begun, error = take_turns(context, list(map(turn, nodes)))
     for node in nodes[begun:]:
@@ -42,8 +46,8 @@ def replace_in_turn(
 
 def _workloads_if_well(k3s: K3sManager, first: NodePlan) -> Mapping[str, int] | None:
     with suppress(HomelabError):
-        if not k3s.reasons_to_wait(first.config.vm_name, {}):
-            return k3s.ready_workloads()
+        if not disruption.reasons_to_wait(k3s.servers, first.config.vm_name, {}):
+            return disruption.read_ready_pods(k3s.servers)
     return None
 
 

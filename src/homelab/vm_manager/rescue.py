@@ -46,7 +46,7 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     if data_disk.drive_of(vm.config) and old_disk.is_copied(shell):
         return vm._replace(config=pve.vm_config(vm.node, vm.vmid))
     say(f"{node.name}: reading the k3s data of {node.facts.vm_title} from its old disk")
-    host_paths = k3s.folders_of_pods(vm)
+    host_paths = _folders_of_pods(k3s, vm)
     _plug_in(pve, vm, rebuild.volume)
     old_disk.mount(shell)
     found = old_disk.contents(shell, host_paths)
@@ -65,6 +65,13 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
             f"and what they have elsewhere, as below /var or /etc, is only on {rebuild.volume}"
         )
     return vm
+
+
+def _folders_of_pods(k3s: K3sManager, vm: VmFacts) -> tuple[str, ...] | None:
+    """The VM's folders that pods use, beside those of k3s; None if the cluster cannot tell."""
+    cluster = k3s.observe()
+    is_told = cluster.is_known and k3s.risks.of_new_system(vm, cluster).data is not None
+    return k3s.risks.folders_to_move(vm) if is_told else None
 
 
 def _plug_in(pve: Proxmox, vm: VmFacts, volume: str) -> None:

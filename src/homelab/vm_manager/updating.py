@@ -11,6 +11,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.model import NodePlan, Outcome, Status
 from homelab.state import notes
 from homelab.ubuntu import patching
+from homelab.vm_manager import power
 
 REBOOT_S = 600
 
@@ -18,7 +19,7 @@ REBOOT_S = 600
 def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcome:
     """Update the packages of a VM that runs, and note that in the VM. Raises HomelabError."""
     vm, title, pve = node.facts.found, node.facts.vm_title, context.pve
-    patched = patching.patch(k3s.shell(node), context.clock, context.report.progress)
+    patched = patching.patch(k3s.guests.login(node.config, vm), context.clock, context.report.progress)
     if patched.needs_reboot:
         _reboot(context, k3s, node)
     config = pve.vm_config(vm.node, vm.vmid)
@@ -35,9 +36,9 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """From inside, so that Proxmox goes on calling it running. Raises HomelabError if it does not come back."""
     vm, title = node.facts.found, node.facts.vm_title
     context.report.progress(f"{node.name}: restarting {title}, as its updates need")
-    shell = k3s.shell(node)
-    with k3s.pausing(vm.config.uuid, is_running=True):
-        k3s.stop_for_shutdown(node)
+    shell = k3s.guests.login(node.config, vm)
+    with k3s.changes.paused(vm.config.uuid, is_running=True):
+        power.stop_k3s(context, k3s, node)
         before = patching.reboot(shell)
         context.report.progress(f"{node.name}: waiting until {title} has restarted")
 
@@ -45,11 +46,11 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
             """Is it up again, and its Node too, if it has one? That may still look Ready from before."""
             with suppress(HomelabError):
                 now = patching.boot_id(shell)
-                return now != before and k3s.boot_id(vm.config.uuid) in ("", now)
+                return now != before and k3s.servers.boot_id(vm.config.uuid) in ("", now)
             return False
 
         cure = f"look at its console, on {vm.node}: qm terminal {vm.vmid}"
         wait = Wait(f"{title} does not come back", REBOOT_S, context.clock, cure)
         wait_for(has_booted, bool, wait, lambda _: "no new boot, in the VM or on its Node")
-    k3s.shell(node, is_restarted=True)
-    k3s.uncordon(vm.config.uuid)
+    k3s.guests.mount_again(node.config, vm)
+    k3s.members.uncordon_machine(vm.config.uuid)

@@ -12,6 +12,7 @@ from e2e.world import ALL_MEMBERS, create, power_off, until_not_ready
 from homelab import config, context
 from homelab.errors import HomelabError
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.disruption import read_ready_pods, reasons_to_wait
 from homelab.report import Report
 from homelab.settings import Via
 from pvelab.lab import Lab
@@ -52,13 +53,13 @@ def pod(lab: Lab, name: str, node: str = "") -> None:
 
 def reasons(manager: K3sManager) -> dict[str, tuple[str, ...]]:
     """By member, for those that have to wait."""
-    found = {name: manager.reasons_to_wait(name, {}) for name in sorted(ALL_MEMBERS)}
+    found = {name: reasons_to_wait(manager.servers, name, {}) for name in sorted(ALL_MEMBERS)}
     return {name: told for name, told in found.items() if told}
 
 
 def test_in_a_home_where_all_is_well_any_machine_may_go_down(manager: K3sManager) -> None:
     assert reasons(manager) == {}
-    assert manager.ready_workloads()[COREDNS] == 1
+    assert read_ready_pods(manager.servers)[COREDNS] == 1
 
 
 def test_server_that_is_off_is_waited_for_except_by_itself(lab: Lab, manager: K3sManager) -> None:
@@ -76,10 +77,10 @@ def test_longhorn_is_waited_for_until_it_has_rebuilt_a_volume(lab: Lab, manager:
         spec = {"volumeName": "pvc-1", "nodeID": node, "healthyAt": healthy_at, "failedAt": ""}
         made(lab, "longhorn.io/v1beta2", "Replica", f"pvc-1-{node}", **place, spec=spec)
 
-    assert manager.reasons_to_wait(FIRST, {}) == ("Longhorn rebuilds 1 volume (pvc-1)",)
+    assert reasons_to_wait(manager.servers, FIRST, {}) == ("Longhorn rebuilds 1 volume (pvc-1)",)
 
     lab.shell("k3s-server", "kubectl delete volumes.longhorn.io pvc-1 -n longhorn-system")
-    assert manager.reasons_to_wait(FIRST, {}) == ()
+    assert reasons_to_wait(manager.servers, FIRST, {}) == ()
 
 
 def test_budget_holds_the_machine_with_its_only_ready_pod_until_there_is_another(lab: Lab, manager: K3sManager) -> None:
@@ -100,28 +101,28 @@ def test_budget_holds_the_machine_with_its_only_ready_pod_until_there_is_another
 def test_pods_that_are_not_back_are_waited_for(lab: Lab, manager: K3sManager) -> None:
     made(lab, "apps/v1", "Deployment", "blog", spec={"replicas": 2}, status={"readyReplicas": 1})
 
-    assert manager.reasons_to_wait(FIRST, manager.ready_workloads()) == ()
-    assert manager.reasons_to_wait(FIRST, {"deployment default/blog": 2}) == (
+    assert reasons_to_wait(manager.servers, FIRST, read_ready_pods(manager.servers)) == ()
+    assert reasons_to_wait(manager.servers, FIRST, {"deployment default/blog": 2}) == (
         "deployment default/blog has 1 of 2 pods",
     )
 
 
 def test_cluster_that_cannot_be_asked_lets_no_machine_go(lab: Lab, manager: K3sManager) -> None:
-    assert manager.reasons_to_wait(FIRST, {}) == ()
+    assert reasons_to_wait(manager.servers, FIRST, {}) == ()
     for server in ("k3s-server", FIRST, SECOND):
         lab.shell(server, "systemctl stop k3s")
 
-    (reason,) = manager.reasons_to_wait(FIRST, {})
+    (reason,) = reasons_to_wait(manager.servers, FIRST, {})
 
     assert reason.startswith("it is unknown whether the cluster is well: ")
     with pytest.raises(HomelabError):
-        manager.ready_workloads()
+        read_ready_pods(manager.servers)
 
 
 def test_answer_that_is_not_understood_lets_no_machine_go(lab: Lab, manager: K3sManager) -> None:
     made(lab, "apps/v1", "Deployment", "odd", status={"readyReplicas": "many"})
 
-    (reason,) = manager.reasons_to_wait(FIRST, {})
+    (reason,) = reasons_to_wait(manager.servers, FIRST, {})
 
     assert reason.startswith("it is unknown whether the cluster is well: an object of Kubernetes is not understood")
 
@@ -135,6 +136,6 @@ def test_only_server_of_a_home_may_go_down_though_nothing_can_move_elsewhere(
         lab.shell(FIRST, f"kubectl delete node {agent}")
     lab.fault("pod-on", node=FIRST, kind="budget")
     for manager in opened(lab, shared_clock, tmp_path, monkeypatch):
-        before = manager.ready_workloads()
+        before = read_ready_pods(manager.servers)
         assert before[COREDNS] == 1
-        assert manager.reasons_to_wait(FIRST, before) == ()
+        assert reasons_to_wait(manager.servers, FIRST, before) == ()

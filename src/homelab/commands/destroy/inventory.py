@@ -14,15 +14,16 @@ from homelab.commands.destroy.decisions import MemberRemoval, OwnVm
 from homelab.commands.destroy.storages import File
 from homelab.context import Context
 from homelab.errors import HomelabError, NotThere, Problem
-from homelab.health_checker import VMHealthChecker, power_verdict
+from homelab.health_checker import power_verdict
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.membership import membership_of
-from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmConfig, VmFacts, VmRow
+from homelab.model import Attachments, Guard, K3sFacts, KnownCluster, Verdict, VmConfig, VmFacts, VmRow
 from homelab.power_history import PAST_TASKS
 from homelab.program import command
 from homelab.proxmox.refusals import cure_for_token
 from homelab.run_marker import POOL
 from homelab.settings import is_address
+from homelab.stakes import StakesReader
 from homelab.state.journal import vms_of_ending_cluster
 from homelab.state.known import ClusterMemory
 from homelab.workers import Workers
@@ -189,7 +190,7 @@ def _examined(context: Context, k3s: K3sManager, vm: VmFacts, facts: K3sFacts, k
     found = [*decisions.left_alone(vm, context.config.nodes), *decisions.reasons_to_keep(vm)]
     if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock is a reason of its own
         found.append(Guard(why, cure))
-    of_proxmox = VMHealthChecker(context, k3s).reasons_against_deleting(
+    of_proxmox = StakesReader(context, k3s).reasons_against_deleting(
         vm, vm.config.name.lower(), K3sFacts(is_wanted=False)
     )
     force = command(f"delete-vm {vm.node} {vm.vmid} --force")
@@ -198,7 +199,7 @@ def _examined(context: Context, k3s: K3sManager, vm: VmFacts, facts: K3sFacts, k
             may_force = not (guard.is_absolute or guards.data_drives(vm.config))  # that deletes added disks too
             cure = f"{guard.cure}; or delete it all the same: {force}" if may_force else guard.cure
             found.append(guard._replace(cure=cure))
-    risks, member = k3s.deletion_risks(vm, facts), membership_of(vm.config)
+    risks, member = k3s.risks.of_deleting(vm, facts), membership_of(vm.config)
     is_elsewhere = risks.other_cluster != "" or (known and member.ca_hash and not known.is_called(member.ca_hash))
     if is_elsewhere:
         cure = f"destroy it with its own .env ({command('--env FILE destroy')}); if that cluster is gone for good: "
@@ -212,7 +213,7 @@ def _additions(vm: VmFacts) -> set[str]:
     """What guards say of the disks and the host hardware that a person has added: they stay, and are no reason here."""
 
     def sentences(config: VmConfig) -> set[str]:
-        found = guards.proxmox_guards(vm._replace(config=config), config.name.lower(), guards.Attachments())
+        found = guards.proxmox_guards(vm._replace(config=config), config.name.lower(), Attachments())
         return {guard.sentence for guard in found}
 
     settings = {"name", "tags", "protection", "template"}

@@ -50,7 +50,7 @@ def delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, found: Inventory) 
         members = {node.system_uuid for node in noticed.nodes}
         seen = [one for one in (*(own.vm for own in found.own), *found.others) if one.config.uuid in members]
         cluster = with_machines_off(noticed, machines_off(context, list(filter(None, map(read_again, seen)))))
-        risks = k3s.deletion_risks(vm, cluster)
+        risks = k3s.risks.of_deleting(vm, cluster)
         against = guards.loss_guards(vm, cluster, risks)
         if copy := live_copy(vm, noticed):
             cure = f"remove one of the two: kubectl get node {copy} -o wide"
@@ -66,7 +66,7 @@ def uncordon(context: Context, k3s: K3sManager, vm: VmFacts) -> None:
     name, uuid = vm.config.name.lower(), vm.config.uuid
 
     def is_left() -> bool:
-        k3s.uncordon(uuid)
+        k3s.members.uncordon_machine(uuid)
         return is_cordoned_by_us(context.journal, uuid)
 
     if is_cordoned_by_us(context.journal, uuid):

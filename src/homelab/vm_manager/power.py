@@ -1,0 +1,44 @@
+"""Starts a VM, and prepares one for its shutdown."""
+
+from __future__ import annotations
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted
+from homelab.k3s_manager import K3sManager
+from homelab.model import (
+    NodePlan,
+    VmFacts,
+)
+from homelab.proxmox.client import Proxmox
+from homelab.ubuntu.login import Guests
+
+
+def seen(pve: Proxmox, node: str, vmid: int) -> VmFacts:
+    """The VM as it is now."""
+    return VmFacts(node, vmid, pve.vm_status(node, vmid), pve.vm_config(node, vmid))
+
+
+def power_on(context: Context, vm: VmFacts) -> None:
+    """Start a VM that is stopped, resume one that is paused. Raises HomelabError."""
+    if vm.status.status == "running":
+        context.pve.resume_vm(vm.node, vm.vmid)
+    else:
+        context.pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
+
+
+def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
+    """Stop k3s and the pods of a Ready member that is about to shut down. If that fails, it only takes longer."""
+    from homelab.k3s_manager.mounting import mount_data
+    from homelab.k3s_manager.stopping import stop_for_shutdown
+
+    vm = plan.facts.found
+    if not k3s.last_facts.has_ready(vm):
+        return
+    try:
+        # nothing is mounted in a system that is about to end, nor noted of it
+        shell = Guests(context, mount_data, is_read_only=True).login(plan.config, vm)
+        stop_for_shutdown(shell, vm.title)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        context.report.progress(f"{plan.config.vm_name}: its pods cannot be stopped first, which costs 90 s: {error}")
