@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from homelab.commands.init.further_nodes import OtherNodes, free_numbers, new_members
+from homelab.commands.init.existing_file import new_members
+from homelab.commands.init.node_lines import OtherNodes, free_numbers, node_block
 from homelab.commands.init.proposal import (
     FoundNode,
     Setting,
@@ -17,10 +18,9 @@ from homelab.commands.init.proposal import (
     env_text,
     free_addresses,
     ip_config,
-    node_blocks,
     own_vm_name,
 )
-from homelab.config import env_file
+from homelab.config import env_file, without_file
 from homelab.config.build import Texts, build
 from homelab.config.parsers import ip_config as checked_ip_config
 from homelab.config.saving import append, with_lines
@@ -188,7 +188,9 @@ def test_lines_of_a_node_say_what_differs_from_the_defaults(tmp_path):
     lan = BridgeState("vmbr2", is_active=True, cidr="10.0.0.5/24", gateway="10.0.0.1")
     small = node("pve2", "10.0.0.5", [lan], storage("local-zfs", 100))
 
-    read = written(tmp_path, node_blocks([THREE[0], small], {"pve2": "ip=10.0.0.9/24,gw=10.0.0.1"}, 200 * GIB))
+    none = OtherNodes(without_file({})[0])
+
+    read = written(tmp_path, [node_block(1, THREE[0], none), node_block(2, small, none, "ip=10.0.0.9/24,gw=10.0.0.1")])
 
     assert {line.key: line.value for line in read.lines} == {
         "NODE_1": "pve1",
@@ -317,7 +319,7 @@ def test_address_of_a_further_vm_is_the_next_in_the_row(home, new, taken, ip_con
     ],
 )
 def test_lines_of_a_further_node_are_like_those_of_the_others(home, new, more):
-    block = home.block_for(new, 7, "")
+    block = node_block(7, new, home)
 
     assert {one.key: one.value for one in block} == {
         f"{key}_7": value for key, value in ({"NODE": "new", "STORAGE": "local-lvm"} | more).items()

@@ -25,8 +25,9 @@ from homelab.commands.init.first_file import (
     servers_block,
 )
 from homelab.commands.init.inventory import Inventory
+from homelab.commands.init.node_lines import OtherNodes
 from homelab.commands.init.prompts import NotWanted, Prompts
-from homelab.commands.init.proposal import node_blocks, own_vm_name
+from homelab.commands.init.proposal import own_vm_name
 from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Interrupted
 from homelab.identities import Identities, Questions
 from homelab.program import command, reading
@@ -135,14 +136,13 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
     """
     path = config.path_for_new(options.env_file)
     prompts = prompts_for(options, report)
-    questions = prompts.questions
-    if not options.takes_defaults and not questions.can_be_asked:
+    if not prompts.can_go_on:
         given = shlex.quote(options.address) if options.address else "ADDRESS"
         cure = f"to take every default: {command('init', given, '--yes')}"
         raise CannotBegin("init cannot ask its questions", "there is no terminal", cure)
     general, environment = config.without_file()
     report.secrets = context.secrets_in(general, report)
-    identities = Identities(context.trust_store(report), None if options.takes_defaults else questions)
+    identities = Identities(context.trust_store(report), None if options.takes_defaults else prompts.questions)
     prompts.explain(
         f"This writes {path}, from your answers and what it finds on your Proxmox nodes.",
         "Enter accepts the default in [brackets]. Ctrl-C stops, and nothing is written.",
@@ -150,21 +150,25 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
     with context.shells_for(general, identities) as shells:
         first = Connection(prompts, general, shells, identities, clock).first_node(options.address)
         inventory = Inventory(prompts, general, shells, first)
-        nodes = inventory.nodes()
-        ip_configs = inventory.ip_configs(nodes)
+        nodes = inventory.nodes(first.members)
+        if len(first.members) == 1:
+            prompts.say(
+                f"  {nodes[0].name} is in no Proxmox cluster with others. To have VMs on further machines,\n"
+                "  join them to it (Datacenter, Cluster), which Proxmox allows until they have VMs, and run\n"
+                "  init again; or give each an .env of its own, with the same k3s server:\n"
+                f"  {command('--env FILE init ADDRESS')}"
+            )
+        of_nodes = inventory.blocks(nodes, OtherNodes(general))
         found = "" if environment.get(SERVERS) else inventory.servers_of_homelab(identities.store)
         servers = inventory.servers(nodes, environment.get(SERVERS, ""), found)
         blocks = [
             connection_block(environment),
             servers_block(servers),
-            *node_blocks(nodes, ip_configs, general.nodes[0].disk_bytes),
+            *of_nodes,
             own_vm_name(nodes[0], first.pve.cluster_vms()) if servers and len(first.members) == 1 else [],
         ]
         file = FirstFile(prompts, path, day_of(clock.now()), blocks, only_in_environment(environment))
-        if first.root and not general.api.token:
-            file.confirm_and_write_with_new_token(first.root)
-        else:
-            file.confirm_and_write(first.token)
+        file.confirm_and_write(first, general)
     return path, bool(servers), bool(servers and found)
 
 

@@ -65,7 +65,7 @@ class Connection:
         if self.prompts.takes_defaults and not (given or resolved):
             why = f"none of {', '.join(USUAL_NAMES)} is known here"
             raise CannotBegin("no Proxmox node is named", why, f"give its address: {command('init ADDRESS --yes')}")
-        host = self._checked(given) if given else self._ask_address(resolved)
+        host = given_address(given) if given else self._ask_address(resolved)
         while True:
             try:
                 return self._connect(host)
@@ -76,12 +76,6 @@ class Connection:
                     raise
                 self.prompts.show_error(error)
             host = self._ask_address(host if is_address(host_and_port(host)[0]) else resolved)
-
-    def _checked(self, given: str) -> str:
-        try:
-            return address(given)
-        except BadValue as bad:
-            raise CannotBegin(f"{given} is no address of a node", bad.why, f"give {bad.wanted}") from bad
 
     def _ask_address(self, default: str) -> str:
         return self.prompts.ask("Address of one of your Proxmox nodes", default, address)
@@ -241,6 +235,14 @@ def address(text: str) -> str:
     except BadValue as bad:
         raise BadValue("it is neither an address nor a host name", "one such as 192.168.4.11") from bad
     return with_port(host, port)
+
+
+def given_address(text: str) -> str:
+    """Parse the ADDRESS of the command line. Raises CannotBegin."""
+    try:
+        return address(text)
+    except BadValue as bad:
+        raise CannotBegin(f"{text} is no address of a node", bad.why, f"give {bad.wanted}") from bad
 
 
 def typed_token(text: str) -> ApiToken:

@@ -2,36 +2,36 @@
 
 from __future__ import annotations
 
+import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import Path
+from typing import NamedTuple
 
 from homelab import config, context
 from homelab.clock import Clock, day_of
-from homelab.commands.init import lost_token
-from homelab.commands.init.connection import UNAUTHORIZED, Connection, FirstNode, address
+from homelab.commands.init import tokens
+from homelab.commands.init.connection import UNAUTHORIZED, Connection, FirstNode, given_address
 from homelab.commands.init.first_file import CONNECTION_KEYS, SERVERS
-from homelab.commands.init.further_nodes import OtherNodes, addresses_in, free_numbers, new_members
 from homelab.commands.init.inventory import Inventory
-from homelab.commands.init.prompts import NotWanted, Prompts, yes_or_no
+from homelab.commands.init.node_lines import OtherNodes
+from homelab.commands.init.prompts import NotWanted, Prompts
 from homelab.commands.init.proposal import Block, env_lines
 from homelab.config import saving
 from homelab.config.build import TOKEN_KEYS
-from homelab.config.parsers import BadValue, host_and_port
+from homelab.config.parsers import host_and_port
 from homelab.errors import CannotBegin, ChangedIdentity, HomelabError, NodeFailed, Refused, Unreachable
 from homelab.identities import Identities
+from homelab.model import Member
 from homelab.program import command
-from homelab.proxmox.answers import rows, text
 from homelab.proxmox.client import Proxmox
-from homelab.proxmox.link import Link
 from homelab.proxmox.nodes import FoundNodes, find_nodes, is_in
 from homelab.proxmox.over_api import UnknownCertificate
-from homelab.proxmox.tls import NODE_CERTIFICATES
 from homelab.remote.host_keys import UnknownHostKey
 from homelab.remote.ssh import Shells
-from homelab.settings import Config, Via
+from homelab.settings import Config, Via, is_address
 from homelab.state.notes import stamp
 
 SHARED_WITH_OTHERS = (SERVERS, *(key for key in CONNECTION_KEYS if key != "PROXMOX_CA_BUNDLE"))
@@ -91,8 +91,8 @@ def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock
     identities = Identities(context.trust_store(report), None if prompts.takes_defaults else prompts.questions)
     with context.shells_for(file.config, identities) as shells:
         search = partial(find_nodes, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities)
-        if lost := lost_token.find(file.config, lambda: search(file.config, via=Via.SSH)):
-            lost_token.make_again(lost, prompts, backup_suffix(clock))
+        if lost := tokens.find_lost(file.config, lambda: search(file.config, via=Via.SSH)):
+            tokens.make_again(lost, prompts, backup_suffix(clock))
             file = replace(file, config=config.load(file.path, file.via))
         found = search(file.config, via=file.via)
         if found.status is None or not found.links:
@@ -126,10 +126,7 @@ def _host_of_given(file: ExistingFile, given: str, found: FoundNodes, connection
     """
     if not given or found.status is None:
         return {}
-    try:
-        host, _ = host_and_port(address(given))
-    except BadValue as bad:
-        raise CannotBegin(f"{given} is no address of a node", bad.why, f"give {bad.wanted}") from bad
+    host, _ = host_and_port(given_address(given))
     members = found.status.members
     if any(host == member.address for member in members):
         return {}
@@ -175,6 +172,37 @@ def _outside(file: ExistingFile, given: str, name: str, found: FoundNodes) -> Ca
 # --- the lines --------------------------------------------------------------------------------------------------------
 
 
+class NewMembers(NamedTuple):
+    """Members of the Proxmox cluster that `.env` does not have; `commented_out` are the keys of those behind a #."""
+
+    members: tuple[Member, ...]
+    commented_out: Mapping[str, str]
+
+
+def new_members(members: Iterable[Member], known: Collection[str], commented_out: Mapping[str, str]) -> NewMembers:
+    """`known` are the nodes that `.env` has, by name or address; `commented_out` are the values behind a #, by key."""
+    named = {name for text in known for name in _names(text)}
+    skipped = {
+        name: key
+        for key, text in commented_out.items()
+        if re.fullmatch(r"NODE_(HOST_)?\d+", key)
+        for name in _names(text)
+    }
+    unknown = sorted(
+        (one for one in members if not named & {one.name.lower(), one.address}), key=lambda member: member.name
+    )
+    found = {one.name: skipped.get(one.name.lower()) or skipped.get(one.address, "") for one in unknown}
+    return NewMembers(
+        tuple(one for one in unknown if not found[one.name]), {name: key for name, key in found.items() if key}
+    )
+
+
+def _names(text: str) -> set[str]:
+    """What a node is called if `.env` has this text for it: pve1.lan is pve1 too."""
+    name = text.lower()
+    return {name, name if is_address(name) else name.partition(".")[0]} - {""}
+
+
 def _proposed(
     file: ExistingFile, found: FoundNodes, hosts: dict[str, str], prompts: Prompts, shells: Shells, clock: Clock
 ) -> list[Block]:
@@ -197,33 +225,7 @@ def _proposed(
     nodes = [node._replace(host=hosts.get(node.name, node.host)) for node in inventory.examined(new.members)]
     if not nodes:
         raise NotWanted(f"{file.place} stays as it is")
-    values = file.written.values
-    others = OtherNodes(found.config, values)
-    ip_configs = {}
-    if others.have_static_addresses:
-        kept, taken, find_holders = inventory.addresses(nodes)
-        taken |= addresses_in((*values.values(), *file.written.commented_out.values()))
-        taken |= {one.address for one in members} | addresses_in(node.ip_config for node in found.config.nodes)
-        for node in nodes:
-            ip_configs[node.name] = kept.get(node.name, "") or others.ip_config_for(node, taken, find_holders)
-            taken |= addresses_in([ip_configs[node.name]])
-    numbers = free_numbers((*values, *file.written.commented_out))
-    return [
-        others.block_for(
-            node,
-            number,
-            ip_configs.get(node.name, ""),
-            _fingerprint(link, node.name) if others.has_any("PROXMOX_FINGERPRINT") else "",
-        )
-        for number, node in zip(numbers, nodes, strict=False)
-    ]
-
-
-def _fingerprint(link: Link, node: str) -> str:
-    """That of the certificate of a node's API, as another member of the cluster knows it."""
-    path = f"/nodes/{node}/certificates/info"
-    shown = {text(row, "filename"): text(row, "fingerprint") for row in rows(link.call("GET", path), path)}
-    return next((shown[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in shown), "")
+    return inventory.blocks(nodes, OtherNodes(found.config, file.written.values, file.written.commented_out))
 
 
 def _show_and_write(file: ExistingFile, blocks: Sequence[Block], given: str, prompts: Prompts, clock: Clock) -> None:
@@ -232,19 +234,15 @@ def _show_and_write(file: ExistingFile, blocks: Sequence[Block], given: str, pro
     lines = [f"# Added by homelab init on {day_of(clock.now())}"]
     lines += [line for block in blocks for line in ("", *env_lines(block))][1:]
     path = file.path_for_nodes
-    if path is None or not (prompts.takes_defaults or prompts.questions.can_be_asked):
+    if path is None or not prompts.can_go_on:
         for line in lines:
             report.say(line)
         if path is None:
             raise NotWanted("Your nodes are set in the environment: add these settings there, too.")
         words = ["init", *([shlex.quote(given)] if given else []), "--yes"]
         raise NotWanted(f"{file.place} is as it was. To have these lines added at its end: {command(*words)}")
-    prompts.say(f"\nAt the end of {file.place} there will be:\n")
-    for line in lines:
-        prompts.say(f"  {line}".rstrip())
-    prompts.say()
-    if not prompts.ask("Add these lines?", "yes", yes_or_no):
-        raise NotWanted("nothing was written")
+    prompts.show(f"At the end of {file.place} there will be:", lines)
+    prompts.confirm("Add these lines?")
     try:
         backup = saving.append(path, lines, backup_suffix(clock))
     except OSError as error:

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from homelab import private_files
 from homelab.cli import CREATE_CLUSTER
-from homelab.clock import Interruption
-from homelab.commands.init.prompts import NotWanted, Prompts, yes_or_no
+from homelab.commands.init import tokens
+from homelab.commands.init.connection import FirstNode
+from homelab.commands.init.prompts import Prompts
 from homelab.commands.init.proposal import Block, Setting, env_text, token_block
 from homelab.config import saving
-from homelab.errors import HomelabError, Refused
+from homelab.errors import HomelabError
 from homelab.program import command
 from homelab.proxmox import new_token
-from homelab.proxmox.over_ssh import output
-from homelab.remote.files import Root
-from homelab.settings import ApiToken, Secret
+from homelab.settings import ApiToken, Config, Secret
 
 # --- settings from the environment ------------------------------------------------------------------------------------
 
@@ -78,57 +77,28 @@ class FirstFile:
     secrets: Block = ()
     backup_suffix: str = ""
 
-    def confirm_and_write(self, token: ApiToken | None) -> None:
-        """Write the file with the user's own token, or without one. Raises HomelabError if it is not written."""
-        reason = "the API token that you made"
-        self._confirm(token._replace(secret=REDACTED) if token else None, reason)
-        self._write(token, reason)
-
-    def confirm_and_write_with_new_token(self, root: Root) -> None:
-        """Create a token as root and write the file. Removes the token if the file is not written.
-
-        Raises HomelabError if one of them fails.
-        """
-        name = new_token.free_name(root)
-        removal = shlex.join(new_token.removal(name))
-        reason = f"the API token, made for this file; to remove it, on a node: {removal}"
-        self._confirm(ApiToken(new_token.USER, name, REDACTED), reason)
-        report, interruption = self.prompts.questions.report, Interruption()
-
-        def create_token_and_write() -> None:
-            try:
-                token = new_token.add(root, name)
-                report.hide(token.secret)
-                interruption.check()
-                self._write(token, reason)
-            except Refused:  # by Proxmox, so there is no token
-                raise
-            except Exception:
-                self._remove_token(root, name)
-                raise
-
-        try:
-            interruption.run_to_its_end(create_token_and_write, report.on_interrupt)
-        except KeyboardInterrupt:
-            report.warn(f"the API token may be left; to remove it, on a node: {removal}")
-            raise
+    def confirm_and_write(self, first: FirstNode, general: Config) -> None:
+        """Write the file, with a new token if root can make one and the user has none. Raises HomelabError."""
+        if first.root and not general.api.token:
+            name = new_token.free_name(first.root)
+            reason = f"the API token, made for this file; {tokens.how_to_remove(name)}"
+            self._confirm(ApiToken(new_token.USER, name, REDACTED), reason)
+            tokens.make_and_write(first.root, name, partial(self._write, reason=reason), self.prompts.questions.report)
+        else:
+            reason = "the API token that you made"
+            self._confirm(first.token._replace(secret=REDACTED) if first.token else None, reason)
+            self._write(first.token, reason)
 
     def _confirm(self, token: ApiToken | None, reason: str) -> None:
         """Show the file. Raises NotWanted unless the user agrees to it."""
-        say = self.prompts.say
-        say(f"\n{self.path} will be:\n")
-        for line in self._text(
-            token, reason, [one._replace(value=REDACTED.reveal()) for one in self.secrets]
-        ).splitlines():
-            say(f"  {line}".rstrip())
-        say()
+        say, hidden = self.prompts.say, [one._replace(value=REDACTED.reveal()) for one in self.secrets]
+        self.prompts.show(f"{self.path} will be:", self._text(token, reason, hidden).splitlines())
         if self.only_in_environment:
             say(f"Not in the file, since it is set in your environment: {', '.join(self.only_in_environment)}.")
             say("Later commands need it there, too.\n")
         if self.backup_suffix:
             say("It replaces the file that is there, of which a copy is kept beside it.")
-        if not self.prompts.ask("Write it?", "yes", yes_or_no):
-            raise NotWanted("nothing was written")
+        self.prompts.confirm("Write it?")
 
     def _text(self, token: ApiToken | None, reason: str, secrets: Block) -> str:
         return env_text([token_block(token, reason) if token else [], secrets, *self.blocks], self.day, self.written_by)
@@ -143,13 +113,3 @@ class FirstFile:
         except OSError as error:
             cure = f"have another one written: {command('--env FILE', self.written_by)}"
             raise HomelabError(f"{self.path} cannot be written", error.strerror or str(error), cure) from error
-
-    def _remove_token(self, root: Root, name: str) -> None:
-        """Remove the token. If its creation was interrupted, it may not exist, which is no error."""
-        removal = new_token.removal(name)
-        try:
-            output(root, removal)
-        except HomelabError as error:
-            if not (isinstance(error, Refused) and "no such token" in error.why):
-                report = self.prompts.questions.report
-                report.warn(f"the API token may be left ({error}); to remove it, on a node: {shlex.join(removal)}")

@@ -7,17 +7,28 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
-from typing import NamedTuple
+from pathlib import PurePosixPath
 
 from homelab.cli import CREATE_CLUSTER
 from homelab.commands.init.connection import FirstNode
+from homelab.commands.init.node_lines import DHCP, OtherNodes, addresses_in, free_numbers, node_block
 from homelab.commands.init.prompts import Prompts
-from homelab.commands.init.proposal import FindHolders, FoundNode, best_storage, free_addresses, ip_config, vm_names
+from homelab.commands.init.proposal import (
+    Block,
+    FindHolders,
+    FoundNode,
+    best_storage,
+    free_addresses,
+    ip_config,
+    vm_names,
+)
 from homelab.config.parsers import BadValue, hosts
 from homelab.errors import HomelabError, NodeFailed
 from homelab.model import TAG_SERVER, Member, VmRow
 from homelab.preflight.addresses import Guest, all_guests, holder_of, neighbours
 from homelab.program import command
+from homelab.proxmox.answers import rows, text
+from homelab.proxmox.tls import NODE_CERTIFICATES
 from homelab.remote.host_keys import HostKey, KeyRefused, host_name
 from homelab.remote.ssh import Shells
 from homelab.settings import Config, is_address
@@ -27,16 +38,8 @@ from homelab.ubuntu.address import known_address
 from homelab.vm_spec import static_address
 from homelab.workers import Workers
 
-DHCP, NEW = "dhcp", "new"
+NEW = "new"
 PINGS_AT_ONCE = 8
-
-
-class Addresses(NamedTuple):
-    """`kept` are the CLOUD_IP_CONFIG_n of VMs that are there, by node; `taken` are addresses that are in use."""
-
-    kept: Mapping[str, str]
-    taken: set[str]
-    find_holders: FindHolders
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,22 +53,12 @@ class Inventory:
 
     # --- nodes -----------------------------------------------------------------------------------------------
 
-    def nodes(self) -> list[FoundNode]:
-        """All online nodes with a storage for a VM's disk, sorted by name. Raises NodeFailed if there are none."""
-        members = self.first.members
+    def nodes(self, members: Sequence[Member]) -> list[FoundNode]:
+        """Like `examined`, for a home that has no others. Raises NodeFailed if there are none."""
         found = self.examined(members)
         if not found:
             cure = "in Proxmox, under Datacenter, Storage, let one that the node has hold disk images"
             raise NodeFailed("no VM can be made", "no node shows a storage for its disk", cure)
-        if len(members) == 1:
-            self.prompts.say(
-                f"  {members[0].name} is in no Proxmox cluster with others. To have VMs on further machines,"
-            )
-            self.prompts.say(
-                "  join them to it (Datacenter, Cluster), which Proxmox allows until they have VMs, and run"
-            )
-            self.prompts.say("  init again; or give each an .env of its own, with the same k3s server:")
-            self.prompts.say(f"  {command('--env FILE init ADDRESS')}")
         return found
 
     def examined(self, members: Sequence[Member]) -> list[FoundNode]:
@@ -108,35 +101,59 @@ class Inventory:
             with suppress(HomelabError):
                 self.shells.node(node.host, self.general.ssh_port).connect()
 
-    # --- addresses of the VMs --------------------------------------------------------------------------------
+    # --- the lines for the nodes -----------------------------------------------------------------------------
 
-    def addresses(self, nodes: Sequence[FoundNode]) -> Addresses:
-        """What is known of the addresses in the nodes' network, and of those that their VMs have already."""
+    def blocks(self, nodes: Sequence[FoundNode], others: OtherNodes) -> list[Block]:
+        """The lines for each node, with the next free numbers and an address for its VM."""
+        ip_configs = self._ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
+        is_pinned = others.has_any("PROXMOX_FINGERPRINT")
+        return [
+            node_block(
+                number, node, others, ip_configs.get(node.name, ""), self._fingerprint(node) if is_pinned else ""
+            )
+            for number, node in zip(free_numbers((*others.values, *others.commented_out)), nodes, strict=False)
+        ]
+
+    def _fingerprint(self, node: FoundNode) -> str:
+        """That of the certificate of a node's API, as the first node knows it."""
+        path = f"/nodes/{node.name}/certificates/info"
+        listed = rows(self.first.pve.link(self.first.name).call("GET", path), path)
+        shown = {text(row, "filename"): text(row, "fingerprint") for row in listed}
+        return next((shown[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in shown), "")
+
+    def _ip_configs(self, nodes: Sequence[FoundNode], others: OtherNodes) -> dict[str, str]:
+        """CLOUD_IP_CONFIG_n of each VM by the name of its node; empty for DHCP.
+
+        A VM that is there keeps its address. A new one gets the next in the row of the others; the first ones ask.
+        """
         self.prompts.say("Looking for free addresses ...")
         guests = all_guests(self.first.pve)
         by_name = {guest.row.name.lower(): guest.settings for guest in guests if not guest.row.is_container}
         vms = {node.name: by_name[name] for node in nodes for name in self._vm_names(node) if name in by_name}
         given = {name: settings.get("ipconfig0", "") for name, settings in vms.items()}
-        kept = {name: text if static_address(text) else "" for name, text in given.items()}
-        if kept:
-            self.prompts.say(f"  The VMs of {', '.join(kept)} are there already and keep theirs.")
-        taken = {address for guest in guests for address in guest.addresses}
+        found = {name: config if static_address(config) else "" for name, config in given.items()}
+        if found:
+            self.prompts.say(f"  The VMs of {', '.join(found)} are there already and keep theirs.")
+        taken = others.addresses | {member.address for member in self.first.members}
+        taken |= {address for guest in guests for address in guest.addresses}
         taken |= {address for node in nodes for address in node.addresses}
-        if len(kept) < len(nodes):
+        if len(found) < len(nodes):
             with suppress(HomelabError):
                 taken |= neighbours(self.first.pve, self.first.name)
-        return Addresses(kept, taken, partial(self._find_holders, guests))
+        find_holders = partial(self._find_holders, guests)
+        if not others.nodes:
+            new = [node for node in nodes if node.name not in found]
+            return found | (self._ask_addresses(new, taken, find_holders) if new else {})
+        for node in nodes:
+            found[node.name] = found.get(node.name) or others.ip_config_for(node, taken, find_holders)
+            taken |= addresses_in([found[node.name]])
+        return found
 
-    def ip_configs(self, nodes: Sequence[FoundNode]) -> Mapping[str, str]:
-        """CLOUD_IP_CONFIG_n of each VM by the name of its node, as the VM has it if it is there; empty for DHCP."""
-        kept, taken, find_holders = self.addresses(nodes)
-        nodes = [node for node in nodes if node.name not in kept]
-        if not nodes:
-            return kept
+    def _ask_addresses(self, nodes: Sequence[FoundNode], taken: set[str], find_holders: FindHolders) -> dict[str, str]:
         proposed = free_addresses(nodes, taken, find_holders)
         if not proposed:
             self.prompts.say("  There are none for certain: the VMs get theirs from your router, by DHCP.")
-            return kept
+            return {}
         default, width = next(iter(proposed.values())), max(map(len, proposed))
         is_free = "nobody has" if self.first.root else "no VM has, and at which no SSH answers"
         self.prompts.explain(
@@ -154,7 +171,7 @@ class Inventory:
         chosen = self.prompts.ask(f'First address for the VMs, or "{DHCP}"', default, parsed)
         if not chosen:
             self.prompts.say(f"  {CREATE_CLUSTER} will show the MAC addresses to reserve in your router.")
-        return {**kept, **{node.name: ip_config(node, chosen[node.name]) for node in nodes if node.name in chosen}}
+        return {node.name: ip_config(node, chosen[node.name]) for node in nodes if node.name in chosen}
 
     def _vm_names(self, node: FoundNode) -> tuple[str, ...]:
         """What its VM may be called, the usual name last; see own_vm_name."""
@@ -200,9 +217,9 @@ class Inventory:
 
         The host keys in their notes are `trusted` from now on, as after a run that has made them.
         """
-        rows = [row for row in self.first.pve.cluster_vms() if row.is_running and not row.is_container]
+        running = [row for row in self.first.pve.cluster_vms() if row.is_running and not row.is_container]
         with Workers() as pool:
-            found = dict(pool.map(self._address_and_key, sorted(rows, key=lambda row: row.name)))
+            found = dict(pool.map(self._address_and_key, sorted(running, key=lambda row: row.name)))
         for address, key in found.items():
             if address and key:
                 with suppress(HomelabError, ValueError):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -23,6 +23,11 @@ class Prompts:
 
     questions: Questions
     takes_defaults: bool
+
+    @property
+    def can_go_on(self) -> bool:
+        """Will questions get answers, from a terminal or by their defaults?"""
+        return self.takes_defaults or self.questions.can_be_asked
 
     def say(self, text: str = "") -> None:
         self.questions.report.progress(text)
@@ -54,6 +59,16 @@ class Prompts:
                 if self.takes_defaults:
                     raise CannotBegin(f"{question}: {default or 'nothing'}", bad.why, f"give {bad.wanted}") from bad
                 self.say(f"  That cannot be used: {bad.why}. Give {bad.wanted}.")
+
+    def confirm(self, question: str) -> None:
+        """Raise NotWanted unless the user agrees to a write."""
+        if not self.ask(question, "yes", yes_or_no):
+            raise NotWanted("nothing was written")
+
+    def show(self, heading: str, lines: Iterable[str]) -> None:
+        """Print lines that are to be written."""
+        for line in (f"\n{heading}\n", *(f"  {line}".rstrip() for line in lines), ""):
+            self.say(line)
 
 
 def yes_or_no(answer: str) -> bool:

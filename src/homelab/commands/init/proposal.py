@@ -155,11 +155,6 @@ Block = Sequence[Setting]
 """Lines without a blank line between them."""
 
 
-def node_blocks(nodes: Iterable[FoundNode], ip_configs: Mapping[str, str], disk_bytes: int) -> list[Block]:
-    """One block for each node. `ip_configs` are by node name; `disk_bytes` is the wanted size of a VM's disk."""
-    return [node_block(number, one, ip_configs.get(one.name, ""), disk_bytes) for number, one in enumerate(nodes, 1)]
-
-
 def token_block(token: ApiToken, reason: str) -> Block:
     return [Setting("API_TOKEN", f"{token.user}!{token.token_id}={token.secret.reveal()}", reason)]
 
@@ -176,36 +171,6 @@ def own_vm_name(node: FoundNode, guests: Iterable[VmRow]) -> Block:
     if node.name not in INSTALLED_NAMES or not node.address or any(guest.name.lower() == usual for guest in guests):
         return []
     return [Setting("VM_NAME_1", own, f"unique in the k3s cluster, even if another machine is called {node.name} too")]
-
-
-def node_block(number: int, node: FoundNode, ip_config: str, wanted_disk_bytes: int) -> Block:
-    """The settings of a node and its VM; `ip_config` is empty for DHCP."""
-    storage, free_gib = node.storage, node.storage.free_bytes // GIB
-    takes_disks_now = "images" in storage.content
-    reason = (
-        f"the VM's disk: {free_gib} GiB are free there" if takes_disks_now else "it takes no VM disks yet: see doctor"
-    )
-    settings = [
-        Setting(f"NODE_{number}", node.name, "a node of your Proxmox cluster"),
-        Setting(f"NODE_HOST_{number}", node.host, "its address"),
-        Setting(f"STORAGE_{number}", storage.name, reason),
-    ]
-    if size := disk_size(storage, wanted_disk_bytes):
-        reason = f"the usual {wanted_disk_bytes // GIB}G would not fit there"
-        settings.append(Setting(f"VM_DISK_SIZE_{number}", size, reason))
-    if node.bridge and node.bridge.name != USUAL_BRIDGE:
-        is_own = node.has_own_address(node.bridge)
-        reason = "the bridge with the node's own address" if is_own else "one of its bridges: is it the right one?"
-        settings.append(Setting(f"NETWORK_IFACES_{number}", node.bridge.name, reason))
-    if ip_config:
-        settings.append(
-            Setting(
-                f"CLOUD_IP_CONFIG_{number}",
-                ip_config,
-                "the VM's own address: take it out of your router's DHCP range",
-            )
-        )
-    return settings
 
 
 def env_text(blocks: Iterable[Block], day: str, written_by: str = "init") -> str:

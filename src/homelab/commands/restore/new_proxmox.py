@@ -25,7 +25,7 @@ from homelab.commands.starting import NO_TERMINAL
 from homelab.config import files, saving
 from homelab.config.build import TOKEN_KEYS
 from homelab.config.env_file import SECRET_KEYS, number_of
-from homelab.errors import CannotBegin, ConfigError, HomelabError, NodeFailed
+from homelab.errors import CannotBegin, ConfigError, HomelabError
 from homelab.identities import Identities, Questions
 from homelab.program import command
 from homelab.proxmox.nodes import find_member
@@ -90,10 +90,7 @@ def _env_for_address(backup: Backup, given: argparse.Namespace, prompts: Prompts
         for member in online if first.root else ():
             if not member.is_local:
                 connection.confirm_host_key(member.address or member.name)
-        found = Inventory(prompts, general, shells, first).examined(online)
-        if not found:
-            cure = "in Proxmox, under Datacenter, Storage, let one that the node has hold disk images"
-            raise NodeFailed("no VM can be made", "no node shows a storage for its disk", cure)
+        found = Inventory(prompts, general, shells, first).nodes(online)
         off = [one for one in first.members if one not in online]
         values = on_new_nodes(values, backup, found, off, Choices(prompts, dict(given.place)))
         if given.dry_run or (prompts.takes_defaults and not given.yes):
@@ -115,10 +112,7 @@ def _env_for_address(backup: Backup, given: argparse.Namespace, prompts: Prompts
             secrets=secrets,
             backup_suffix=backup_suffix(clock) if existing else "",
         )
-        if first.root and not general.api.token:
-            file.confirm_and_write_with_new_token(first.root)
-        else:
-            file.confirm_and_write(first.token)
+        file.confirm_and_write(first, general)
     prompts.say(f"{path} is written.")
     return path
 

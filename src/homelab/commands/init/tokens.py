@@ -1,4 +1,4 @@
-"""Makes the API token of an `.env` again that `init` had made and Proxmox no longer has, as after `destroy`."""
+"""The API token that `init` makes: for a new `.env`, and again if Proxmox no longer has it, as after `destroy`."""
 
 from __future__ import annotations
 
@@ -10,17 +10,57 @@ from typing import NamedTuple
 
 from homelab.clock import Interruption
 from homelab.commands.destroy.this_machine import is_made_by_init
-from homelab.commands.init.prompts import NotWanted, Prompts, yes_or_no
+from homelab.commands.init.prompts import NotWanted, Prompts
 from homelab.config import saving
-from homelab.errors import HomelabError, Unreachable
+from homelab.errors import HomelabError, Refused, Unreachable
 from homelab.program import command
 from homelab.proxmox import new_token
 from homelab.proxmox.nodes import FoundNodes
 from homelab.proxmox.over_ssh import output
 from homelab.remote.files import Root
+from homelab.report import Report
 from homelab.settings import ApiToken, Config
 
 KEY = "API_TOKEN"
+
+
+def make_and_write(root: Root, name: str, write: Callable[[ApiToken], None], report: Report) -> None:
+    """Create a token as root and have it written down. Removes it if that fails or is interrupted.
+
+    Raises HomelabError.
+    """
+    interruption = Interruption()
+
+    def work() -> None:
+        try:
+            token = new_token.add(root, name)
+            report.hide(token.secret)
+            interruption.check()
+            write(token)
+        except Refused:  # by Proxmox, so there is no token
+            raise
+        except Exception:
+            _remove(root, name, report)
+            raise
+
+    try:
+        interruption.run_to_its_end(work, report.on_interrupt)
+    except KeyboardInterrupt:
+        report.warn(f"the API token may be left; {how_to_remove(name)}")
+        raise
+
+
+def how_to_remove(name: str) -> str:
+    return f"to remove it, on a node: {shlex.join(new_token.removal(name))}"
+
+
+def _remove(root: Root, name: str, report: Report) -> None:
+    """If its creation was interrupted, it may not exist, which is no error."""
+    try:
+        output(root, new_token.removal(name))
+    except HomelabError as error:
+        if not (isinstance(error, Refused) and "no such token" in error.why):
+            report.warn(f"the API token may be left ({error}); {how_to_remove(name)}")
 
 
 class LostToken(NamedTuple):
@@ -31,7 +71,7 @@ class LostToken(NamedTuple):
     root: Root
 
 
-def find(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
+def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
     """The token that `init` has made for this file, if root on a node sees none of its name."""
     token, env_file = config.api.token, config.file
     if not (token and env_file) or saving.is_in_environment(KEY) or not is_made_by_init(token, env_file):
@@ -48,20 +88,16 @@ def make_again(lost: LostToken, prompts: Prompts, backup_suffix: str) -> None:
     report, env_file = prompts.questions.report, lost.env_file
     name = f"{lost.token.user}!{lost.token.token_id}"
     prompts.say(f"Proxmox no longer has the API token {name}, which init had made for {env_file}.")
-    if not (prompts.takes_defaults or prompts.questions.can_be_asked):
+    if not prompts.can_go_on:
         raise NotWanted(f"{env_file} is as it was. To have a new token made and written there: {command('init --yes')}")
-    if not prompts.ask("Make a new one, and write it there?", "yes", yes_or_no):
-        raise NotWanted("nothing was written")
+    prompts.confirm("Make a new one, and write it there?")
 
-    def make_and_write() -> None:
-        token = new_token.add(lost.root, lost.token.token_id)
-        report.hide(token.secret)
+    def write(token: ApiToken) -> None:
         try:
             backup = saving.set_key(env_file, KEY, f"{name}={token.secret.reveal()}", backup_suffix)
         except (OSError, UnicodeDecodeError) as error:
-            output(lost.root, new_token.removal(token.token_id))
             cure = f"see to it that you may write there (ls -l {shlex.quote(str(env_file))}), and run init again"
             raise HomelabError(f"{env_file} cannot be written", str(error), cure) from error
         report.say(f"{env_file} has a new API token now, and is kept as it was in {backup.name}.")
 
-    Interruption().run_to_its_end(make_and_write, report.on_interrupt)
+    make_and_write(lost.root, lost.token.token_id, write, report)

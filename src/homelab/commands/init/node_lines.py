@@ -1,14 +1,13 @@
-"""What `init` proposes for nodes that are new since `.env` was written: lines like those of the others. Pure."""
+"""The lines that `init` proposes for a node: like those of the nodes that `.env` has, if it has any. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, ip_address
 from itertools import chain
-from typing import NamedTuple
+from statistics import mode
 
 from homelab import network_validator
 from homelab.commands.init.proposal import (
@@ -17,58 +16,28 @@ from homelab.commands.init.proposal import (
     FindHolders,
     FoundNode,
     Setting,
+    disk_size,
     first_free,
     free_addresses,
     has_room,
     ip_config,
-    node_block,
     vm_names,
 )
-from homelab.model import Member, StorageState
+from homelab.model import GIB, StorageState
 from homelab.preflight.storages import takes_disks
 from homelab.settings import Config, NodeConfig, Role, is_address
 
-# --- which nodes are new ----------------------------------------------------------------------------------------------
+# --- the nodes that .env has ------------------------------------------------------------------------------------------
 
 
+DHCP = "dhcp"
 MAX_NUMBER = 9999
 _NUMBERED = re.compile(r"([A-Z0-9_]+)_(\d+)")
 _ADDRESS = re.compile(r"(?<![\d.])\d{1,3}(?:\.\d{1,3}){3}(?![\d.])")
 
 
-class NewMembers(NamedTuple):
-    """Members of the Proxmox cluster that `.env` does not have; `commented_out` are the keys of those behind a #."""
-
-    members: tuple[Member, ...]
-    commented_out: Mapping[str, str]
-
-
-def new_members(members: Iterable[Member], known: Collection[str], commented_out: Mapping[str, str]) -> NewMembers:
-    """`known` are the nodes that `.env` has, by name or address; `commented_out` are the values behind a #, by key."""
-    named = {name for text in known for name in _names(text)}
-    skipped = {
-        name: key
-        for key, text in commented_out.items()
-        if re.fullmatch(r"NODE_(HOST_)?\d+", key)
-        for name in _names(text)
-    }
-    unknown = sorted(
-        (one for one in members if not named & {one.name.lower(), one.address}), key=lambda member: member.name
-    )
-    found = {one.name: skipped.get(one.name.lower()) or skipped.get(one.address, "") for one in unknown}
-    return NewMembers(
-        tuple(one for one in unknown if not found[one.name]), {name: key for name, key in found.items() if key}
-    )
-
-
-def _names(text: str) -> set[str]:
-    """What a node is called if `.env` has this text for it: pve1.lan is pve1 too."""
-    name = text.lower()
-    return {name, name if is_address(name) else name.partition(".")[0]} - {""}
-
-
 def free_numbers(keys: Iterable[str]) -> Iterator[int]:
-    """Numbers for further nodes: those above all that keys end in, then those that were left out."""
+    """Numbers for new nodes: those above all that keys end in, then those that were left out."""
     used = {int(found[2]) for key in keys if (found := _NUMBERED.fullmatch(key))}
     above = max(used, default=0) + 1
     return (number for number in chain(range(above, MAX_NUMBER + 1), range(1, above)) if number not in used)
@@ -79,28 +48,35 @@ def addresses_in(texts: Iterable[str]) -> set[str]:
     return {address for text in texts for address in _ADDRESS.findall(text)}
 
 
-# --- their lines ------------------------------------------------------------------------------------------------------
-
-
-COPIED = ("CPU_RATIO", "MEMORY_RATIO", "VM_CORES", "VM_MEMORY", "CLOUD_PACKAGES", "SSH_PORT")
+COPIED = ("CPU_RATIO", "MEMORY_RATIO", "VM_CORES", "VM_MEMORY", "VM_DISK_SIZE", "CLOUD_PACKAGES", "SSH_PORT")
 """Keys that a further node gets as most of the others have them."""
 
 
 @dataclass(frozen=True, slots=True)
 class OtherNodes:
-    """The nodes of `.env`, and the values of its keys as text."""
+    """The nodes of `.env`, and the values of its keys as text, also of those that are commented out.
+
+    Without `values` there is no file yet, and so no node: that of `config` only holds the defaults.
+    """
 
     config: Config
-    values: Mapping[str, str]
+    values: Mapping[str, str] = field(default_factory=dict)
+    commented_out: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def nodes(self) -> Sequence[NodeConfig]:
-        return self.config.nodes
+        return self.config.nodes if self.values else ()
+
+    @property
+    def addresses(self) -> set[str]:
+        """All that the file names."""
+        return addresses_in(
+            [*self.values.values(), *self.commented_out.values(), *(one.ip_config for one in self.nodes)]
+        )
 
     def usual(self, name: str) -> str:
         """The value that most nodes have for a key such as CPU_RATIO, else the latest; empty if most have none."""
-        found = Counter(self.values.get(node.key(name), "") for node in reversed(self.nodes))
-        return found.most_common(1)[0][0]
+        return mode([self.values.get(node.key(name), "") for node in reversed(self.nodes)] or [""])
 
     def has_any(self, name: str) -> bool:
         return any(node.key(name) in self.values for node in self.nodes)
@@ -110,8 +86,8 @@ class OtherNodes:
         return any(_static_interface(node.ip_config) for node in self.nodes)
 
     def storage_for(self, node: FoundNode) -> StorageState:
-        """The storage that most nodes use, if the new one has it, with enough room; else the best, as in a new file."""
-        usual = Counter(one.disk_storage for one in reversed(self.nodes)).most_common(1)[0][0]
+        """The storage that most nodes use, if the new one has it, with enough room; else its best."""
+        usual = mode([one.disk_storage for one in reversed(self.nodes)] or [""])
         return next(
             (one for one in node.storages if one.name == usual and takes_disks(one) and has_room(one)), node.storage
         )
@@ -138,40 +114,16 @@ class OtherNodes:
                 return _with_address(text, last, address)
         elif address := free_addresses([node], taken, find_holders).get(node.name, ""):
             return ip_config(node, address)
-        return "dhcp"
+        return DHCP
 
-    def block_for(self, node: FoundNode, number: int, own_ip_config: str, fingerprint: str = "") -> Block:
-        """The lines of a further node; those that are empty are left out."""
-        node = node._replace(storage=self.storage_for(node))
-        size = self.usual("VM_DISK_SIZE")
-        wanted_bytes = Counter(one.disk_bytes for one in reversed(self.nodes)).most_common(1)[0][0]
-        settings = {one.key: one for one in node_block(number, node, own_ip_config, wanted_bytes)}
-        if not self.has_any("NODE_HOST") and node.host == node.address:
-            del settings[f"NODE_HOST_{number}"]
-        if own_ip_config == "dhcp":
-            key, reason = f"CLOUD_IP_CONFIG_{number}", "no free address was found, so it gets one from your router"
-            settings[key] = Setting(key, own_ip_config, reason)
-        copied = {name: self.usual(name) for name in COPIED}
-        copied["NETWORK_IFACES"] = self.bridges_for(node)
-        if (usual := self.usual("NETWORK_IFACES")) and node.bridge and not copied["NETWORK_IFACES"]:
-            key, reason = (
-                f"NETWORK_IFACES_{number}",
-                f"your other nodes have {usual}, and this one lacks a bridge of these",
-            )
-            settings[key] = Setting(key, node.bridge.name, reason)
-        copied["VM_DISK_SIZE"] = "" if f"VM_DISK_SIZE_{number}" in settings else size
-        copied["K3S_ROLE"] = Role.AGENT.value if all(one.role is Role.AGENT for one in self.nodes) else ""
+    def shared_with(self, node: FoundNode) -> dict[str, str]:
+        """What a further node gets as the others have it, by key without the number."""
+        shared = {name: self.usual(name) for name in COPIED} | {"NETWORK_IFACES": self.bridges_for(node)}
+        if {one.role for one in self.nodes} == {Role.AGENT}:
+            shared["K3S_ROLE"] = Role.AGENT.value
         if "{node" not in self.values.get("VM_NAME_TEMPLATE", "{node}"):
-            copied["VM_NAME"] = vm_names(node)[0]
-        if fingerprint:
-            key = f"PROXMOX_FINGERPRINT_{number}"
-            settings[key] = Setting(key, fingerprint, "its certificate, as another node of the cluster knows it")
-        reason = "as your other nodes have it"
-        for name, value in copied.items():
-            if value:
-                settings[f"{name}_{number}"] = Setting(f"{name}_{number}", value, reason)
-                reason = ""
-        return list(settings.values())
+            shared["VM_NAME"] = vm_names(node)[0]
+        return shared
 
 
 def _next_address(last: IPv4Interface, taken: Collection[str], find_holders: FindHolders) -> str:
@@ -200,3 +152,46 @@ def _static_interface(text: str) -> IPv4Interface | None:
 def _is_ipv4(cidr: str) -> bool:
     address = cidr.partition("/")[0]
     return is_address(address) and isinstance(ip_address(address), IPv4Address)
+
+
+# --- the lines of one node --------------------------------------------------------------------------------------------
+
+
+def node_block(
+    number: int, node: FoundNode, others: OtherNodes, own_ip_config: str = "", fingerprint: str = ""
+) -> Block:
+    """The settings of a node and its VM: first its own, then those that it shares. Empty ones are left out."""
+    storage, wanted_bytes = others.storage_for(node), mode(one.disk_bytes for one in reversed(others.config.nodes))
+    is_found_like_others = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
+    of_storage = f"the VM's disk: {storage.free_bytes // GIB} GiB are free there"
+    of_address = "the VM's own address: take it out of your router's DHCP range"
+    if "images" not in storage.content:
+        of_storage = "it takes no VM disks yet: see doctor"
+    if own_ip_config == DHCP:
+        of_address = "no free address was found, so it gets one from your router"
+    own = {
+        "NODE": (node.name, "a node of your Proxmox cluster"),
+        "NODE_HOST": ("" if is_found_like_others else node.host, "its address"),
+        "STORAGE": (storage.name, of_storage),
+        "VM_DISK_SIZE": (disk_size(storage, wanted_bytes), f"the usual {wanted_bytes // GIB}G would not fit there"),
+        "NETWORK_IFACES": _own_bridge(node, others),
+        "CLOUD_IP_CONFIG": (own_ip_config, of_address),
+        "PROXMOX_FINGERPRINT": (fingerprint, "its certificate, as another node of the cluster knows it"),
+    }
+    lines = {name: line for name, line in own.items() if line[0]}
+    shared = [(name, value) for name, value in others.shared_with(node).items() if value and name not in lines]
+    for place, (name, value) in enumerate(shared):
+        lines[name] = value, "" if place else "as your other nodes have it"
+    return [Setting(f"{name}_{number}", *line) for name, line in lines.items()]
+
+
+def _own_bridge(node: FoundNode, others: OtherNodes) -> tuple[str, str]:
+    """The node's bridge and why; empty if those of the others will do, or the default."""
+    usual, bridge = others.usual("NETWORK_IFACES"), node.bridge
+    if bridge is None or others.bridges_for(node) or (bridge.name == USUAL_BRIDGE and not usual):
+        return "", ""
+    if usual:
+        return bridge.name, f"your other nodes have {usual}, and this one lacks a bridge of these"
+    if node.has_own_address(bridge):
+        return bridge.name, "the bridge with the node's own address"
+    return bridge.name, "one of its bridges: is it the right one?"
