@@ -6,7 +6,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model import GIB, DataDisk, Drive, VmConfig, VmFacts
+from homelab.model import GIB, DataDisk, Drive, VmConfig, VmFacts, VmRecord
 from homelab.program import command
 from homelab.state import notes
 
@@ -75,28 +75,27 @@ class Use(Enum):
 
 def is_in_use(config: VmConfig) -> bool:
     """Is the VM's k3s on its data disk? Then a new system goes on as the same member."""
-    return drive_of(config) is not None and not notes.is_data_disk_new(config.notes)
+    return drive_of(config) is not None and not notes.read(config).is_data_disk_new
 
 
 def is_use_noted(config: VmConfig) -> bool:
     """Do the VM's notes name the data disk that it has, and say that the VM finds it by its UUID?"""
-    known, drive = notes.data_disk_in(config.notes), drive_of(config)
-    is_named = bool(known and drive and known[::2] == (drive.volume, config.generation))
-    return is_named and notes.is_disk_by_uuid(config.notes)
+    record, drive = notes.read(config), drive_of(config)
+    is_named = bool(record.data_disk and drive and record.data_disk[::2] == (drive.volume, config.generation))
+    return is_named and record.is_disk_by_uuid
 
 
-def with_use_noted(text: str, config: VmConfig, now: float) -> str:
-    """The VM's notes `text`, with the data disk that it has and since when. `now` is Unix time."""
-    known, drive = notes.data_disk_in(text), drive_of(config)
-    if drive is None:
-        return text
-    since = known.since if known else now
-    return notes.with_data_disk(text, DataDisk(drive.volume, since, config.generation))
+def with_use_noted(record: VmRecord, now: float) -> VmRecord:
+    """With the data disk that the VM has and since when, which it finds by its UUID. `now` is Unix time."""
+    if (drive := drive_of(record.config)) is None:
+        return record
+    disk = DataDisk(drive.volume, record.data_disk.since if record.data_disk else now, record.config.generation)
+    return record._replace(data_disk=disk, is_data_disk_new=False, is_disk_by_uuid=True)
 
 
 def is_restored(config: VmConfig) -> bool:
     """Was the VM restored from a backup, or rolled back to a snapshot, since its data disk was last in use?"""
-    known = notes.data_disk_in(config.notes)
+    known = notes.read(config).data_disk
     before, now = known.generation if known else "", config.generation
     return drive_of(config) is not None and "" not in (before, now) and before != now
 

@@ -226,7 +226,7 @@ def data_drives(config: VmConfig) -> tuple[Drive, ...]:
     A volume of the cluster is none either: it is not destroyed with the VM, and its pods get it wherever they go.
     """
     disks = [drive for drive in config.drives if not drive.is_cdrom and not drive.key.startswith(SYSTEM_DRIVES)]
-    past = {old.volume for old in notes.old_systems(config.notes)}
+    past = {old.volume for old in notes.read(config).old_systems}
     kept = {disk.volume for disk in config.unused_drives} & past  # a new disk may have the name of a deleted one
     own = {drive.volume for drive in (config.system_drive, drive_of(config)) if drive}
     return tuple(disk for disk in disks if disk.volume not in own | kept and not OF_KUBERNETES.search(disk.volume))
@@ -367,7 +367,7 @@ def same_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent
 
 def was_member(vm: VmFacts) -> bool:
     """Do its tags or notes say that it has joined a k3s cluster?"""
-    return bool(MEMBER_TAGS & vm.config.tags or notes.cluster_in(vm.config.notes))
+    return bool(MEMBER_TAGS & vm.config.tags or notes.read(vm.config).cluster)
 
 
 def _data_guards(risks: DeletionRisks, consent: str) -> Iterator[Guard]:

@@ -54,7 +54,6 @@ from homelab.stakes import StakesReader
 from homelab.state import notes
 from homelab.state.journal import past_of
 from homelab.state.known import GuestKeys
-from homelab.state.notes import is_rebuild_over
 from homelab.vm_ownership import (
     Inventory,
     is_from_homelab,
@@ -77,7 +76,7 @@ STOPPED_BY_BACKUP = "stopping virtual guest"
 def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
     """Verdict, reason and cure by the VM's power state alone, without its k3s membership."""
     status = vm.status
-    if TAG_UNFINISHED in vm.config.tags and not is_rebuild_over(vm.config):
+    if TAG_UNFINISHED in vm.config.tags and not notes.read(vm.config).is_rebuild_over:
         return Verdict.UNFINISHED, f"left unfinished by an earlier run ({status.qmpstatus})", ""
     if vm.is_running:
         return Verdict.HEALTHY, "running", ""
@@ -219,7 +218,7 @@ class VMHealthChecker:
         verdict, reason, cure = power_verdict(vm)
         facts = NodeFacts(node, verdict, reason, cure, vm)
         is_left_alone = verdict is Verdict.HEALTHY or (verdict is Verdict.STOPPED and is_parked(vm))
-        is_due = verdict is Verdict.HEALTHY and notes.is_due(vm.config, self._context.journal.now)
+        is_due = verdict is Verdict.HEALTHY and notes.read(vm.config).is_due(self._context.journal.now)
         if is_left_alone and not (is_due or self._is_replacement_requested(node)):
             return facts
         if row.node != node.name:

@@ -69,12 +69,12 @@ def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> St
     if absolute:
         why, cure = combined(absolute)
         return step._replace(why=why, cure=cure)
-    text, made_from = node.facts.found.config.notes, node.facts.past.image
+    record, made_from = notes.read(node.facts.found.config), node.facts.past.image
     by_name = f"to give it one: {command(f'renew {node.config.vm_name}')}"
     if newest and not is_named:
         if made_from and newest.sha256.startswith(made_from.sha256):
             return step._replace(why="it has the newest image")
-        if notes.is_refused(text, newest):
+        if record.refuses(newest):
             return step._replace(why="a system from the newest image has failed, or was taken back", cure=by_name)
     if newest is None and not is_named:
         why = "with IMAGE_UNVERIFIED nobody can tell whether there is a newer image"
@@ -143,7 +143,7 @@ def system_of(node: NodePlan) -> float | None:
         return None
     image, config = node.facts.past.image, node.facts.vm.config
     made_at = (image.published_at if image else None) or config.created_at or None
-    updated_at = notes.updated_at(config.notes)
+    updated_at = notes.read(config).updated_at
     return max(filter(None, (made_at, updated_at)), default=None)
 
 

@@ -277,25 +277,17 @@ def carried_over(node: NodePlan) -> CarriedOver | None:
 
 def taken_over(config: VmConfig, vmid: int, pool: str) -> CarriedOver:
     """What a new VM gets of an old one."""
+    values = {**config.values, **notes.changes(notes.read(config).for_next_vm())}
     return CarriedOver(
         vmid=vmid,
         uuid=config.uuid,
         macs=config.macs,
-        kept={
-            key: _notes_to_keep(text)
-            for key, text in config.values.items()
-            if KEPT_KEYS.fullmatch(key) or NET_KEY.fullmatch(key)
-        },
+        kept={key: text.strip() for key, text in values.items() if KEPT_KEYS.fullmatch(key) or NET_KEY.fullmatch(key)},
         tags=config.tags - {TAG, TAG_UNFINISHED} - MEMBER_TAGS,
         pool=pool,
         volumes=tuple(drive.volume for drive in config.drives if f"vm-{vmid}-" in drive.volume),
         is_unfinished=TAG_UNFINISHED in config.tags,
     )
-
-
-def _notes_to_keep(text: str) -> str:
-    """Without the lines about who creates the VM, its k3s cluster, its host key and its data disk."""
-    return notes.without_data_disk(notes.without_host_key(notes.without_cluster(notes.without_claim(text))))
 
 
 def vmid_for(pve: Proxmox, node: NodePlan) -> int:

@@ -7,6 +7,7 @@ import pytest
 from homelab import data_disk
 from homelab.model import GIB, DataDisk, VmConfig, VmFacts, VmStatus
 from homelab.state import notes
+from unit.recorded import noted, record_in
 
 DISK = "vmdata:vm-101-disk-1,serial=homelab-data,size=84G"
 KNOWN = DataDisk("vmdata:vm-101-disk-1", 1_760_000_000.0, "generation-1")
@@ -14,6 +15,10 @@ KNOWN = DataDisk("vmdata:vm-101-disk-1", 1_760_000_000.0, "generation-1")
 
 def config(**values: str) -> VmConfig:
     return VmConfig({"name": "k3s-vm-pve1", "scsi0": "vmdata:vm-101-disk-0,size=16G", "boot": "order=scsi0", **values})
+
+
+def with_disk(text: str, disk: DataDisk) -> str:
+    return noted(text, data_disk=disk, is_disk_by_uuid=True)
 
 
 def vm(**values: str) -> VmFacts:
@@ -36,33 +41,33 @@ def test_data_disk_is_told_by_its_serial_in_any_slot() -> None:
 
 @pytest.mark.parametrize("text", ["", "My VM\n\nhomelab: image 0123456789ab"])
 def test_notes_name_the_disk_once_and_keep_what_else_is_there(text: str) -> None:
-    new = notes.with_new_data_disk(text)
-    assert (notes.is_data_disk_new(new), notes.data_disk_in(new)) == (True, None)
+    new = noted(text, is_data_disk_new=True)
+    assert (record_in(new).is_data_disk_new, record_in(new).data_disk) == (True, None)
 
-    used = notes.with_data_disk(new, KNOWN)
+    used = with_disk(new, KNOWN)
 
-    assert (notes.is_data_disk_new(used), notes.data_disk_in(used)) == (False, KNOWN)
-    assert notes.with_data_disk(used, KNOWN) == used
-    assert notes.without_data_disk(used) == text
-    assert notes.data_disk_in(notes.with_data_disk("", KNOWN._replace(generation=""))) == KNOWN._replace(generation="")
+    assert (record_in(used).is_data_disk_new, record_in(used).data_disk) == (False, KNOWN)
+    assert with_disk(used, KNOWN) == used
+    assert notes.text_of(record_in(used).for_next_vm()) == text
+    assert record_in(with_disk("", KNOWN._replace(generation=""))).data_disk == KNOWN._replace(generation="")
 
 
 def test_disk_that_nothing_is_known_of_counts_as_used_and_is_never_formatted() -> None:
-    assert not notes.is_data_disk_new("")
-    assert not notes.is_data_disk_new("homelab: data disk vmdata:x, in use since yesterday, generation none")
+    assert not record_in("").is_data_disk_new
+    assert not record_in("homelab: data disk vmdata:x, in use since yesterday, generation none").is_data_disk_new
     assert data_disk.is_in_use(config(scsi20=DISK))
-    assert not data_disk.is_in_use(config(scsi20=DISK, description=notes.with_new_data_disk("")))
+    assert not data_disk.is_in_use(config(scsi20=DISK, description=noted("", is_data_disk_new=True)))
 
 
 def test_vm_is_looked_into_again_where_its_system_may_not_find_the_data_disk_by_uuid() -> None:
     here = {"scsi20": DISK, "vmgenid": KNOWN.generation}
-    noted = notes.with_data_disk("", KNOWN)
-    assert data_disk.is_use_noted(config(description=noted, **here))
-    by_1_0_0 = noted.replace("homelab: data disk mounted by UUID", "")
-    put_back = notes.of_restored_vm(config(description=noted, **here))
+    now = with_disk("", KNOWN)
+    assert data_disk.is_use_noted(config(description=now, **here))
+    by_1_0_0 = now.replace("homelab: data disk mounted by UUID", "")
+    put_back = notes.text_of(notes.read(config(description=now, **here)).set_back())
     for text in (by_1_0_0, put_back):
         assert not data_disk.is_use_noted(config(description=text, **here))
-        assert notes.data_disk_in(text) == KNOWN
+        assert record_in(text).data_disk == KNOWN
 
 
 @pytest.mark.parametrize(
@@ -83,7 +88,7 @@ def test_vm_is_looked_into_again_where_its_system_may_not_find_the_data_disk_by_
     ids=["well", "without-generation", "restored-member", "restored-alone", "unplugged", "without-serial", "lost"],
 )
 def test_trouble_with_the_data_is_told_with_what_helps(values: dict[str, str], is_shared: bool, told: str) -> None:
-    found = vm(description=notes.with_data_disk("", KNOWN), **values)
+    found = vm(description=with_disk("", KNOWN), **values)
 
     problem = data_disk.trouble(found, KNOWN, None, is_shared=is_shared)
 

@@ -14,8 +14,8 @@ from homelab.image_manager.source import progress_of
 from homelab.model import KnownImage, VolumeRow
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.link import Place
-from homelab.state.notes import image_in, with_image, with_replaced_at
 from support.clock import SteppingClock
+from unit.recorded import noted, record_in
 
 DAY_S = 86_400
 OLD = KnownImage("6a81c37564db", 1_790_446_992.0)
@@ -40,18 +40,18 @@ def test_what_is_published_now_is_compared_with_what_a_vm_was_made_from(
 
 
 def test_notes_keep_the_image_beside_what_a_person_wrote_and_the_last_replacement() -> None:
-    notes = with_image(with_replaced_at("rack 2", 1_760_000_000), OLD)
+    notes = noted("rack 2", replaced_at=1_760_000_000, image=OLD)
     assert (
         notes
         == "rack 2\n\nhomelab: replaced 2025-10-09T08:53:20Z\n\nhomelab: image 6a81c37564db of 2026-09-26T18:23:12Z"
     )
-    newer = with_image(notes, KnownImage("ab" * 32))
+    newer = noted(notes, image=KnownImage("ab" * 32))
     assert newer.endswith("\n\nhomelab: image abababababab")
     assert newer.count("homelab: image") == 1
-    assert image_in(notes) == OLD
-    assert image_in(newer) == KnownImage("abababababab")
-    assert image_in("homelab: image of my dog") is None
-    assert with_replaced_at(notes, 1_770_000_000).startswith("rack 2\n\nhomelab: image 6a81")
+    assert record_in(notes).image == OLD
+    assert record_in(newer).image == KnownImage("abababababab")
+    assert record_in("homelab: image of my dog").image is None
+    assert noted(notes, replaced_at=1_770_000_000).startswith("rack 2\n\nhomelab: image 6a81")
 
 
 PLACE = Place("local", "import", "noble-server-6a81c37564db.qcow2", is_shared=False)

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from homelab.errors import HomelabError, Misunderstood
-from homelab.model import CarriedOver, Creation, FormerNode, KnownCluster, KnownServer, Past, VmConfig
-from homelab.state import journal, notes
+from homelab.model import CarriedOver, Claim, Creation, FormerNode, KnownCluster, KnownServer, Past, VmConfig
+from homelab.state import journal
 from homelab.state.journal import (
     STARTED_UNATTENDED,
     TAKEN_OVER,
@@ -23,8 +23,8 @@ from homelab.state.journal import (
     past_of,
 )
 from homelab.state.known import ClusterMemory
-from homelab.state.notes import Claim
 from support.clock import START, SteppingClock
+from unit.recorded import noted
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def machine(uuid: str) -> VmConfig:
     return VmConfig({"smbios1": f"uuid={uuid}"})
 
 
-def noted(notes: str) -> VmConfig:
+def described(notes: str) -> VmConfig:
     return VmConfig({"description": notes})
 
 
@@ -170,19 +170,19 @@ def test_replacement_that_was_given_up_is_none(path: Path, clock: SteppingClock)
 
 def test_newest_time_of_a_replacement_in_the_notes_counts(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
-    lines = [notes.with_replaced_at("", at) for at in (START + 60, START - 60)]
+    lines = [noted(replaced_at=at) for at in (START + 60, START - 60)]
 
-    assert past_of(journal, "vm", noted("\n\n".join(["mine", *lines]))).replaced_at == START + 60
-    assert past_of(journal, "vm", noted("mine")).replaced_at is None
+    assert past_of(journal, "vm", described("\n\n".join(["mine", *lines]))).replaced_at == START + 60
+    assert past_of(journal, "vm", described("mine")).replaced_at is None
 
 
 def test_line_in_the_notes_leaves_those_of_a_person_as_they_are() -> None:
     mine = "rack 2\n\nask Bob, he said: homelab: replaced it"
 
-    noted = notes.with_replaced_at(notes.with_replaced_at(f"{mine}\n", START), START + 1)
+    text = noted(noted(f"{mine}\n", replaced_at=START), replaced_at=START + 1)
 
-    assert noted == f"{mine}\n\nhomelab: replaced 2025-10-09T08:53:21Z"
-    assert notes.with_replaced_at("", START) == "homelab: replaced 2025-10-09T08:53:20Z"
+    assert text == f"{mine}\n\nhomelab: replaced 2025-10-09T08:53:21Z"
+    assert noted(replaced_at=START) == "homelab: replaced 2025-10-09T08:53:20Z"
 
 
 @pytest.mark.parametrize(
@@ -198,16 +198,16 @@ def test_vm_is_claimed_by_the_run_of_another_machine_that_makes_it_for_its_time(
     path: Path, clock: SteppingClock, owner: str, until: float, claimed_by: str
 ) -> None:
     journal = Journal(path, clock, owner="desk-2")
-    told = notes.with_claim(notes.with_claim("mine", Claim("x", 1)), Claim(owner, until))
+    told = noted(noted("mine", claim=Claim("x", 1)), claim=Claim(owner, until))
 
-    assert past_of(journal, "vm", noted(told)).claimed_by == claimed_by
-    assert notes.without_claim(told) == "mine"
-    assert past_of(journal, "vm", noted("homelab: being made by x until then")).claimed_by == ""
+    assert past_of(journal, "vm", described(told)).claimed_by == claimed_by
+    assert noted(told, claim=None) == "mine"
+    assert past_of(journal, "vm", described("homelab: being made by x until then")).claimed_by == ""
 
 
 @pytest.mark.parametrize("text", ["homelab: replaced yesterday", "homelab: replaced 2025-13-09T08:53:21Z", ""])
 def test_time_that_cannot_be_read_is_none(path: Path, clock: SteppingClock, text: str) -> None:
-    assert journal.past_of(Journal(path, clock), "vm", noted(text)).replaced_at is None
+    assert journal.past_of(Journal(path, clock), "vm", described(text)).replaced_at is None
 
 
 def test_creation_is_known_by_node_and_vmid(path: Path, clock: SteppingClock) -> None:

@@ -3,9 +3,10 @@
 import pytest
 
 from homelab.model import DataDisk, VmConfig
-from homelab.state.notes import old_systems, stamp, with_data_disk, without_old_disks
+from homelab.state.notes import stamp, text_of
 from homelab.vm_manager.old_disks import kept_long_enough
 from homelab.vm_spec import DESCRIPTION
+from unit.recorded import noted, record_in
 
 DAY_S = 86_400
 NOW = 1_800_000_000.0
@@ -14,7 +15,7 @@ OLD, DATA = "local-lvm:vm-100-disk-0", "local-lvm:vm-100-disk-1"
 
 def notes(*, replaced_days_ago: float = 31, data_since_days_ago: float = 90, made_by: str = DESCRIPTION) -> str:
     old = f"{made_by}\n\nhomelab: old system disk {OLD} (16G), replaced {stamp(NOW - replaced_days_ago * DAY_S)}"
-    return with_data_disk(old, DataDisk(DATA, NOW - data_since_days_ago * DAY_S, "one"))
+    return noted(old, data_disk=DataDisk(DATA, NOW - data_since_days_ago * DAY_S, "one"))
 
 
 def found(text: str, keep_days: int | None = 30, **settings: str) -> list[str]:
@@ -59,8 +60,8 @@ def test_stays(text: str, keep_days: int | None, settings: dict[str, str]) -> No
 
 
 def test_next_disk_of_that_name_is_no_old_system() -> None:
-    left = without_old_disks(notes(), {OLD})
+    left = text_of(record_in(notes()).without_old_disks({OLD}))
 
     assert OLD not in left
-    assert [old.volume for old in old_systems(left)] == ["none"]
+    assert [old.volume for old in record_in(left).old_systems] == ["none"]
     assert found(left) == []

@@ -6,6 +6,7 @@ import pytest
 
 from homelab.model import DataDisk, KnownImage, OldSystem, Rebuild, VmConfig
 from homelab.state import notes
+from unit.recorded import noted, record_in
 
 OLD = "local-zfs:vm-107-disk-0"
 NEW = "local-zfs:vm-107-disk-1"
@@ -27,16 +28,20 @@ def config(description: str, *, volume: str = NEW, **values: str) -> VmConfig:
     )
 
 
-def test_rebuild_is_read_as_it_was_written_beside_what_its_owner_wrote() -> None:
-    text = notes.with_rebuild("rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z", BEGUN)
+def finished(config: VmConfig) -> str:
+    return notes.text_of(notes.read(config).finished())
 
-    assert notes.rebuild_in(text) == BEGUN
-    assert notes.without_rebuild(text) == "rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z"
+
+def test_rebuild_is_read_as_it_was_written_beside_what_its_owner_wrote() -> None:
+    text = noted("rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z", rebuild=BEGUN)
+
+    assert record_in(text).rebuild == BEGUN
+    assert noted(text, rebuild=None) == "rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z"
 
 
 @pytest.mark.parametrize("line", ["{}", '{"at": "soon"}', '{"at": null, "drive": 1}', "{broken}", "[]"])
 def test_line_that_somebody_has_changed_is_no_rebuild(line: str) -> None:
-    assert notes.rebuild_in(f"homelab: rebuilding {line}") is None
+    assert record_in(f"homelab: rebuilding {line}").rebuild is None
 
 
 SINCE_1 = DataDisk("local-zfs:vm-107-disk-2", 1_797_000_000.0, "1")
@@ -58,51 +63,51 @@ SINCE_1 = DataDisk("local-zfs:vm-107-disk-2", 1_797_000_000.0, "1")
 def test_rebuild_is_over_once_the_vm_has_come_back_from_a_backup(
     rebuild: Rebuild, data: DataDisk | None, now: str, *, is_over: bool
 ) -> None:
-    text = notes.with_rebuild(notes.with_data_disk("", data) if data else "", rebuild)
+    text = noted(data_disk=data, rebuild=rebuild)
 
-    assert notes.is_rebuild_over(config(text, vmgenid=now)) is is_over
+    assert notes.read(config(text, vmgenid=now)).is_rebuild_over is is_over
 
 
 def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_system() -> None:
-    text = notes.of_finished_vm(config(notes.with_rebuild("rack 2", BEGUN)))
+    text = finished(config(noted("rack 2", rebuild=BEGUN)))
 
-    assert notes.old_systems(text) == (OldSystem(OLD, "32G", BEGUN.at),)
-    assert notes.image_in(text) == BEGUN.image
+    assert record_in(text).old_systems == (OldSystem(OLD, "32G", BEGUN.at),)
+    assert record_in(text).image == BEGUN.image
     assert text.startswith("rack 2\n\nhomelab: old system disk local-zfs:vm-107-disk-0 (32G), replaced 2026-12-23T")
-    assert notes.rebuild_in(text) is None
+    assert record_in(text).rebuild is None
 
 
 def test_disk_that_is_lost_is_no_old_system_though_the_new_one_has_its_name() -> None:
     begun = BEGUN._replace(is_lost=True)
-    assert notes.rebuild_in(notes.with_rebuild("", begun)) == begun
+    assert record_in(noted(rebuild=begun)).rebuild == begun
 
-    finished = config(notes.of_finished_vm(config(notes.with_rebuild("", begun), volume=OLD)), volume=OLD, unused0=OLD)
+    after = config(finished(config(noted("", rebuild=begun), volume=OLD)), volume=OLD, unused0=OLD)
 
-    assert notes.old_system_in(finished) is None
-    assert notes.system_id(finished) != finished.uuid
+    assert notes.read(after).previous_system is None
+    assert notes.read(after).system_id != after.uuid
 
 
 def test_system_that_is_back_is_no_old_one_any_more() -> None:
-    first = notes.of_finished_vm(config(notes.with_rebuild("", BEGUN)))
+    first = finished(config(noted("", rebuild=BEGUN)))
     undone = BEGUN._replace(at=BEGUN.at + 60, disk=f"{NEW},size=32G", is_new=False, image=None)
 
-    text = notes.of_finished_vm(config(notes.with_rebuild(first, undone), volume=OLD))
+    text = finished(config(noted(first, rebuild=undone), volume=OLD))
 
-    assert [old.volume for old in notes.old_systems(text)] == [NEW]
+    assert [old.volume for old in record_in(text).old_systems] == [NEW]
 
 
 def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
-    text = notes.of_finished_vm(config(notes.with_rebuild("", BEGUN)))
+    text = finished(config(noted("", rebuild=BEGUN)))
 
-    assert notes.old_system_in(config(text)) is None
-    assert notes.old_system_in(config(text, unused3=OLD)) == OldSystem(OLD, "32G", BEGUN.at)
+    assert notes.read(config(text)).previous_system is None
+    assert notes.read(config(text, unused3=OLD)).previous_system == OldSystem(OLD, "32G", BEGUN.at)
 
 
 def test_each_system_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
-    before, during = config("rack 2", volume=OLD), config(notes.with_rebuild("rack 2", BEGUN))
-    after = config(notes.of_finished_vm(during))
-    rolled_back = config(notes.of_finished_vm(during), volume=OLD)
+    before, during = config("rack 2", volume=OLD), config(noted("rack 2", rebuild=BEGUN))
+    after = config(finished(during))
+    rolled_back = config(finished(during), volume=OLD)
 
-    assert notes.system_id(before) == before.uuid
-    assert notes.system_id(during) == notes.system_id(after) != before.uuid
-    assert notes.system_id(rolled_back) == notes.disk_id(before) != notes.system_id(after)
+    assert notes.read(before).system_id == before.uuid
+    assert notes.read(during).system_id == notes.read(after).system_id != before.uuid
+    assert notes.read(rolled_back).system_id == notes.read(before).disk_id != notes.read(after).system_id

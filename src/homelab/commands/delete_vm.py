@@ -19,7 +19,8 @@ from homelab.preflight import checks
 from homelab.program import command
 from homelab.settings import NodeConfig, RequestByName, is_address
 from homelab.stakes import StakesReader
-from homelab.state.notes import old_systems, stamp
+from homelab.state import notes
+from homelab.state.notes import stamp
 from homelab.vm_manager.delete import delete_member, refuse_if_guarded
 from homelab.vm_ownership import misspelled_node_problem
 
@@ -114,7 +115,7 @@ def _recreation_note(vm: VmFacts, node: NodeConfig) -> str:
 
 def description(vm: VmFacts) -> list[str]:
     """The VM with its tags and disks, shown before the confirmation."""
-    replaced_at = {old.volume: stamp(old.replaced_at) for old in old_systems(vm.config.notes)}
+    replaced_at = {old.volume: stamp(old.replaced_at) for old in notes.read(vm.config).old_systems}
     olds = {
         drive.key: f" (its system until {replaced_at[drive.volume]}, with the files of then)"
         for drive in vm.config.unused_drives

@@ -8,7 +8,7 @@ from homelab.context import Context
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed
 from homelab.identities import Questions
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.membership import MembershipReader, membership_of
+from homelab.k3s_manager.membership import MembershipReader
 from homelab.k3s_manager.survivors import Survivors, find_survivors
 from homelab.model import MEMBER_TAGS, KnownCluster, VmConfig
 from homelab.program import command
@@ -129,12 +129,10 @@ def _remove_marks(context: Context, known: str) -> None:
 
 def without_marks(config: VmConfig, known: str) -> dict[str, str]:
     """The changes to a VM's config. `known` is the CA hash of the remembered cluster, if the VM's notes have none."""
-    values = {}
-    if MEMBER_TAGS & config.tags:
-        values["tags"] = ";".join(sorted(config.tags - MEMBER_TAGS))
-    if ca_hash := membership_of(config).ca_hash or known:
-        values["description"] = notes.with_forgotten_cluster(config.notes, ca_hash)
-    return values
+    record = notes.read(config)._replace(tags=config.tags - MEMBER_TAGS)
+    if ca_hash := record.cluster or known:
+        record = record._replace(cluster="", forgotten_cluster=ca_hash)
+    return notes.changes(record)
 
 
 def _not_forgotten(why: str, cure: str) -> NodeFailed:

@@ -39,7 +39,8 @@ from homelab.program import command
 from homelab.proxmox.client import Proxmox
 from homelab.report import Report
 from homelab.settings import Config, DroppedNode, Role, Via, is_address
-from homelab.state.notes import disk_title, old_system_in, old_systems, rebuild_in, stamp
+from homelab.state import notes
+from homelab.state.notes import disk_title, stamp
 from homelab.ubuntu.address import known_address
 from homelab.unfinished import refusal_of_runs
 from homelab.vm_manager import old_disks
@@ -135,11 +136,11 @@ class KeptDisk(NamedTuple):
 
 def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
     """Those that are still in the VM, the newest first; none during a rebuild, which may need them."""
-    text = vm.config.notes
+    record = notes.read(vm.config)
     places = {drive.volume: drive.key for drive in vm.config.unused_drives}
-    olds, back_to = () if rebuild_in(text) else old_systems(text), old_system_in(vm.config)
+    olds, back_to = () if record.rebuild else record.old_systems, record.previous_system
     return tuple(
-        KeptDisk(vm.node, places[old.volume], *old, old == back_to, vm.config.digest)
+        KeptDisk(vm.node, places[old.volume], old.volume, old.size, old.replaced_at, old == back_to, vm.config.digest)
         for old in olds
         if old.volume in places
     )

@@ -17,7 +17,8 @@ from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodePlan
 from homelab.settings import RequestByName
-from homelab.state.notes import old_system_in, stamp
+from homelab.state import notes
+from homelab.state.notes import stamp
 
 
 def main(
@@ -48,7 +49,7 @@ def _is_wanted(context: Context, ask: Ask | None) -> bool:
 
 def _description(node: NodePlan) -> str:
     vm = node.facts.found
-    old = old_system_in(vm.config)
+    old = notes.read(vm.config).previous_system
     since = stamp(old.replaced_at) if old else "then"
     what = "outside of k3s and its volumes," if is_in_use(vm.config) else "in volumes of k3s too,"
     return (

@@ -25,9 +25,9 @@ from homelab.model import (
 )
 from homelab.plan_text import NOT_WANTED, way_to_cluster
 from homelab.settings import is_address
+from homelab.state import notes
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.known import GuestKeys
-from homelab.state.notes import is_disk_by_uuid
 from homelab.ubuntu.agent import ask_agent
 from homelab.ubuntu.packages import needs_packages
 
@@ -80,7 +80,7 @@ class Completion:
         That is missing in VMs of earlier versions, after the disk was moved to another storage, and if `data-disk` was
         killed at its end, which raises HomelabError.
         """
-        name, is_by_uuid = plan.config.vm_name, is_disk_by_uuid(vm.config.notes)
+        name, is_by_uuid = plan.config.vm_name, notes.read(vm.config).is_disk_by_uuid
         try:
             self._k3s.guests.login(plan.config, vm)
         except Interrupted:

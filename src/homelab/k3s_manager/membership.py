@@ -10,7 +10,7 @@ from homelab.errors import HomelabError
 from homelab.model import MEMBER_TAGS, K3sNode, KnownCluster, VmConfig, VmRow
 from homelab.proxmox.client import Proxmox
 from homelab.settings import NodeConfig
-from homelab.state.notes import cluster_in, forgotten_cluster_in
+from homelab.state import notes
 from homelab.workers import Workers
 
 PARALLEL_READS = 16
@@ -50,8 +50,8 @@ class VmMembership(NamedTuple):
 
 
 def membership_of(config: VmConfig) -> VmMembership:
-    notes = config.notes
-    return VmMembership(config.uuid, cluster_in(notes), forgotten_cluster_in(notes), bool(MEMBER_TAGS & config.tags))
+    record = notes.read(config)
+    return VmMembership(config.uuid, record.cluster, record.forgotten_cluster, bool(MEMBER_TAGS & config.tags))
 
 
 class MembershipReader(NamedTuple):

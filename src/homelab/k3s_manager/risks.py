@@ -5,7 +5,7 @@ from __future__ import annotations
 from homelab.data_disk import FOLDERS, is_in_use
 from homelab.k3s_manager.cluster import Servers
 from homelab.model import DeletionRisks, K3sFacts, VmFacts
-from homelab.state.notes import host_paths_in
+from homelab.state import notes
 
 
 class Risks:
@@ -29,7 +29,7 @@ class Risks:
         from homelab.k3s_manager.bound_data import read_deletion_risks
 
         may_move = vm.is_running or not is_in_use(vm.config)
-        kept = FOLDERS if may_move else (*FOLDERS, *host_paths_in(vm.config.notes))
+        kept = FOLDERS if may_move else (*FOLDERS, *sorted(notes.read(vm.config).host_paths))
         risks = read_deletion_risks(self._servers, vm, facts, kept, may_move=may_move)
         if not may_move:
             return risks

@@ -7,7 +7,7 @@ from contextlib import suppress
 from homelab.context import Context
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import Servers
-from homelab.model import MEMBER_TAGS, TAG, TAG_AGENT, TAG_SERVER, TAG_UNFINISHED, K3sNode, VmConfig, VmFacts
+from homelab.model import MEMBER_TAGS, TAG, TAG_AGENT, TAG_SERVER, TAG_UNFINISHED, K3sNode, VmFacts, VmRecord
 from homelab.proxmox.client import Proxmox
 from homelab.settings import Role
 from homelab.state import notes
@@ -22,21 +22,20 @@ def role_tag(node: K3sNode | None) -> str:
 
 def note_member(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
     """Write a member's cluster and role to the VM's notes and tags, and mark the VM finished."""
-    config = pve.vm_config(vm.node, vm.vmid)
-    tags = (_finished_tags(config) - MEMBER_TAGS) | ({role} - {""})
-    _write(pve, vm, config, notes.with_cluster(notes.of_finished_vm(config), ca_hash), tags)
+    record = _finished(notes.load(pve, vm))
+    notes.save(pve, vm, record._replace(cluster=ca_hash, tags=(record.tags - MEMBER_TAGS) | ({role} - {""})))
 
 
 def note_finished(pve: Proxmox, vm: VmFacts) -> None:
     """Mark the VM finished that is to join no cluster."""
-    config = pve.vm_config(vm.node, vm.vmid)
-    _write(pve, vm, config, notes.of_finished_vm(config), _finished_tags(config))
+    notes.save(pve, vm, _finished(notes.load(pve, vm)))
 
 
 def note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
     """Write to the VM's notes that the disk of an old system has files that the present one lacks."""
-    config = pve.vm_config(vm.node, vm.vmid)
-    _write(pve, vm, config, notes.with_only_copy(config.notes, volume), config.tags)
+    record = notes.load(pve, vm)
+    others = record.only_copies & {old.volume for old in record.old_systems}
+    notes.save(pve, vm, record._replace(only_copies=others | {volume}))
 
 
 def complete_notes(context: Context, servers: Servers, vm: VmFacts) -> None:
@@ -44,13 +43,13 @@ def complete_notes(context: Context, servers: Servers, vm: VmFacts) -> None:
 
     They are missing if a run was killed after the join, or if somebody joined the VM by hand.
     """
-    if vm.status.lock or notes.cluster_in(vm.config.notes) == servers.ca_hash:
+    if vm.status.lock or notes.read(vm.config).cluster == servers.ca_hash:
         return
     with suppress(HomelabError):
         has_role = bool(MEMBER_TAGS & vm.config.tags) or not vm.is_ours
         role = set() if has_role else {role_tag(servers.node(vm.config.name.lower()))} - {""}
-        config = context.pve.vm_config(vm.node, vm.vmid)
-        _write(context.pve, vm, config, notes.with_cluster(config.notes, servers.ca_hash), config.tags | role)
+        record = notes.load(context.pve, vm)
+        notes.save(context.pve, vm, record._replace(cluster=servers.ca_hash, tags=record.tags | role))
 
 
 def correct_role_tag(context: Context, servers: Servers, vm: VmFacts) -> bool:
@@ -60,8 +59,8 @@ def correct_role_tag(context: Context, servers: Servers, vm: VmFacts) -> bool:
     """
     with suppress(HomelabError):
         if not vm.status.lock and role_tag(servers.node(vm.config.name.lower())) == TAG_SERVER:
-            config = context.pve.vm_config(vm.node, vm.vmid)
-            _write(context.pve, vm, config, config.notes.strip(), (config.tags - MEMBER_TAGS) | {TAG_SERVER})
+            record = notes.load(context.pve, vm)
+            notes.save(context.pve, vm, record._replace(tags=(record.tags - MEMBER_TAGS) | {TAG_SERVER}))
             return True
     return False
 
@@ -69,24 +68,12 @@ def correct_role_tag(context: Context, servers: Servers, vm: VmFacts) -> bool:
 def release_claim(context: Context, vm: VmFacts) -> None:
     """Let runs from other machines go on with a VM that this one leaves unfinished; else they wait half an hour."""
     with suppress(HomelabError):
-        config = context.pve.vm_config(vm.node, vm.vmid)
-        text = config.notes
-        if (claim := notes.claim_in(text)) and claim.owner == context.journal.owner:
-            _write(context.pve, vm, config, notes.without_claim(text), config.tags)
+        record = notes.load(context.pve, vm)
+        if record.claim and record.claim.owner == context.journal.owner:
+            notes.save(context.pve, vm, record._replace(claim=None))
 
 
-def _finished_tags(config: VmConfig) -> frozenset[str]:
-    """Those of a VM whose system is in use. One with a new system is homelab's, whoever has made the VM."""
-    begun = notes.rebuild_in(config.notes)
-    return (config.tags | ({TAG} if begun and begun.is_new else set())) - {TAG_UNFINISHED}
-
-
-def _write(pve: Proxmox, vm: VmFacts, config: VmConfig, text: str, tags: frozenset[str]) -> None:
-    """Write what differs from `config`, which was just read."""
-    changed = {}
-    if text != config.notes.strip():
-        changed["description"] = text
-    if tags != config.tags:
-        changed["tags"] = ";".join(sorted(tags))
-    if changed:
-        pve.set_vm(vm.node, vm.vmid, changed, digest=config.digest)
+def _finished(record: VmRecord) -> VmRecord:
+    """That of a VM whose system is in use. One with a new system is homelab's, whoever has made the VM."""
+    given = {TAG} if record.rebuild and record.rebuild.is_new else set()
+    return record.finished()._replace(tags=(record.tags | given) - {TAG_UNFINISHED})

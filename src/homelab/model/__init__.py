@@ -74,11 +74,13 @@ from homelab.model.proxmox import (
     VolumeRow,
     property_string,
 )
+from homelab.model.record import CLAIMED_S, Claim, Due, NotedKey, VmRecord
 from homelab.model.results import Finding, Notice, Outcome, Severity, Status, without_name
 
 __all__ = [
     "BACKUP_TASK",
     "CA_DIGITS",
+    "CLAIMED_S",
     "CONSOLE_TASKS",
     "CREATE_TASKS",
     "DAILY_S",
@@ -114,11 +116,13 @@ __all__ = [
     "Attachments",
     "BridgeState",
     "CarriedOver",
+    "Claim",
     "ClusterStatus",
     "Creation",
     "DataDisk",
     "DeletionRisks",
     "Drive",
+    "Due",
     "Facts",
     "Finding",
     "FormerNode",
@@ -133,6 +137,7 @@ __all__ = [
     "Member",
     "NodeFacts",
     "NodePlan",
+    "NotedKey",
     "Notice",
     "OldSystem",
     "Outcome",
@@ -153,6 +158,7 @@ __all__ = [
     "Verdict",
     "VmConfig",
     "VmFacts",
+    "VmRecord",
     "VmRow",
     "VmSpec",
     "VmStatus",

@@ -55,11 +55,15 @@ class KnownImage(NamedTuple):
 
 
 class OldSystem(NamedTuple):
-    """The disk of a system that a VM had before, kept in the VM as an unused disk. `size` is such as 32G."""
+    """The disk of a system that a VM had before, kept in the VM as an unused disk.
+
+    `size` is such as 32G. `image` is what it was made from, if that is known.
+    """
 
     volume: str
     size: str
     replaced_at: float
+    image: KnownImage | None = None
 
 
 class DataDisk(NamedTuple):
@@ -81,7 +85,7 @@ class Rebuild(NamedTuple):
     a new system, made from `image` if that is known; else one that it had before. `settings` are the values that the
     rebuild changes; None: there was none. `boot_id` is that of the VM's Node in k3s, by which it can be told from the
     Node of the new system; empty if it had none. `is_lost`: the old disk was gone from its storage, so that the new one
-    may have its name. `generation` is the VM's vmgenid, as in DataDisk; empty in the notes of earlier versions.
+    may have its name. `generation` is the VM's vmgenid, as in DataDisk; empty if unknown.
     `host_key` is that of the old system, if known: the new one gets it from the data disk. `copies_data`: the VM
     has had one disk, and its new system copies the k3s data from that to a data disk.
     """

@@ -16,7 +16,7 @@ from homelab import json_text
 from homelab.clock import Clock, Interruption
 from homelab.earlier_versions.journal_entries import translated
 from homelab.errors import HomelabError, Misunderstood, TimedOut, Undecided
-from homelab.model import TAG_UNFINISHED, CarriedOver, Creation, FormerNode, Past, VmConfig
+from homelab.model import TAG_UNFINISHED, CarriedOver, Claim, Creation, FormerNode, Past, VmConfig
 from homelab.state import notes
 from homelab.state.folder import unusable
 
@@ -244,28 +244,29 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
     def latest_start(event: str) -> Entry:
         return journal.latest((event,), lambda entry: _is_about(entry, config), vm=vm) or {}
 
-    vm_notes = config.notes if config else ""
+    record = notes.read(config or VmConfig({}))
     former = former_node(journal, vm, config)
     return Past(
-        replaced_at=notes.replaced_at(vm_notes),
+        replaced_at=record.replaced_at,
         unattended_start_at=latest_start(STARTED_UNATTENDED).get("at"),
         config_not_started=str(latest_start(START_FAILED).get("digest", "")),
         replacing=_begun_replacement(journal, vm),
-        image=notes.image_in(vm_notes),
-        rebuild=None if config is None or notes.is_rebuild_over(config) else notes.rebuild_in(vm_notes),
-        claimed_by=_claim_of_others(journal, vm_notes),
+        image=record.image,
+        rebuild=None if record.is_rebuild_over else record.rebuild,
+        claimed_by=_claim_of_others(journal, record.claim),
         role=former.role if former else "",
-        data_disk=notes.data_disk_in(vm_notes),
+        data_disk=record.data_disk,
         has_cordoned=config is not None and is_cordoned_by_us(journal, config.uuid),
-        is_due=config is not None and notes.is_due(config, journal.now),
+        is_due=record.is_due(journal.now),
         now=journal.now,
     )
 
 
-def _claim_of_others(journal: Journal, vm_notes: str) -> str:
+def _claim_of_others(journal: Journal, claim: Claim | None) -> str:
     """The claim of a run on another machine; empty if there is none, or if it has expired."""
-    claim = notes.claim_in(vm_notes)
-    return str(claim) if claim and claim.owner != journal.owner and journal.now < claim.until else ""
+    if claim and claim.owner != journal.owner and journal.now < claim.until:
+        return f"{claim.owner} until {notes.stamp(claim.until)}"
+    return ""
 
 
 def _is_about(entry: Entry, config: VmConfig | None) -> bool:

@@ -108,7 +108,7 @@ class GuestKeys:
 
     def keep_data_disk(self, uuid: str, disk: DataDisk) -> None:
         """Store which disk holds a VM's k3s data: its notes may be those of an older backup. Raises HomelabError."""
-        self.keep(f"{DATA_DISK_OF}{uuid}", f"{disk.volume} {disk.since:.0f}")
+        self.keep(f"{DATA_DISK_OF}{uuid}", f"{disk.volume} {int(disk.since)}")
 
     def data_disk(self, uuid: str) -> DataDisk | None:
         """The disk that keep_data_disk has stored; None if there is none."""

@@ -1,15 +1,20 @@
-"""Reads and writes the lines that homelab keeps in a VM's notes, for runs on other machines."""
+"""Reads a VmRecord from a VM's notes and tags, and writes it back. No other module knows the text of its lines.
+
+Other versions of homelab read the same lines, so their words do not change.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from functools import lru_cache
+from typing import Any, Protocol
 
 from homelab import json_text
-from homelab.model import DAY_S, DataDisk, KnownImage, OldSystem, Rebuild, VmConfig
+from homelab.earlier_versions.records import completed
+from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, Rebuild, VmConfig, VmFacts, VmRecord
 
 # --- times ------------------------------------------------------------------------------------------------------------
 
@@ -30,7 +35,56 @@ def read_stamp(text: str) -> float | None:
         return None
 
 
-# --- lines ------------------------------------------------------------------------------------------------------------
+def disk_title(old: OldSystem) -> str:
+    return f"the disk of its system until {stamp(old.replaced_at)} ({old.volume}, {old.size})"
+
+
+# --- the record in Proxmox --------------------------------------------------------------------------------------------
+
+
+class VmConfigs(Protocol):
+    """The part of the Proxmox client that is needed here."""
+
+    def vm_config(self, node: str, vmid: int) -> VmConfig: ...
+
+    def set_vm(
+        self, node: str, vmid: int, values: Mapping[str, str], *, delete: Sequence[str] = (), digest: str = ""
+    ) -> VmConfig: ...
+
+
+def read(config: VmConfig) -> VmRecord:
+    return _parsed(config.notes)._replace(config=config, tags=config.tags)
+
+
+def load(pve: VmConfigs, vm: VmFacts) -> VmRecord:
+    """The record as it is in Proxmox now. Raises HomelabError."""
+    return read(pve.vm_config(vm.node, vm.vmid))
+
+
+def save(
+    pve: VmConfigs, vm: VmFacts, record: VmRecord, *, settings: Mapping[str, str] = {}, delete: Sequence[str] = ()
+) -> VmFacts:
+    """Write what has changed in the record; returns the VM. The same request sets `settings` and removes `delete`.
+
+    Nothing is sent if there is nothing to change. Raises HomelabError, also if the VM has changed since it was read.
+    """
+    config, values = record.config, {**settings, **changes(record)}
+    if values or delete:
+        config = pve.set_vm(vm.node, vm.vmid, values, delete=delete, digest=config.digest)
+    return vm._replace(config=config)
+
+
+def changes(record: VmRecord) -> dict[str, str]:
+    """The settings in which the record differs from the config that it was read from."""
+    values = {}
+    if (text := text_of(record)) != record.config.notes.strip():
+        values["description"] = text
+    if record.tags != record.config.tags:
+        values["tags"] = ";".join(sorted(record.tags))
+    return values
+
+
+# --- its lines --------------------------------------------------------------------------------------------------------
 
 
 def _line(words: str) -> re.Pattern[str]:
@@ -38,254 +92,149 @@ def _line(words: str) -> re.Pattern[str]:
     return re.compile(rf"\s*^homelab: {words}[ \t]*$", re.MULTILINE)
 
 
-REPLACED_LINE = _line(r"replaced (?P<when>\S+)")
-IMAGE = r"image (?P<sum>[0-9a-f]{8,64})(?: of (?P<when>\S+))?"
 IMAGE_DIGITS = 12
-IMAGE_LINE = _line(IMAGE)
-IMAGE_ON_LINE = _line(rf"{IMAGE} is on (?P<volume>\S+)")
-REFUSED_IMAGE_LINE = _line(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
-UPDATED_LINE = _line(r"packages updated (?P<when>\S+)")
-CLUSTER_LINE = _line(r"(?P<verb>member of|forgot) k3s cluster (?P<hash>[0-9a-f]{12,64})")
-HOST_KEY_LINE = _line(r"SSH host key (?:not seen yet|of (?P<system>.+?): (?P<key>\S+ \S+))")
-CLAIM_LINE = _line(r"being made by (?P<owner>\S+) until (?P<until>\S+)")
-CLAIMED_S = 1800
-"""How long other runs leave a VM alone that is being created; longer than that takes."""
+IMAGE_WORDS = r"image (?P<sum>[0-9a-f]{8,64})(?: of (?P<when>\S+))?"
+ANY = _line(".*")
+REPLACED = _line(r"replaced (?P<when>\S+)")
+OLD_SYSTEM = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
+IMAGE_ON = _line(rf"{IMAGE_WORDS} is on (?P<volume>\S+)")
+ONLY_COPIES = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
+REFUSED_IMAGE = _line(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
+IMAGE = _line(IMAGE_WORDS)
+UPDATED = _line(r"packages updated (?P<when>\S+)")
+DATA_DISK = _line(
+    r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
+)
+DISK_BY_UUID = _line("data disk mounted by UUID")
+HOST_PATHS = _line(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
+HOST_KEY = _line(r"SSH host key (?:(?P<unseen>not seen yet)|of (?P<system>.+?): (?P<key>\S+ \S+))")
+CLUSTER = _line(r"(?:member of k3s cluster (?P<joined>[0-9a-f]{12,64})|forgot k3s cluster (?P<left>[0-9a-f]{12,64}))")
+DUE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
+REBUILD = _line(r"rebuilding (?P<fields>\{.*\})")
+CLAIM = _line(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
 
 
-class Claim(NamedTuple):
-    """Says which run is creating a VM. Until the given Unix time no other run touches it."""
-
-    owner: str
-    until: float
-
-    def __str__(self) -> str:
-        return f"{self.owner} until {stamp(self.until)}"
+def without_record(text: str) -> str:
+    """A VM's notes without any line of homelab, also of other versions."""
+    return ANY.sub("", text).strip()
 
 
-def _without(notes: str, line: re.Pattern[str]) -> str:
-    return line.sub("", notes).strip()
+def text_of(record: VmRecord) -> str:
+    """The VM's notes with this record. What has changed goes to their end; all else stays, also what is not known."""
+    text = record.config.notes
+    before, after = [*_lines_of(_parsed(text))], [*_lines_of(record)]
+    for kind in dict.fromkeys(line[0] for line in (*after, *before) if after.count(line) != before.count(line)):
+        lines = (f"homelab: {words}" for its_kind, words in after if its_kind is kind)
+        text = "\n\n".join([kind.sub("", text).strip(), *lines])
+    return text.strip()
 
 
-def _with(notes: str, line: re.Pattern[str], words: str) -> str:
-    """The notes with a line of these words, in place of what `line` matches."""
-    return f"{_without(notes, line)}\n\nhomelab: {words}".strip()
+def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    """The kind and the words of each line."""
+    if record.replaced_at is not None:
+        yield REPLACED, f"replaced {stamp(record.replaced_at)}"
+    for old in record.replaced_systems:
+        yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"
+        if old.image:
+            yield IMAGE_ON, f"{_image_words(old.image)} is on {old.volume}"
+    if record.only_copies:
+        yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
+    if record.refused_image:
+        yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
+    if record.image:
+        yield IMAGE, _image_words(record.image)
+    if record.updated_at is not None:
+        yield UPDATED, f"packages updated {stamp(record.updated_at)}"
+    yield from _lines_of_data_disk(record)
+    yield from _lines_of_identity(record)
+    if due := record.due:
+        yield DUE, f"due for a new system since {stamp(due.since)}, generation {due.generation or 'none'}"
+    if rebuild := record.rebuild:
+        fields = {**rebuild._asdict(), "at": stamp(rebuild.at), "image": rebuild.image and list(rebuild.image)}
+        yield REBUILD, f"rebuilding {json.dumps(fields)}"
+    if record.claim:
+        yield CLAIM, f"being made by {record.claim.owner} until {stamp(record.claim.until)}"
 
 
-def with_replaced_at(notes: str, replaced_at: float) -> str:
-    return _with(notes, REPLACED_LINE, f"replaced {stamp(replaced_at)}")
+def _lines_of_data_disk(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    if disk := record.data_disk:
+        since = f"in use since {stamp(disk.since)}, generation {disk.generation or 'none'}"
+        yield DATA_DISK, f"data disk {disk.volume}, {since}"
+    elif record.is_data_disk_new:
+        yield DATA_DISK, "data disk not used yet"
+    if record.is_disk_by_uuid:
+        yield DISK_BY_UUID, "data disk mounted by UUID"
+    if record.host_paths:
+        yield HOST_PATHS, f"data disk also has {' '.join(sorted(record.host_paths))}"
 
 
-def replaced_at(notes: str) -> float | None:
-    """The newest valid time, in Unix seconds."""
-    return max(
-        (when for line in REPLACED_LINE.finditer(notes) if (when := read_stamp(line["when"])) is not None), default=None
-    )
+def _lines_of_identity(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    if record.noted_key:
+        yield HOST_KEY, f"SSH host key of {record.noted_key.system}: {record.noted_key.key}"
+    elif record.is_key_unseen:
+        yield HOST_KEY, "SSH host key not seen yet"
+    if record.cluster:
+        yield CLUSTER, f"member of k3s cluster {record.cluster}"
+    elif record.forgotten_cluster:
+        yield CLUSTER, f"forgot k3s cluster {record.forgotten_cluster}"
 
 
-def with_claim(notes: str, claim: Claim) -> str:
-    """Protects a VM that is being created even if the run marker's pool could not be created."""
-    return _with(notes, CLAIM_LINE, f"being made by {claim}")
-
-
-def without_claim(notes: str) -> str:
-    return _without(notes, CLAIM_LINE)
-
-
-def claim_in(notes: str) -> Claim | None:
-    """None if there is none, or if its time is invalid."""
-    found = CLAIM_LINE.search(notes)
-    until = read_stamp(found["until"]) if found else None
-    return Claim(found["owner"], until) if found and until is not None else None
-
-
-def with_image(notes: str, image: KnownImage) -> str:
-    return _with(notes, IMAGE_LINE, _words_of(image))
-
-
-def _words_of(image: KnownImage) -> str:
+def _image_words(image: KnownImage) -> str:
     of_day = "" if image.published_at is None else f" of {stamp(image.published_at)}"
     return f"image {image.sha256[:IMAGE_DIGITS]}{of_day}"
 
 
-def image_in(notes: str) -> KnownImage | None:
-    line = IMAGE_LINE.search(notes)
-    return KnownImage(line["sum"], read_stamp(line["when"] or "")) if line else None
-
-
-def with_refused_image(notes: str, image: KnownImage) -> str:
-    """Says that a system from this image failed, or was taken back: the VM is not renewed with it by itself."""
-    return _with(notes, REFUSED_IMAGE_LINE, f"not renewed with image {image.sha256[:IMAGE_DIGITS]}")
-
-
-def is_refused(notes: str, image: KnownImage) -> bool:
-    """Has the VM had a system from this image that failed, or that a person took back?"""
-    line = REFUSED_IMAGE_LINE.search(notes)
-    return line is not None and image.sha256.startswith(line["sum"])
-
-
-def with_updated_at(notes: str, at: float) -> str:
-    """Says when the packages of the VM's present system were updated. `at` is Unix time."""
-    return _with(notes, UPDATED_LINE, f"packages updated {stamp(at)}")
-
-
-def updated_at(notes: str) -> float | None:
-    """In Unix seconds; None if they never were."""
-    line = UPDATED_LINE.search(notes)
-    return read_stamp(line["when"]) if line else None
-
-
-def with_cluster(notes: str, ca_hash: str) -> str:
-    """Marks the VM as a member of the k3s cluster with this KnownCluster.ca_hash."""
-    return _with(notes, CLUSTER_LINE, f"member of k3s cluster {ca_hash}")
-
-
-def with_forgotten_cluster(notes: str, ca_hash: str) -> str:
-    """Marks the VM as no longer a member of that cluster, so that runs on other machines forget it too."""
-    return _with(notes, CLUSTER_LINE, f"forgot k3s cluster {ca_hash}")
-
-
-def without_cluster(notes: str) -> str:
-    return _without(notes, CLUSTER_LINE)
-
-
-def cluster_in(notes: str) -> str:
-    """The CA hash of the cluster that the VM joined; empty if none is noted."""
-    return _cluster_in(notes, "member of")
-
-
-def forgotten_cluster_in(notes: str) -> str:
-    """The CA hash of the cluster that was forgotten; empty if none is noted."""
-    return _cluster_in(notes, "forgot")
-
-
-def _cluster_in(notes: str, verb: str) -> str:
-    line = CLUSTER_LINE.search(notes)
-    return line["hash"] if line and line["verb"] == verb else ""
-
-
-def with_unseen_host_key(notes: str) -> str:
-    """Marks a VM to which homelab has not logged in yet, from any machine."""
-    return _with(notes, HOST_KEY_LINE, "SSH host key not seen yet")
-
-
-def with_host_key(notes: str, system: str, key: str) -> str:
-    """Tells other machines the key (type and base64 text) of a VM's system (see system_id), once a login has worked."""
-    return _with(notes, HOST_KEY_LINE, f"SSH host key of {system}: {key}")
-
-
-def without_host_key(notes: str) -> str:
-    return _without(notes, HOST_KEY_LINE)
-
-
-def host_key_in(notes: str, system: str) -> str:
-    """Empty if there is none, or if it is another system's, as in the notes of a clone."""
-    line = HOST_KEY_LINE.search(notes)
-    return line["key"] if line and line["system"] == system else ""
-
-
-def is_host_key_unseen(notes: str) -> bool:
-    line = HOST_KEY_LINE.search(notes)
-    return line is not None and line["key"] is None
-
-
-# --- the data disk ----------------------------------------------------------------------------------------------------
-
-
-DATA_DISK_LINE = _line(
-    r"data disk (?:not used yet|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
-)
-DISK_BY_UUID = "data disk mounted by UUID"
-DISK_BY_UUID_LINE = _line(DISK_BY_UUID)
-HOST_PATHS_LINE = _line(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
-
-
-def with_new_data_disk(notes: str) -> str:
-    """Says that the VM's data disk is empty, and may be formatted."""
-    return _with(notes, DATA_DISK_LINE, "data disk not used yet")
-
-
-def with_data_disk(notes: str, disk: DataDisk) -> str:
-    """Says that the disk holds data, so that it is never formatted again, and that the VM finds it by its UUID."""
-    words = f"data disk {disk.volume}, in use since {stamp(disk.since)}, generation {disk.generation or 'none'}"
-    return _with(_with(notes, DATA_DISK_LINE, words), DISK_BY_UUID_LINE, DISK_BY_UUID)
-
-
-def without_data_disk(notes: str) -> str:
-    return _without(_without(_without(notes, DATA_DISK_LINE), DISK_BY_UUID_LINE), HOST_PATHS_LINE)
-
-
-def with_host_paths(notes: str, folders: Collection[str]) -> str:
-    """Says that these folders of pods, whose names have no blanks, are on the data disk too."""
-    return _with(notes, HOST_PATHS_LINE, f"data disk also has {' '.join(sorted({*host_paths_in(notes), *folders}))}")
-
-
-def host_paths_in(notes: str) -> tuple[str, ...]:
-    line = HOST_PATHS_LINE.search(notes)
-    return tuple(line["folders"].split()) if line else ()
-
-
-def is_disk_by_uuid(notes: str) -> bool:
-    """Does the VM find its data disk by UUID? Earlier versions had it look for a name that Proxmox VE 9 changes."""
-    return DISK_BY_UUID_LINE.search(notes) is not None
-
-
-def is_data_disk_new(notes: str) -> bool:
-    """Is it known to be empty? False for a disk of which the notes say nothing."""
-    line = DATA_DISK_LINE.search(notes)
-    return line is not None and line["volume"] is None
-
-
-def data_disk_in(notes: str) -> DataDisk | None:
-    """The disk that holds the VM's data; None if there is none, or if its line is not as it was written."""
-    line = DATA_DISK_LINE.search(notes)
-    since = read_stamp(line["when"] or "") if line else None
-    if line is None or since is None:
-        return None
-    return DataDisk(line["volume"], since, "" if line["generation"] == "none" else line["generation"])
-
-
-# --- rebuilding -------------------------------------------------------------------------------------------------------
-
-
-REBUILD_LINE = _line(r"rebuilding (?P<fields>\{.*\})")
-DUE_LINE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
-DISK_NUMBER = re.compile(r"vm-\d+-disk-\d+")
-OLD_SYSTEM_LINE = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
-ONLY_COPY_LINE = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
-
-
-def with_due(config: VmConfig, now: float) -> str:
-    """Says that the VM runs only so that its k3s data can move, and gets a new system then. `now` is Unix time."""
-    words = f"due for a new system since {stamp(now)}, generation {config.generation or 'none'}"
-    return _with(config.notes, DUE_LINE, words)
-
-
-def without_due(notes: str) -> str:
-    return _without(notes, DUE_LINE)
-
-
-def is_due(config: VmConfig, now: float) -> bool:
-    """Has a run said so within 24 hours? Not in a VM that has come back from a backup or snapshot since."""
-    line = DUE_LINE.search(config.notes)
-    since = read_stamp(line["when"]) if line and line["generation"] == (config.generation or "none") else None
-    return since is not None and abs(now - since) < DAY_S
-
-
-def with_rebuild(notes: str, rebuild: Rebuild) -> str:
-    """Says what the VM was before, so that any later run can go on with the rebuild or take it back."""
-    fields = {**rebuild._asdict(), "at": stamp(rebuild.at), "image": rebuild.image and list(rebuild.image)}
-    return _with(notes, REBUILD_LINE, f"rebuilding {json.dumps(fields)}")
-
-
-def without_rebuild(notes: str) -> str:
-    return _without(notes, REBUILD_LINE)
-
-
-def rebuild_in(notes: str) -> Rebuild | None:
-    """None if no rebuild is going on, or if its line is not as it was written."""
-    line = REBUILD_LINE.search(notes)
+@lru_cache(maxsize=256)
+def _parsed(text: str) -> VmRecord:
+    """Of several lines of one kind the first counts, but the newest replacement, and all old systems."""
+
+    def first(kind: re.Pattern[str]) -> Mapping[str, str]:
+        """The groups of the line; all empty if there is none."""
+        line = kind.search(text)
+        return line.groupdict("") if line else dict.fromkeys(kind.groupindex, "")
+
+    def dated(kind: re.Pattern[str]) -> list[tuple[re.Match[str], float]]:
+        return [(line, at) for line in kind.finditer(text) if (at := read_stamp(line["when"])) is not None]
+
+    claim, cluster, key, data, due = map(first, (CLAIM, CLUSTER, HOST_KEY, DATA_DISK, DUE))
+    until, used_since, due_since = (read_stamp(line["when"]) for line in (claim, data, due))
+    images = {line["volume"]: _read_image(line.groupdict("")) for line in IMAGE_ON.finditer(text)}
+    record = VmRecord(
+        config=VmConfig({"description": text}),
+        claim=None if until is None else Claim(claim["owner"], until),
+        cluster=cluster["joined"],
+        forgotten_cluster=cluster["left"],
+        image=_read_image(first(IMAGE)),
+        refused_image=first(REFUSED_IMAGE)["sum"],
+        updated_at=read_stamp(first(UPDATED)["when"]),
+        noted_key=NotedKey(key["system"], key["key"]) if key["key"] else None,
+        is_key_unseen=key["unseen"] != "",
+        data_disk=None if used_since is None else DataDisk(data["volume"], used_since, _generation(data)),
+        is_data_disk_new=data["new"] != "",
+        is_disk_by_uuid=DISK_BY_UUID.search(text) is not None,
+        host_paths=frozenset(first(HOST_PATHS)["folders"].split()),
+        replaced_at=max((at for _, at in dated(REPLACED)), default=None),
+        due=None if due_since is None else Due(due_since, _generation(due)),
+        rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
+        replaced_systems=tuple(
+            OldSystem(line["volume"], line["size"], at, images.get(line["volume"])) for line, at in dated(OLD_SYSTEM)
+        ),
+        only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
+    )
+    return completed(record)
+
+
+def _generation(line: Mapping[str, str]) -> str:
+    return "" if line["generation"] == "none" else line["generation"]
+
+
+def _read_image(line: Mapping[str, str]) -> KnownImage | None:
+    return KnownImage(line["sum"], read_stamp(line["when"])) if line["sum"] else None
+
+
+def _rebuild_or_none(fields: str) -> Rebuild | None:
     try:
-        return _read_rebuild(json_text.read(line["fields"])) if line else None
+        return _read_rebuild(json_text.read(fields))
     except (ValueError, KeyError, TypeError, AttributeError):
         return None
 
@@ -308,140 +257,3 @@ def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
         host_key=str(fields.get("host_key", "")),
         copies_data=bool(fields.get("copies_data")),
     )
-
-
-def is_rebuild_over(config: VmConfig) -> bool:
-    """Has the VM come back from a backup or snapshot since the rebuild in its notes began?
-
-    Then they tell of another time, and its k3s data may be of that time too. What an earlier version noted of a rebuild
-    has no generation: that of the data disk is as good, unless the VM was to leave the cluster and join anew.
-    """
-    rebuild, data, now = rebuild_in(config.notes), data_disk_in(config.notes), config.generation
-    if rebuild is None:
-        return False
-    then = rebuild.generation or (data.generation if data and not rebuild.boot_id else "")
-    return "" not in (then, now) and then != now
-
-
-def image_on(notes: str, volume: str) -> KnownImage | None:
-    """What an old system on this volume was made from; None if that is not noted."""
-    line = next((line for line in IMAGE_ON_LINE.finditer(notes) if line["volume"] == volume), None)
-    return KnownImage(line["sum"], read_stamp(line["when"] or "")) if line else None
-
-
-def of_finished_vm(config: VmConfig) -> str:
-    """The VM's notes once its system is in use: after a rebuild they name the disk of the one before."""
-    notes = without_claim(config.notes)
-    if (rebuild := rebuild_in(notes)) is None:
-        return notes
-    old, present = rebuild.old_system, config.volume(rebuild.drive)
-    noted = next((one.volume for one in old_systems(notes) if _name_now(config, one.volume) == present), present)
-    before, image = image_in(notes), rebuild.image or image_on(notes, noted)
-    for line in (REBUILD_LINE, DUE_LINE, REFUSED_IMAGE_LINE, UPDATED_LINE, IMAGE_LINE):
-        notes = _without(notes, line)
-    notes = without_old_systems(notes, {present, noted, old.volume})
-    lines = [f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"]
-    lines += [f"{_words_of(before)} is on {old.volume}"] if before else []
-    notes = "\n\n".join([notes, *(f"homelab: {line}" for line in lines)]).strip()
-    if not rebuild.is_new and before:  # a person has gone back from it
-        notes = with_refused_image(notes, before)
-    return with_image(notes, image) if image else notes
-
-
-def of_restored_vm(config: VmConfig) -> str:
-    """The VM's notes once it has the system again that it had before a rebuild.
-
-    The host key of the system that failed goes: Proxmox gives the name of its disk to the next one. How the old system
-    finds its data disk has to be looked at.
-    """
-    notes = _without(without_due(without_rebuild(without_claim(config.notes))), DISK_BY_UUID_LINE)
-    is_own_key = any(host_key_in(notes, system) for system in (config.uuid, disk_id(config)))
-    return notes if is_own_key or is_host_key_unseen(notes) else without_host_key(notes)
-
-
-def without_old_systems(notes: str, volumes: Collection[str]) -> str:
-    """Without what is noted of the earlier systems on these volumes."""
-    for line in (OLD_SYSTEM_LINE, IMAGE_ON_LINE):
-        notes = line.sub(lambda found: "" if found["volume"] in volumes else found[0], notes).strip()
-    return notes
-
-
-def old_systems(notes: str) -> tuple[OldSystem, ...]:
-    """The systems that the VM had before, the newest first; in a rebuild that is going on, the one that it ends too."""
-    rebuild = rebuild_in(notes)
-    found = [
-        OldSystem(line["volume"], line["size"], when)
-        for line in OLD_SYSTEM_LINE.finditer(notes)
-        if (when := read_stamp(line["when"])) is not None
-    ]
-    found += [rebuild.old_system] if rebuild else []
-    return tuple(sorted(found, key=lambda one: one.replaced_at, reverse=True))
-
-
-def without_old_disks(notes: str, volumes: Collection[str]) -> str:
-    """These volumes are no disks of old systems any more: Proxmox gives the name of a deleted one to the next.
-
-    What is known of the systems themselves stays, by which system_id tells that there was one.
-    """
-
-    def without_volume(line: re.Match[str]) -> str:
-        return line[0].replace(line["volume"], "none", 1) if line["volume"] in volumes else line[0]
-
-    return without_old_systems(OLD_SYSTEM_LINE.sub(without_volume, without_old_systems(notes, {"none"})), volumes)
-
-
-def with_only_copy(notes: str, volume: str) -> str:
-    """Says that the disk of an old system has files that the next one did not get: it is never deleted by age."""
-    volumes = ({old.volume for old in old_systems(notes)} & only_copies(notes)) | {volume}
-    return _with(notes, ONLY_COPY_LINE, f"files that did not come along are on {' '.join(sorted(volumes))}")
-
-
-def only_copies(notes: str) -> set[str]:
-    line = ONLY_COPY_LINE.search(notes)
-    return set(line["volumes"].split()) if line else set()
-
-
-def disk_title(old: OldSystem) -> str:
-    return f"the disk of its system until {stamp(old.replaced_at)} ({old.volume}, {old.size})"
-
-
-def old_system_in(config: VmConfig) -> OldSystem | None:
-    """The newest of those systems whose disk is still in the VM; None if there is none.
-
-    A system from before the VM had its data disk has old k3s data of its own, and is none to go back to.
-    """
-    text, unused = config.notes, {drive.volume for drive in config.unused_drives}
-    data = data_disk_in(text)
-    renamed = (old._replace(volume=_name_now(config, old.volume)) for old in old_systems(text))
-    olds = (old for old in renamed if old.volume in unused)
-    return next((old for old in olds if data is None or old.replaced_at >= data.since), None)
-
-
-def _name_now(config: VmConfig, noted: str) -> str:
-    """What a noted disk is called once the VM has left its storage, which was renamed, or by a migration.
-
-    Its number stays then. That is good enough to try to boot from it, and not to delete it.
-    """
-    system, number = config.system_drive, DISK_NUMBER.search(noted)
-    storages = {drive.volume.partition(":")[0] for drive in config.drives}
-    if system is None or number is None or noted.partition(":")[0] in storages:
-        return noted
-    same = re.compile(rf"{re.escape(system.volume.partition(':')[0])}:(?:\d+/)?{number[0]}(?:\.\w+)?")
-    others = {old.volume for old in old_systems(config.notes)}
-    volumes = (drive.volume for drive in (*config.unused_drives, system) if drive.volume not in others)
-    return next(filter(same.fullmatch, volumes), noted)
-
-
-def system_id(config: VmConfig) -> str:
-    """Tells the systems of a VM apart, which have one UUID, but each its own disk and SSH host keys.
-
-    A VM that has had only one is known by its UUID alone.
-    """
-    text = config.notes
-    return disk_id(config) if old_systems(text) else config.uuid
-
-
-def disk_id(config: VmConfig) -> str:
-    """What system_id calls the present system once the VM has had another one too."""
-    drive = config.system_drive
-    return f"{config.uuid} on {drive.volume}" if config.uuid and drive else config.uuid

@@ -27,7 +27,7 @@ from homelab.errors import (
     Unreachable,
     UnusableDisk,
 )
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, VmConfig, VmFacts
+from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, NotedKey, VmConfig, VmFacts
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.reads import LIST_INTERFACES, interfaces_in
@@ -72,16 +72,16 @@ def is_new(vm: VmFacts) -> bool:
 
     The notes of a VM that an earlier version made do not say so: it is new while it has the tag of unfinished ones.
     """
-    text, tags = vm.config.notes, vm.config.tags
-    is_unfinished = TAG_UNFINISHED in tags and not notes.host_key_in(text, notes.system_id(vm.config))
-    if notes.rebuild_in(text):
+    record = notes.read(vm.config)
+    is_unfinished = TAG_UNFINISHED in record.tags and not record.host_key
+    if record.rebuild:
         return is_unfinished
-    return not MEMBER_TAGS & tags and (is_unfinished or notes.is_host_key_unseen(text))
+    return not MEMBER_TAGS & record.tags and (is_unfinished or record.is_key_unseen)
 
 
 def _awaits_copy(vm: VmFacts) -> bool:
     """Is the VM in a rebuild that copies its k3s data from the old disk? Only the data disk tells if that is done."""
-    rebuild = notes.rebuild_in(vm.config.notes)
+    rebuild = notes.read(vm.config).rebuild
     return rebuild is not None and rebuild.copies_data
 
 
@@ -131,7 +131,7 @@ class Guests:
         While the VM's k3s data is to be copied from its old disk, only who comes `to_copy` gets a shell: to all
         others k3s would seem to be gone from the VM.
         """
-        if known := self._shells.get(notes.system_id(vm.config)):
+        if known := self._shells.get(notes.read(vm.config).system_id):
             return known
         self.say(f"{vm.config.name}: waiting for the VM to answer over SSH")
         self.hanging.pop(vm.config.uuid, None)
@@ -164,7 +164,7 @@ class Guests:
         if drive_of(vm.config) and not self.is_read_only:  # until it is mounted, k3s seems to be gone from the VM
             shell, use = self._with_data(node, vm, shell)
         if use is not Use.NOT_YET or self.is_read_only or not _awaits_copy(vm):
-            self._shells[notes.system_id(vm.config)] = shell
+            self._shells[notes.read(vm.config).system_id] = shell
         elif not to_copy:
             why = "its k3s data is still on its old disk"
             raise UnusableDisk(f"{vm.title} is half rebuilt", why, f"to finish that: {command()}")
@@ -172,11 +172,12 @@ class Guests:
 
     def keep_for_disk(self, config: VmConfig) -> None:
         """Store the host key under the name that the system has once the VM has another one too."""
-        self.keys.keep(notes.disk_id(config), self.keys.recall(notes.system_id(config)))
+        record = notes.read(config)
+        self.keys.keep(record.disk_id, self.keys.recall(record.system_id))
 
     def mount_again(self, node: NodeConfig, vm: VmFacts) -> None:
         """Log in once more, after the VM's k3s data has moved to its data disk."""
-        self._shells.pop(notes.system_id(vm.config), None)
+        self._shells.pop(notes.read(vm.config).system_id, None)
         self.login(node, vm)
 
     def log_out(self, vm: VmFacts) -> None:
@@ -186,23 +187,23 @@ class Guests:
 
     def forgetting_key(self, vm: VmFacts) -> str:
         """The command with which a person's ssh forgets the host key that the VM had before; empty without a login."""
-        shell = self._shells.get(notes.system_id(vm.config))
+        shell = self._shells.get(notes.read(vm.config).system_id)
         host = host_name(shell.machine.host, self.config.ssh.guest_port) if shell else ""
         return f"ssh-keygen -R {shlex.quote(host)}" if host else ""
 
     def forget(self, vm: VmFacts) -> None:
         """Forget the host key of the system on this disk: Proxmox gives the names of deleted disks again."""
-        self._shells.pop(notes.system_id(vm.config), None)
-        self.keys.keep(notes.system_id(vm.config), "")
+        self._shells.pop(notes.read(vm.config).system_id, None)
+        self.keys.keep(notes.read(vm.config).system_id, "")
 
     def trust_by_address(self, vm: VmFacts, addresses: Sequence[str] = ()) -> None:
         """Store the VM's host key under its address too, as for the servers listed in K3S_EXISTING_NODE_IP.
 
         `addresses` are those of its Node, needed if this run has not logged in: an earlier one was interrupted then.
         """
-        system = notes.system_id(vm.config)
+        system = notes.read(vm.config).system_id
         shell = self._shells.get(system)
-        key = self.keys.recall(system) or (notes.host_key_in(vm.config.notes, system) if shell else "")
+        key = self.keys.recall(system) or (notes.read(vm.config).host_key if shell else "")
         if not key:
             return
         for host in [shell.machine.host] if shell else addresses:
@@ -331,7 +332,7 @@ class Guests:
         if isinstance(trust, PinnedKey):
             if len(trust.keys) == 1:  # else _with_data sees which it is
                 self._note_key(vm, trust.keys[0])
-        elif trust.learned and not self.keys.recall(notes.system_id(vm.config)):
+        elif trust.learned and not self.keys.recall(notes.read(vm.config).system_id):
             if all(one.mac != mac for one in interfaces):
                 raise NodeFailed(
                     f"{vm.title}: another machine has its address",
@@ -340,15 +341,15 @@ class Guests:
                     f"anew: {command(f'--replace {vm.config.name}')}",
                 )
             self._note_key(vm, trust.learned)
-            self.keys.keep(notes.system_id(vm.config), str(trust.learned))
+            self.keys.keep(notes.read(vm.config).system_id, str(trust.learned))
             log = logger.info if shell.machine.jump else self.note
             log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
         return address_of(interfaces, mac)
 
     def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, Use]:
         """Mount the VM's data disk; the shell has the host key that the VM has then. Raises HomelabError."""
-        text, title = vm.config.notes, vm.title
-        is_empty, awaits_copy = notes.is_data_disk_new(text), _awaits_copy(vm)
+        record, title = notes.read(vm.config), vm.title
+        is_empty, awaits_copy = record.is_data_disk_new, _awaits_copy(vm)
 
         def install(package: str) -> None:
             apt.install(shell, each_package_once([package, *node.packages]), self.clock)
@@ -363,9 +364,9 @@ class Guests:
         use = wait_for(mount, lambda seen: isinstance(seen, Use), wait)
         if use is Use.FOUND_LATE:
             self.found_late.add(vm.config.uuid)
-        if use is Use.NEW_SYSTEM or notes.rebuild_in(text):
+        if use is Use.NEW_SYSTEM or record.rebuild:
             key = HostKey.parse(shell.run(["cat", HOST_KEY]).stdout)
-            self.keys.keep(notes.system_id(vm.config), str(key))
+            self.keys.keep(record.system_id, str(key))
             self._note_key(vm, key)
             at, port = shell.machine.host, self.config.ssh.guest_port
             shell = self.shells.guest(at, port, self._user(vm), PinnedKey((key,)))
@@ -375,22 +376,19 @@ class Guests:
 
     def _note_use(self, vm: VmFacts) -> None:
         """Write into the VM's notes that its data disk is in use, and may never be formatted again."""
-        config = self.pve.vm_config(vm.node, vm.vmid)
-        text = with_use_noted(config.notes, config, self.clock.now())
-        if disk := notes.data_disk_in(text):
-            self.keys.keep_data_disk(config.uuid, disk)
-        self.pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest)
+        record = with_use_noted(notes.load(self.pve, vm), self.clock.now())
+        if record.data_disk:
+            self.keys.keep_data_disk(record.config.uuid, record.data_disk)
+        notes.save(self.pve, vm, record)
 
     def _note_key(self, vm: VmFacts, key: HostKey) -> None:
         """Write the host key into the VM's notes. Raises HomelabError if a new VM would go on to count as new."""
-        system, text = notes.system_id(vm.config), str(key)
-        is_noted = notes.host_key_in(vm.config.notes, system) == text
+        record, text = notes.read(vm.config), str(key)
+        system, is_noted = record.system_id, record.host_key == text
         if self.is_read_only or is_noted or self._noted.get(system) == text or not (vm.is_ours and system):
             return
         try:
-            config = self.pve.vm_config(vm.node, vm.vmid)
-            described = notes.with_host_key(config.notes, system, text)
-            self.pve.set_vm(vm.node, vm.vmid, {"description": described}, digest=config.digest)
+            notes.save(self.pve, vm, notes.load(self.pve, vm)._replace(noted_key=NotedKey(system, text)))
         except HomelabError:
             if is_new(vm):
                 raise
@@ -409,7 +407,7 @@ class Guests:
                 self._require_sign_of_life(vm, address)
                 raise _unchecked(self.pve, vm, f"the guest agent does not give it: {error.why}") from error
             return known
-        self.keys.keep(notes.system_id(vm.config), str(key))
+        self.keys.keep(notes.read(vm.config).system_id, str(key))
         return PinnedKey((key,))
 
     def _known_key(self, vm: VmFacts) -> PinnedKey | LearnOnce | None:
@@ -417,9 +415,9 @@ class Guests:
 
         If there is none, a new VM may show any key, which is stored then; None for any other VM.
         """
-        system, text = notes.system_id(vm.config), vm.config.notes
-        begun = notes.rebuild_in(text) if drive_of(vm.config) else None
-        known = [self.keys.recall(system) or notes.host_key_in(text, system)]
+        record = notes.read(vm.config)
+        begun = record.rebuild if drive_of(vm.config) else None
+        known = [self.keys.recall(record.system_id) or record.host_key]
         if known[0] and begun:  # an earlier run may have given it the keys of the system before
             known.append(self.keys.recall(f"{vm.config.uuid} on {begun.volume}") or begun.host_key)
         try:

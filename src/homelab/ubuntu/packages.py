@@ -27,7 +27,7 @@ NOT_INSTALLED = "no-packages"
 
 def has_new_system(vm: VmFacts) -> bool:
     """Has the VM a system that no run has finished yet, and that is not an old one which came back?"""
-    rebuild = notes.rebuild_in(vm.config.notes)
+    rebuild = notes.read(vm.config).rebuild
     return TAG_UNFINISHED in vm.config.tags and (rebuild is None or rebuild.is_new)
 
 

@@ -87,8 +87,7 @@ def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts
         size_gib = _size_gib(node, used_bytes)
         name = context.config.request.data_storage or node.config.disk_storage
         storage = _storage(pve, node, name, size_gib, used_bytes, "name another with --storage").name
-        text = notes.with_new_data_disk(config.notes)
-        config = pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest)
+        config = notes.save(pve, vm, notes.read(config)._replace(data_disk=None, is_data_disk_new=True)).config
         note_new_disk(pve, context.journal, vm.node, vm.vmid, storage)
         slot = data_disk.free_slot(config)
         config = pve.add_disk(vm.node, vm.vmid, slot, f"{storage}:{size_gib},{data_disk.options_in(config)}")

@@ -12,7 +12,7 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.program import command
-from homelab.state.notes import host_paths_in, old_system_in, rebuild_in, with_host_paths
+from homelab.state import notes
 from homelab.ubuntu.agent import does_agent_answer
 from homelab.ubuntu.login import Guests
 
@@ -32,9 +32,9 @@ def move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     try:
         shell = k3s.guests.login(plan.config, vm)
         mover = Mover(shell, vm.title, context.clock, context.report.progress)
-        if moved := bring_to_data_disk(shell, mover, folders, host_paths_in(vm.config.notes)):
-            config = pve.vm_config(vm.node, vm.vmid)
-            pve.set_vm(vm.node, vm.vmid, {"description": with_host_paths(config.notes, moved)}, digest=config.digest)
+        if moved := bring_to_data_disk(shell, mover, folders, sorted(notes.read(vm.config).host_paths)):
+            record = notes.load(pve, vm)
+            notes.save(pve, vm, record._replace(host_paths=record.host_paths.union(moved)))
     except Interrupted:
         raise
     except HomelabError as error:
@@ -68,7 +68,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
     """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
     from homelab.k3s_manager.belongings_restore import missing_mounts
 
-    rebuild, name = rebuild_in(vm.config.notes), plan.config.vm_name
+    rebuild, name = notes.read(vm.config).rebuild, plan.config.vm_name
     if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
         return
     shell = k3s.guests.login(plan.config, vm)
@@ -84,7 +84,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
 
 def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
     """What has come along to the VM's other system and what has not; nothing unless it has just got one."""
-    rebuild = rebuild_in(vm.config.notes)
+    rebuild = notes.read(vm.config).rebuild
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
     from homelab.k3s_manager.belongings_restore import left_on_unused_disk, outcomes, restored_in
@@ -94,4 +94,6 @@ def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tupl
         vm_notes.note_only_copy(context.pve, vm, rebuild.volume)
     if rebuild.copies_data:
         return (*outcomes(plan, result, has_old_disk=False), *left_on_unused_disk(plan, result, rebuild.volume))
-    return tuple(outcomes(plan, result, has_old_disk=old_system_in(vm.config) is not None and not rebuild.is_lost))
+    return tuple(
+        outcomes(plan, result, has_old_disk=notes.read(vm.config).previous_system is not None and not rebuild.is_lost)
+    )

@@ -10,7 +10,18 @@ from dataclasses import dataclass, field
 
 from homelab import data_disk, network_validator, vm_spec
 from homelab.errors import HomelabError, NodeFailed, Problem, Refused, TaskFailed
-from homelab.model import TAG_UNFINISHED, Creation, ImageOnNode, NodePlan, Size, VmSpec
+from homelab.model import (
+    CLAIMED_S,
+    TAG_UNFINISHED,
+    Claim,
+    Creation,
+    ImageOnNode,
+    NodePlan,
+    Size,
+    VmConfig,
+    VmRecord,
+    VmSpec,
+)
 from homelab.preflight.storages import takes_disks
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.reads import OfflineVms, creation_task, with_name
@@ -137,17 +148,11 @@ def _create(
     pve: Proxmox, journal: Journal, guest: GuestConfig, spec: VmSpec, image: ImageOnNode, vmids: VmidPool
 ) -> tuple[VmSpec, str]:
     """The specification with the VMID that was used. Another VMID is tried if somebody takes the first one."""
-    # not every token may create the run marker's pool, so the VM's notes tell other machines too
-    claim = notes.Claim(journal.owner, journal.now + notes.CLAIMED_S)
     for _ in range(VMID_TRIES):
         numbered = spec if spec.vmid else spec._replace(vmid=vmids.next_free(spec.node))
         refuse_duplicate(pve, spec)
         parameters = vm_spec.vm_parameters(numbered, guest, image)
-        text = parameters["description"]
-        text = notes.with_replaced_at(text, journal.now) if spec.carried and not spec.carried.is_unfinished else text
-        text = notes.with_image(text, image.known) if image.known else text
-        text = notes.with_new_data_disk(text) if spec.data_gib else text
-        parameters["description"] = notes.with_claim(notes.with_unseen_host_key(text), claim)
+        parameters["description"] = notes.text_of(_first_record(VmConfig(parameters), spec, image, journal))
         path = image.source if image.needs_root else None
         try:
             return numbered, create_recorded(pve, journal, spec.node, spec.disk_storage, parameters, path)
@@ -155,6 +160,19 @@ def _create(
             if spec.vmid or f" {numbered.vmid} already exists" not in error.why:
                 raise
     raise NodeFailed(f"{spec.node}: no VMID is free", f"others took each of {VMID_TRIES} that were tried", "run again")
+
+
+def _first_record(config: VmConfig, spec: VmSpec, image: ImageOnNode, journal: Journal) -> VmRecord:
+    """That of a new VM, whose `config` may have the notes of the one before it."""
+    record = notes.read(config)
+    is_replacement = spec.carried is not None and not spec.carried.is_unfinished
+    return record.for_next_vm()._replace(
+        replaced_at=journal.now if is_replacement else record.replaced_at,
+        image=image.known or record.image,
+        is_data_disk_new=spec.data_gib > 0,
+        is_key_unseen=True,
+        claim=Claim(journal.owner, journal.now + CLAIMED_S),
+    )
 
 
 def create_recorded(

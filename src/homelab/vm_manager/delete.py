@@ -10,10 +10,22 @@ from homelab import guards
 from homelab.context import Context
 from homelab.errors import HomelabError, InUse, NodeFailed, NotThere, StillMember
 from homelab.k3s_manager import K3sManager
-from homelab.model import MEMBER_TAGS, TAG, TAG_UNFINISHED, DeletionRisks, Drive, Guard, K3sFacts, VmConfig, VmFacts
+from homelab.model import (
+    MEMBER_TAGS,
+    TAG,
+    TAG_UNFINISHED,
+    DeletionRisks,
+    Drive,
+    Guard,
+    K3sFacts,
+    OldSystem,
+    VmConfig,
+    VmFacts,
+    VmRecord,
+)
 from homelab.proxmox.client import Proxmox
+from homelab.state import notes
 from homelab.state.journal import end_cluster_creation, vm_of_new_cluster
-from homelab.state.notes import rebuild_in, stamp, without_old_systems, without_rebuild
 from homelab.vm_spec import DESCRIPTION
 
 
@@ -94,7 +106,6 @@ def delete_vm(
 
 DISKS_OF = "disks-of-"
 MAX_NAME = 63
-OWN_LINES = re.compile(r"\s*^homelab: .*$", re.MULTILINE)
 FOR_FIRST_BOOT = re.compile(
     r"ci(?:user|password|custom|type|upgrade)|ipconfig\d+|sshkeys|nameserver|searchdomain|onboot"
 )
@@ -111,17 +122,15 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     config = pve.vm_config(node, vmid)
     added = guards.data_drives(config)
     volumes = {drive.volume for drive in added}
-    text = config.notes
-    if (corrected := _without_old_disks(text, volumes)) != text:
-        config = pve.set_vm(node, vmid, {"description": corrected}, digest=config.digest)
+    config = notes.save(pve, vm, _without_old_disks(notes.read(config), volumes)).config
     if plugged := _plugged(added):
         config = pve.set_vm(node, vmid, {}, delete=plugged, digest=config.digest)
     if not any(drive.volume in volumes for drive in config.drives):
         pve.delete_vm(node, vmid)
         return None
     if plugged := _plugged(_own_drives(config)):
-        noted = _with_old_disks(config, [drive for drive in _own_drives(config) if drive.key in plugged])
-        config = pve.set_vm(node, vmid, {"description": noted}, digest=config.digest)
+        noted = _with_old_disks(notes.read(config), [drive for drive in _own_drives(config) if drive.key in plugged])
+        config = notes.save(pve, vm, noted).config
         config = pve.set_vm(node, vmid, {}, delete=plugged, digest=config.digest)
     if unused := [drive.key for drive in _own_drives(config)]:
         config = pve.set_vm(node, vmid, {}, delete=unused, digest=config.digest)
@@ -142,26 +151,21 @@ def _own_drives(config: VmConfig) -> list[Drive]:
     return [drive for drive in config.drives if drive not in added]
 
 
-def _without_old_disks(text: str, volumes: Collection[str]) -> str:
-    """The VM's notes, which call none of these an old system disk: a new disk may have the name of a deleted one."""
-    left = without_old_systems(text, volumes)
-    rebuild = rebuild_in(left)
-    return without_rebuild(left) if rebuild and rebuild.old_system.volume in volumes else left
+def _without_old_disks(record: VmRecord, volumes: Collection[str]) -> VmRecord:
+    """Call none of these an old system disk: a new disk may have the name of a deleted one."""
+    left = record.without_old_systems(volumes)
+    return left._replace(rebuild=None) if left.rebuild and left.rebuild.old_system.volume in volumes else left
 
 
-def _with_old_disks(config: VmConfig, drives: Iterable[Drive]) -> str:
-    """The VM's notes, which name these disks as guards.data_drives has to find them once they are unplugged."""
-    lines = (
-        f"homelab: old system disk {drive.volume} ({drive.options.get('size', '?')}), replaced {stamp(0)}"
-        for drive in drives
-        if not drive.is_cdrom
-    )
-    return "\n\n".join([config.notes.strip(), *lines]).strip()
+def _with_old_disks(record: VmRecord, drives: Iterable[Drive]) -> VmRecord:
+    """Name these disks as guards.data_drives has to find them once they are unplugged."""
+    olds = (OldSystem(drive.volume, drive.options.get("size", "?"), 0) for drive in drives if not drive.is_cdrom)
+    return record._replace(replaced_systems=(*record.replaced_systems, *olds))
 
 
 def without_own_notes(text: str) -> str:
     """A VM's notes without what homelab has written there."""
-    return OWN_LINES.sub("", text).replace(DESCRIPTION, "").strip()
+    return notes.without_record(text).replace(DESCRIPTION, "").strip()
 
 
 def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:

@@ -45,8 +45,8 @@ from homelab.model import (
 )
 from homelab.program import command
 from homelab.stakes import StakesReader
-from homelab.state import journal
-from homelab.state.notes import old_system_in, rebuild_in, stamp
+from homelab.state import journal, notes
+from homelab.state.notes import stamp
 from homelab.vm_manager import old_disks, one_disk, power
 from homelab.vm_manager.adding import move_to_data_disk
 from homelab.vm_manager.create import (
@@ -227,7 +227,7 @@ class VmManager:
                 return self._as_it_was(node, begun)
             vm = self.rebuilder.accept(node.facts.found)
             node = node._replace(facts=node.facts._replace(vm=vm, past=replace(node.facts.past, rebuild=None)))
-        old = old_system_in(node.facts.found.config)
+        old = notes.read(node.facts.found.config).previous_system
         if old is None:
             cure = f"{command('status')} lists those that are left"
             raise NodeFailed(f"{node.facts.vm_title} has no earlier system", "its disk is gone", cure)
@@ -265,7 +265,7 @@ class VmManager:
     def _rebuilt(self, node: NodePlan, now: VmFacts, what: str = "") -> Result:
         """Report the change of a VM's system, with the way back if the old disk is not lost."""
         text = f"{node.facts.vm_title} {what or f'recreated ({node.reason})'}"
-        rebuild = rebuild_in(now.config.notes)
+        rebuild = notes.read(now.config).rebuild
         had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(now.config)  # else it is no way back
         if rebuild and not (rebuild.is_lost or rebuild.copies_data) and had_data_disk:
             text += f"; to take that back: {command(f'undo {node.config.vm_name}')}"
@@ -472,11 +472,11 @@ def report_kept(node: NodePlan) -> Result:
 
 
 def _running_title(node: NodePlan, vm: VmFacts) -> str:
-    notes = [] if vm.is_ours else ["not created by homelab"]
-    notes += [f"locked: {vm.status.lock}"] if vm.status.lock else []
-    notes += [node.note] if node.note else []
-    notes += [] if vm.node == node.name else [f"on {vm.node}, not on {node.name}: kept there"]
-    note = f" ({'; '.join(notes)})" if notes else ""
+    remarks = [] if vm.is_ours else ["not created by homelab"]
+    remarks += [f"locked: {vm.status.lock}"] if vm.status.lock else []
+    remarks += [node.note] if node.note else []
+    remarks += [] if vm.node == node.name else [f"on {vm.node}, not on {node.name}: kept there"]
+    note = f" ({'; '.join(remarks)})" if remarks else ""
     if node.facts.verdict is Verdict.HEALTHY:
         return f"{node.facts.vm_title} is healthy, skipping.{note}"
     return f"{node.facts.vm_title} is {node.reason}{note}"

@@ -40,14 +40,14 @@ def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tup
     Never one with files that were too large to come along; nor one of a VM that somebody else made, or that once had
     one disk, since it may have volumes of that time. A snapshot may need any of them.
     """
-    text = config.notes
-    data, unused = notes.data_disk_in(text), {drive.volume for drive in config.unused_drives}
-    is_as_left = data_disk.is_in_use(config) and not (notes.rebuild_in(text) or data_disk.is_restored(config))
+    record = notes.read(config)
+    data, unused = record.data_disk, {drive.volume for drive in config.unused_drives}
+    is_as_left = data_disk.is_in_use(config) and not (record.rebuild or data_disk.is_restored(config))
     had_one_disk = data is not None and data.since - config.created_at > DAY_S
-    is_held = had_one_disk or DESCRIPTION not in text or config.is_protected or "parent" in config.values
+    is_held = had_one_disk or DESCRIPTION not in config.notes or config.is_protected or "parent" in config.values
     if keep_days is None or data is None or is_held or not is_as_left:
         return ()
-    olds = (old for old in notes.old_systems(text) if old.volume in unused - notes.only_copies(text))
+    olds = (old for old in record.old_systems if old.volume in unused - record.only_copies)
     return tuple(old for old in olds if now - old.replaced_at >= keep_days * DAY_S)
 
 
@@ -99,16 +99,10 @@ def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Ou
     try:
         now = vm._replace(config=pve.vm_config(vm.node, vm.vmid))
         if reused := _reused(now.config):
-            text = notes.without_old_disks(now.config.notes, reused)
-            config = pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=now.config.digest)
-            now = now._replace(config=config)
+            now = notes.save(pve, now, notes.read(now.config).without_old_disks(reused))
         for old, drive in _expired(context, now) if node.old_disks else ():
             if old in node.old_disks and now.config.uuid == node.facts.found.config.uuid:
-                text = notes.without_old_disks(now.config.notes, {old.volume})
-                config = pve.set_vm(
-                    vm.node, vm.vmid, {"description": text}, delete=[drive.key], digest=now.config.digest
-                )
-                now = now._replace(config=config)
+                now = notes.save(pve, now, notes.read(now.config).without_old_disks({old.volume}), delete=[drive.key])
                 yield Outcome(node.name, Status.CHANGED, f"{title}: deleted {notes.disk_title(old)}")
     except Interrupted:
         return
@@ -118,7 +112,8 @@ def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Ou
 
 def _reused(config: VmConfig) -> set[str]:
     """The disks of old systems that are plugged in again."""
-    if notes.rebuild_in(config.notes):
+    record = notes.read(config)
+    if record.rebuild:
         return set()
     used = {drive.volume for drive in config.drives if drive not in config.unused_drives}
-    return used & {old.volume for old in notes.old_systems(config.notes)}
+    return used & {old.volume for old in record.old_systems}

@@ -11,7 +11,7 @@ from homelab.data_disk import is_in_use
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, TaskFailed, TimedOut
 from homelab.guards import combined, respected_by_allow_data_loss
 from homelab.k3s_manager import K3sManager
-from homelab.model import GIB, PASSTHROUGH_KEY, Guard, K3sFacts, NodePlan, VmFacts
+from homelab.model import GIB, PASSTHROUGH_KEY, Due, Guard, K3sFacts, NodePlan, VmFacts
 from homelab.program import command
 from homelab.stakes import StakesReader
 from homelab.state import notes
@@ -30,16 +30,15 @@ class TooLong(NodeFailed):
 
 def note_due(context: Context, vm: VmFacts) -> None:
     """Have any later run go on: to that one the VM may look well. Raises HomelabError."""
-    text = notes.with_due(vm.config, context.journal.now)
-    context.pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=vm.config.digest)
+    notes.save(context.pve, vm, notes.read(vm.config)._replace(due=Due(context.journal.now, vm.config.generation)))
 
 
 def no_longer_due(context: Context, vm: VmFacts) -> VmFacts:
     """Take that back, if it is noted; returns the VM as it is then. If this fails, the next run tries once more."""
-    if notes.is_due(vm.config, context.journal.now):
+    record = notes.read(vm.config)
+    if record.is_due(context.journal.now):
         with suppress(HomelabError):
-            values = {"description": notes.without_due(vm.config.notes)}
-            return vm._replace(config=context.pve.set_vm(vm.node, vm.vmid, values, digest=vm.config.digest))
+            return notes.save(context.pve, vm, record._replace(due=None))
     return vm
 
 

@@ -33,7 +33,8 @@ from homelab.model import (
 from homelab.program import command
 from homelab.proxmox.answers import show_size
 from homelab.settings import ApiToken, Config, Request, StoppedVm
-from homelab.state.notes import old_system_in, stamp
+from homelab.state import notes
+from homelab.state.notes import stamp
 from homelab.vm_spec import changed_settings
 
 # --- VMs that are down, or to be replaced -----------------------------------------------------------------------------
@@ -409,7 +410,7 @@ def _plan_undo(node: NodeFacts) -> NodePlan:
 
     A rebuild that an earlier run began, and that has not changed the VM yet, is given up.
     """
-    old, begun = old_system_in(node.found.config), node.past.rebuild
+    old, begun = notes.read(node.found.config).previous_system, node.past.rebuild
     if begun and (begun.copies_data or node.found.config.volume(begun.drive) == begun.volume):
         return NodePlan(node, Action.UNDO, "an earlier run had begun to rebuild it")
     if old is None:

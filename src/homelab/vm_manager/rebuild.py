@@ -12,7 +12,9 @@ from homelab.data_disk import is_in_use, with_use_noted
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
+    CLAIMED_S,
     TAG_UNFINISHED,
+    Claim,
     ImageOnNode,
     KnownImage,
     NodePlan,
@@ -72,13 +74,10 @@ def new_system(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts
 
 def settle_restored(pve: Proxmox, vm: VmFacts) -> VmFacts:
     """Take the marks of a rebuild from a VM whose backup was made during it; returns the VM as it is then."""
-    if not notes.is_rebuild_over(vm.config):
+    record = notes.read(vm.config)
+    if not record.is_rebuild_over:
         return vm
-    values = {
-        "tags": ";".join(sorted(vm.config.tags - {TAG_UNFINISHED})),
-        "description": notes.of_restored_vm(vm.config),
-    }
-    return vm._replace(config=pve.set_vm(vm.node, vm.vmid, values, digest=vm.config.digest))
+    return notes.save(pve, vm, record.set_back()._replace(tags=record.tags - {TAG_UNFINISHED}))
 
 
 class Rebuilder:
@@ -109,19 +108,18 @@ class Rebuilder:
     def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str = "") -> Rebuild:
         """Note in the VM what it is now, unless an earlier run has done so. See Rebuild for `boot_id`."""
         vm, copies_data = node.facts.found, node.facts.copies_data
-        config = self._pve.vm_config(vm.node, vm.vmid)
-        text = config.notes
+        record = notes.load(self._pve, vm)
+        config = record.config
         self._k3s.guests.keep_for_disk(config)
-        rebuild = notes.rebuild_in(text) or self._seen(vm, config, disk, boot_id)._replace(copies_data=copies_data)
-        text = notes.without_host_key(text) if rebuild.is_lost else text  # a disk of the same name may get another
+        rebuild = record.rebuild or self._seen(vm, config, disk, boot_id)._replace(copies_data=copies_data)
         now = {key: config.values.get(key) for key in disk.settings}
         rebuild = rebuild._replace(settings={**now, **rebuild.settings})
-        claim = notes.Claim(self._journal.owner, self._journal.now + notes.CLAIMED_S)
-        text = notes.with_claim(notes.with_rebuild(notes.with_replaced_at(text, rebuild.at), rebuild), claim)
-        if is_in_use(config) and notes.data_disk_in(text) is None:  # noted later, it would seem newer than this system
-            text = with_use_noted(text, config, rebuild.at)
-        tags = ";".join(sorted(config.tags | {TAG_UNFINISHED}))
-        self._pve.set_vm(vm.node, vm.vmid, {"tags": tags, "description": text}, digest=config.digest)
+        if rebuild.is_lost:  # a disk of the same name may get another key
+            record = record._replace(noted_key=None, is_key_unseen=False)
+        if is_in_use(config) and record.data_disk is None:  # noted later, it would seem newer than this system
+            record = with_use_noted(record, rebuild.at)
+        claim, tags = Claim(self._journal.owner, self._journal.now + CLAIMED_S), record.tags | {TAG_UNFINISHED}
+        notes.save(self._pve, vm, record._replace(replaced_at=rebuild.at, rebuild=rebuild, claim=claim, tags=tags))
         self.begun.add(node.name)
         return rebuild
 
@@ -143,7 +141,7 @@ class Rebuilder:
             image=disk.image,
             is_lost=self._is_lost(vm, config.volume(drive.key)),
             generation=config.generation,
-            host_key=notes.host_key_in(config.notes, notes.system_id(config)),
+            host_key=notes.read(config).host_key,
         )
 
     def _is_lost(self, vm: VmFacts, volume: str) -> bool:
@@ -183,7 +181,7 @@ class Rebuilder:
 
     def _has_let_us_in(self, host: str, vmid: int) -> bool:
         config = self._pve.vm_config(host, vmid)
-        return bool(notes.host_key_in(config.notes, notes.system_id(config)))
+        return bool(notes.read(config).host_key)
 
     def _take_old_disk_out(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """If it is still plugged in, for a copy that was broken off."""
@@ -229,10 +227,7 @@ class Rebuilder:
 
     def accept(self, vm: VmFacts) -> VmFacts:
         """End an earlier run's rebuild as if the new system were in use, so that the VM can go back from it."""
-        config = self._pve.vm_config(vm.node, vm.vmid)
-        text = notes.of_finished_vm(config)
-        config = self._pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest)
-        return vm._replace(config=config)
+        return notes.save(self._pve, vm, notes.load(self._pve, vm).finished())
 
     def give_up(self, vm: VmFacts, rebuild: Rebuild, reason: HomelabError) -> None:
         """End an earlier run's rebuild that cannot go on. Raises HalfRebuilt if the VM has its new disk already."""
@@ -268,13 +263,12 @@ class Rebuilder:
         config = self._pve.vm_config(host, vmid)
         before = {key: text for key, text in rebuild.settings.items() if CHANGED.fullmatch(key)}
         wanted = {key: text for key, text in before.items() if text is not None and config.values.get(key) != text}
-        wanted["tags"] = ";".join(sorted(config.tags - {TAG_UNFINISHED}))
-        wanted["description"] = notes.of_restored_vm(config)
+        record = notes.read(config).set_back()._replace(tags=config.tags - {TAG_UNFINISHED})
         if is_image_bad and rebuild.image:
-            wanted["description"] = notes.with_refused_image(wanted["description"], rebuild.image)
+            record = record._replace(refused_image=rebuild.image.sha256)
         settings = [key for key, text in rebuild.settings.items() if text is None and key in config.values]
         added = [key for key in settings if CHANGED.fullmatch(key) or ADDED.fullmatch(key)]
-        self._pve.set_vm(host, vmid, wanted, delete=added, digest=config.digest)
+        notes.save(self._pve, vm, record, settings=wanted, delete=added)
         if rebuild.was_running:
             try:
                 self._pve.start_vm(host, vmid, timeout_s=self._guest.start_timeout_s)

@@ -112,10 +112,7 @@ def _slots(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> list[str]:
 
 def _note_use(context: Context, vm: VmFacts, found: old_disk.Contents) -> VmFacts:
     """From now on the old system does not come back: its k3s data is about to be older than that on the data disk."""
-    config = context.pve.vm_config(vm.node, vm.vmid)
-    text = data_disk.with_use_noted(config.notes, config, context.clock.now())
-    if found.host_paths:
-        text = notes.with_host_paths(text, found.host_paths)
-    if rebuild := notes.rebuild_in(text):
-        text = notes.with_rebuild(text, rebuild._replace(host_key=" ".join(found.host_key.split()[:2])))
-    return vm._replace(config=context.pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest))
+    record = data_disk.with_use_noted(notes.load(context.pve, vm), context.clock.now())
+    rebuild = record.rebuild and record.rebuild._replace(host_key=" ".join(found.host_key.split()[:2]))
+    host_paths = record.host_paths.union(found.host_paths)
+    return notes.save(context.pve, vm, record._replace(rebuild=rebuild, host_paths=host_paths))

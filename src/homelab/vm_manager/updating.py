@@ -22,9 +22,7 @@ def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcom
     patched = patching.patch(k3s.guests.login(node.config, vm), context.clock, context.report.progress)
     if patched.needs_reboot:
         _reboot(context, k3s, node)
-    config = pve.vm_config(vm.node, vm.vmid)
-    text = notes.with_updated_at(config.notes, context.journal.now)
-    pve.set_vm(vm.node, vm.vmid, {"description": text}, digest=config.digest)
+    notes.save(pve, vm, notes.load(pve, vm)._replace(updated_at=context.journal.now))
     if patched.needs_reboot:
         return Outcome(node.name, Status.CHANGED, f"{title} has its packages updated, and was restarted")
     if patched.has_changed:

@@ -10,11 +10,11 @@ from e2e.conftest import Homelab
 from homelab.errors import HomelabError
 from homelab.model import KnownImage
 from homelab.remote.ssh import Shell
-from homelab.state.notes import image_in
 from homelab.ubuntu.belongings import on_system_disk
 from homelab.ubuntu.patching import patch
 from pvelab.lab import Lab
 from support.clock import SteppingClock
+from unit.recorded import record_in
 
 NAME = "k3s-vm-pve3"
 OWN = ("qemu-guest-agent", "nfs-common", "open-iscsi=2.1*")
@@ -36,7 +36,7 @@ def test_vm_that_homelab_has_made_has_nothing_of_its_owner(
 ) -> None:
     assert homelab(NODE_ENABLED_1="0", NODE_ENABLED_2="0", CLOUD_PACKAGES="jq").exit_code == 0
     notes = lab.snapshot()["vms"]
-    image = next(image_in(vm["config"]["description"]) for vm in notes.values() if vm["config"]["name"] == NAME)
+    image = next(record_in(vm["config"]["description"]).image for vm in notes.values() if vm["config"]["name"] == NAME)
 
     assert image
     assert image.published_at

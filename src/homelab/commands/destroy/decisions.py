@@ -58,8 +58,8 @@ def is_made_by_homelab(config: VmConfig, names: Collection[str]) -> bool:
     """
     if TAG_UNFINISHED in config.tags:
         return True
-    text = config.notes
-    has_own_notes = notes.is_host_key_unseen(text) or notes.host_key_in(text, notes.system_id(config)) != ""
+    record = notes.read(config)
+    has_own_notes = record.is_key_unseen or record.host_key != ""
     return TAG in config.tags and is_called_made(config) and (config.name.lower() in names or has_own_notes)
 
 
@@ -74,7 +74,7 @@ def is_restored_copy(vm: VmFacts, tasks: Iterable[TaskRow], *, has_twin: bool = 
     The copy has the notes, the tags and the time of creation of the other VM. If no task is left to tell, one of two
     VMs with the same UUID may be a copy.
     """
-    data = notes.data_disk_in(vm.config.notes)
+    data = notes.read(vm.config).data_disk
     if data and (owner := guards.OWNER.search(data.volume)):
         return int(owner[1]) != vm.vmid
     kinds = {task.kind for task in tasks if task.kind == RESTORE_TASK or is_creation_of(vm, task)}
@@ -83,7 +83,7 @@ def is_restored_copy(vm: VmFacts, tasks: Iterable[TaskRow], *, has_twin: bool = 
 
 def has_replaced_system_of_owner(config: VmConfig) -> bool:
     """Has homelab given another system to a VM that somebody else may have made? With it, it got the tag `homelab`."""
-    return not is_called_made(config) and bool(notes.old_systems(config.notes))
+    return not is_called_made(config) and bool(notes.read(config).old_systems)
 
 
 def looks_like_homelab(config: VmConfig, names: Collection[str]) -> bool:
@@ -109,7 +109,7 @@ def without_marks(config: VmConfig) -> dict[str, str]:
 def earlier_systems(config: VmConfig) -> list[OldSystem]:
     """The systems that the VM had before, and still has as unused disks; the oldest first."""
     unused = {drive.volume for drive in config.unused_drives}
-    systems = notes.old_systems(config.notes)
+    systems = notes.read(config).old_systems
     return [one for one in reversed(systems) if one.volume in unused]
 
 

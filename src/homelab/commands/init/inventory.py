@@ -232,7 +232,7 @@ class Inventory:
         with suppress(HomelabError):
             config = pve.vm_config(row.node, row.vmid)
             if TAG_SERVER in config.tags:
-                key = notes.host_key_in(config.notes, notes.system_id(config))
+                key = notes.read(config).host_key
                 return known_address(pve, row.node, row.vmid, config), key
         return "", ""
 

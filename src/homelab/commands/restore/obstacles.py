@@ -11,7 +11,7 @@ from homelab.k3s_manager.membership import membership_of
 from homelab.model import TAG_KEEP, Verdict, VmFacts
 from homelab.program import command
 from homelab.settings import Config, Role, is_address
-from homelab.state.notes import is_rebuild_over, rebuild_in
+from homelab.state import notes
 from homelab.vm_spec import own_address, static_address
 
 NOT_RESTORED = "nothing is restored"
@@ -84,7 +84,7 @@ def _unusable(survey: Survey) -> Iterator[Problem]:
 
 def _why_not_started(vm: VmFacts) -> tuple[str, str] | None:
     """The reason and its cure."""
-    if rebuild_in(vm.config.notes) and not is_rebuild_over(vm.config):
+    if (record := notes.read(vm.config)).rebuild and not record.is_rebuild_over:
         return "an earlier run had begun to rebuild it", f"to finish that: {command('run', vm.node)}"
     if vm.is_running:
         return None

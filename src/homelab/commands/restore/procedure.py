@@ -132,9 +132,9 @@ class Procedure:
             return vm
         self._say(f"{place.name}: starting the VM")
         vm = settle_restored(pve, vm)
-        system = notes.system_id(vm.config)
-        if host_key := notes.host_key_in(vm.config.notes, system):  # an earlier restore may have made one of this UUID
-            self._guests.keys.keep(system, host_key)
+        record = notes.read(vm.config)
+        if record.host_key:  # an earlier restore may have made one of this UUID
+            self._guests.keys.keep(record.system_id, record.host_key)
         if keys := with_keys_of(self._context.config.guest, vm.config):  # it may know only a computer that is lost
             pve.set_vm(vm.node, vm.vmid, {"sshkeys": keys}, digest=vm.config.digest)
         pve.start_vm(vm.node, vm.vmid, timeout_s=self._context.config.guest.start_timeout_s)

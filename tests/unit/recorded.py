@@ -1,0 +1,17 @@
+"""The notes of a VM, made from records and read as records."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from homelab.model import VmConfig, VmRecord
+from homelab.state import notes
+
+
+def record_in(text: str) -> VmRecord:
+    return notes.read(VmConfig({"description": text}))
+
+
+def noted(text: str = "", **fields: Any) -> str:
+    """These notes, with the fields of their record replaced."""
+    return notes.text_of(record_in(text)._replace(**fields))
