@@ -180,6 +180,16 @@ def test_what_the_token_of_something_else_may_not_do_is_done_over_ssh(lab, homel
     assert not [line for line in told.out.splitlines() if "  error " in line and "token" in line]
 
 
+def test_disk_that_the_token_is_refused_only_in_the_task_is_added_over_ssh(lab, homelab):
+    seeded(lab, "healthy", disks=1)
+    lab.fault("token-lacks", privileges="VM.Config.Disk", path="/vms")
+
+    run = homelab("data-disk", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert "using CLI fallback" in run.err
+
+
 def test_disk_that_the_token_may_not_see_is_not_called_missing(lab, homelab):
     seeded(lab, "healthy")
     lab.shell("pve1", "pveum user token modify root@pam lab --privsep 1")

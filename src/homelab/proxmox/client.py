@@ -14,7 +14,7 @@ from homelab.proxmox.answers import rows, text
 from homelab.proxmox.link import Link, Params, Place, Record, Upload, node_of, unrecorded, vmid_of
 from homelab.proxmox.over_ssh import Ssh, output, remove_key_file
 from homelab.proxmox.reads import Reads
-from homelab.proxmox.refusals import LOOK_THERE, is_impatient, is_lock_timeout, is_locked, is_stale
+from homelab.proxmox.refusals import LOOK_THERE, is_denied, is_impatient, is_lock_timeout, is_locked, is_stale
 from homelab.remote.files import remove_parts, sha256_of
 from homelab.settings import Secret
 
@@ -440,6 +440,10 @@ class Proxmox(Reads):
         try:
             self._send(transport, method, path, params, timeout_s)
         except (Refused, TaskFailed) as error:
+            is_for_root = isinstance(error, TaskFailed) and is_denied(error) and path.endswith("/config")
+            if is_for_root and self.link(node).switch_to_ssh(error.problem):
+                self._send(transport, method, path, params, timeout_s)
+                return
             may_wait = path.endswith(SENT_AFTER_LOCK) and (is_locked(error) or is_stale(error))  # a lock is a change
             again = self._after_lock(node, vmid_of(path, params), params or {}) if may_wait else None
             if again is None:

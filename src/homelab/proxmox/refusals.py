@@ -129,6 +129,11 @@ def is_stale(error: HomelabError) -> bool:
     return re.search(STALE, error.why) is not None
 
 
+def is_denied(error: HomelabError) -> bool:
+    """Did the token lack a privilege? Proxmox checks those for disks only in the task."""
+    return PERMISSION.search(error.why) is not None
+
+
 def is_locked(error: HomelabError) -> bool:
     """Was the write refused because the VM has a lock, such as that of a backup?"""
     return re.search(LOCKED, error.why) is not None
