@@ -123,6 +123,13 @@ def test_disk_that_the_guest_does_not_release_goes_at_the_second_try(home):
     assert disks(home)["unused0"] == "vmdata:102/vm-102-disk-1.raw"
 
 
+def test_guest_has_lost_the_disk_although_it_has_not_released_its_controller(home):
+    home.shell("pve3", "qm suspend 102; qm set 102 --delete scsi20 || qm resume 102")
+
+    assert "scsi20" in disks(home)
+    assert home.shell("k3s-vm-pve3", "lsblk -dnpo NAME,SERIAL").split()[::2] == ["/dev/sda"]
+
+
 def test_qemu_grows_the_disk_of_a_running_vm_without_a_word(home):
     assert home.shell("pve3", "qm resize 102 scsi20 +1G") == ""
     assert home.shell("pve3", "qm stop 102; qm resize 102 scsi20 +1G") == "Image resized.\n"

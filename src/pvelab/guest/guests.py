@@ -392,7 +392,8 @@ class Guests:
         has_device_ids = int(vm.qemu.partition(".")[0]) >= _GIVES_DEVICE_IDS
         found = []
         for slot, drive in drives.of_config(self.world, vm.config):
-            if slot in ("efidisk0", "tpmstate0") or drives.is_cdrom(drive) or not drives.volume(drive):
+            is_gone = slot in vm.half_unplugged
+            if is_gone or slot in ("efidisk0", "tpmstate0") or drives.is_cdrom(drive) or not drives.volume(drive):
                 continue
             storage, name = volume_names.split(drive["file"])
             held = self.world.volumes.get(storages.key(known[storage], node), {}) if storage in known else {}
