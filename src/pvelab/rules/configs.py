@@ -8,6 +8,7 @@ import re
 import uuid
 from collections.abc import Collection, Mapping
 from errno import EACCES
+from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -206,9 +207,13 @@ def check_sshkeys(encoded: str) -> None:
 
 
 def _section(values: dict[str, str]) -> str:
-    description = values.get("description", "")
-    notes = "".join(f"#{quote(line, safe=_PLAIN)}\n" for line in description.split("\n")) if description else ""
+    notes = _as_comments(values.get("description", ""))
     return notes + "".join(f"{name}: {values[name]}\n" for name in sorted(values) if name != "description")
+
+
+@lru_cache(maxsize=64)
+def _as_comments(description: str) -> str:
+    return "".join(f"#{quote(line, safe=_PLAIN)}\n" for line in description.split("\n")) if description else ""
 
 
 _PLAIN = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != ":")

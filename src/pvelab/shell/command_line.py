@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import lru_cache, partial
 
 from pvelab.machine import Command, Executed, Input, Machine, Misused, Output, Process
 from pvelab.shell.files import FileSystem, Writer
@@ -32,6 +32,7 @@ _TOKEN = re.compile(
 )
 _QUOTED = re.compile(r"""'(?P<one>[^']*)'|"(?P<two>(?:\\.|[^"\\])*)"|\\(?P<escaped>.)|\$\?""", re.DOTALL)
 _UNKNOWN = re.compile(r"\$(?:\w+|\{\w*|\(|[@*#!])|`|^~(?=/|$)")
+_SPECIAL = frozenset("'\"\\$*")
 _GRAMMAR = frozenset({"if", "while", "until", "for", "case", "{", "!", "function"})
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=.*", re.DOTALL)
 _CALL = re.compile(r'^\s*(pvelab-\S+)\s*(.*?)\s*(?:"\$@")?$', re.MULTILINE)
@@ -53,8 +54,9 @@ class Simple:
     redirections: list[tuple[str, str]] = field(default_factory=list)
 
 
-def parse(line: str) -> list[tuple[str, list[Simple]]]:
-    """The pipelines of a line, each with the sign before it. Raises Refused."""
+@lru_cache(maxsize=2048)
+def parse(line: str) -> Sequence[tuple[str, Sequence[Simple]]]:
+    """The pipelines of a line, each with the sign before it; not to be changed. Raises Refused."""
     found = [(";", [Simple()])]
     place, sign = 0, ""
     while token := _TOKEN.match(line, place):
@@ -97,6 +99,8 @@ def _refuse_what_is_unknown(word: str, *, is_first: bool) -> None:
 
 def _expanded(files: FileSystem, cwd: str, word: str, last_code: int) -> list[str]:
     """A word without its quotes, or the files that it means."""
+    if _SPECIAL.isdisjoint(word):
+        return [word]
 
     def plain(found: re.Match[str]) -> str:
         if found["two"] is not None:
@@ -110,6 +114,9 @@ def _expanded(files: FileSystem, cwd: str, word: str, last_code: int) -> list[st
 def _matching(files: FileSystem, cwd: str, pattern: str) -> list[str]:
     found = [""]
     for part in posixpath.join(cwd, pattern).strip("/").split("/"):
+        if len(found) == 1 and part.isalpha() and files.is_folder(f"{found[0]}/{part}"):  # needs no listing
+            found = [f"{found[0]}/{part}"]
+            continue
         inside = [(one, name) for one in found if files.is_folder(one or "/") for name in files.names(one or "/")]
         shown = [(one, name) for one, name in inside if name[0] != "." or part[0] == "."]
         found = [f"{one}/{name}" for one, name in shown if fnmatchcase(name, part)]
@@ -200,7 +207,7 @@ class Terminal:
                 break
         return code
 
-    async def _run_pipeline(self, pipeline: list[Simple], code: int) -> int:
+    async def _run_pipeline(self, pipeline: Sequence[Simple], code: int) -> int:
         """One program after the other, each reading what the one before has written."""
         stdin, cwd, has_ended = self.stdin, self.cwd, self.has_ended
         for command in pipeline[:-1]:

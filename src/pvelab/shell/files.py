@@ -127,25 +127,24 @@ class FileSystem:
 
     def entry(self, path: str, user: str = "root", *, follow: bool = True) -> Entry:
         """What is at path. Raises FileNotFoundError, NotADirectoryError, PermissionError."""
-        found = self._find(self._resolved(path, user, follow=follow))
+        found = self._plain(path, user) or self._find(self._resolved(path, user, follow=follow))
         if found is None:
             raise _error(ENOENT, path)
         return found
 
     def exists(self, path: str) -> bool:
         """Is there anything at path, links followed?"""
-        try:
-            return self.entry(path) is not None
-        except OSError:
-            return False
+        return self._at(path) is not None
 
     def is_file(self, path: str) -> bool:
         """Is there a regular file at path?"""
-        return self.exists(path) and self.entry(path).content is not None
+        found = self._at(path)
+        return found is not None and found.content is not None
 
     def is_folder(self, path: str) -> bool:
         """Is there a directory at path?"""
-        return self.exists(path) and self.entry(path).is_folder
+        found = self._at(path)
+        return found is not None and found.is_folder
 
     def read(self, path: str, user: str = "root") -> bytes:
         """The whole content of a file; use `content` for one that may be big."""
@@ -168,18 +167,18 @@ class FileSystem:
         where = self._resolved(path)
         files, place = self._held_by(where)
         start = len(prefix := _prefix(place))
-        inside = {one[start:] for one, _ in files._own() if one.startswith(prefix) and "/" not in one[start:]}
-        mounted = {posixpath.basename(point) for point in self._points if posixpath.dirname(point) == where}
+        inside = {one[start:] for one, _ in files._own(prefix) if "/" not in one[start:]}
+        points = (point.rpartition("/") for point in self._points)
+        mounted = {name for folder, _, name in points if (folder or "/") == where}
         return sorted((inside | mounted) - {""})
 
     def below(self, folder: str) -> list[str]:
         """The paths of all that is in a folder, given without links, and in its folders."""
-        prefix = _prefix(folder)
-        return sorted(path for path, _ in self._everything() if path.startswith(prefix) and path != prefix)
+        return sorted(path for path, _ in self._everything(_prefix(folder)))
 
     def sizes(self) -> dict[str, int]:
         """Every file with its size in bytes."""
-        return {path: one.content.size_bytes for path, one in self._everything() if one.content}
+        return {path: one.content.size_bytes for path, one in self._everything("/") if one.content}
 
     # --- changing ---
 
@@ -352,11 +351,7 @@ class FileSystem:
         inside = _prefix(mounted.point)
         points = [_prefix(one.point) for one in self.mounted]
         elsewhere = tuple(point for point in points if point != inside and point.startswith(inside))
-        contents = {
-            entry.content
-            for path, entry in self._own()
-            if entry.content and path.startswith(inside) and not path.startswith(elsewhere)
-        }
+        contents = {one.content for path, one in self._own(inside) if one.content and not path.startswith(elsewhere)}
         held_bytes = sum(content.allocated_bytes for content in contents)
         return Usage(mounted, mounted.total_bytes, mounted.other_bytes + held_bytes)
 
@@ -374,6 +369,8 @@ class FileSystem:
         self._ever_written_bytes += content.allocated_bytes
 
     def _mounted_at(self, path: str) -> Mounted:
+        if len(self.mounted) == 1:
+            return self.mounted[0]
         where = _prefix(posixpath.normpath(path))
         return max(
             (one for one in self.mounted if where.startswith(_prefix(one.point))), key=lambda one: len(one.point)
@@ -381,31 +378,33 @@ class FileSystem:
 
     # --- paths ---
 
-    def _everything(self) -> Iterator[tuple[str, Entry]]:
-        """Every path without links, and what is there; a mount hides what is below it."""
-        if not self.mounts:
-            yield from self._own()
-            return
+    def _everything(self, prefix: str) -> Iterator[tuple[str, Entry]]:
+        """Every path without links below a folder's prefix, and what is there; a mount hides what it covers."""
         for number, mount in enumerate([Mount("", self), *self.mounts]):
-            newer = tuple(one.point for one in self.mounts[number:])
+            newer = self._points[number:]
             below = tuple(f"{point}/" for point in newer)
-            for path, entry in mount.files._own():
-                if path == (mount.folder or "/"):
-                    here = mount.point or "/"
-                elif path.startswith(f"{mount.folder}/"):
-                    here = mount.point + path[len(mount.folder) :]
-                else:
-                    continue
-                if here not in newer and not here.startswith(below):
+            if prefix.startswith(f"{mount.point}/"):
+                inside = mount.folder + prefix[len(mount.point) :]
+            elif mount.point.startswith(prefix):
+                inside = f"{mount.folder}/"
+                top = mount.files.entries.get(mount.folder or "/")
+                if top and mount.point not in newer and not mount.point.startswith(below):
+                    yield mount.point, top
+            else:
+                continue
+            for path, entry in mount.files._own(inside):
+                here = mount.point + path[len(mount.folder) :]
+                if path != "/" and here not in newer and not here.startswith(below):
                     yield here, entry
 
-    def _own(self) -> Iterator[tuple[str, Entry]]:
+    def _own(self, prefix: str) -> list[tuple[str, Entry]]:
         """The same of this file system itself, whatever is mounted in it."""
-        yield from self.entries.items()
+        found = [one for one in self.entries.items() if one[0].startswith(prefix)]
         for point, other in self.shared.items():
-            for path, entry in other.entries.items():
-                if path != "/" and (here := f"{point}{path}") not in self.entries:
-                    yield here, entry
+            if prefix.startswith(f"{point}/") or point.startswith(prefix):
+                inside = [(f"{point}{path}", entry) for path, entry in other.entries.items() if path != "/"]
+                found += [one for one in inside if one[0].startswith(prefix) and one[0] not in self.entries]
+        return found
 
     def _place(self, path: str) -> tuple[dict[str, Entry], str]:
         """The mapping that holds a path without links, and the path in it."""
@@ -424,7 +423,21 @@ class FileSystem:
         found, above = self._find(path), (self._find if self.mounts else self.entries.get)(folder or "/")
         return bool(name.strip(".") and above and above.is_folder and not (found and found.target)) and folder != "/"
 
+    def _plain(self, path: str, user: str) -> Entry | None:
+        """What root finds at a path that needs no resolving, as most do; None says nothing."""
+        found = self._find(path) if user == "root" and not path.endswith("/") else None
+        return None if found is None or found.target else found
+
+    def _at(self, path: str) -> Entry | None:
+        """What is at path, links followed."""
+        try:
+            return self._plain(path, "root") or self._find(self._resolved(path))
+        except OSError:
+            return None
+
     def _find(self, path: str) -> Entry | None:
+        if not (self.shared or path.startswith(self._points)):
+            return self.entries.get(path)
         entries, place = self._place(path)
         return entries.get(place)
 
