@@ -9,8 +9,8 @@ import signal
 import pytest
 from hypothesis import HealthCheck, settings
 
-from support.cores import stay_on_core
-from support.quiet_ssh import leave_packets_unlogged
+from support.cores import spread_over_workers, stay_on_core
+from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 from support.tracing import leave_connections_unwatched, leave_requests_unwatched
 
 settings.register_profile(
@@ -29,6 +29,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """The crash tests take up to a minute each: every worker begins with some, so that none is left for the end."""
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    long = [item for item in items if item.path.parent.name == "crash"]
+    items[:] = spread_over_workers(long, [item for item in items if item.path.parent.name != "crash"], workers)
+
+
 def pytest_collection_finish() -> None:
     """Keep everything that exists by now out of the garbage collector's rounds, a tenth of all the time otherwise."""
     gc.collect()
@@ -41,5 +49,6 @@ def pytest_configure() -> None:
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         stay_on_core(int(worker.removeprefix("gw")))
     leave_packets_unlogged()
+    leave_empty_packets_unsent()
     leave_connections_unwatched(pytest.MonkeyPatch())
     leave_requests_unwatched(pytest.MonkeyPatch())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 
 import pytest
 
@@ -22,6 +23,12 @@ PARTS = 3
 """The longest test is split, so that no core is left with it at the end."""
 EACH_WHILE_BROKEN = 18
 """Every so-many-th point of a story in which something stays broken; `scripts/bench --crash-matrix` has all."""
+
+
+@cache
+def _reference(arena: Arena, story: str, via: str) -> Reference:
+    """The parts of a test share the runs without a crash."""
+    return without_crash(arena, STORIES[story], via)
 
 
 def _is_tried(point: CrashPoint, via: str) -> bool:
@@ -46,7 +53,7 @@ def test_replacement_that_was_killed_at_any_write_ends_as_if_it_had_not_been(
     arena: Arena, via: str, moment: Moment
 ) -> None:
     """At each moment every third write, so that each has its turn; `scripts/bench --crash-matrix` tries them all."""
-    reference = without_crash(arena, STORIES["stuck"], via)
+    reference = _reference(arena, "stuck", via)
     points = [(reference, point) for point in reference.points if point.moment is moment and _is_tried(point, via)]
     first = list(Moment).index(moment)
 
@@ -60,7 +67,7 @@ def test_stories_that_were_killed_at_one_write_of_each_kind_end_as_if_they_had_n
     arena: Arena, via: str, part: int
 ) -> None:
     """Every second of them; `scripts/bench --crash-matrix` has all."""
-    references = [without_crash(arena, STORIES[name], via) for name in ELSEWHERE]
+    references = [_reference(arena, name, via) for name in ELSEWHERE]
     points = [(one, point) for one, point in one_of_each_kind(references) if _is_tried(point, via)]
 
     assert len(points) > len(ELSEWHERE)
@@ -69,7 +76,7 @@ def test_stories_that_were_killed_at_one_write_of_each_kind_end_as_if_they_had_n
 
 @pytest.mark.parametrize("via", WIRES)
 def test_replacement_that_was_killed_is_finished_by_another_machine_too(arena: Arena, via: str) -> None:
-    reference = without_crash(arena, STORIES["stuck"], via)
+    reference = _reference(arena, "stuck", via)
     points = [
         (reference, point) for point in reference.points if "qemu" in point.write.what or "qm " in point.write.what
     ]
@@ -82,7 +89,7 @@ def test_replacement_that_was_killed_is_finished_by_another_machine_too(arena: A
 def test_no_vm_is_lost_or_joins_another_cluster_when_what_was_broken_still_is_after_a_killed_run(
     arena: Arena, name: str, via: str
 ) -> None:
-    reference = without_crash(arena, STORIES[name], via)
+    reference = _reference(arena, name, via)
     points = [(reference, point) for point in reference.points]
 
     assert points

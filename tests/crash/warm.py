@@ -17,6 +17,7 @@ import os
 import pkgutil
 import socket
 import struct
+import subprocess
 import sys
 import threading
 import time
@@ -29,6 +30,7 @@ from unittest import mock
 
 from support.commands import commands
 from support.names import numbers_only
+from support.quiet_ssh import asking_ssh_once
 from support.turns import wait_for_turn
 
 LOADED = (
@@ -171,6 +173,7 @@ def _run(order: Order) -> int:
     sys.stdout, sys.stderr = (open(descriptor, "w", encoding="utf-8") for descriptor in (1, 2))  # noqa: SIM115, PTH123
     sys.argv = [order.command]
     _resolve_numbers_only()
+    subprocess.run = asking_ssh_once(subprocess.run, Path(order.clock).parent)
     if order.patience < 1.0:
         _be_impatient(order.patience)
     try:

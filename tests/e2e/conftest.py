@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,6 +22,7 @@ from support.clock import SteppingClock
 from support.commands import commands
 from support.homes import with_imports
 from support.names import without_name_server
+from support.quiet_ssh import asking_ssh_once
 from support.request_check import request_findings, shell_findings
 from support.terminal import Screen, terminal
 from support.tracing import threads_unwatched
@@ -138,6 +140,8 @@ class Homelab:
             for name, value in environment.items():
                 patch.setenv(name, value)
             patch.chdir(self.home)
+            if self.processes:
+                patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, self.processes.folder))
             self._capture.readouterr()
             exit_code = commands()[command](words, clock=self._clock, **more)
         said = self._capture.readouterr()

@@ -84,7 +84,7 @@ _OF_THE_LAB = re.compile(r"k3s|kubectl|pvelab-")
 
 def untried(commands: Iterable[Sequence[str]]) -> list[str]:
     """Those programs, verbs and options of these commands that no line has."""
-    return sorted({use for words in commands for use in _uses(words)} - _tried())
+    return sorted({use for words in set(map(tuple, commands)) for use in _uses(words)} - _tried())
 
 
 @functools.cache

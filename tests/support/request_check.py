@@ -30,6 +30,7 @@ def shell_findings(requests: Iterable[Request]) -> list[str]:
     return sorted(line for line in lines | by_agent if not _is_one_program(line))
 
 
+@functools.lru_cache(maxsize=4096)
 def _is_one_program(line: str) -> bool:
     try:
         words = shlex.split(line)
