@@ -134,7 +134,7 @@ def rebuild_guards(
     if not is_named:
         found += [] if attached.current_config else [_unreadable_config(vm)]
         cure = command(f"--replace {vm.config.name}")
-        added = _additions(vm, attached.current_config)
+        added = additions(vm, attached.current_config)
         found += [Guard(sentence, cure) for key, sentence in added.items() if not key.startswith("unused")]
     return tuple(_at_its_node(vm, one) for one in found)
 
@@ -188,7 +188,7 @@ def plugged_in_twice(vm: VmFacts) -> Iterator[Guard]:
 def _config_guards(vm: VmFacts, current_config: VmConfig | None) -> Iterator[Guard]:
     configs = (vm.config, current_config or VmConfig({}))
     own = {drive.key for config in configs for drive in config.drives if _is_destroyed_with(vm, drive)}
-    for key, sentence in _additions(vm, current_config).items():
+    for key, sentence in additions(vm, current_config).items():
         cure = f"qm set {vm.vmid} --delete {key} while it is off, and add it again afterwards"
         if key in own:
             cure = f"to give it to another VM: qm disk move {vm.vmid} {key} --target-vmid OTHER --target-disk scsi1"
@@ -201,7 +201,7 @@ def _is_destroyed_with(vm: VmFacts, drive: Drive) -> bool:
     return not drive.volume.startswith("/") and (owner is None or int(owner[1]) == vm.vmid)
 
 
-def _additions(vm: VmFacts, current_config: VmConfig | None) -> dict[str, str]:
+def additions(vm: VmFacts, current_config: VmConfig | None) -> dict[str, str]:
     """The data disks and host hardware that a person has added to the VM: a sentence for each, by its key.
 
     Looks at the config with and without pending changes, since either may name something that would be lost.

@@ -311,6 +311,18 @@ def test_voter_while_another_is_down_is_not_deleted_however_much_a_person_insist
     assert lab.writes == []
 
 
+def test_voter_is_not_touched_just_after_another_was_switched_off(lab: Lab, homelab: Homelab) -> None:
+    """For k3s that one is Ready up to a minute longer."""
+    lab.shell("pve1", "qm stop 100")
+    assert "k3s-vm-pve1" in ready_members(lab)
+    written = len(lab.writes)
+
+    run = homelab.delete("pve2", "101", "--yes")
+
+    assert (run.exit_code, "etcd would lose its quorum" in run.err) == (1, True), run.text
+    assert len(lab.writes) == written
+
+
 def test_cluster_that_cannot_be_asked_may_have_the_vm_as_a_server(lab: Lab, homelab: Homelab) -> None:
     lab.fault("join-fails", how="server-down")
 

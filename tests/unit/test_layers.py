@@ -175,6 +175,7 @@ MAY_CALL_FILES = frozenset(
         "kubernetes",
         "proxmox",
         "context",
+        "commands.destroy.api_token",
         "commands.destroy.this_machine",
         "commands.schedule.call",
         "commands.schedule.entries",

@@ -12,16 +12,16 @@ from homelab.commands.named_vms import named_vm
 from homelab.commands.starting import NO_TERMINAL, Ask, can_ask, exit_code_with_vms, typed
 from homelab.context import Context
 from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere
-from homelab.health_checker import live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
-from homelab.model import DeletionRisks, Guard, K3sFacts, VmFacts
+from homelab.model import Guard, VmFacts
 from homelab.preflight import checks
 from homelab.program import command
 from homelab.settings import NodeConfig, RequestByName, is_address
 from homelab.stakes import StakesReader
 from homelab.state import notes
 from homelab.state.notes import stamp
-from homelab.vm_manager.delete import delete_member, refuse_if_guarded
+from homelab.vm_manager.delete import refuse_if_guarded
+from homelab.vm_manager.delete_member import Membership, delete_member, read_membership
 from homelab.vm_ownership import misspelled_node_problem
 
 NOT_THERE = 3
@@ -54,23 +54,20 @@ def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
     for line in description(vm):
         report.say(line)
     check_guards = partial(_refuse_if_guarded, context, k3s, node, vm, is_forced=given.force)
-    cluster, risks = check_guards()
-    if risks.data:
-        named = "; ".join(risks.data[: guards.MAX_NAMED])
-        report.say(f"  data of k3s that exists only there: {len(risks.data)} ({named})")
+    seen = check_guards()
+    if data := seen.risks.data:
+        report.say(f"  data of k3s that exists only there: {len(data)} ({'; '.join(data[: guards.MAX_NAMED])})")
     if not given.yes:
         if not _is_confirmed(vm, ask):
             report.say("nothing was deleted")
             return ExitCode.FAILED
-        cluster, risks = check_guards()  # things may have changed while the question was open
-    members: K3sManager | None = k3s
-    if given.force and cluster.problem:
+        seen = check_guards()  # things may have changed while the question was open
+    if silent := given.force and seen.cluster.problem:
         name = vm.config.name.lower() or node.vm_name
-        report.warn(f"{cluster.problem}: its Node stays in the cluster; kubectl delete node {name}")
-        members = None
+        report.warn(f"{silent}: its Node stays in the cluster; kubectl delete node {name}")
 
     def delete_and_report() -> None:
-        delete_member(context, vm, members, (cluster, risks), check_guards)
+        delete_member(context, vm, None if silent else seen, check_guards)
         report.say(f"{vm.title} on {vm.node} is deleted{_recreation_note(vm, node)}")
 
     context.marker.acquire()  # before k3s is changed: another machine's run may be changing it
@@ -82,28 +79,24 @@ def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
 
 def _refuse_if_guarded(
     context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts, *, is_forced: bool
-) -> tuple[K3sFacts, DeletionRisks]:
+) -> Membership:
     """Observe the cluster and check all guards. Raises NodeFailed with every reason against deleting the VM."""
-    cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [live_copy(vm, facts)])
-    risks = k3s.risks.of_deleting(vm, cluster)
-    found = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, cluster)
+    seen = read_membership(context, k3s, vm)
+    found = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, seen.cluster)
     if not vm.is_ours:
         why = "it lacks the tag homelab, so somebody else may have made it"
         found += (Guard(why, f"check that it is the right VM ({vm.vmid})"),)
-    if copy := live_copy(vm, cluster):
-        cure = f"to delete this one alone, on {vm.node}: qm destroy {vm.vmid}"
-        why = f"it is off, but its Node {copy} is Ready: a copy of it runs elsewhere"
-        found += (Guard(why, cure, is_absolute=True),)
-    lasting = (*guards.respected_by_force_delete(found), *guards.loss_guards(vm, cluster, risks))
-    if is_forced:
+    found += tuple(guard for guard in seen.guards if guard.is_absolute)  # `found` has its own words for the others
+    lasting = tuple(dict.fromkeys((*guards.respected_by_force_delete(found), *seen.guards)))
+    if is_forced or not found:
         found = lasting
-    elif found and not lasting:
+    elif not lasting:
         found = (
             *found[:-1],
             found[-1]._replace(cure=f"{found[-1].cure}; or, to delete the VM all the same, add --force"),
         )
     refuse_if_guarded(vm, found)
-    return cluster, risks
+    return seen
 
 
 def _recreation_note(vm: VmFacts, node: NodeConfig) -> str:

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 
 from homelab import guards
-from homelab.context import Context
 from homelab.errors import HomelabError, InUse, NodeFailed, NotThere, StillMember
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
     MEMBER_TAGS,
     TAG,
     TAG_UNFINISHED,
-    DeletionRisks,
     Drive,
     Guard,
-    K3sFacts,
     OldSystem,
     VmConfig,
     VmFacts,
@@ -25,43 +22,7 @@ from homelab.model import (
 )
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
-from homelab.state.journal import end_cluster_creation, vm_of_new_cluster
 from homelab.vm_spec import DESCRIPTION
-
-
-def delete_member(
-    context: Context,
-    vm: VmFacts,
-    members: K3sManager | None,
-    seen: tuple[K3sFacts, DeletionRisks],
-    look_again: Callable[[], object],
-    *,
-    keeps_added_disks: bool = False,
-) -> VmConfig | None:
-    """As delete_vm, for a VM that may be one of k3s' servers; `seen` is what was read of the cluster.
-
-    A VM that is still a member afterwards runs on.
-    """
-    cluster, risks = seen
-    for member in cluster.nodes if members else ():
-        if members and member.system_uuid == vm.config.uuid != "":
-            members.keep_away_from(member.name)
-    leaves_first = guards.must_leave_etcd_before_stop(vm, cluster, risks)
-    if leaves_first:
-        what = f"VM {vm.config.name} leaves etcd while it still runs"
-        context.report.warn(f"{what}: with it down the others have no quorum")
-    try:
-        left = delete_vm(
-            context.pve, vm, members, look_again, leaves_first=leaves_first, keeps_added_disks=keeps_added_disks
-        )
-    except StillMember:
-        if vm.is_running and not leaves_first:  # then etcd still has it
-            with suppress(HomelabError):
-                context.pve.start_vm(vm.node, vm.vmid)
-        raise
-    if vm.config.uuid == vm_of_new_cluster(context.journal) != "":
-        end_cluster_creation(context.journal)  # given up: create-cluster looks for other clusters again
-    return left
 
 
 def delete_vm(

@@ -5,17 +5,15 @@ from __future__ import annotations
 import argparse
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 from homelab import cli, config, context, unfinished
 from homelab.clock import Clock, SystemClock, ended_like_ctrl_c
 from homelab.commands import kubeconfig, schedule
 from homelab.commands.create_cluster import KEY
-from homelab.commands.destroy import removal, texts, this_machine
+from homelab.commands.destroy import api_token, storages, texts, this_machine
+from homelab.commands.destroy.decisions import without_marks
 from homelab.commands.destroy.inventory import Inventory, take_inventory, with_known_servers
-from homelab.commands.destroy.storages import File
 from homelab.commands.starting import NO_TERMINAL, Ask, exit_code_of, typed
 from homelab.config.saving import is_in_environment
 from homelab.context import Context, cache_folder
@@ -23,13 +21,14 @@ from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Ref
 from homelab.k3s_manager import K3sManager
 from homelab.model import VmFacts
 from homelab.program import command
-from homelab.proxmox import new_token
 from homelab.report import Report
 from homelab.settings import ApiToken, Via
 from homelab.state import destroyed
 from homelab.state.journal import end_destroying, is_being_destroyed, note_destroying, vms_of_ending_cluster
 from homelab.state.notes import stamp
-from homelab.vm_manager.delete import next_steps, users_of_disks
+from homelab.turns import Turn, take_turns
+from homelab.vm_manager.delete import next_steps, refuse_if_guarded, users_of_disks
+from homelab.vm_manager.delete_member import Membership, delete_member, read_membership
 
 UNAUTHORIZED = 401
 """The status with which Proxmox refuses a token that it does not know."""
@@ -56,17 +55,13 @@ def main(
             try:
                 return run(given, via, report)
             except Refused as refused:
-                if refused.status != UNAUTHORIZED or via is not Via.AUTO or not _had_token(given.env):
+                is_unknown = refused.status == UNAUTHORIZED and via is Via.AUTO
+                if not (is_unknown and api_token.is_made_by_init(config.load(given.env, via))):
                     raise
             report.note("The API token that init had made is gone, as after an earlier destroy: going on by SSH")
             return run(given, Via.SSH, report)
 
     return exit_code_of(lambda: parse_arguments(argv, prog), work)
-
-
-def _had_token(env_file: Path | None) -> bool:
-    settings = config.load(env_file, Via.AUTO)
-    return settings.api.token is not None and this_machine.is_made_by_init(settings.api.token, settings.file)
 
 
 def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
@@ -78,10 +73,10 @@ def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int
         unfinished.finish_earlier_writes(context)
     with report.at_work(text="looking for what homelab has made"):
         found = take_inventory(context, k3s)
-        token = _token_of_init(context)
+        token = api_token.to_delete(context)
     if found.is_empty and token is None:
         report.say("Nothing that homelab has made is left in Proxmox.")
-        for line in (*_texts_of_other_tokens(context), *this_machine.kept_backups(context.config)):
+        for line in (*api_token.texts_of_others(context), *this_machine.kept_backups(context.config)):
             report.say(line)
         if given.dry_run:
             return ExitCode.OK
@@ -166,13 +161,13 @@ def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiTo
         context.journal, [own.vm.config.uuid for own in found.going] if found.member_removal.is_whole_cluster else ()
     )
     steps = [(own.vm.node, partial(_delete_vm, context, k3s, own.vm, found)) for own in found.going]
-    steps += [(file.node, partial(_delete_file, context, file)) for file in found.files]
+    steps += [(file.node, partial(storages.delete_file, context, file)) for file in found.files]
     done = _done(context, steps)
     if done == len(steps) and not found.member_removal.is_whole_cluster:
         end_destroying(context.journal)  # what stays goes on as it is
     is_complete = found.is_complete and done == len(steps)
     if is_complete:  # else a VM of somebody else may go on as a member of homelab's cluster
-        marks = [(vm.node, partial(removal.remove_marks, context, vm)) for vm in found.marked]
+        marks = [(vm.node, partial(_remove_marks, context, vm)) for vm in found.marked]
         is_complete = _done(context, marks) == len(marks)
     if interruption.is_requested:
         report.say(f"To go on: {command('destroy')}")
@@ -185,32 +180,35 @@ def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiTo
 
 def _done(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
     """Take the steps, each with its node, until the user interrupts it; returns how many have not failed."""
-    report, interruption, done = context.report, context.journal.interruption, 0
-    for node, step in steps:
-        if interruption.is_requested:
-            break
+    report, done = context.report, []
+
+    def take(node: str, step: Callable[[], None]) -> bool:
         with report.at_work(node):
             try:
-                interruption.run_to_its_end(step, report.on_interrupt)
-                done += 1
+                step()
+                done.append(step)
             except Interrupted:
-                break
+                return False
             except HomelabError as error:
                 report.problem(error.problem)
-    return done
+        return True
+
+    turns = [Turn(node, partial(take, node, step)) for node, step in steps]
+    context.journal.interruption.run_to_its_end(partial(take_turns, context, turns), report.on_interrupt)
+    return len(done)
 
 
 def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, found: Inventory) -> None:
-    try:
-        left = removal.delete_vm(context, k3s, vm, found)
-    except Interrupted:
-        raise
-    except HomelabError:
-        try:
-            removal.uncordon(context, k3s, vm)
-        except HomelabError as error:
-            context.report.problem(error.problem, "warning")
-        raise
+    """As `delete-vm`; but disks that a person has added stay, and nobody leaves a cluster that ends."""
+
+    def check_guards() -> Membership | None:
+        if found.member_removal.is_whole_cluster or not found.k3s.is_known:
+            return None
+        seen = read_membership(context, k3s, vm, [*(own.vm for own in found.own), *found.others])
+        refuse_if_guarded(vm, seen.guards)
+        return seen
+
+    left = delete_member(context, vm, check_guards(), check_guards, keeps_added_disks=True)
     if left is None:
         context.report.say(f"{texts.title(vm)} is deleted")
         return
@@ -220,9 +218,9 @@ def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, found: Inventory)
         context.report.say(line)
 
 
-def _delete_file(context: Context, file: File) -> None:
-    removal.delete_file(context, file)
-    context.report.say(f"{file.volume} on {file.node} is deleted")
+def _remove_marks(context: Context, vm: VmFacts) -> None:
+    """Take homelab's tags and notes from a VM that somebody else has made."""
+    context.pve.set_vm(vm.node, vm.vmid, without_marks(vm.config), digest=vm.config.digest)
 
 
 # --- what is needed until all else has gone ---------------------------------------------------------------------------
@@ -242,7 +240,7 @@ def _finish(context: Context, found: Inventory, token: ApiToken | None) -> int:
         report.say(f"{kubeconfig.KUBECTL_FILE}, which homelab wrote, is deleted")
     _forget(context)
     if token:
-        removal.remove_token(context, token)
+        api_token.delete(context, token)
         report.say(f"The API token {token.user}!{token.token_id} is deleted")
     report.say("All that homelab has made is deleted.")
     for line in this_machine.kept(context.config, is_cluster_gone=found.member_removal.is_whole_cluster):
@@ -258,37 +256,14 @@ def _forget(context: Context) -> None:
     this_machine.remove_folder(context.folder, but_for=destroyed.KEPT)
 
 
-def _token_of_init(context: Context) -> ApiToken | None:
-    """The token of `.env`, if `init` has made it and Proxmox still has it."""
-    token = context.config.api.token
-    if (
-        token
-        and this_machine.is_made_by_init(token, context.config.file)
-        and (token.token_id in removal.token_names(context, token.user))
-    ):
-        return token
-    return None
-
-
-def _texts_of_other_tokens(context: Context) -> Iterator[str]:
-    """Tokens that an earlier `init` may have made; another `.env` may use them."""
-    given, names = context.config.api.token, []
-    with suppress(HomelabError):  # only root may look
-        names = sorted(filter(new_token.is_of_init, removal.token_names(context, new_token.USER)))
-    for name in names:
-        if given is None or (given.user, given.token_id) != (new_token.USER, name):
-            remove = shlex.join(new_token.removal(name))
-            yield f"STAYS: the API token {new_token.USER}!{name}, perhaps of another .env; if not, on a node: {remove}"
-
-
 def _texts_of_rest(context: Context, found: Inventory, token: ApiToken | None) -> Iterator[str]:
     """The token, and what goes on this machine."""
     given = context.config.api.token
     if token:
         yield f"API token {token.user}!{token.token_id}, which init has made"
-    elif given and not this_machine.is_made_by_init(given, context.config.file):
+    elif given and not api_token.is_made_by_init(context.config):
         yield f"STAYS: the API token {given.user}!{given.token_id}, which init has not made"
-    yield from _texts_of_other_tokens(context)
+    yield from api_token.texts_of_others(context)
     if schedule.is_scheduled(context.config.file):
         yield "On this machine: the schedule of homelab"
     if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).is_ours():

@@ -236,12 +236,6 @@ def lost_tolerance(k3s: K3sFacts, going: Collection[str]) -> str:
     return f"the k3s cluster will have {after} voting server{'' if after == 1 else 's'} instead of {before}, {result}"
 
 
-def with_machines_off(k3s: K3sFacts, off: Collection[str]) -> K3sFacts:
-    """With the Nodes of machines that are `off`, by system UUID or name, as not Ready: k3s notices it only later."""
-    nodes = (one._replace(is_ready=one.is_ready and not {one.system_uuid, one.name} & {*off}) for one in k3s.nodes)
-    return k3s._replace(nodes=tuple(nodes))
-
-
 def as_far_as_quorum_lasts(vms: Iterable[OwnVm], k3s: K3sFacts) -> Iterator[OwnVm]:
     """The VMs that leave the cluster one after the other; one without which it would be lost has that as its reason."""
     for own in vms:

@@ -17,7 +17,7 @@ from homelab.errors import HomelabError, NotThere, Problem
 from homelab.health_checker import power_verdict
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.membership import membership_of
-from homelab.model import Attachments, Guard, K3sFacts, KnownCluster, Verdict, VmConfig, VmFacts, VmRow
+from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmFacts, VmRow
 from homelab.power_history import PAST_TASKS
 from homelab.program import command
 from homelab.proxmox.refusals import cure_for_token
@@ -26,6 +26,7 @@ from homelab.settings import is_address
 from homelab.stakes import StakesReader
 from homelab.state.journal import vms_of_ending_cluster
 from homelab.state.known import ClusterMemory
+from homelab.vm_manager.delete_member import with_machines_off
 from homelab.workers import Workers
 
 
@@ -82,33 +83,13 @@ def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
         places = dict(zip(nodes, pool.map(lambda node: storages.usable(context, node), nodes), strict=True))
         usable = {node: states for node, states in places.items() if not isinstance(states, Problem)}
         files = list(storages.files(context, usable))
-        facts, known = asked.result(), _known_cluster(context)
-        found = [one for one in read if isinstance(one, VmFacts)]
+        facts, found = asked.result(), [one for one in read if isinstance(one, VmFacts)]
         made = [vm for vm in found if decisions.is_made_by_homelab(vm.config, names)]
         answers = list(pool.map(partial(_is_copy, context, found), made))
         copies = [vm for vm, is_copy in zip(made, answers, strict=True) if is_copy]
         vms, made = [vm for vm in found if vm not in copies], [vm for vm in made if vm not in copies]
-        own = list(pool.map(lambda vm: _examined(context, k3s, vm, facts, known), made))
-        own = [one._replace(reasons=(*one.reasons, *decisions.shared_disks(one.vm, found))) for one in own]
-        backups = list(pool.map(lambda vm: storages.newest_backup(context, vm), made))
-    seen = decisions.with_machines_off(facts, machines_off(context, vms)) if facts.is_known else facts
-    going = [one for one in own if not one.reasons]
-    staying = {vm.config.name.lower() for vm in vms} - {one.vm.config.name.lower() for one in going}
-    silent = {node.vm_name for node in context.config.nodes_in_run if node.name in context.unreached} - staying
-    begun, kept = vms_of_ending_cluster(context.journal), {one.vm.config.uuid for one in own if one.reasons}
-    before = [uuid for uuid in begun if uuid not in kept]  # a VM may have got a reason to stay since
-    member_removal = decisions.member_removal(
-        seen,
-        [*(one.vm.config.uuid for one in going), *before],
-        silent,
-        servers_off=decisions.starting(vms, known.servers if known else ()),
-        has_begun=bool(begun),
-    )
-    own = [one._replace(backup=backup) for one, backup in zip(own, backups, strict=True)]
-    own = [_on_unreached_node(context, one) for one in decisions.in_order(own, facts)]
-    own = [decisions.with_obstacle(one, member_removal, facts) for one in own]
-    if facts.is_known and not member_removal.is_whole_cluster:
-        own = list(decisions.as_far_as_quorum_lasts(own, seen))
+        own = list(pool.map(partial(_examined, context, k3s, facts, found), made))
+    member_removal, own = _with_reasons_of_cluster(context, facts, decisions.in_order(own, facts), vms)
     problems = [one for one in (*read, *answers, *places.values(), *files) if isinstance(one, Problem)]
     return Inventory(
         own=tuple(own),
@@ -123,18 +104,25 @@ def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
     )
 
 
-def machines_off(context: Context, vms: Sequence[VmFacts]) -> set[str]:
-    """The VMs that do not run, or whose Proxmox node is offline or not reached: by system UUID, else by name.
-
-    `vms` are those that have just been read: the cluster's list, in which the others are, is some seconds old. One that
-    runs may have a copy of the same name that is off. Raises HomelabError.
-    """
-    away = {member.name for member in context.pve.members() if not member.is_online} | context.unreached.keys()
-    read = {vm.vmid for vm in vms}
-    rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in read]
-    off = {vm.config.uuid for vm in vms if vm.node in away or not vm.is_running}
-    running = {vm.config.name.lower() for vm in vms if vm.config.uuid not in off}
-    return (off | {row.name.lower() for row in rows if row.node in away or not row.is_running} - running) - {""}
+def _with_reasons_of_cluster(
+    context: Context, facts: K3sFacts, own: Sequence[OwnVm], vms: Sequence[VmFacts]
+) -> tuple[MemberRemoval, list[OwnVm]]:
+    """Whether the k3s cluster ends, and homelab's VMs with the reasons that follow. `vms` are all but for copies."""
+    seen, known = with_machines_off(context, facts, vms) if facts.is_known else facts, _known_cluster(context)
+    going, kept = [one.vm for one in own if not one.reasons], {one.vm.config.uuid for one in own if one.reasons}
+    staying = {vm.config.name.lower() for vm in vms} - {vm.config.name.lower() for vm in going}
+    begun = vms_of_ending_cluster(context.journal)
+    removal = decisions.member_removal(
+        seen,
+        {*(vm.config.uuid for vm in going), *set(begun) - kept},  # a VM may have got a reason to stay since
+        silent={node.vm_name for node in context.config.nodes_in_run if node.name in context.unreached} - staying,
+        servers_off=decisions.starting(vms, known.servers if known else ()),
+        has_begun=bool(begun),
+    )
+    judged = [decisions.with_obstacle(_on_unreached_node(context, one), removal, facts) for one in own]
+    if facts.is_known and not removal.is_whole_cluster:
+        judged = list(decisions.as_far_as_quorum_lasts(judged, seen))
+    return removal, judged
 
 
 # --- VMs --------------------------------------------------------------------------------------------------------------
@@ -184,9 +172,9 @@ def _unreached(context: Context) -> Iterator[Problem]:
         yield Problem("some VMs may be hidden", "the API token may not see all of them (VM.Audit on /vms)", cure)
 
 
-def _examined(context: Context, k3s: K3sManager, vm: VmFacts, facts: K3sFacts, known: KnownCluster | None) -> OwnVm:
-    """The VM with all reasons against deleting it but those of the cluster as a whole, and with its volumes."""
-    verdict, why, cure = power_verdict(vm)
+def _examined(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> OwnVm:
+    """The VM with all reasons against deleting it but those of the cluster as a whole, its volumes and its backup."""
+    (verdict, why, cure), known = power_verdict(vm), _known_cluster(context)
     found = [*decisions.left_alone(vm, context.config.nodes), *decisions.reasons_to_keep(vm)]
     if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock is a reason of its own
         found.append(Guard(why, cure))
@@ -194,8 +182,9 @@ def _examined(context: Context, k3s: K3sManager, vm: VmFacts, facts: K3sFacts, k
         vm, vm.config.name.lower(), K3sFacts(is_wanted=False)
     )
     force = command(f"delete-vm {vm.node} {vm.vmid} --force")
+    added = guards.additions(vm, None).values()  # they stay, and are no reason here
     for guard in of_proxmox:
-        if not guard.is_of_k3s and guard.sentence not in _additions(vm):
+        if not guard.is_of_k3s and guard.sentence not in added:
             may_force = not (guard.is_absolute or guards.data_drives(vm.config))  # that deletes added disks too
             cure = f"{guard.cure}; or delete it all the same: {force}" if may_force else guard.cure
             found.append(guard._replace(cure=cure))
@@ -206,19 +195,8 @@ def _examined(context: Context, k3s: K3sManager, vm: VmFacts, facts: K3sFacts, k
         cure += f"{command('forget-cluster')}; then run again"
         found.append(Guard(f"it is a member of another k3s cluster ({member.ca_hash or 'unknown'})", cure))
     data = risks.data if facts.is_known or not member.is_member else None
-    return OwnVm(vm, tuple(found), data, extra_voters=risks.nodeless_members)
-
-
-def _additions(vm: VmFacts) -> set[str]:
-    """What guards say of the disks and the host hardware that a person has added: they stay, and are no reason here."""
-
-    def sentences(config: VmConfig) -> set[str]:
-        found = guards.proxmox_guards(vm._replace(config=config), config.name.lower(), Attachments())
-        return {guard.sentence for guard in found}
-
-    settings = {"name", "tags", "protection", "template"}
-    bare = VmConfig({key: text for key, text in vm.config.values.items() if key in settings})
-    return sentences(vm.config) - sentences(bare)
+    reasons = (*found, *decisions.shared_disks(vm, vms))
+    return OwnVm(vm, reasons, data, storages.newest_backup(context, vm), risks.nodeless_members)
 
 
 def with_known_servers(context: Context) -> Context:

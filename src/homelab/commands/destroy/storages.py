@@ -1,4 +1,4 @@
-"""Finds on the storages what homelab has brought there, and the backups of its VMs. Read-only."""
+"""Finds and deletes on the storages what homelab has brought there; finds the backups of its VMs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from homelab.commands.destroy import decisions
 from homelab.context import Context
 from homelab.earlier_versions.snippets import SNIPPET
-from homelab.errors import HomelabError, Problem
+from homelab.errors import HomelabError, NodeFailed, Problem
 from homelab.model import StorageState, VmFacts
 from homelab.proxmox.backups import last_backup
 
@@ -57,6 +57,21 @@ def files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> I
                     yield File(node, row.volume, row.size_bytes, image["sum"])
                 elif SNIPPET.fullmatch(row.volume):
                     yield File(node, row.volume, row.size_bytes)
+
+
+def delete_file(context: Context, file: File) -> None:
+    """Delete an image or a snippet, unless a VM uses it or its content is not homelab's. Raises HomelabError."""
+    pve, cure = context.pve, f"if nobody needs it, on {file.node}: pvesm free {file.volume}"
+    if has_root := pve.has_root(file.node):
+        if pve.is_used_by_vms(file.node, file.volume):
+            raise NodeFailed(f"{file.volume} stays", "a VM uses it", cure)
+        path = pve.image_path(file.node, file.volume) if file.checksum else ""
+        if path and not pve.file_sha256(file.node, path).startswith(file.checksum):
+            raise NodeFailed(f"{file.volume} stays", "its checksum is not the one in its name", cure)
+    elif ":import/" not in file.volume:  # what VMs are made from, but never use
+        raise NodeFailed(f"{file.volume} stays", f"without SSH to {file.node} nobody knows whether a VM uses it", cure)
+    pve.free_volume(file.node, file.volume, as_root=has_root)
+    context.report.say(f"{file.volume} on {file.node} is deleted")
 
 
 def newest_backup(context: Context, vm: VmFacts) -> str | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 import shlex
 import shutil
@@ -20,9 +19,8 @@ from homelab.context import state_root
 from homelab.errors import HomelabError
 from homelab.kubeconfigs import CONTEXT
 from homelab.program import command
-from homelab.proxmox import new_token
 from homelab.report import Report
-from homelab.settings import ApiToken, Config
+from homelab.settings import Config
 from homelab.state import destroyed
 
 NOT_OF_A_CLUSTER = frozenset({"trust", "messages"})
@@ -33,22 +31,6 @@ def end_schedule(env_file: Path | None, report: Report) -> None:
     """End the scheduled runs with this `.env`. Raises HomelabError if only the user or root can."""
     if schedule.is_scheduled(env_file) and schedule.remove(env_file, report):
         raise HomelabError("nothing is deleted", "scheduled runs would go on", "end them first, as said above")
-
-
-def is_made_by_init(token: ApiToken, env_file: Path | None) -> bool:
-    """Does `.env` say that `init` has made this token for it?"""
-    removal = shlex.join(new_token.removal(token.token_id))
-    try:
-        lines = files.read_text(env_file).splitlines() if env_file else []
-    except (OSError, UnicodeDecodeError):
-        return False
-    said = f"made for this file; to remove it, on a node: {removal}"
-    return any(
-        before.startswith("#")
-        and before.endswith(said)
-        and line.startswith(f"API_TOKEN={token.user}!{token.token_id}=")
-        for before, line in itertools.pairwise(lines)
-    )
 
 
 def has_snapshots(folder: Path) -> bool:

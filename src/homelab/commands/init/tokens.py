@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab.clock import Interruption
-from homelab.commands.destroy.this_machine import is_made_by_init
+from homelab.commands.destroy.api_token import is_made_by_init
 from homelab.commands.init.prompts import NotWanted, Prompts
 from homelab.config import saving
 from homelab.errors import HomelabError, Refused, Unreachable
@@ -74,7 +74,7 @@ class LostToken(NamedTuple):
 def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
     """The token that `init` has made for this file, if root on a node sees none of its name."""
     token, env_file = config.api.token, config.file
-    if not (token and env_file) or saving.is_in_environment(KEY) or not is_made_by_init(token, env_file):
+    if not (token and env_file) or saving.is_in_environment(KEY) or not is_made_by_init(config):
         return None
     with suppress(Unreachable):  # a token that works needs no SSH
         link = next(iter(search_by_ssh().links.values()), None)
