@@ -84,20 +84,20 @@ def test_vm_that_proxmox_cannot_start_with_its_old_system_is_the_same_member_too
     assert (member(lab, AGENT), ready_members(lab)) == (before, ALL_MEMBERS)
 
 
-@pytest.mark.parametrize("machine", ["pc", "q35"])
+@pytest.mark.parametrize("hardware", ["--machine pc", "--machine q35", "--bios ovmf", "--usb0 host=1a86:7523"])
 def test_system_that_no_longer_boots_and_has_no_volumes_stays_the_member_unless_its_hardware_is_untried(
-    lab: Lab, homelab: Homelab, machine: str
+    lab: Lab, homelab: Homelab, hardware: str
 ) -> None:
     lab.reset("stopped", disks=1)
     before = k3s(lab)["nodes"][AGENT]["uid"]
-    lab.shell("pve3", f"qm set 102 --machine {machine}")
+    lab.shell("pve3", f"qm set 102 {hardware}")
     lab.fault("broken-system", vm=AGENT)
 
-    run = homelab()
+    run = homelab(*(("--replace", AGENT) if "usb" in hardware else ()))  # else what a person has added keeps it
 
     assert run.exit_code == 0, run.text
-    assert ("joins anew, since its k3s data cannot come along" in run.text) == (machine == "q35")
-    assert (k3s(lab)["nodes"][AGENT]["uid"] != before) == (machine == "q35")
+    assert ("joins anew, since its k3s data cannot come along" in run.text) == (hardware != "--machine pc")
+    assert (k3s(lab)["nodes"][AGENT]["uid"] != before) == (hardware != "--machine pc")
     assert ready_members(lab) == ALL_MEMBERS
 
 

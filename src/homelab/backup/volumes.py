@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Mapping, Sequence
-from pathlib import PurePosixPath
 
 from homelab.backup.contents import OF_POD, Volume
 from homelab.k3s_manager import flags
 from homelab.k3s_manager.bound_data import STORES, Labels, PlacedPod, only_node_of, path_of, placed_pods
 from homelab.k3s_manager.objects import Document, understanding
+from homelab.k3s_manager.paths import is_below
 from homelab.model import K3sNode
 
 SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
@@ -28,9 +28,7 @@ def volumes_in(documents: Sequence[Document], pods: Sequence[Document], nodes: S
         Volume(path, pod.name, OF_POD, pod.node, path, size="", may_move=not pod.is_pinned)
         for pod in placed
         for path in dict.fromkeys(map(posixpath.normpath, pod.folders))
-        if not any(
-            PurePosixPath(path).is_relative_to(one) or PurePosixPath(one).is_relative_to(path) for one in left_out
-        )
+        if not any(is_below(path, [one]) or is_below(one, [path]) for one in left_out)
     ]
 
 
