@@ -139,7 +139,7 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
 
     if plan.writes:
         context.marker.acquire()  # runs from other machines see it
-    vms.prepare(plan)
+    vms.maker.reserve_vmids(plan)
     k3s.roles.prepare(plan)
     side_by_side(work, plan.nodes, context, vms)
     images.remove_old_images()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -51,6 +52,7 @@ def test_stuck_vm_gets_a_new_system_and_is_the_same_member_with_its_volumes_also
     assert "it is started first, and its k3s data, " in planned.out
     assert run.exit_code == 0, run.text
     assert "recreated" in run.out and "joined" not in run.out
+    assert re.search(rf"keeps its old disk \({old_system}, \d+G\), which may hold the only copy", run.out), run.out
     assert system_disk(vm_on(lab, node)[1]) != old_system
     assert (member(lab, name), ready_members(lab), left_over(lab)) == (before, members, {})
     assert homelab("undo", name, "--yes").exit_code == 0

@@ -27,7 +27,7 @@ def replace_in_turn(
 
     def replace(node: NodePlan) -> bool:
         work(node)
-        return not (node.name in vms.rebuilder.begun and context.report.has_failed(node.name))
+        return not (node.name in vms.replacer.rebuilder.begun and context.report.has_failed(node.name))
 
     def turn(node: NodePlan) -> Turn:
         if before is None or node is nodes[0] or node.config.number not in named:

@@ -1,0 +1,54 @@
+"""Reasons not to delete or rebuild a VM, each with the command or setting that resolves it. Pure functions."""
+
+from homelab.guards.deciding import against_deleting, against_new_system, combined, of_node
+from homelab.guards.of_k3s import (
+    MAX_NAMED,
+    k3s_guards,
+    loss_guards,
+    must_leave_etcd_before_stop,
+    was_member,
+)
+from homelab.guards.of_proxmox import (
+    OF_KUBERNETES,
+    OWNER,
+    additions,
+    data_drives,
+    plugged_in_twice,
+    proxmox_guards,
+    rebuild_guards,
+    starting,
+    unlocking,
+    unreplicating,
+)
+from homelab.guards.overriding import (
+    not_overridden,
+    respected_by_allow_data_loss,
+    respected_by_force_delete,
+    respected_by_force_replace,
+)
+
+__all__ = [
+    "MAX_NAMED",
+    "OF_KUBERNETES",
+    "OWNER",
+    "additions",
+    "against_deleting",
+    "against_new_system",
+    "combined",
+    "data_drives",
+    "k3s_guards",
+    "loss_guards",
+    "must_leave_etcd_before_stop",
+    "not_overridden",
+    "of_node",
+    "plugged_in_twice",
+    "proxmox_guards",
+    "rebuild_guards",
+    "respected_by_allow_data_loss",
+    "respected_by_force_delete",
+    "respected_by_force_replace",
+    "starting",
+    "unlocking",
+    "unreplicating",
+    "was_member",
+]
