@@ -15,6 +15,7 @@ from e2e.world import (
     ALL_MEMBERS,
     ONLY_PVE3,
     before,
+    change,
     create,
     k3s,
     power_off,
@@ -236,6 +237,20 @@ def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
     assert (systems(lab), ready_members(lab)) == (old_home, ALL_MEMBERS)
     assert homelab("renew", "pve3").exit_code == 0
     assert systems(lab)["pve3"] != old_home["pve3"]
+
+
+def test_vm_with_one_disk_that_nobody_has_named_never_joins_anew(lab: Lab, homelab: Homelab) -> None:
+    """With this hardware, one that is down does if its data cannot come along."""
+    lab.reset("healthy", disks=1)
+    change(lab, 102, machine="q35")
+    lab.fault("on", do="error", command="mkfs.ext4", status=1, text="Input/output error")
+    lab.fault("image-renewed", days=30)
+    old, members = systems(lab), membership(lab)
+
+    run = homelab("renew", **ONLY_PVE3)
+
+    assert (run.exit_code, "its k3s data cannot come along" in run.err) == (3, True), run.text
+    assert (systems(lab), membership(lab)) == (old, members)
 
 
 def degrade_a_volume(lab: Lab) -> None:

@@ -88,6 +88,8 @@ class Preparation:
         guards = self._stakes.reasons_against_rebuilding(node.facts.found, node.config, now)
         guards = respected_by_allow_data_loss(guards) if node.facts.leaves_data else guards
         why = f"its k3s data cannot come along: {obstacle}"
+        if node.config.number in self._request.unnamed:  # it is well, and only has an older image
+            raise _kept(node, why, obstacle.cure, guards) from obstacle
         if self._may_join_anew(node) and not guards:
             left = ", ".join(self._k3s.risks.of_deleting(node.facts.found, now).data or ())
             self._report.note(f"{vm.config.name} joins anew, since {why}{left and f'; its old disk keeps {left}'}")

@@ -32,11 +32,8 @@ def replace_in_turn(
     def turn(node: NodePlan) -> Turn:
         if before is None or node is nodes[0] or node.config.number not in named:
             return Turn(node.name, partial(replace, node))
-        return Turn(
-            node.name,
-            partial(replace, node),
-            partial(disruption.reasons_to_wait, k3s.servers, node.config.vm_name, before),
-        )
+        reasons_to_wait = partial(disruption.reasons_to_wait, k3s.servers, node.config.vm_name, before)
+        return Turn(node.name, partial(replace, node), reasons_to_wait)
 
     begun, error = take_turns(context, list(map(turn, nodes)))
     for node in nodes[begun:]:
