@@ -15,6 +15,7 @@ from e2e.world import (
     ALL_MEMBERS,
     ONLY_PVE3,
     before,
+    cannot_move_data,
     change,
     create,
     k3s,
@@ -243,7 +244,7 @@ def test_vm_with_one_disk_that_nobody_has_named_never_joins_anew(lab: Lab, homel
     """With this hardware, one that is down does if its data cannot come along."""
     lab.reset("healthy", disks=1)
     change(lab, 102, machine="q35")
-    lab.fault("on", do="error", command="mkfs.ext4", status=1, text="Input/output error")
+    before(lab, ".*poddisruptionbudgets.*", lambda: cannot_move_data(lab))  # once it is planned, and has its turn
     lab.fault("image-renewed", days=30)
     old, members = systems(lab), membership(lab)
 
