@@ -225,7 +225,6 @@ def side_by_side(work: Callable[[NodePlan], None], nodes: Sequence[NodePlan], co
 
     from homelab.clock import start_thread
     from homelab.model import Action
-    from homelab.vm_manager.replacing_in_turn import replace_in_turn
 
     report = context.report
     in_turn = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
@@ -242,6 +241,8 @@ def side_by_side(work: Callable[[NodePlan], None], nodes: Sequence[NodePlan], co
 
     started = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in in_turn]
     if in_turn:
+        from homelab.vm_manager.replacing_in_turn import replace_in_turn
+
         turns = partial(replace_in_turn, context, vms, in_turn, work_on)
         started.append(start_thread(partial(guarded, in_turn[0], turns), in_turn[0].name))
     context.journal.interruption.wait_for(started, report.on_interrupt)

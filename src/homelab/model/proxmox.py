@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import NamedTuple
 
 TAG = "homelab"
@@ -126,6 +127,12 @@ def property_string(text: str) -> dict[str, str]:
     return {key if sep else "": value if sep else key for key, sep, value in parts}
 
 
+@cache
+def _uuid_in(smbios: str) -> str:
+    """Cached, since each VM is compared with each Node."""
+    return property_string(smbios).get("uuid", "").lower()
+
+
 class VmConfig(NamedTuple):
     """A VM's config as Proxmox stores it. `digest` is empty if it was not reported.
 
@@ -154,7 +161,7 @@ class VmConfig(NamedTuple):
 
         Empty for a template, which keeps that of the VM that it was made from, but is no machine.
         """
-        return "" if self.is_template else property_string(self.values.get("smbios1", "")).get("uuid", "").lower()
+        return "" if self.is_template else _uuid_in(self.values.get("smbios1", ""))
 
     @property
     def generation(self) -> str:
@@ -189,10 +196,9 @@ class VmConfig(NamedTuple):
     @property
     def drives(self) -> tuple[Drive, ...]:
         found = []
-        for key, text in sorted(self.values.items()):
-            if DRIVE_KEY.fullmatch(key):
-                options = property_string(text)
-                found.append(Drive(key, options.pop("", options.pop("file", "")), options))
+        for key in sorted(filter(DRIVE_KEY.fullmatch, self.values)):
+            options = property_string(self.values[key])
+            found.append(Drive(key, options.pop("", options.pop("file", "")), options))
         return tuple(found)
 
     @property
