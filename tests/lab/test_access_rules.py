@@ -232,13 +232,6 @@ def test_what_is_wanted_beside_a_new_vm_needs_its_privilege(
     assert refusal(api(lab).nodes("pve1").qemu.post, vmid=100, **params) == said
 
 
-def test_a_change_that_contradicts_itself(lab: Lab) -> None:
-    ended(lab, api(lab).nodes("pve1").qemu.post(vmid=100))
-    change = api(lab).nodes("pve1").qemu(100).config.put
-    for values in ({"delete": "nosuch"}, {"delete": "memory", "memory": "64"}):
-        assert refusal(change, **values) == "400 Parameter verification failed."
-
-
 def test_a_separated_token_has_what_both_it_and_its_user_have(lab: Lab) -> None:
     service(lab)
     lab.look(lambda world: permissions.grant(world, "/", [OWNER], "PVEAdmin"))

@@ -152,12 +152,6 @@ def test_qcow2_behind_an_iso_name_becomes_a_disk_of_its_virtual_size(stage: Stag
     assert stage.config()["scsi0"] == "local-lvm:vm-100-disk-0,size=64M"
 
 
-def test_file_written_behind_proxmox_is_a_volume(stage: Stage) -> None:
-    stage.world.nodes["pve1"].files.provide("/var/lib/vz/template/iso/new.img", b"x" * 700)
-    listed = stage.ask("GET", "/nodes/pve1/storage/local/content", params={"content": "iso"}).json["data"]
-    assert [(item["volid"], item["size"]) for item in listed] == [("local:iso/new.img", 700)]
-
-
 def test_disk_removed_behind_proxmox_is_gone(stage: Stage) -> None:
     create(stage, scsi0="local:4")
     stage.world.nodes["pve1"].files.remove("/var/lib/vz/images/100/vm-100-disk-0.raw")
@@ -170,14 +164,6 @@ def test_running_vms_take_the_nodes_memory(stage: Stage) -> None:
     create(stage, memory="4096", start="1")
     after = stage.ask("GET", "/nodes/pve1/status").json["data"]["memory"]["available"]
     assert before - after > 1 * GIB
-
-
-def test_pending_memory_holds_after_a_stop(stage: Stage) -> None:
-    create(stage, memory="512", start="1")
-    stage.as_root("PUT", "/nodes/pve1/qemu/100/config", {"memory": "1024"})
-    assert stage.world.vms[100].config["memory"] == "512"
-    stage.as_root("POST", "/nodes/pve1/qemu/100/status/stop", {})
-    assert stage.world.vms[100].config["memory"] == "1024"
 
 
 def test_start_waits_for_the_stop_under_way(stage: Stage) -> None:

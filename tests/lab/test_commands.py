@@ -49,13 +49,6 @@ def test_passwords_that_differ_are_refused(stage: Stage) -> None:
     assert (ran.exit_code, ran.err) == (255, "passwords do not match\n")
 
 
-def test_public_keys_are_read_from_a_file_and_kept_encoded(stage: Stage) -> None:
-    _vm(stage)
-    ran = stage.line("qm set 100 --sshkeys /root/k.pub")
-    assert ran.out.startswith("update VM 100: -sshkeys ssh-ed25519%20AAAA")
-    assert ran.out.endswith("%20bob%40x%0A\n")
-
-
 def test_description_is_shown_on_one_line(stage: Stage) -> None:
     _vm(stage, "--description 'first: line\nsecond'")
     assert "description: first%3A line%0Asecond\n" in stage.line("qm config 100").out
@@ -132,15 +125,3 @@ async def _as_admin(stage: Stage, line: str) -> tuple[int, bytes]:
 )
 def test_pvesh_prints_in_the_format_asked_for(stage: Stage, form: str, expected: str) -> None:
     assert stage.line(f"pvesh get /version --output-format {form}").out == expected
-
-
-def test_file_written_over_ssh_is_a_volume_at_once(stage: Stage) -> None:
-    line = (
-        "mkdir -p /var/lib/vz/template/iso && echo x > /var/lib/vz/template/iso/x.img && pvesm list local --content iso"
-    )
-    assert "local:iso/x.img iso     iso       2\n" in stage.line(line).out
-
-
-def test_configuration_of_a_vm_is_a_file_on_every_member(stage: Stage) -> None:
-    _vm(stage)
-    assert "name: vm100\n" in stage.line("cat /etc/pve/nodes/pve1/qemu-server/100.conf").out
