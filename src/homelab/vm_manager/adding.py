@@ -108,13 +108,16 @@ def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -
 
 def _storage(pve: Proxmox, node: NodePlan, name: str, size_gib: int, used_bytes: int, other_way: str) -> StorageState:
     """The storage of this name; raises NodeFailed if it cannot take the disk. `other_way` is how to choose another."""
-    there = {one.name: one for one in pve.storages(node.facts.found.node) if takes_disks(one)}
+    listed = pve.storages(node.facts.found.node)
+    there = {one.name: one for one in listed if takes_disks(one)}
     storage = there.get(name)
     others = ", ".join(sorted(there.keys() - {name})) or "none"
     cure = f"{other_way}; others there: {others}"
     title = f"{node.facts.vm_title} gets no data disk"
     if storage is None:
-        raise NodeFailed(title, f"{name} takes no disks of VMs there", cure)
+        may_be_hidden = all(one.name != name for one in listed) and not pve.uses_ssh(node.facts.found.node)
+        hidden = f", or the API token lacks Datastore.AllocateSpace on /storage/{name}" if may_be_hidden else ""
+        raise NodeFailed(title, f"{name} takes no disks of VMs there{hidden}", cure)
     written_first = int(used_bytes * ROOM_TO_GROW) + LEAST_FREE_BYTES
     needed = written_first if is_thin(pve, node.facts.found.node, storage) else size_gib * GIB
     if storage.free_bytes < needed:
