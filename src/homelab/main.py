@@ -115,7 +115,7 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
     from homelab.image_manager import ImageManager
     from homelab.k3s_manager import K3sManager
     from homelab.k3s_manager.completion import Completion
-    from homelab.k3s_manager.prerequisites import note_obstacles
+    from homelab.k3s_manager.join.prerequisites import note_obstacles
     from homelab.vm_manager import old_disks
 
     report = context.report

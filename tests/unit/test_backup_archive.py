@@ -12,7 +12,7 @@ import pytest
 
 from homelab.backup import archive
 from homelab.backup.contents import Backup, Manifest, Member, ServerFiles, Vm, Volume
-from homelab.k3s_manager.inheritance import CopiedFile
+from homelab.k3s_manager.join.inherited_settings import CopiedFile
 from homelab.settings import Secret
 
 PAGES = random.Random(1).randbytes(2 << 20)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.k3s_manager.fstab import DATA, FOLDER_LINES, has_disk_by_uuid, with_disk, with_folders
+from homelab.k3s_manager.member_data.fstab import DATA, FOLDER_LINES, has_disk_by_uuid, with_disk, with_folders
 
 IMAGE = "LABEL=cloudimg-rootfs\t/\t ext4\tdiscard,commit=30,errors=remount-ro\t0 1\n"
 OLD = f"/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_homelab-data {DATA} ext4 nofail,private 0 2\n"

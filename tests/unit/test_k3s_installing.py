@@ -12,9 +12,9 @@ import pytest
 import yaml
 
 from homelab.errors import NodeFailed, Refused
-from homelab.k3s_manager.downloads import BINARY, Releases
-from homelab.k3s_manager.install import CONFIG, JoinOrder, install_k3s, renew_token
-from homelab.k3s_manager.install import SCRIPT as INSTALL_SCRIPT
+from homelab.k3s_manager.join.install import CONFIG, JoinOrder, install_k3s, renew_token
+from homelab.k3s_manager.join.install import SCRIPT as INSTALL_SCRIPT
+from homelab.k3s_manager.versions.downloads import BINARY, Releases
 from homelab.settings import K3sConfig, Role, Secret
 from support.fake_shell import FakeShell, FileShell, done
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from homelab.errors import NodeFailed
-from homelab.k3s_manager import install
+from homelab.k3s_manager.join import install
 from homelab.remote.ssh import Result
 from support.fake_shell import FakeShell, done
 

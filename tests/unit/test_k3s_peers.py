@@ -9,8 +9,8 @@ from typing import Any, cast
 import pytest
 
 from homelab.errors import TimedOut
-from homelab.k3s_manager import join_checks
 from homelab.k3s_manager.cluster import Servers
+from homelab.k3s_manager.join import join_checks
 from homelab.k3s_manager.objects import EtcdMember
 from homelab.k3s_manager.server import K3sServer
 from homelab.remote.ssh import Result

@@ -11,7 +11,7 @@ import pytest
 
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import authority
-from homelab.k3s_manager.join_checks import BOOT_TIMEOUT_S, Expected, check_vm
+from homelab.k3s_manager.join.join_checks import BOOT_TIMEOUT_S, Expected, check_vm
 from homelab.remote.ssh import Result
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done

@@ -20,9 +20,9 @@ from homelab.k3s_manager.flags import (
     settings_of,
     shared_by_servers,
 )
-from homelab.k3s_manager.install import JoinOrder, config_text
+from homelab.k3s_manager.join.install import JoinOrder, config_text
+from homelab.k3s_manager.join.tokens import Tokens
 from homelab.k3s_manager.roles import assign, check_roles
-from homelab.k3s_manager.tokens import Tokens
 from homelab.kubernetes import url_at
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Past, Plan, Verdict
 from homelab.redact import without_tokens

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from homelab.k3s_manager.readiness import Awaited, NotReady, wait_until_member
+from homelab.k3s_manager.join.readiness import Awaited, NotReady, wait_until_member
 from support.clock import SteppingClock
 from unit.builders import vm
 

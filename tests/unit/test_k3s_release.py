@@ -7,7 +7,7 @@ import pytest
 
 from homelab.download import DownloadCache, NotFetched
 from homelab.errors import HomelabError, NodeFailed, Unreachable
-from homelab.k3s_manager.downloads import Releases, parse_checksums, release_files
+from homelab.k3s_manager.versions.downloads import Releases, parse_checksums, release_files
 from homelab.settings import K3sConfig
 from support.fake_shell import FileShell, done
 

@@ -5,8 +5,17 @@ from itertools import product
 import pytest
 
 from homelab.errors import NodeFailed
-from homelab.k3s_manager.releases import ETCD, etcd_in, goal_of, line_of, may_join, may_return, offers, upgrade_path
 from homelab.k3s_manager.server import parse_version
+from homelab.k3s_manager.versions.releases import (
+    ETCD,
+    etcd_in,
+    goal_of,
+    line_of,
+    may_join,
+    may_return,
+    offers,
+    upgrade_path,
+)
 
 
 @pytest.mark.parametrize(

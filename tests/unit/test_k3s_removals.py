@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.k3s_manager.removals import refused_settings, unchecked_lines
+from homelab.k3s_manager.versions.removed_settings import refused_settings, unchecked_lines
 
 LATE = "v1.30.14+k3s1"
 KUBELET = {"kubelet-arg": ["max-pods=200", "pod-infra-container-image=pause:3.9", "--boot-id-file=/run/id"]}

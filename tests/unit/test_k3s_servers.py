@@ -13,11 +13,11 @@ import pytest
 from homelab.errors import HomelabError, Misunderstood, NodeFailed, Refused, TimedOut, Unreachable
 from homelab.k3s_manager import authority
 from homelab.k3s_manager.cluster import Servers
+from homelab.k3s_manager.cluster_of_vm import MembershipReader, VmMembership, is_cluster_of_vms
 from homelab.k3s_manager.guest_servers import GuestServers
+from homelab.k3s_manager.join.tokens import delete_token
 from homelab.k3s_manager.leaving import remove_leftovers
-from homelab.k3s_manager.membership import MembershipReader, VmMembership, is_cluster_of_vms
 from homelab.k3s_manager.server import Answer, K3sServer
-from homelab.k3s_manager.tokens import delete_token
 from homelab.model import KnownCluster, KnownServer, VmConfig, VmRow
 from homelab.proxmox.answers import AgentInterface
 from homelab.proxmox.client import Proxmox

@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from homelab.k3s_manager.cluster import Servers
-from homelab.k3s_manager.survivors import find_survivors
+from homelab.k3s_manager.living_servers import find_survivors
 from homelab.model import KnownCluster, KnownServer
 from support.fake_shell import FakeShell, done
 

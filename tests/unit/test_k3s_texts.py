@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from homelab.errors import Misunderstood
-from homelab.k3s_manager.diagnosis import KNOWN_ERRORS, diagnose, latest_error
-from homelab.k3s_manager.install import without_stacks
-from homelab.k3s_manager.members import is_member
+from homelab.k3s_manager.join.diagnosis import KNOWN_ERRORS, diagnose, latest_error
+from homelab.k3s_manager.join.install import without_stacks
 from homelab.k3s_manager.objects import EtcdMember, parse_members, parse_nodes
+from homelab.k3s_manager.ready_members import is_member
 from homelab.k3s_manager.server import parse_version
 from homelab.model import K3sNode
 from replay.k3s import k3s_cases

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 import yaml
 
-from homelab.k3s_manager.traefik import Traefik2Objects, becomes_traefik_3, old_matchers, refusals_of_traefik_3
+from homelab.k3s_manager.versions.traefik import Traefik2Objects, becomes_traefik_3, old_matchers, refusals_of_traefik_3
 
 ROUTES = Traefik2Objects(("ingressroutes.traefik.containo.us",), ("IngressRoute web/photos",))
 LISTED = """\

@@ -13,7 +13,7 @@ from homelab.model import TaskRow, VmConfig, VmRow, VolumeRow
 from homelab.proxmox.client import Proxmox
 from homelab.run_marker import RunMarker
 from homelab.state.journal import Journal
-from homelab.vm_manager.create import create_recorded, refuse_duplicate
+from homelab.vm_manager.new_vm import create_recorded, refuse_duplicate
 from support.changes import replace
 from support.clock import SteppingClock
 from unit.builders import SPEC

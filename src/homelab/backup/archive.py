@@ -29,7 +29,7 @@ from typing import IO, Any, NamedTuple, get_args, get_origin, get_type_hints
 from homelab import json_text, private_files
 from homelab.backup.contents import Backup, Manifest, ServerFiles
 from homelab.errors import CannotBegin, Misunderstood
-from homelab.k3s_manager.inheritance import CopiedFile
+from homelab.k3s_manager.join.inherited_settings import CopiedFile
 from homelab.model import GIB, MIB
 from homelab.settings import Secret
 

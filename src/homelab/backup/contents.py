@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from homelab.k3s_manager import flags
-from homelab.k3s_manager.inheritance import MANIFESTS, PRIVATE, SKIP, CopiedFile, paths_named_by
+from homelab.k3s_manager.join.inherited_settings import MANIFESTS, PRIVATE, SKIP, CopiedFile, paths_named_by
 from homelab.model import VmConfig
 from homelab.settings import Secret
 

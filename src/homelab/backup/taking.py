@@ -13,12 +13,12 @@ from homelab.backup.volumes import volumes_in
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import authority, flags, snapshots
-from homelab.k3s_manager.inheritance import read_setup
+from homelab.k3s_manager.join.inherited_settings import read_setup
+from homelab.k3s_manager.join.tokens import read_tokens
+from homelab.k3s_manager.member_data.mounting import mount_data
 from homelab.k3s_manager.member_login import log_in_to_member
-from homelab.k3s_manager.mounting import mount_data
-from homelab.k3s_manager.releases import etcd_in
 from homelab.k3s_manager.server import K3sServer
-from homelab.k3s_manager.tokens import read_tokens
+from homelab.k3s_manager.versions.releases import etcd_in
 from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
 from homelab.remote.files import Sudo
 from homelab.remote.ssh import Shell

@@ -13,8 +13,8 @@ from homelab.commands import kubeconfig
 from homelab.config.saving import is_in_environment, set_key
 from homelab.context import Context
 from homelab.errors import GO_ON, HomelabError, Interrupted, NodeFailed, Problem
-from homelab.k3s_manager.members import address_to_reserve
 from homelab.k3s_manager.new_cluster import ClusterCreation
+from homelab.k3s_manager.ready_members import address_to_reserve
 from homelab.model import KnownCluster, Outcome, Status, VmFacts
 from homelab.program import command
 from homelab.report import Report

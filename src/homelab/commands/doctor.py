@@ -12,7 +12,7 @@ from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager, roles
-from homelab.k3s_manager.prerequisites import check_joinable, settings_problems
+from homelab.k3s_manager.join.prerequisites import check_joinable, settings_problems
 from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, without_name
 from homelab.plan_text import NOT_WANTED, way_to_cluster, way_to_new_cluster
 from homelab.preflight.checks import Preflight

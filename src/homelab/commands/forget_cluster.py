@@ -8,8 +8,8 @@ from homelab.context import Context
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed
 from homelab.identities import Questions
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.membership import MembershipReader
-from homelab.k3s_manager.survivors import Survivors, find_survivors
+from homelab.k3s_manager.cluster_of_vm import MembershipReader
+from homelab.k3s_manager.living_servers import Survivors, find_survivors
 from homelab.model import MEMBER_TAGS, KnownCluster, VmConfig
 from homelab.program import command
 from homelab.remote.host_keys import UnknownHostKey

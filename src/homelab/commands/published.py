@@ -15,8 +15,8 @@ from homelab.context import cache_folder
 from homelab.download import DownloadCache
 from homelab.errors import HomelabError
 from homelab.image_manager.source import published_checksum
-from homelab.k3s_manager.downloads import newest_releases
 from homelab.k3s_manager.server import parse_version
+from homelab.k3s_manager.versions.downloads import newest_releases
 from homelab.model import DAY_S, KnownImage
 from homelab.settings import Config, ImageConfig, K3sConfig
 from homelab.workers import Workers

@@ -17,7 +17,7 @@ from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager, disruption
-from homelab.k3s_manager.belongings_restore import staying_behind
+from homelab.k3s_manager.member_data.belongings_restore import staying_behind
 from homelab.model import Outcome, Plan, Status, without_name
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
@@ -28,7 +28,7 @@ from homelab.turns import Turn, take_turns
 from homelab.ubuntu.apt import AGENT
 from homelab.ubuntu.belongings import on_system_disk
 from homelab.ubuntu.packages import FOR_VOLUMES
-from homelab.vm_manager.adding import check_room_with_new_system
+from homelab.vm_manager.adding_data_disk import check_room_with_new_system
 from homelab.workers import Workers
 
 

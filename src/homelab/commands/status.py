@@ -16,7 +16,7 @@ from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager, roles
-from homelab.k3s_manager.releases import offers
+from homelab.k3s_manager.versions.releases import offers
 from homelab.model import (
     DAY_S,
     GIB,

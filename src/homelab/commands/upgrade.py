@@ -14,10 +14,10 @@ from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.releases import line_of, may_return
-from homelab.k3s_manager.removals import unchecked_lines
 from homelab.k3s_manager.server import parse_version
-from homelab.k3s_manager.upgrading import Upgrading
+from homelab.k3s_manager.versions.releases import line_of, may_return
+from homelab.k3s_manager.versions.removed_settings import unchecked_lines
+from homelab.k3s_manager.versions.upgrading import Upgrading
 from homelab.model import K3sFacts
 from homelab.program import command
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import Servers
-from homelab.k3s_manager.membership import membership_of
+from homelab.k3s_manager.cluster_of_vm import membership_of
 from homelab.k3s_manager.objects import Document, EtcdMember, understanding
 from homelab.k3s_manager.paths import is_below
 from homelab.k3s_manager.server import K3sServer

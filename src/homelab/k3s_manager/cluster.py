@@ -11,8 +11,8 @@ from typing import TypeVar
 
 from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, Refused, TimedOut, Undecided, Unreachable
 from homelab.k3s_manager import authority
+from homelab.k3s_manager.cluster_of_vm import MembershipReader, is_cluster_of_vms
 from homelab.k3s_manager.guest_servers import GuestServers
-from homelab.k3s_manager.membership import MembershipReader, is_cluster_of_vms
 from homelab.k3s_manager.server import Answer, K3sServer
 from homelab.model import K3sNode, KnownCluster, KnownServer
 from homelab.program import command

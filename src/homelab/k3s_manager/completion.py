@@ -8,7 +8,7 @@ from homelab.errors import HomelabError, Interrupted
 from homelab.k3s_manager import vm_notes
 from homelab.k3s_manager.full_disks import full_disks
 from homelab.k3s_manager.manager import K3sManager
-from homelab.k3s_manager.members import address_to_reserve
+from homelab.k3s_manager.ready_members import address_to_reserve
 from homelab.k3s_manager.roles import even_voters, making_third, possible_servers
 from homelab.model import (
     TAG_AGENT,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from homelab.data_disk import drive_of, is_in_use
-from homelab.k3s_manager.fstab import DATA
+from homelab.k3s_manager.member_data.fstab import DATA
 from homelab.model import Drive, K3sNode, Outcome, Status, VmFacts
 from homelab.program import command
 from homelab.proxmox.answers import AgentFileSystem

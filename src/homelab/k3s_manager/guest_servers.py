@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from homelab.errors import HomelabError
-from homelab.k3s_manager.membership import PARALLEL_READS
+from homelab.k3s_manager.cluster_of_vm import PARALLEL_READS
 from homelab.k3s_manager.server import GuestByAgent, K3sServer
 from homelab.model import VmConfig, VmRow
 from homelab.proxmox.client import Proxmox

@@ -13,7 +13,7 @@ from homelab.errors import HomelabError, NodeFailed, StillMember
 from homelab.k3s_manager.bound_data import members_without_node
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
 from homelab.k3s_manager.disruption import reasons_to_wait
-from homelab.k3s_manager.readiness import PACE
+from homelab.k3s_manager.join.readiness import PACE
 from homelab.k3s_manager.roles import as_former
 from homelab.k3s_manager.server import K3S, K3sServer, last_line
 from homelab.k3s_manager.snapshots import SAVE_BY_HAND, save_etcd

@@ -14,10 +14,10 @@ from homelab.errors import HomelabError, Problem, TimedOut
 from homelab.k3s_manager import authority
 from homelab.k3s_manager.api_reader import ApiReader
 from homelab.k3s_manager.cluster import Servers
+from homelab.k3s_manager.cluster_of_vm import MembershipReader
 from homelab.k3s_manager.guest_servers import GuestServers
-from homelab.k3s_manager.members import Members, is_member
-from homelab.k3s_manager.membership import MembershipReader
 from homelab.k3s_manager.objects import without_role
+from homelab.k3s_manager.ready_members import Members, is_member
 from homelab.k3s_manager.risks import Risks
 from homelab.k3s_manager.roles import RoleAssignment
 from homelab.k3s_manager.server import STARTING, Answer
@@ -38,7 +38,7 @@ from homelab.state.known import ClusterMemory
 from homelab.ubuntu.login import Guests
 
 if TYPE_CHECKING:
-    from homelab.k3s_manager.joining import Joining
+    from homelab.k3s_manager.join.joining import Joining
     from homelab.k3s_manager.leaving import MembershipChanges
 
 STARTING_S = 60
@@ -69,7 +69,7 @@ class K3sManager:
     @property
     def joining(self) -> Joining:
         """Imported and created on first use, since most runs have no VM to join or remove."""
-        from homelab.k3s_manager.joining import Joining
+        from homelab.k3s_manager.join.joining import Joining
 
         with self._lock:
             if self.loaded_joining is None:

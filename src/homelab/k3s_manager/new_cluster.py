@@ -9,16 +9,17 @@ from ipaddress import ip_address, ip_network
 
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem
-from homelab.k3s_manager import authority, install, roles
+from homelab.k3s_manager import authority, roles
 from homelab.k3s_manager.api_reader import host_in
-from homelab.k3s_manager.downloads import releases_for
-from homelab.k3s_manager.install import JoinOrder, LocalK3s, look_at_k3s
-from homelab.k3s_manager.join_checks import ROUTES
-from homelab.k3s_manager.joining import READY_TIMEOUT_S
-from homelab.k3s_manager.membership import MembershipReader, membership_of
-from homelab.k3s_manager.mounting import mount_data
-from homelab.k3s_manager.readiness import Awaited, wait_until_member
+from homelab.k3s_manager.cluster_of_vm import MembershipReader, membership_of
+from homelab.k3s_manager.join import install
+from homelab.k3s_manager.join.install import JoinOrder, LocalK3s, look_at_k3s
+from homelab.k3s_manager.join.join_checks import ROUTES
+from homelab.k3s_manager.join.joining import READY_TIMEOUT_S
+from homelab.k3s_manager.join.readiness import Awaited, wait_until_member
+from homelab.k3s_manager.member_data.mounting import mount_data
 from homelab.k3s_manager.server import K3sServer
+from homelab.k3s_manager.versions.downloads import releases_for
 from homelab.k3s_manager.vm_notes import note_member
 from homelab.model import TAG_SERVER, K3sNode, KnownCluster, KnownServer, VmFacts
 from homelab.program import command

@@ -9,11 +9,12 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab.errors import Misunderstood, NodeFailed
-from homelab.k3s_manager import flags, install
-from homelab.k3s_manager.downloads import COPY_TIMEOUT_S, Releases
-from homelab.k3s_manager.install import JoinOrder
+from homelab.k3s_manager import flags
+from homelab.k3s_manager.join import install
+from homelab.k3s_manager.join.install import JoinOrder
 from homelab.k3s_manager.server import PLACES, K3sServer, last_line
 from homelab.k3s_manager.stopping import stopping
+from homelab.k3s_manager.versions.downloads import COPY_TIMEOUT_S, Releases
 from homelab.redact import without_tokens
 from homelab.remote.files import PRIVATE, Sudo, Target, put_file, put_private_file
 from homelab.remote.ssh import Readable, Shell

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from homelab.errors import Misunderstood, NodeFailed, Refused
 from homelab.k3s_manager import authority, flags
-from homelab.k3s_manager.fstab import DATA, FSTAB
+from homelab.k3s_manager.member_data.fstab import DATA, FSTAB
 from homelab.k3s_manager.objects import (
     LOOK,
     Document,

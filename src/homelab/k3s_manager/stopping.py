@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from homelab.k3s_manager.install import RUNNING_STATES, unit_states
+from homelab.k3s_manager.join.install import RUNNING_STATES, unit_states
 from homelab.remote.files import Sudo, put_short_files
 from homelab.remote.ssh import Shell
 

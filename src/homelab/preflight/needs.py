@@ -11,7 +11,7 @@ from homelab import network_validator, vm_spec
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem
 from homelab.image_manager import ImageManager
-from homelab.k3s_manager.names import taken_name
+from homelab.k3s_manager.join.node_names import taken_name
 from homelab.model import MIB, K3sFacts, NodePlan, Severity, StorageState, VmFacts
 from homelab.network_validator import as_path
 from homelab.preflight import addresses, hosts, storages, vm_settings

@@ -22,8 +22,8 @@ def move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
 
     Raises NodeFailed if that cannot be done, unless their loss is allowed.
     """
-    from homelab.k3s_manager.host_paths import bring_to_data_disk
-    from homelab.k3s_manager.moving import Mover
+    from homelab.k3s_manager.member_data.host_paths import bring_to_data_disk
+    from homelab.k3s_manager.member_data.moving import Mover
 
     vm, pve = plan.facts.found, context.pve
     folders = k3s.risks.folders_to_move(vm)
@@ -50,8 +50,8 @@ def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
 
     If that fails, the report tells from when the last copy is.
     """
-    from homelab.k3s_manager.belongings_copy import save as save_copy
-    from homelab.k3s_manager.mounting import mount_data
+    from homelab.k3s_manager.member_data.belongings_copy import save as save_copy
+    from homelab.k3s_manager.member_data.mounting import mount_data
 
     vm = plan.facts.found
     if not is_in_use(vm.config) or not (k3s.last_facts.has_ready(vm) or does_agent_answer(context.pve, vm)):
@@ -66,7 +66,7 @@ def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
 
 def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
     """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
-    from homelab.k3s_manager.belongings_restore import missing_mounts
+    from homelab.k3s_manager.member_data.belongings_restore import missing_mounts
 
     rebuild, name = notes.read(vm.config).rebuild, plan.config.vm_name
     if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
@@ -87,7 +87,7 @@ def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tupl
     rebuild = notes.read(vm.config).rebuild
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
-    from homelab.k3s_manager.belongings_restore import left_on_unused_disk, outcomes, restored_in
+    from homelab.k3s_manager.member_data.belongings_restore import left_on_unused_disk, outcomes, restored_in
 
     result = restored_in(k3s.guests.login(plan.config, vm))
     if result.left_out and not rebuild.is_lost:

@@ -28,7 +28,8 @@ from homelab.model import (
 from homelab.stakes import StakesReader
 from homelab.state import journal
 from homelab.vm_manager import power
-from homelab.vm_manager.create import (
+from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
+from homelab.vm_manager.new_vm import (
     VmidPool,
     build_spec,
     create_vm,
@@ -36,7 +37,6 @@ from homelab.vm_manager.create import (
     prepare_first_start,
     refuse_duplicate,
 )
-from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
 from homelab.vm_manager.result import Result, report_started
 from homelab.vm_manager.start_check import require_start
 from homelab.vm_spec import carried_over

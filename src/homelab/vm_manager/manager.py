@@ -21,13 +21,13 @@ from homelab.model import (
 )
 from homelab.state import journal
 from homelab.vm_manager import old_disks, power
-from homelab.vm_manager.adding import move_to_data_disk
+from homelab.vm_manager.adding_data_disk import move_to_data_disk
 from homelab.vm_manager.making import Maker
-from homelab.vm_manager.rebuild import settle_restored
 from homelab.vm_manager.replacing import Replacer
 from homelab.vm_manager.result import Result, report_kept
 from homelab.vm_manager.start_check import remove_test_vm
 from homelab.vm_manager.starting import Starter
+from homelab.vm_manager.system_disk import settle_restored
 from homelab.vm_manager.updating import install_updates
 
 

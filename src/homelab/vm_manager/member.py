@@ -20,7 +20,7 @@ from homelab.proxmox.busy import has_backup
 from homelab.stakes import StakesReader
 from homelab.vm_manager import belongings
 from homelab.vm_manager.delete import check_unchanged
-from homelab.vm_manager.rebuild import HalfRebuilt, Rebuilder, SystemDisk
+from homelab.vm_manager.system_disk import HalfRebuilt, Rebuilder, SystemDisk
 
 
 class SystemChanges:
@@ -80,7 +80,7 @@ class SystemChanges:
         return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
 
     def _as_same_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        from homelab.k3s_manager.mounting import start_k3s
+        from homelab.k3s_manager.member_data.mounting import start_k3s
 
         now = self._rebuilder.come_up(node, rebuild, disk)
         if is_in_use(now.config):
@@ -89,7 +89,7 @@ class SystemChanges:
 
     def _as_new_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         """Once the old member has left, the old system is no way back any more: the next run goes on."""
-        from homelab.k3s_manager.mounting import leave_k3s
+        from homelab.k3s_manager.member_data.mounting import leave_k3s
 
         vm, k3s, name = node.facts.found, self._k3s, node.config.vm_name
         may_have_left = node.facts.past.rebuild is not None

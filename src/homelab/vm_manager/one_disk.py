@@ -16,7 +16,7 @@ from homelab.program import command
 from homelab.stakes import StakesReader
 from homelab.state import notes
 from homelab.vm_manager import power
-from homelab.vm_manager.adding import check_room_with_new_system, move_to_data_disk, size_of_data
+from homelab.vm_manager.adding_data_disk import check_room_with_new_system, move_to_data_disk, size_of_data
 from homelab.vm_manager.delete import check_unchanged, refuse_if_guarded
 
 PACE = Pace(first_s=2, longest_s=5)
@@ -144,7 +144,7 @@ class Preparation:
 
     def _with_copy(self, node: NodePlan, trouble: HomelabError) -> NodePlan:
         """Have the new system copy the k3s data from the old disk. Raises NodeFailed if it could not."""
-        from homelab.vm_manager.rescue import check_may_plug
+        from homelab.vm_manager.reading_old_disk import check_may_plug
 
         check_may_plug(node.facts.found)
         self._report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {trouble}")

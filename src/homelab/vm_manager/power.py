@@ -28,7 +28,7 @@ def power_on(context: Context, vm: VmFacts) -> None:
 
 def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """Stop k3s and the pods of a Ready member that is about to shut down. If that fails, it only takes longer."""
-    from homelab.k3s_manager.mounting import mount_data
+    from homelab.k3s_manager.member_data.mounting import mount_data
     from homelab.k3s_manager.stopping import stop_for_shutdown
 
     vm = plan.facts.found

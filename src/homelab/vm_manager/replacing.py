@@ -18,7 +18,7 @@ from homelab.errors import (
 )
 from homelab.guards import respected_by_allow_data_loss
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.prerequisites import check_replaceable, check_same_member
+from homelab.k3s_manager.join.prerequisites import check_replaceable, check_same_member
 from homelab.model import (
     Action,
     ImageOnNode,
@@ -37,10 +37,10 @@ from homelab.vm_manager import one_disk, power
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.making import Maker
 from homelab.vm_manager.member import SystemChanges
-from homelab.vm_manager.rebuild import HalfRebuilt, Rebuilder, SystemDisk, TakenBack, new_system
 from homelab.vm_manager.result import Result, report_started
 from homelab.vm_manager.start_check import require_start
 from homelab.vm_manager.starting import Starter
+from homelab.vm_manager.system_disk import HalfRebuilt, Rebuilder, SystemDisk, TakenBack, new_system
 
 
 class Replacer:

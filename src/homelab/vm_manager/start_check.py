@@ -13,7 +13,7 @@ from homelab.model import START_TEST_VM, TAG_UNFINISHED, CarriedOver, VmConfig, 
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.refusals import cure_for
 from homelab.state.journal import Journal
-from homelab.vm_manager.create import create_recorded
+from homelab.vm_manager.new_vm import create_recorded
 from homelab.vm_spec import networks
 
 logger = logging.getLogger(__name__)

@@ -19,9 +19,9 @@ from homelab.program import command
 from homelab.state import journal
 from homelab.vm_manager import power
 from homelab.vm_manager.planning import is_replaced_next
-from homelab.vm_manager.rebuild import TakenBack
 from homelab.vm_manager.result import Result, report_started
 from homelab.vm_manager.start_check import CannotStartVms
+from homelab.vm_manager.system_disk import TakenBack
 
 
 class Starter:

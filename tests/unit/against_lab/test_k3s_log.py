@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from homelab.k3s_manager.diagnosis import diagnose
+from homelab.k3s_manager.join.diagnosis import diagnose
 from pvelab.lab import Lab
 
 NAME = "k3s-vm-pve3"

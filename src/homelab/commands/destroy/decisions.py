@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from homelab import guards
-from homelab.k3s_manager.membership import membership_of
+from homelab.k3s_manager.cluster_of_vm import membership_of
 from homelab.model import (
     MEMBER_TAGS,
     RESTORE_TASK,

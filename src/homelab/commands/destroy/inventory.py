@@ -16,7 +16,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, NotThere, Problem
 from homelab.health_checker import power_verdict
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.membership import membership_of
+from homelab.k3s_manager.cluster_of_vm import membership_of
 from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmFacts, VmRow
 from homelab.power_history import PAST_TASKS
 from homelab.program import command

@@ -23,7 +23,7 @@ from homelab.errors import GO_ON, CannotBegin, ExitCode, HomelabError, Interrupt
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.downloads import releases_for
+from homelab.k3s_manager.versions.downloads import releases_for
 from homelab.model import Outcome
 from homelab.program import command
 from homelab.report import Report

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from homelab.commands.create_cluster import KEY
 from homelab.commands.restore.survey import Place, Survey
 from homelab.errors import Problem
-from homelab.k3s_manager.membership import membership_of
+from homelab.k3s_manager.cluster_of_vm import membership_of
 from homelab.model import TAG_KEEP, Verdict, VmFacts
 from homelab.program import command
 from homelab.settings import Config, Role, is_address

@@ -15,14 +15,15 @@ from homelab.commands.restore.survey import Place, Survey
 from homelab.commands.restore.texts import held_on
 from homelab.context import Context
 from homelab.errors import NodeFailed, Refused
-from homelab.k3s_manager import authority, flags, install, restoring, roles
-from homelab.k3s_manager.downloads import releases_for
-from homelab.k3s_manager.inheritance import Inheritance
-from homelab.k3s_manager.install import JoinOrder
-from homelab.k3s_manager.joining import READY_TIMEOUT_S
-from homelab.k3s_manager.mounting import mount_data
-from homelab.k3s_manager.readiness import Awaited, wait_until_member
+from homelab.k3s_manager import authority, flags, restoring, roles
+from homelab.k3s_manager.join import install
+from homelab.k3s_manager.join.inherited_settings import Inheritance
+from homelab.k3s_manager.join.install import JoinOrder
+from homelab.k3s_manager.join.joining import READY_TIMEOUT_S
+from homelab.k3s_manager.join.readiness import Awaited, wait_until_member
+from homelab.k3s_manager.member_data.mounting import mount_data
 from homelab.k3s_manager.server import K3sServer
+from homelab.k3s_manager.versions.downloads import releases_for
 from homelab.k3s_manager.vm_notes import note_member
 from homelab.model import (
     TAG_SERVER,
@@ -48,7 +49,7 @@ from homelab.state.restoring import Progress, Step
 from homelab.ubuntu.address import net0_mac
 from homelab.ubuntu.cloud_init import wait_for_cloud_init
 from homelab.ubuntu.login import Guests
-from homelab.vm_manager.rebuild import settle_restored
+from homelab.vm_manager.system_disk import settle_restored
 from homelab.vm_spec import taken_over, with_keys_of
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"

@@ -11,7 +11,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.membership import membership_of
+from homelab.k3s_manager.cluster_of_vm import membership_of
 from homelab.k3s_manager.new_cluster import K3S_PORT
 from homelab.model import TAG_SERVER, TAG_UNFINISHED, KnownCluster, KnownServer, NodeFacts, VmFacts
 from homelab.proxmox.probing import Probes

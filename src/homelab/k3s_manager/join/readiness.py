@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 
 from homelab.clock import Clock, Pace, Wait, wait_for
 from homelab.errors import ChangedIdentity, NodeFailed, Problem, Refused, TimedOut, Undecided, Unreachable
-from homelab.k3s_manager import diagnosis
-from homelab.k3s_manager.diagnosis import KnownError
-from homelab.k3s_manager.members import is_member
+from homelab.k3s_manager.join import diagnosis
+from homelab.k3s_manager.join.diagnosis import KnownError
+from homelab.k3s_manager.ready_members import is_member
 from homelab.model import K3sNode, VmFacts
 from homelab.state.news import LOG
 

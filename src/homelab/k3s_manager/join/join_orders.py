@@ -9,13 +9,14 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed
-from homelab.k3s_manager import authority, flags, join_checks, roles
+from homelab.k3s_manager import authority, flags, roles
 from homelab.k3s_manager.cluster import Servers
-from homelab.k3s_manager.downloads import Releases
-from homelab.k3s_manager.inheritance import Inheritance, read_inheritance
-from homelab.k3s_manager.install import JoinOrder
+from homelab.k3s_manager.join import join_checks
+from homelab.k3s_manager.join.inherited_settings import Inheritance, read_inheritance
+from homelab.k3s_manager.join.install import JoinOrder
+from homelab.k3s_manager.join.tokens import BOOTSTRAP_FROM, Tokens, create_token, delete_token, read_tokens
 from homelab.k3s_manager.server import K3sServer, parse_version
-from homelab.k3s_manager.tokens import BOOTSTRAP_FROM, Tokens, create_token, delete_token, read_tokens
+from homelab.k3s_manager.versions.downloads import Releases
 from homelab.kubernetes import url_at
 from homelab.model import K3sNode, NodePlan, VmFacts
 from homelab.program import command

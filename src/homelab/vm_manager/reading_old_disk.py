@@ -9,12 +9,13 @@ from __future__ import annotations
 from homelab import data_disk
 from homelab.context import Context
 from homelab.errors import NodeFailed, Refused, TaskFailed
-from homelab.k3s_manager import K3sManager, old_disk
-from homelab.k3s_manager.moving import Mover
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.member_data import old_disk
+from homelab.k3s_manager.member_data.moving import Mover
 from homelab.model import NodePlan, Rebuild, VmFacts
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
-from homelab.vm_manager.adding import with_data_disk
+from homelab.vm_manager.adding_data_disk import with_data_disk
 from homelab.vm_manager.one_disk import check_unattended
 
 OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import yaml
 
 from homelab.errors import Problem
-from homelab.k3s_manager import charts
-from homelab.k3s_manager.charts import TRAEFIK
 from homelab.k3s_manager.objects import Document
 from homelab.k3s_manager.server import K3sServer, parse_version
+from homelab.k3s_manager.versions import charts
+from homelab.k3s_manager.versions.charts import TRAEFIK
 from homelab.program import command
 
 CONFIGS = "helmchartconfigs.helm.cattle.io"

@@ -11,7 +11,7 @@ import shlex
 
 from homelab.data_disk import HOME_ENTRY_MIB, HOME_MIB
 from homelab.errors import Refused
-from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, SYSTEM_ID
+from homelab.k3s_manager.member_data.fstab import DATA, DATA_ID, FSTAB, SYSTEM_ID
 from homelab.remote.files import Sudo, put_short_files
 from homelab.remote.ssh import Shell
 

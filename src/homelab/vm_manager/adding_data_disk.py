@@ -8,13 +8,13 @@ from homelab import data_disk
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.prerequisites import check_data_folder
+from homelab.k3s_manager.join.prerequisites import check_data_folder
 from homelab.model import GIB, NodePlan, Outcome, Status, StorageState, VmFacts
 from homelab.preflight.storages import check_space, is_thin, takes_disks
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
 from homelab.vm_manager import power
-from homelab.vm_manager.create import note_new_disk
+from homelab.vm_manager.new_vm import note_new_disk
 
 ROOM_TO_GROW = 1.3
 """How much larger than the present data the disk is at least."""
@@ -27,7 +27,7 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
 
     The VM goes on meanwhile, with one short stop of k3s, unless it sees the disk only after a restart.
     """
-    from homelab.k3s_manager.moving import Mover
+    from homelab.k3s_manager.member_data.moving import Mover
 
     size_bytes = size_of_data(k3s, node)
     vm = with_data_disk(context, node, size_bytes)
@@ -45,7 +45,7 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
 
 def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
     """In bytes, what a VM that runs would have on a data disk. Raises HomelabError, also if it cannot be there."""
-    from homelab.k3s_manager.moving import check_folders, used_bytes
+    from homelab.k3s_manager.member_data.moving import check_folders, used_bytes
 
     if k3s.servers.config.is_join_wanted:
         check_data_folder(node.config.vm_name, k3s.servers.node(node.config.vm_name))

@@ -18,19 +18,20 @@ from homelab.errors import (
     Problem,
     UnusableDisk,
 )
-from homelab.k3s_manager import diagnosis, flags, install, join_checks, roles
+from homelab.k3s_manager import flags, roles
 from homelab.k3s_manager.cluster import NOTICED_WITHIN_S, SERVER_FAILURES, Servers
-from homelab.k3s_manager.downloads import releases_for
-from homelab.k3s_manager.install import UNITS, JoinOrder, LocalK3s, check_same_cluster, look_at_k3s
-from homelab.k3s_manager.join_orders import JoinOrders
+from homelab.k3s_manager.join import diagnosis, install, join_checks
+from homelab.k3s_manager.join.install import UNITS, JoinOrder, LocalK3s, check_same_cluster, look_at_k3s
+from homelab.k3s_manager.join.join_orders import JoinOrders
+from homelab.k3s_manager.join.node_names import check_name
+from homelab.k3s_manager.join.readiness import PACE, Awaited, NotReady, wait_until_member
 from homelab.k3s_manager.leaving import MembershipChanges, remove_leftovers
-from homelab.k3s_manager.members import Members, is_member
-from homelab.k3s_manager.mounting import mount_data, start_k3s
-from homelab.k3s_manager.names import check_name
-from homelab.k3s_manager.readiness import PACE, Awaited, NotReady, wait_until_member
+from homelab.k3s_manager.member_data.mounting import mount_data, start_k3s
+from homelab.k3s_manager.ready_members import Members, is_member
 from homelab.k3s_manager.roles import RoleAssignment
 from homelab.k3s_manager.server import K3sServer
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
+from homelab.k3s_manager.versions.downloads import releases_for
 from homelab.kubernetes import url_at
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
 from homelab.remote.files import get_text

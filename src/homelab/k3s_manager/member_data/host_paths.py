@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from homelab.errors import NodeFailed
-from homelab.k3s_manager import belongings_copy, owner_mounts
-from homelab.k3s_manager.fstab import DATA, FSTAB, host_paths_in
-from homelab.k3s_manager.mount_table import mounted_devices
-from homelab.k3s_manager.mounting import STEP_TIMEOUT_S, are_mounted
-from homelab.k3s_manager.moving import Mover, used_bytes
+from homelab.k3s_manager.member_data import belongings_copy, owner_mounts
+from homelab.k3s_manager.member_data.fstab import DATA, FSTAB, host_paths_in
+from homelab.k3s_manager.member_data.mount_table import mounted_devices
+from homelab.k3s_manager.member_data.mounting import STEP_TIMEOUT_S, are_mounted
+from homelab.k3s_manager.member_data.moving import Mover, used_bytes
 from homelab.k3s_manager.paths import with_parents
 from homelab.model import GIB
 from homelab.remote.files import Sudo, get_text

@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 
 from homelab.errors import Problem
-from homelab.k3s_manager.releases import line_of
 from homelab.k3s_manager.server import parse_version
+from homelab.k3s_manager.versions.releases import line_of
 from homelab.model import K3sNode
 
 FIRST_KNOWN = "v1.23"

@@ -12,15 +12,15 @@ from uuid import uuid4
 
 from homelab.data_disk import FOLDERS
 from homelab.errors import NodeFailed
-from homelab.k3s_manager import belongings_copy, owner_mounts
-from homelab.k3s_manager.belongings_copy import COPY
 from homelab.k3s_manager.bound_data import is_owners
-from homelab.k3s_manager.downloads import BINARY
 from homelab.k3s_manager.flags import DATA_FOLDER
-from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, lines_in, with_host_paths
-from homelab.k3s_manager.mounting import NAMED_FILE, STEP_TIMEOUT_S, SYSTEM_FILES, copying
-from homelab.k3s_manager.moving import Mover, used_bytes
+from homelab.k3s_manager.member_data import belongings_copy, owner_mounts
+from homelab.k3s_manager.member_data.belongings_copy import COPY
+from homelab.k3s_manager.member_data.fstab import DATA, DATA_ID, FSTAB, LONGHORN, lines_in, with_host_paths
+from homelab.k3s_manager.member_data.mounting import NAMED_FILE, STEP_TIMEOUT_S, SYSTEM_FILES, copying
+from homelab.k3s_manager.member_data.moving import Mover, used_bytes
 from homelab.k3s_manager.paths import with_parents
+from homelab.k3s_manager.versions.downloads import BINARY
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
 from homelab.ubuntu.login import HOST_KEY

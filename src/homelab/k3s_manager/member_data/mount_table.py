@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 
-from homelab.k3s_manager.fstab import FSTAB, lines_in
+from homelab.k3s_manager.member_data.fstab import FSTAB, lines_in
 from homelab.remote.files import Sudo, Target, put_file
 from homelab.remote.ssh import Shell
 

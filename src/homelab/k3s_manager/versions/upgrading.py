@@ -14,18 +14,20 @@ from typing import NamedTuple
 from homelab.clock import Clock, Wait, duration, wait_for
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem, StillMember, TimedOut
-from homelab.k3s_manager import charts, diagnosis, flags, install, snapshots, traefik
+from homelab.k3s_manager import flags, snapshots
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
 from homelab.k3s_manager.disruption import is_well, read_missing
-from homelab.k3s_manager.downloads import BINARY
-from homelab.k3s_manager.install import UNITS
-from homelab.k3s_manager.joining import Joining
+from homelab.k3s_manager.join import diagnosis, install
+from homelab.k3s_manager.join.install import UNITS
+from homelab.k3s_manager.join.joining import Joining
+from homelab.k3s_manager.join.readiness import PACE
 from homelab.k3s_manager.member_login import log_in_to_member
-from homelab.k3s_manager.members import Members
-from homelab.k3s_manager.readiness import PACE
-from homelab.k3s_manager.releases import goal_of, line_after, line_of, may_return, upgrade_path
-from homelab.k3s_manager.removals import refusals
+from homelab.k3s_manager.ready_members import Members
 from homelab.k3s_manager.server import K3sServer, parse_version
+from homelab.k3s_manager.versions import charts, traefik
+from homelab.k3s_manager.versions.downloads import BINARY
+from homelab.k3s_manager.versions.releases import goal_of, line_after, line_of, may_return, upgrade_path
+from homelab.k3s_manager.versions.removed_settings import refusals
 from homelab.model import K3sNode, NodeFacts
 from homelab.private_files import make_folder, remove_older, write_whole
 from homelab.remote.files import Sudo

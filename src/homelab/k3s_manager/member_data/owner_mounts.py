@@ -7,7 +7,16 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from homelab.data_disk import FOLDERS
-from homelab.k3s_manager.fstab import BEFORE_K3S, DATA, LONGHORN, Line, lines_in, unescaped, with_folders, with_lines
+from homelab.k3s_manager.member_data.fstab import (
+    BEFORE_K3S,
+    DATA,
+    LONGHORN,
+    Line,
+    lines_in,
+    unescaped,
+    with_folders,
+    with_lines,
+)
 from homelab.k3s_manager.paths import is_below
 from homelab.remote.files import Sudo
 from homelab.ubuntu.belongings import MOUNTS_OF_IMAGE

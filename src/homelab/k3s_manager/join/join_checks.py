@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from homelab.clock import Clock, Wait, wait_for
 from homelab.errors import NodeFailed
-from homelab.k3s_manager import authority, releases
+from homelab.k3s_manager import authority
 from homelab.k3s_manager.cluster import Servers
+from homelab.k3s_manager.join.readiness import PACE
 from homelab.k3s_manager.objects import EtcdMember
-from homelab.k3s_manager.readiness import PACE
 from homelab.k3s_manager.server import GuestByAgent
+from homelab.k3s_manager.versions import releases
 from homelab.model import K3sNode
 from homelab.program import command
 from homelab.remote.ssh import Shell, run_all

@@ -9,10 +9,18 @@ from typing import NamedTuple
 
 from homelab import json_text
 from homelab.data_disk import FOLDERS, HOME_LIMITS
-from homelab.k3s_manager import owner_mounts
-from homelab.k3s_manager.belongings_copy import COPY, SAVE_TIMEOUT_S, too_large
-from homelab.k3s_manager.fstab import DATA, DATA_ID, FSTAB, LONGHORN, folders_in, host_paths_in, with_host_paths
-from homelab.k3s_manager.mount_table import mounted_devices, write_fstab
+from homelab.k3s_manager.member_data import owner_mounts
+from homelab.k3s_manager.member_data.belongings_copy import COPY, SAVE_TIMEOUT_S, too_large
+from homelab.k3s_manager.member_data.fstab import (
+    DATA,
+    DATA_ID,
+    FSTAB,
+    LONGHORN,
+    folders_in,
+    host_paths_in,
+    with_host_paths,
+)
+from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_fstab
 from homelab.k3s_manager.paths import is_below
 from homelab.model import NodePlan, Outcome, Status
 from homelab.program import command

@@ -9,9 +9,9 @@ from homelab.errors import ChangedIdentity, HomelabError, NodeFailed, Refused, U
 from homelab.k3s_manager import authority, flags
 from homelab.k3s_manager.api_reader import host_in
 from homelab.k3s_manager.cluster import Servers
-from homelab.k3s_manager.install import CONFIG
-from homelab.k3s_manager.join_checks import NOT_CONNECTED
-from homelab.k3s_manager.membership import membership_of
+from homelab.k3s_manager.cluster_of_vm import membership_of
+from homelab.k3s_manager.join.install import CONFIG
+from homelab.k3s_manager.join.join_checks import NOT_CONNECTED
 from homelab.k3s_manager.server import API, UID, GuestByAgent, K3sServer
 from homelab.model import TAG_SERVER, KnownCluster, KnownServer, VmRow
 from homelab.remote.host_keys import LoginRefused, UnknownHostKey

@@ -7,11 +7,11 @@ from uuid import uuid4
 
 from homelab.data_disk import FOLDERS, SERIAL, Use
 from homelab.errors import BeingMoved, UnusableDisk
-from homelab.k3s_manager import belongings_copy
-from homelab.k3s_manager.belongings_restore import restore_belongings
-from homelab.k3s_manager.downloads import BINARY
 from homelab.k3s_manager.flags import DATA_FOLDER
-from homelab.k3s_manager.fstab import (
+from homelab.k3s_manager.join.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
+from homelab.k3s_manager.member_data import belongings_copy
+from homelab.k3s_manager.member_data.belongings_restore import restore_belongings
+from homelab.k3s_manager.member_data.fstab import (
     DATA,
     DATA_ID,
     FSTAB,
@@ -21,10 +21,10 @@ from homelab.k3s_manager.fstab import (
     with_disk,
     with_folders,
 )
-from homelab.k3s_manager.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
-from homelab.k3s_manager.mount_table import mounted_devices, write_fstab
+from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_fstab
 from homelab.k3s_manager.server import SUDO_PASSWORD, allowing_sudo
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
+from homelab.k3s_manager.versions.downloads import BINARY
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
 from homelab.ubuntu.login import InstallPackage

@@ -10,11 +10,11 @@ from collections.abc import Callable, Collection, Sequence
 from homelab.clock import Clock, Pace, Wait, duration, wait_for
 from homelab.data_disk import FOLDERS
 from homelab.errors import HomelabError, NodeFailed
-from homelab.k3s_manager.diagnosis import last_log_line
-from homelab.k3s_manager.fstab import DATA, FSTAB, SYSTEM_ID, with_folders, with_host_paths
-from homelab.k3s_manager.install import service_log, time_in, unit_states
-from homelab.k3s_manager.mount_table import mounted_devices
-from homelab.k3s_manager.mounting import (
+from homelab.k3s_manager.join.diagnosis import last_log_line
+from homelab.k3s_manager.join.install import service_log, time_in, unit_states
+from homelab.k3s_manager.member_data.fstab import DATA, FSTAB, SYSTEM_ID, with_folders, with_host_paths
+from homelab.k3s_manager.member_data.mount_table import mounted_devices
+from homelab.k3s_manager.member_data.mounting import (
     K3S_FILES,
     SWITCH,
     USE_IN_THIS_SYSTEM,

@@ -12,9 +12,9 @@ import yaml
 
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import authority, flags
-from homelab.k3s_manager.downloads import ARCHITECTURES, COPY_TIMEOUT_S, Releases, release_files
-from homelab.k3s_manager.inheritance import MANIFESTS, CopiedFile, Inheritance
+from homelab.k3s_manager.join.inherited_settings import MANIFESTS, CopiedFile, Inheritance
 from homelab.k3s_manager.server import REGISTRIES
+from homelab.k3s_manager.versions.downloads import ARCHITECTURES, COPY_TIMEOUT_S, Releases, release_files
 from homelab.redact import without_tokens
 from homelab.remote.files import Sudo, Target, get_text, put_file, put_private_file
 from homelab.remote.ssh import Shell

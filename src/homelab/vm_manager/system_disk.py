@@ -29,7 +29,7 @@ from homelab.settings import GuestConfig
 from homelab.state import notes
 from homelab.state.journal import note_taken_out, taken_out
 from homelab.vm_manager import belongings, power
-from homelab.vm_manager.create import note_new_disk, prepare_first_start
+from homelab.vm_manager.new_vm import note_new_disk, prepare_first_start
 from homelab.vm_spec import settings_of_new_system
 
 CHANGED = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
@@ -170,7 +170,7 @@ class Rebuilder:
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
         now = power.seen(self._pve, host, vmid)
         if rebuild.copies_data:
-            from homelab.vm_manager.rescue import copy_member
+            from homelab.vm_manager.reading_old_disk import copy_member
 
             now = copy_member(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
         self._k3s.guests.forget(now)
@@ -186,7 +186,7 @@ class Rebuilder:
     def _take_old_disk_out(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """If it is still plugged in, for a copy that was broken off."""
         if rebuild.copies_data:
-            from homelab.vm_manager.rescue import take_out
+            from homelab.vm_manager.reading_old_disk import take_out
 
             take_out(self._pve, vm, rebuild)
 
