@@ -165,7 +165,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
         k3s.roles.exclude(node)
         return None
     report.add_running(node.name, vm.vmid)
-    before = result.cluster or before
+    was_known, before = before.is_known, result.cluster or before
     try:
         report.add(belongings.told(vms.context, k3s, node, vm))
         if before.is_wanted:
@@ -177,6 +177,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
                     joined = k3s.joining.join(node, vm, shell)
             report.add(joined)
             report.add(completion.note_member(node, vm))
+            report.add(() if was_known else belongings.folders_left_behind(vms.context, k3s, node, vm))
         report.add(completion.finish(node, vm, before))
         report.add(vms.delete_old_disks(node, vm))
     except HomelabError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 import shlex
 import tarfile
@@ -231,6 +232,25 @@ def test_folder_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
     lab.shell(NAME, f"echo third > {APP}/db/state")
     succeeds(homelab, "undo", NAME, "--yes")
     assert read(lab, f"{APP}/db/state") == "third"
+
+
+def test_folder_that_the_only_server_could_not_name_while_it_was_off_is_named_afterwards(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("self-founded", servers=1)
+    server, pod = "k3s-vm-pve1", a_replica("app")
+    pod["spec"] |= {"nodeName": server, "volumes": [{"name": "data", "hostPath": {"path": APP}}]}
+    pod["spec"]["nodeSelector"] = {"kubernetes.io/hostname": server}
+    lab.shell(server, f"mkdir {APP}; echo first > {APP}/state")
+    lab.shell(server, f"echo {shlex.quote(json.dumps(pod))} > /tmp/pod; k3s kubectl create -f /tmp/pod")
+    assert homelab().exit_code == 0
+    old = system_disk(vm_on(lab, "pve1")[1])
+    lab.shell("pve1", "qm stop 100")
+
+    run = homelab()
+
+    assert (run.exit_code, f"has left {APP} on {old}" in run.out) == (0, True), run.text
+    assert f"files that did not come along are on {old}" in vm_on(lab, "pve1")[1]["config"]["description"]
 
 
 def test_vm_that_is_off_with_such_a_folder_on_its_system_disk_is_only_started(lab: Lab, homelab: Homelab) -> None:

@@ -9,6 +9,7 @@ from homelab.k3s_manager import K3sManager, vm_notes
 from homelab.model import (
     NodePlan,
     Outcome,
+    Status,
     VmFacts,
 )
 from homelab.program import command
@@ -97,3 +98,19 @@ def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tupl
     return tuple(
         outcomes(plan, result, has_old_disk=notes.read(vm.config).previous_system is not None and not rebuild.is_lost)
     )
+
+
+def folders_left_behind(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+    """The folders that pods lack in a new system, if the cluster could not name them while its only server was off."""
+    record = notes.read(vm.config)
+    rebuild = record.rebuild
+    if not (plan.is_write and rebuild and rebuild.is_new) or rebuild.copies_data or rebuild.is_lost:
+        return ()
+    k3s.risks.of_new_system(vm, k3s.observe())
+    left = [folder for folder in k3s.risks.folders_to_move(vm) if folder not in record.host_paths]
+    if not left:
+        return ()
+    vm_notes.note_only_copy(context.pve, vm, rebuild.volume)
+    what = f"{vm.title} has left {', '.join(left)} on {rebuild.volume}, unless that is a mount"
+    cure = f"to read that in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
+    return (Outcome(plan.name, Status.SKIPPED, what, "k3s could not tell in time that pods use it", cure),)
