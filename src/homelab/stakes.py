@@ -28,6 +28,7 @@ from homelab.program import command
 from homelab.settings import NodeConfig, Role
 from homelab.state.journal import past_of, vm_of_new_cluster
 from homelab.ubuntu.address import known_address
+from homelab.ubuntu.agent import does_agent_answer
 from homelab.vm_spec import own_address, static_address
 from homelab.workers import Workers
 
@@ -88,9 +89,17 @@ class StakesReader:
     def _of_new_system(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> Stakes:
         is_begun, has_new_cluster = self._is_begun(vm, node.vm_name), self._has_new_cluster(vm, cluster)
         attached, keeps_member = self._attached(vm, is_begun=is_begun), moves_data or self.stays_member(node, vm)
-        has_data_disk = is_in_use(vm.config) or (moves_data and not has_new_cluster)
-        read_risks = self._k3s.risks.of_new_system if has_data_disk else self._k3s.risks.of_deleting
-        return Stakes(attached, read_risks(vm, cluster), keeps_member, is_begun, has_new_cluster)
+        may_read = keeps_member and attached.missing_disks == () and self._may_read_old_disk(vm, node)
+        if is_in_use(vm.config) or (moves_data and not has_new_cluster):
+            risks = self._k3s.risks.of_new_system(vm, cluster, may_read_old_disk=may_read)
+        else:
+            risks = self._k3s.risks.of_deleting(vm, cluster)
+        return Stakes(attached, risks, keeps_member, is_begun, has_new_cluster, may_read)
+
+    def _may_read_old_disk(self, vm: VmFacts, node: NodeConfig) -> bool:
+        config = vm.config
+        may_plug = config.takes_disks_while_running and not (config.is_protected or config.has_unusual_hardware)
+        return may_plug and is_in_use(config) and node.number not in self._request.undone
 
     def _attached(self, vm: VmFacts, *, is_begun: bool) -> Attachments:
         """The VM's disks and its config without pending changes."""
@@ -135,13 +144,26 @@ class StakesReader:
         is_begun = node.past.rebuild is not None or node.is_being_replaced
         if is_in_use(vm.config) or number in self._request.undone or is_begun:
             return False
-        is_silent = cluster.problem is not None and (node.is_down or node.past.is_due)
-        if not (cluster.has_member(vm) or (is_silent and cluster.knows_as_server(vm))):
+        if not (cluster.has_member(vm) or self._may_be_silent_server(node, cluster)):
             return False
         if number in self._request.forced and not self._has_data_to_save(node, cluster):
             return False
-        has_old_data = cluster.is_shared_by(vm) and (node.power.has_old_disks or self._may_have_gone_back(vm, cluster))
+        may_be_shared = cluster.is_shared_by(vm) or not (cluster.is_known or cluster.known_servers)
+        has_old_data = may_be_shared and (node.power.has_old_disks or self._may_have_gone_back(vm, cluster))
         return not has_old_data and self._keeps_its_place(node.config, vm)
+
+    def _may_be_silent_server(self, node: NodeFacts, cluster: K3sFacts) -> bool:
+        """May it be because of this VM that k3s does not answer?
+
+        If no run has ever seen the cluster, that may be so of a VM that shows no life, and that its owner has named.
+        """
+        vm = node.found
+        if cluster.problem is None:
+            return False
+        if node.is_down or node.past.is_due:
+            return cluster.knows_as_server(vm) or (node.past.is_due and not cluster.known_servers)
+        may_be_one = cluster.knows_as_server(vm) or not (cluster.known_servers or cluster.role_tag(vm) == TAG_AGENT)
+        return may_be_one and node.config.number in self._request.replaced and not does_agent_answer(self._pve, vm)
 
     def _has_data_to_save(self, node: NodeFacts, cluster: K3sFacts) -> bool:
         """Have pods data on the VM's disk that nobody has given up, and may the VM be started to fetch it?"""

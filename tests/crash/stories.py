@@ -73,6 +73,7 @@ DAMAGED = _fault("on", do="error", command="du -sxB1", status=1, text="du: Input
 """The k3s data of a VM with one disk cannot come along: if that is allowed, it leaves the cluster and joins anew."""
 NO_BOOT = (*_fault("pod-on", node="k3s-vm-pve3", kind="local-path"), *_fault("broken-system", vm="k3s-vm-pve3"))
 """The VM has a volume, and its system no longer boots: the new one reads the old disk."""
+STOP_FIRST_VM = "pvesh create /nodes/pve1/qemu/100/status/stop"
 _RESTORE = Story(
     "restore",
     "self-founded",
@@ -89,6 +90,7 @@ _ALL = (
     Story("stuck-one-disk", "stopped", ONE_DISK),
     Story("stuck-server-one-disk", "stopped-server", ONE_DISK),
     Story("old-disk", "healthy", ONE_DISK, typed="qm stop 102", faults=NO_BOOT, lasts=True),
+    Story("only-server", "self-founded", {"servers": 1}, first="--quiet", typed=STOP_FIRST_VM),
     Story("new-agent", "stopped", ONE_DISK, faults=DAMAGED, command="--allow-data-loss pve3", lasts=True),
     Story("new-server", "stopped-server", ONE_DISK, faults=DAMAGED, command="--allow-data-loss pve1", lasts=True),
     Story("fresh", "fresh"),

@@ -20,6 +20,7 @@ from support.clock import SteppingClock
 HOME = "/home/ubuntu"
 LONGHORN = "/var/lib/longhorn"
 APP = "/opt/home-assistant"
+SERVER = "k3s-vm-pve1"
 CRON_FILE = "/etc/cron.d/homelab-belongings"
 
 
@@ -234,26 +235,93 @@ def test_folder_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
     assert read(lab, f"{APP}/db/state") == "third"
 
 
-def test_folder_that_the_only_server_could_not_name_while_it_was_off_is_named_afterwards(
+def only_server_with_folder(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    pod = a_replica("app")
+    pod["spec"] |= {"nodeName": SERVER, "volumes": [{"name": "data", "hostPath": {"path": APP}}]}
+    pod["spec"]["nodeSelector"] = {"kubernetes.io/hostname": SERVER}
+    lab.shell(SERVER, f"mkdir {APP}; echo first > {APP}/state")
+    lab.shell(SERVER, f"echo {shlex.quote(json.dumps(pod))} > /tmp/pod; k3s kubectl create -f /tmp/pod")
+    assert homelab().exit_code == 0
+
+
+def test_folder_that_the_only_server_could_not_name_is_named_afterwards_if_its_old_disk_is_not_read(
     lab: Lab, homelab: Homelab
 ) -> None:
-    lab.reset("self-founded", servers=1)
-    server, pod = "k3s-vm-pve1", a_replica("app")
-    pod["spec"] |= {"nodeName": server, "volumes": [{"name": "data", "hostPath": {"path": APP}}]}
-    pod["spec"]["nodeSelector"] = {"kubernetes.io/hostname": server}
-    lab.shell(server, f"mkdir {APP}; echo first > {APP}/state")
-    lab.shell(server, f"echo {shlex.quote(json.dumps(pod))} > /tmp/pod; k3s kubectl create -f /tmp/pod")
-    assert homelab().exit_code == 0
+    only_server_with_folder(lab, homelab)
     old = system_disk(vm_on(lab, "pve1")[1])
-    lab.shell("pve1", "qm stop 100")
+    lab.shell("pve1", "qm stop 100; qm set 100 --hotplug network")
 
     run = homelab()
 
     assert (run.exit_code, f"has left {APP} on {old}" in run.out) == (0, True), run.text
     assert f"files that did not come along are on {old}" in vm_on(lab, "pve1")[1]["config"]["description"]
+    assert f"pods get {APP} as the earlier system has it" in homelab("undo", SERVER, "--yes").err
+    assert lab.shell(SERVER, f"cat {APP}/state") == "first\n"
 
 
-def test_vm_that_is_off_with_such_a_folder_on_its_system_disk_is_only_started(lab: Lab, homelab: Homelab) -> None:
+def test_only_server_brings_all_folders_that_are_not_ubuntus_but_no_older_state_of_one_that_has_moved(
+    lab: Lab, homelab: Homelab
+) -> None:
+    only_server_with_folder(lab, homelab)
+    assert [homelab(*words, SERVER).exit_code for words in (["--replace"], ["undo", "--yes"])] == [0, 0]
+    lab.shell(SERVER, f"echo second > {APP}/state; mkdir /opt/zigbee /srv/www; echo a > /opt/zigbee/a")
+    lab.shell(SERVER, "echo a > /srv/www/a")
+    lab.shell("pve1", "qm stop 100")
+
+    run = homelab("--replace", SERVER)
+
+    assert (run.exit_code, "has left" in run.out) == (0, False), run.text
+    assert lab.shell(SERVER, f"cat {APP}/state /opt/zigbee/a /srv/www/a") == "second\na\na\n"
+
+
+def test_only_server_whose_old_disk_cannot_be_read_gets_its_new_system_all_the_same(lab: Lab, homelab: Homelab) -> None:
+    only_server_with_folder(lab, homelab)
+    old = system_disk(vm_on(lab, "pve1")[1])
+    lab.shell("pve1", "qm stop 100")
+    lab.fault("on", do="error", command="mount -o ro", status=32, text="mount: can't read superblock")
+
+    run = homelab()
+
+    assert (run.exit_code, "its old disk is not read" in run.err) == (0, True), run.text
+    assert (f"has left {APP} on {old}" in run.out, vm_on(lab, "pve1")[1]["config"]["unused0"]) == (True, old)
+
+
+def test_vm_that_is_off_has_such_a_folder_and_its_latest_home_read_from_its_old_disk(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state; sync")
+    write(lab, "notes", "mine")
+    add_pod(lab, APP)
+    switch_off(lab, "stop")
+
+    told = succeeds(homelab)
+
+    assert (f"has brought along {APP}, /home" in told, "has left" in told) == (True, False), told
+    assert (read(lab, f"{APP}/state"), read(lab, f"{HOME}/notes")) == ("first", "mine")
+    lab.shell(NAME, f"echo second > {APP}/state")
+    succeeds(homelab, "undo", NAME, "--yes")
+    assert read(lab, f"{APP}/state") == "second"
+
+
+def test_old_system_comes_back_if_such_a_folder_cannot_be_read_from_its_disk(lab: Lab, homelab: Homelab) -> None:
+    lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state")
+    add_pod(lab, APP)
+    before = vm_on(lab, "pve3")[1]["config"]
+    switch_off(lab, "stop")
+    lab.fault("on", do="error", command="du -sxB1", status=1, text="du: cannot read directory: Input/output error")
+
+    told = succeeds(homelab)
+
+    assert (f"pods have files in {APP}" in told, f"--allow-data-loss {NAME}" in told) == (True, True), told
+    now = vm_on(lab, "pve3")[1]["config"]
+    assert (now["scsi0"], now.keys(), read(lab, f"{APP}/state")) == (before["scsi0"], before.keys(), "first")
+
+
+def test_vm_that_is_off_with_such_a_folder_is_only_started_if_its_hardware_is_untried(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.shell("pve3", "qm set 102 --machine q35")
     add_pod(lab, APP)
     old = system_disk(vm_on(lab, "pve3")[1])
     switch_off(lab, "stop")

@@ -191,3 +191,17 @@ def test_vm_of_the_older_script_that_nobody_can_log_in_to_is_the_same_member_too
     assert (run.exit_code, "is read from its old disk" in run.err) == (0, True), run.text
     assert (member(lab, AGENT), ready_members(lab)) == (before, ALL_MEMBERS)
     assert "iothread" not in vm_on(lab, "pve3")[1]["config"]["scsi20"], "Proxmox would warn of it at each start"
+
+
+def test_only_server_of_a_cluster_that_no_run_has_seen_comes_back_by_the_command_that_is_told(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("self-founded", servers=1, disks=1)
+    with_photo(lab, SERVER)
+    before, members = member(lab, SERVER), ready_members(lab)
+    break_system(lab, SERVER)
+
+    first, run = homelab(), homelab("--replace", SERVER)
+
+    assert (first.exit_code, f"--replace {SERVER}" in first.err) == (3, True), first.text
+    assert (run.exit_code, member(lab, SERVER), ready_members(lab)) == (0, before, members), run.text

@@ -76,6 +76,10 @@ def test_vm_is_made_and_joins_and_is_recreated_when_it_is_stuck(
     assert "already in cluster, skipping" in succeeds(homelab, **ONLY_PVE3)
 
     add_volume(lab)
+    has_folder = release == "9.2"  # so that the old disk is read
+    if has_folder:
+        lab.shell(NAME, f"mkdir {APP}; echo first > {APP}/state; echo mine > {HOME}/notes; sync")
+        add_pod(lab, APP)
     before, first_system = member(lab), system(lab)
     lab.shell("pve3", f"qm {trouble} {vm_on(lab, 'pve3')[0]}")
     until_not_ready(lab, NAME)
@@ -83,6 +87,8 @@ def test_vm_is_made_and_joins_and_is_recreated_when_it_is_stuck(
     assert "recreated" in succeeds(homelab, **ONLY_PVE3)
     assert system(lab) != first_system
     assert (member(lab), mounts_of_k3s(lab)) == (before, 1)
+    if has_folder:
+        assert (read(lab, f"{APP}/state"), read(lab, f"{HOME}/notes")) == ("first", "mine")
 
 
 def test_three_servers_make_a_cluster(lab: Lab, homelab: Homelab) -> None:

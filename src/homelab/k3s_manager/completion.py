@@ -24,6 +24,7 @@ from homelab.model import (
     without_name,
 )
 from homelab.plan_text import NOT_WANTED, way_to_cluster
+from homelab.program import command
 from homelab.settings import is_address
 from homelab.state import notes
 from homelab.state.journal import vm_of_new_cluster
@@ -54,7 +55,10 @@ class Completion:
             self._k3s.joining.pass_role_on(plan, vm)
             state = plan.unknown_membership if facts.problem else f"{name} is not joined"
             what = f"{state}: {_without_name(name, what)}"
-        return (Outcome(plan.name, Status.FAILED, what, error.why, error.cure or "run again"),)
+        cure, may_be_server = error.cure or "run again", not facts.known_servers and TAG_AGENT not in vm.config.tags
+        if facts.problem and may_be_server and plan.action is Action.START and error is not hanging:
+            cure += f"; if this VM is that server, and no longer boots: {command('--replace', name)}"
+        return (Outcome(plan.name, Status.FAILED, what, error.why, cure),)
 
     def note_member(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Note in Proxmox which cluster the VM is in, and give its Node what people had given to the one before it."""

@@ -172,7 +172,8 @@ class K3sManager:
     def working_on(self, node: NodePlan) -> Iterator[None]:
         """While a server's VM is started or gets a new system, the time that others wait for k3s does not count."""
         vm = node.facts.vm
-        if not (vm and node.is_write and (TAG_SERVER in vm.config.tags or self.last_facts.knows_as_server(vm))):
+        is_server = vm is not None and (TAG_SERVER in vm.config.tags or self.last_facts.knows_as_server(vm))
+        if not (node.is_write and (is_server or (node.facts.moves_data and self.last_facts.problem))):
             yield
             return
         done = threading.Event()

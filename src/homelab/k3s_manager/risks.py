@@ -21,14 +21,15 @@ class Risks:
 
         return read_deletion_risks(self._servers, vm, facts)
 
-    def of_new_system(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
+    def of_new_system(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
         """What the cluster would miss if this VM kept only its data disk: local data elsewhere.
 
-        `folders_to_move` do not count. To move them takes a system that runs; one without a data disk is started.
+        `folders_to_move` do not count. To move them takes a system that runs, or one whose disk the next can read;
+        one without a data disk is started.
         """
         from homelab.k3s_manager.bound_data import read_deletion_risks
 
-        may_move = vm.is_running or not is_in_use(vm.config)
+        may_move = vm.is_running or may_read_old_disk or not is_in_use(vm.config)
         kept = FOLDERS if may_move else (*FOLDERS, *sorted(notes.read(vm.config).host_paths))
         risks = read_deletion_risks(self._servers, vm, facts, kept, may_move=may_move)
         if not may_move:

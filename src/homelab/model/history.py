@@ -87,7 +87,8 @@ class Rebuild(NamedTuple):
     Node of the new system; empty if it had none. `is_lost`: the old disk was gone from its storage, so that the new one
     may have its name. `generation` is the VM's vmgenid, as in DataDisk; empty if unknown.
     `host_key` is that of the old system, if known: the new one gets it from the data disk. `copies_data`: the VM
-    has had one disk, and its new system copies the k3s data from that to a data disk.
+    has had one disk, and its new system copies the k3s data from that to a data disk. `copies_folders`: it has a data
+    disk, and its new system has yet to copy folders of pods, /home and the mounts there.
     """
 
     at: float
@@ -102,6 +103,11 @@ class Rebuild(NamedTuple):
     generation: str = ""
     host_key: str = ""
     copies_data: bool = False
+    copies_folders: bool = False
+
+    @property
+    def reads_old_disk(self) -> bool:
+        return self.copies_data or self.copies_folders
 
     @property
     def volume(self) -> str:

@@ -131,8 +131,8 @@ class Stakes(NamedTuple):
     """What is at stake if a VM is deleted or gets another system; guards turns it into reasons.
 
     `keeps_member`: its k3s would go on as the member that it is. `is_begun`: an earlier run has checked the guards, and
-    begun. `has_new_cluster`: an earlier run has begun to create the cluster on it. `unread_names`: why another VM may
-    have the same name.
+    begun. `has_new_cluster`: an earlier run has begun to create the cluster on it. `may_read_old_disk`: it has a data
+    disk, and a new system could fetch the rest from the old one's. `unread_names`: why another VM may have its name.
     """
 
     attached: Attachments
@@ -140,6 +140,7 @@ class Stakes(NamedTuple):
     keeps_member: bool = False
     is_begun: bool = False
     has_new_cluster: bool = False
+    may_read_old_disk: bool = False
     unread_names: Problem | None = None
 
 

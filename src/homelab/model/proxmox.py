@@ -186,6 +186,17 @@ class VmConfig(NamedTuple):
         return self.values.get("template", "0") == "1"
 
     @property
+    def has_unusual_hardware(self) -> bool:
+        """UEFI, q35 or passthrough, with which no disk of an old system was ever plugged in and out."""
+        is_unusual = self.values.get("bios") == "ovmf" or "q35" in self.values.get("machine", "")
+        return is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, self.values))
+
+    @property
+    def takes_disks_while_running(self) -> bool:
+        features = self.values.get("hotplug", "1")
+        return features == "1" or "disk" in features.split(",")
+
+    @property
     def is_protected(self) -> bool:
         return self.values.get("protection", "0") == "1"
 

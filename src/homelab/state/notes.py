@@ -256,4 +256,5 @@ def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
         generation=str(fields.get("generation", "")),
         host_key=str(fields.get("host_key", "")),
         copies_data=bool(fields.get("copies_data")),
+        copies_folders=bool(fields.get("copies_folders")),
     )

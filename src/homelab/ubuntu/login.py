@@ -27,7 +27,7 @@ from homelab.errors import (
     Unreachable,
     UnusableDisk,
 )
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, NotedKey, VmConfig, VmFacts
+from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, NotedKey, Rebuild, VmConfig, VmFacts
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
 from homelab.proxmox.reads import LIST_INTERFACES, interfaces_in
@@ -80,9 +80,9 @@ def is_new(vm: VmFacts) -> bool:
 
 
 def _awaits_copy(vm: VmFacts) -> bool:
-    """Is the VM in a rebuild that copies its k3s data from the old disk? Only the data disk tells if that is done."""
+    """Is the VM in a rebuild that copies from the old disk? Of k3s' data, only the data disk tells if that is done."""
     rebuild = notes.read(vm.config).rebuild
-    return rebuild is not None and rebuild.copies_data
+    return rebuild is not None and rebuild.reads_old_disk
 
 
 InstallPackage = Callable[[str], object]
@@ -96,7 +96,7 @@ class MountData(Protocol):
     """
 
     def __call__(
-        self, shell: Shell, title: str, *, may_format: bool, awaits_copy: bool, install: InstallPackage
+        self, shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None, install: InstallPackage
     ) -> Use: ...
 
 
@@ -166,7 +166,7 @@ class Guests:
         if use is not Use.NOT_YET or self.is_read_only or not _awaits_copy(vm):
             self._shells[notes.read(vm.config).system_id] = shell
         elif not to_copy:
-            why = "its k3s data is still on its old disk"
+            why = "what its k3s needs is still on its old disk"
             raise UnusableDisk(f"{vm.title} is half rebuilt", why, f"to finish that: {command()}")
         return shell
 
@@ -349,14 +349,14 @@ class Guests:
     def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, Use]:
         """Mount the VM's data disk; the shell has the host key that the VM has then. Raises HomelabError."""
         record, title = notes.read(vm.config), vm.title
-        is_empty, awaits_copy = record.is_data_disk_new, _awaits_copy(vm)
+        is_empty = record.is_data_disk_new
 
         def install(package: str) -> None:
             apt.install(shell, each_package_once([package, *node.packages]), self.clock)
 
         def mount() -> Use | str:
             try:
-                return self._mount_data(shell, title, may_format=is_empty, awaits_copy=awaits_copy, install=install)
+                return self._mount_data(shell, title, may_format=is_empty, rebuild=record.rebuild, install=install)
             except BeingMoved as error:
                 return str(error)
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from homelab.context import Context
 from homelab.data_disk import FOLDERS, is_in_use
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import K3sManager, vm_notes
+from homelab.k3s_manager.paths import is_below
 from homelab.model import (
     NodePlan,
     Outcome,
@@ -18,7 +21,38 @@ from homelab.ubuntu.agent import does_agent_answer
 from homelab.ubuntu.login import Guests
 
 
-def move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
+def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old_disk: bool) -> bool:
+    """Have the old system move the folders of pods to the data disk. Returns whether the new one has to read its disk.
+
+    It has to if the old one does not answer and has such folders, or has never copied /home; and if the cluster cannot
+    tell which folders its pods use. Raises NodeFailed.
+    """
+    vm, is_untold = plan.facts.found, k3s.last_facts.problem is not None
+    if not may_read_old_disk or (vm.is_running and _answers(context, k3s, vm)):
+        _move_host_paths(context, k3s, plan)
+        return may_read_old_disk and is_untold
+    return is_untold or not notes.read(vm.config).is_disk_by_uuid or bool(unmoved_folders(k3s, vm))
+
+
+def unmoved_folders(k3s: K3sManager, vm: VmFacts) -> list[str]:
+    """The folders of pods that the cluster has named in this run, and that are not known to be on the data disk."""
+    moved = notes.read(vm.config).host_paths
+    return [folder for folder in k3s.risks.folders_to_move(vm) if not is_below(folder, moved)]
+
+
+def leave_folders(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
+    """For the way back to a system that has files of its own in the folders of pods: none is mounted over them."""
+    vm = plan.facts.found
+    if (drive := vm.config.system_drive) and (left := unmoved_folders(k3s, vm)):
+        vm_notes.note_only_copy(context.pve, vm, drive.volume)
+        context.report.warn(f"{vm.config.name}: pods get {', '.join(left)} as the earlier system has it")
+
+
+def _answers(context: Context, k3s: K3sManager, vm: VmFacts) -> bool:
+    return k3s.last_facts.has_ready(vm) or does_agent_answer(context.pve, vm)
+
+
+def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """Bring the folders that `Risks.of_new_system` has left out to the data disk, and note them in the VM.
 
     Raises NodeFailed if that cannot be done, unless their loss is allowed.
@@ -39,11 +73,16 @@ def move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     except Interrupted:
         raise
     except HomelabError as error:
-        why, name = f"pods have files in {', '.join(folders)}: {error}", plan.config.vm_name
-        if plan.config.number not in context.config.request.data_loss:
-            consent = f"to accept the loss: {command(f'--replace {name} --allow-data-loss {name}')}"
-            raise NodeFailed(vm.title, why, f"{error.cure or 'run again'}; or, {consent}") from error
-        context.report.warn(f"{name} loses data, as allowed: {why}")
+        accept_loss(context, plan, folders, error)
+
+
+def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error: HomelabError) -> None:
+    """Raise NodeFailed for folders of pods that cannot come along, unless their loss is allowed."""
+    why, name = f"pods have files in {', '.join(folders)}: {error}", plan.config.vm_name
+    if plan.config.number not in context.config.request.data_loss:
+        consent = f"to accept the loss: {command(f'--replace {name} --allow-data-loss {name}')}"
+        raise NodeFailed(plan.facts.vm_title, why, f"{error.cure or 'run again'}; or, {consent}") from error
+    context.report.warn(f"{name} loses data, as allowed: {why}")
 
 
 def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
@@ -55,7 +94,7 @@ def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     from homelab.k3s_manager.member_data.mounting import mount_data
 
     vm = plan.facts.found
-    if not is_in_use(vm.config) or not (k3s.last_facts.has_ready(vm) or does_agent_answer(context.pve, vm)):
+    if not is_in_use(vm.config) or not _answers(context, k3s, vm):
         return
     try:
         save_copy(Guests(context, mount_data, is_read_only=True).login(plan.config, vm))
@@ -102,12 +141,11 @@ def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tupl
 
 def folders_left_behind(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
     """The folders that pods lack in a new system, if the cluster could not name them while its only server was off."""
-    record = notes.read(vm.config)
-    rebuild = record.rebuild
+    rebuild = notes.read(vm.config).rebuild
     if not (plan.is_write and rebuild and rebuild.is_new) or rebuild.copies_data or rebuild.is_lost:
         return ()
     k3s.risks.of_new_system(vm, k3s.observe())
-    left = [folder for folder in k3s.risks.folders_to_move(vm) if folder not in record.host_paths]
+    left = unmoved_folders(k3s, vm)
     if not left:
         return ()
     vm_notes.note_only_copy(context.pve, vm, rebuild.volume)

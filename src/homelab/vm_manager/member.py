@@ -18,6 +18,7 @@ from homelab.model import NodePlan, Rebuild, VmFacts
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
 from homelab.stakes import StakesReader
+from homelab.state import notes
 from homelab.vm_manager import belongings
 from homelab.vm_manager.delete import check_unchanged
 from homelab.vm_manager.system_disk import HalfRebuilt, Rebuilder, SystemDisk
@@ -61,10 +62,9 @@ class SystemChanges:
             with away(vm.config.uuid, is_running=runs_old_system or _may_run_old_disk(vm, begun)) as took_time:
                 if took_time:
                     check()
-                if begun is None:
-                    belongings.move_host_paths(self._context, self._k3s, node)
+                copies_folders = begun is None and self._hand_over(node, disk)
                 boot_id = "" if stays else self._k3s.servers.boot_id(vm.config.uuid)
-                rebuild = self._rebuilder.begin(node, disk, boot_id)
+                rebuild = self._rebuilder.begin(node, disk, boot_id, copies_folders=copies_folders)
                 with self._rebuilder.taken_back_on_errors(vm, rebuild):
                     go_on = self._as_new_member if rebuild.boot_id else self._as_same_member
                     return go_on(node, rebuild, disk)
@@ -78,6 +78,14 @@ class SystemChanges:
         if begun is None and is_new:
             return node.facts.copies_data or StakesReader(self._context, self._k3s).stays_member(node.config, vm)
         return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
+
+    def _hand_over(self, node: NodePlan, disk: SystemDisk) -> bool:
+        """See belongings.hand_over."""
+        if disk.disk in notes.read(node.facts.found.config).only_copies:
+            belongings.leave_folders(self._context, self._k3s, node)
+            return False
+        may_read = disk.is_new and node.facts.stakes is not None and node.facts.stakes.may_read_old_disk
+        return belongings.hand_over(self._context, self._k3s, node, may_read_old_disk=may_read)
 
     def _as_same_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         from homelab.k3s_manager.member_data.mounting import start_k3s
@@ -132,4 +140,4 @@ class SystemChanges:
 def _may_run_old_disk(vm: VmFacts, begun: Rebuild | None) -> bool:
     """Is that plugged in to be read? Then the old system may have come up, as after a power cut during the copy."""
     in_use = (drive.volume for drive in vm.config.drives if drive not in vm.config.unused_drives)
-    return vm.is_running and begun is not None and begun.copies_data and begun.volume in in_use
+    return vm.is_running and begun is not None and begun.reads_old_disk and begun.volume in in_use

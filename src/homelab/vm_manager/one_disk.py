@@ -11,7 +11,7 @@ from homelab.data_disk import is_in_use
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, TaskFailed, TimedOut
 from homelab.guards import combined, respected_by_allow_data_loss
 from homelab.k3s_manager import K3sManager
-from homelab.model import GIB, PASSTHROUGH_KEY, Due, Guard, K3sFacts, NodePlan, VmFacts
+from homelab.model import GIB, Due, Guard, K3sFacts, NodePlan, VmFacts
 from homelab.program import command
 from homelab.stakes import StakesReader
 from homelab.state import notes
@@ -99,11 +99,9 @@ class Preparation:
         raise _kept(node, why, obstacle.cure, guards) from obstacle
 
     def _may_join_anew(self, node: NodePlan) -> bool:
-        """Has its owner given its data up? Or has it hardware with which no old disk was ever plugged in and out?"""
-        values = node.facts.found.config.values
-        is_unusual = values.get("bios") == "ovmf" or "q35" in values.get("machine", "")
-        is_unusual = is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, values))
-        return is_unusual or node.config.number in self._request.forced | self._request.data_loss
+        """Has its owner given its data up? Or has it hardware with which the copy was never tried?"""
+        is_given_up = node.config.number in self._request.forced | self._request.data_loss
+        return is_given_up or node.facts.found.config.has_unusual_hardware
 
     def _as_it_is(self, node: NodePlan) -> NodePlan:
         vm = node.facts.found

@@ -402,7 +402,7 @@ def _is_copying(node: NodeFacts, begun: Rebuild, k3s: K3sFacts) -> bool:
     """
     config = node.found.config
     is_repaired = config.volume(begun.drive) == begun.volume and k3s.has_ready(node.found)
-    return begun.copies_data and not is_repaired and not is_in_use(config)
+    return not is_repaired and (begun.copies_folders or (begun.copies_data and not is_in_use(config)))
 
 
 def _plan_undo(node: NodeFacts) -> NodePlan:
@@ -411,7 +411,7 @@ def _plan_undo(node: NodeFacts) -> NodePlan:
     A rebuild that an earlier run began, and that has not changed the VM yet, is given up.
     """
     old, begun = notes.read(node.found.config).previous_system, node.past.rebuild
-    if begun and (begun.copies_data or node.found.config.volume(begun.drive) == begun.volume):
+    if begun and (begun.reads_old_disk or node.found.config.volume(begun.drive) == begun.volume):
         return NodePlan(node, Action.UNDO, "an earlier run had begun to rebuild it")
     if old is None:
         return _not_replaced(node, "no disk of an earlier system is left in it", "", "cannot go back")

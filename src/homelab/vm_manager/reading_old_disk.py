@@ -1,4 +1,4 @@
-"""Brings the member of a VM with one disk along whose old system cannot be used: the new one reads its disk.
+"""A VM's new system reads the disk of the old one, which cannot hand over what k3s and its pods have there.
 
 A VM that starts with both disks may boot the old system. So the copy counts only once the old disk is out again, and
 a run that finds it in the VM switches that off, takes it out, and copies anew.
@@ -6,16 +6,22 @@ a run that finds it in the VM switches that off, takes it out, and copies anew.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from homelab import data_disk
 from homelab.context import Context
 from homelab.errors import NodeFailed, Refused, TaskFailed
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.member_data import old_disk
+from homelab.k3s_manager.member_data.fstab import SYSTEM_ID
+from homelab.k3s_manager.member_data.host_paths import lacking_room
+from homelab.k3s_manager.member_data.mount_table import mounted_devices
 from homelab.k3s_manager.member_data.moving import Mover
-from homelab.model import NodePlan, Rebuild, VmFacts
+from homelab.model import NodePlan, Rebuild, VmFacts, VmRecord
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
 from homelab.vm_manager.adding_data_disk import with_data_disk
+from homelab.vm_manager.belongings import accept_loss, unmoved_folders
 from homelab.vm_manager.one_disk import check_unattended
 
 OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"
@@ -25,10 +31,9 @@ UNPLUG_TRIES = 3
 
 def check_may_plug(vm: VmFacts) -> None:
     """Raise NodeFailed if Proxmox would not let a disk come and go while the VM runs."""
-    features = vm.config.values.get("hotplug", "1")
     if vm.config.is_protected:
         why, setting = "its protection is on", "--protection 0"
-    elif features != "1" and "disk" not in features.split(","):
+    elif not vm.config.takes_disks_while_running:
         why, setting = "it takes no disks while it runs", "--delete hotplug"
     else:
         return
@@ -66,6 +71,46 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
             f"and what they have elsewhere, as below /var or /etc, is only on {rebuild.volume}"
         )
     return vm
+
+
+def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
+    """For a VM with a data disk: copy folders of pods, /home and the mounts there; returns the VM as it is then.
+
+    The VM of `node` runs its new system. If the copy fails, the rebuild goes on with what the data disk has, unless
+    pods would lack a folder that is known, or was seen on the disk. Raises HomelabError.
+    """
+    vm, pve, name = node.facts.found, context.pve, node.config.vm_name
+    k3s.guests.forget(vm)
+    shell = k3s.guests.login(node.config, vm, to_copy=True)
+    context.report.progress(f"{node.name}: reading the old disk of {node.facts.vm_title}")
+    host_paths, found = _folders_of_pods(k3s, vm), None
+    needed: Sequence[str] = unmoved_folders(k3s, vm)
+    try:
+        _plug_in(pve, vm, rebuild.volume)
+        old_disk.mount(shell, SYSTEM_ID)
+        seen = old_disk.contents_beside_data_disk(shell, host_paths, notes.read(vm.config).host_paths)
+        needed = seen.host_paths
+        check_unattended(context, node, seen.size_bytes)
+        if needed and (why := next(lacking_room(shell, seen.size_bytes), "")):
+            raise NodeFailed("they cannot move to its data disk", why, "make room there")
+        mover = Mover(shell, vm.title, context.clock, context.report.progress)
+        old_disk.copy(shell, mover, seen, context.clock.now())
+        found = seen
+    except (NodeFailed, Refused, TaskFailed) as error:
+        if needed:
+            accept_loss(context, node, needed, error)
+        else:
+            context.report.warn(f"{name}: its old disk is not read: {error}")
+    if old_disk.OLD in mounted_devices(shell):
+        old_disk.unmount(shell)
+    if _slots(pve, vm, rebuild):
+        _unplug(pve, vm, rebuild)
+    if found:
+        old_disk.complete(shell)
+    record = _with_contents(notes.load(pve, vm), found) if found else notes.load(pve, vm)
+    return notes.save(
+        pve, vm, record._replace(rebuild=record.rebuild and record.rebuild._replace(copies_folders=False))
+    )
 
 
 def _folders_of_pods(k3s: K3sManager, vm: VmFacts) -> tuple[str, ...] | None:
@@ -114,6 +159,9 @@ def _slots(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> list[str]:
 def _note_use(context: Context, vm: VmFacts, found: old_disk.Contents) -> VmFacts:
     """From now on the old system does not come back: its k3s data is about to be older than that on the data disk."""
     record = data_disk.with_use_noted(notes.load(context.pve, vm), context.clock.now())
+    return notes.save(context.pve, vm, _with_contents(record, found))
+
+
+def _with_contents(record: VmRecord, found: old_disk.Contents) -> VmRecord:
     rebuild = record.rebuild and record.rebuild._replace(host_key=" ".join(found.host_key.split()[:2]))
-    host_paths = record.host_paths.union(found.host_paths)
-    return notes.save(context.pve, vm, record._replace(rebuild=rebuild, host_paths=host_paths))
+    return record._replace(rebuild=rebuild, host_paths=record.host_paths.union(found.host_paths))

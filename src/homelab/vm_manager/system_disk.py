@@ -105,13 +105,15 @@ class Rebuilder:
         except HomelabError as error:
             raise self._take_back(vm, rebuild, error) from error
 
-    def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str = "") -> Rebuild:
-        """Note in the VM what it is now, unless an earlier run has done so. See Rebuild for `boot_id`."""
-        vm, copies_data = node.facts.found, node.facts.copies_data
+    def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str, *, copies_folders: bool) -> Rebuild:
+        """Note in the VM what it is now, unless an earlier run has done so. See Rebuild for the arguments."""
+        vm = node.facts.found
         record = notes.load(self._pve, vm)
         config = record.config
         self._k3s.guests.keep_for_disk(config)
-        rebuild = record.rebuild or self._seen(vm, config, disk, boot_id)._replace(copies_data=copies_data)
+        rebuild = record.rebuild or self._seen(vm, config, disk, boot_id)._replace(
+            copies_data=node.facts.copies_data, copies_folders=copies_folders
+        )
         now = {key: config.values.get(key) for key in disk.settings}
         rebuild = rebuild._replace(settings={**now, **rebuild.settings})
         if rebuild.is_lost:  # a disk of the same name may get another key
@@ -165,14 +167,15 @@ class Rebuilder:
             if disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
             # a password that is set again has cloud-init make new host keys
-            if disk.is_new and not (rebuild.copies_data and self._has_let_us_in(host, vmid)):
+            if disk.is_new and not (rebuild.reads_old_disk and self._has_let_us_in(host, vmid)):
                 prepare_first_start(self._pve, guest, host, vmid, disk.size_bytes, drive=rebuild.drive)
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
         now = power.seen(self._pve, host, vmid)
-        if rebuild.copies_data:
-            from homelab.vm_manager.reading_old_disk import copy_member
+        if rebuild.reads_old_disk:
+            from homelab.vm_manager.reading_old_disk import copy_folders, copy_member
 
-            now = copy_member(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
+            copy = copy_member if rebuild.copies_data else copy_folders
+            now = copy(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
         self._k3s.guests.forget(now)
         self._k3s.guests.login(node.config, now)
         if is_in_use(now.config):
@@ -185,7 +188,7 @@ class Rebuilder:
 
     def _take_old_disk_out(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """If it is still plugged in, for a copy that was broken off."""
-        if rebuild.copies_data:
+        if rebuild.reads_old_disk:
             from homelab.vm_manager.reading_old_disk import take_out
 
             take_out(self._pve, vm, rebuild)
@@ -210,7 +213,8 @@ class Rebuilder:
             has_new_disk = self.has_new_disk(vm, rebuild)
             # one that has not started cannot be the image's fault alone, as when the host has no memory left
             has_run = has_new_disk and self._pve.status_when_free(vm.node, vm.vmid).status == "running"
-            self.set_back(vm, rebuild, is_image_bad=has_run and not rebuild.copies_data)
+            has_worked = has_run and rebuild.reads_old_disk and self._has_let_us_in(vm.node, vm.vmid)
+            self.set_back(vm, rebuild, is_image_bad=has_run and not has_worked)
         except Interrupted:
             raise
         except HomelabError as error:

@@ -58,8 +58,12 @@ def _obstacles(shell: Shell, folders: Sequence[str], places: Collection[str], no
     for folder in folders:
         if folder in noted:
             yield f"{DATA}{folder} is not mounted at {folder}, and may be newer"
-    needed = used_bytes(shell, folders)
-    size, used = root.run(["df", "-B1", "--output=size,used", DATA]).stdout.split()[-2:] or ("", "")
+    yield from lacking_room(shell, used_bytes(shell, folders))
+
+
+def lacking_room(shell: Shell, needed: int) -> Iterator[str]:
+    """Why the data disk does not take so many more bytes, if it does not."""
+    size, used = Sudo(shell).run(["df", "-B1", "--output=size,used", DATA]).stdout.split()[-2:] or ("", "")
     if not (size.isdigit() and used.isdigit()):
         yield "the room on that disk is unknown"
     elif (int(used) + needed) * 100 > int(size) * FULLEST_PERCENT:

@@ -25,6 +25,7 @@ from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_f
 from homelab.k3s_manager.server import SUDO_PASSWORD, allowing_sudo
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
 from homelab.k3s_manager.versions.downloads import BINARY
+from homelab.model import Rebuild
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
 from homelab.ubuntu.login import InstallPackage
@@ -90,10 +91,10 @@ LOOKS = 5
 COPY_TIMEOUT_S = 6 * 3600
 
 
-def mount_data(shell: Shell, title: str, *, may_format: bool, awaits_copy: bool, install: InstallPackage) -> Use:
+def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None, install: InstallPackage) -> Use:
     """Mount the data disk. In a system that is new to it, put k3s and the owner's belongings in place.
 
-    `awaits_copy`: it is being filled from the disk of the old system. Can be repeated.
+    Not while a `rebuild` has yet to fill it from the disk of the old system. Can be repeated.
     Raises BeingMoved for a moment of `homelab data-disk`, NodeFailed if the disk cannot be used.
     """
     root = Sudo(shell)
@@ -113,13 +114,15 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, awaits_copy: bool,
     _mount_disk(shell, title, may_format=may_format)
     is_in_use = root.run(["ls", DATA_ID]).exit_code == 0
     if not is_in_use and not are_mounted(shell, FOLDERS[0]):  # else all are copied, the last ones maybe not mounted
-        if awaits_copy or unit_states(shell, title):
+        if (rebuild and rebuild.copies_data) or unit_states(shell, title):
             return Use.NOT_YET
         _do(root, title, ["rm", "-rf", *(f"{DATA}{folder}" for folder in FOLDERS)])  # of a move that was given up
         there = [folder for folder in FOLDERS if root.run(["ls", "-A", folder]).stdout.strip()]
         _do(root, title, *copying(there), timeout_s=COPY_TIMEOUT_S)
     has_run_here = is_in_use and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0
     if is_in_use and not has_run_here:
+        if rebuild and rebuild.copies_folders:
+            return Use.NOT_YET
         restore_belongings(shell, install)
     _mount_folders(shell, title)
     if has_run_here:

@@ -16,10 +16,18 @@ from homelab.k3s_manager.bound_data import is_owners
 from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.k3s_manager.member_data import belongings_copy, owner_mounts
 from homelab.k3s_manager.member_data.belongings_copy import COPY
-from homelab.k3s_manager.member_data.fstab import DATA, DATA_ID, FSTAB, LONGHORN, lines_in, with_host_paths
+from homelab.k3s_manager.member_data.fstab import (
+    DATA,
+    DATA_ID,
+    FSTAB,
+    LONGHORN,
+    host_paths_in,
+    lines_in,
+    with_host_paths,
+)
 from homelab.k3s_manager.member_data.mounting import NAMED_FILE, STEP_TIMEOUT_S, SYSTEM_FILES, copying
 from homelab.k3s_manager.member_data.moving import Mover, used_bytes
-from homelab.k3s_manager.paths import with_parents
+from homelab.k3s_manager.paths import is_below, with_parents
 from homelab.k3s_manager.versions.downloads import BINARY
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
@@ -63,8 +71,8 @@ def is_copied(shell: Shell) -> bool:
     return get_text(shell, DATA_ID) is not None
 
 
-def mount(shell: Shell) -> None:
-    """Mount the partition that has the data of k3s, read-only. Raises NodeFailed."""
+def mount(shell: Shell, sign: str = DATA_FOLDER) -> None:
+    """Mount the partition that has the path `sign`, read-only. Raises NodeFailed."""
     root, reasons = Sudo(shell), []
     root.run(["mkdir", "-p", OLD])
     for device, kind in _partitions(root).items():
@@ -72,8 +80,8 @@ def mount(shell: Shell) -> None:
             reasons.append(f"{device} holds {kind}")
         elif (mounted := root.run(["mount", "-o", "ro", device, OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
             reasons.append(mounted.stderr.strip().partition("\n")[0])
-        elif root.run(["ls", "-d", f"{OLD}{DATA_FOLDER}"]).exit_code:
-            reasons.append(f"{device} has no {DATA_FOLDER}")
+        elif root.run(["ls", "-d", f"{OLD}{sign}"]).exit_code:
+            reasons.append(f"{device} has no {sign}")
             unmount(shell)
         else:
             return
@@ -110,21 +118,49 @@ def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
     if mounted := [line.place for line in lines_in(fstab) if line.place in FOLDERS and line.place != LONGHORN]:
         raise _unreadable(f"{' and '.join(mounted)} is mounted from another disk there")
     large = belongings_copy.too_large(root, OLD)
-    wanted = _owners_folders(root, large) if host_paths is None else host_paths
+    return _found(shell, fstab, FOLDERS, _owners_folders(root, large) if host_paths is None else host_paths, large)
+
+
+def contents_beside_data_disk(shell: Shell, host_paths: Collection[str] | None, noted: Collection[str]) -> Contents:
+    """As `contents`, of a system that had a data disk. `noted` are folders of pods that are known to be there.
+
+    What the old disk has beneath those is an older state, and never copied.
+    """
+    root, fstab = Sudo(shell), get_text(shell, f"{OLD}{FSTAB}") or ""
+    if all(line.place != DATA for line in lines_in(fstab)):
+        raise _unreadable(f"its {FSTAB} does not name the data disk")
+    moved = {*noted, *host_paths_in(fstab)}
+    wanted = _owners_folders(root, (), moved) if host_paths is None else host_paths
+    wanted = [one for one in wanted if not is_below(one, moved)]
+    if around := [one for one in wanted if any(is_below(path, [one]) for path in moved)]:
+        raise _unreadable(f"a part of {around[0]} is on the data disk already")
+    return _found(shell, fstab, (), wanted, belongings_copy.too_large(root, OLD))
+
+
+def _found(shell: Shell, fstab: str, of_k3s: Sequence[str], wanted: Collection[str], large: Sequence[str]) -> Contents:
     mounts = {line.place for line in owner_mounts.owners_lines(fstab)}
-    kinds = _kinds(root, [*FOLDERS, *(one for one in wanted if not with_parents(one) & mounts)])
+    kinds = _kinds(Sudo(shell), [*of_k3s, *(one for one in wanted if not with_parents(one) & mounts)])
     if others := [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]:
         raise _unreadable("; ".join(others))
-    folders, of_pods = (tuple(one for one in paths if one in kinds) for paths in (FOLDERS, sorted(wanted)))
-    left_out = tuple(dict.fromkeys((*large, *(one for one in of_pods if one.startswith("/home/")))))
-    size_bytes = used_bytes(shell, [f"{OLD}{one}" for one in (*folders, *of_pods)])
+    folders, of_pods = (tuple(one for one in paths if one in kinds) for paths in (of_k3s, sorted(wanted)))
+    left_out = tuple(
+        dict.fromkeys((*large, *(one for one in (*of_pods, *host_paths_in(fstab)) if one.startswith("/home/"))))
+    )
+    size_bytes = used_bytes(shell, [f"{OLD}{one}" for one in (*folders, *of_pods)]) if folders or of_pods else 0
     return Contents(folders, of_pods, left_out, size_bytes, fstab, (get_text(shell, f"{OLD}{HOST_KEY}") or "").strip())
 
 
-def _owners_folders(root: Sudo, large: Collection[str]) -> list[str]:
-    """Those with files at the top, in /root and in PLACES_OF_APPS, and those too large to come along with /home."""
-    names = [f"{top}/{name}" for top in ("", "/root") for name in _read(root, ["ls", "-A", f"{OLD}{top}"]).splitlines()]
-    wanted = [*PLACES_OF_APPS, *(path for path in (*names, *large) if is_owners(path))]
+def _owners_folders(root: Sudo, large: Collection[str], moved: Collection[str] = ()) -> list[str]:
+    """Those with files at the top, in /root and in PLACES_OF_APPS, and those too large to come along with /home.
+
+    Of a folder that holds one of the `moved`, the others in it count one by one.
+    """
+    opened = {"/", "/root"} | {
+        above for one in moved for above in with_parents(one) - {one} if not is_below(one, ["/home"])
+    }
+    listed = ((top.rstrip("/"), _read(root, ["ls", "-A", f"{OLD}{top}".rstrip("/")])) for top in sorted(opened))
+    names = [f"{top}/{name}" for top, text in listed for name in text.splitlines()]
+    wanted = [path for path in (*PLACES_OF_APPS, *filter(is_owners, (*names, *large))) if path not in opened]
     kinds = _kinds(root, wanted)
     folders = (path for path in wanted if kinds.get(path) == "directory")
     return [one for one in folders if _read(root, ["find", f"{OLD}{one}", "-xdev", "-type", "f", "-print0", "-quit"])]
@@ -147,32 +183,37 @@ def _read(root: Sudo, words: Sequence[str]) -> str:
 
 
 def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:
-    """Copy to the data disk, which does not count until `complete`. Can be repeated. Raises HomelabError."""
-    left_out = [one for one in found.left_out if one not in found.host_paths]
+    """Copy to the data disk, which does not count until `complete`. Can be repeated. Raises HomelabError.
+
+    The records that name what is there are written last: without them, a system ignores the folders of pods.
+    """
+    root, on_disk = Sudo(shell), {*found.host_paths, *host_paths_in(found.fstab)}
+    put_short_files(root, {f"{COPY}/not-copied": "".join(f"{path}\n" for path in found.left_out)})
+    mover.run_all(list(_commands(found)), found.size_bytes)
     records = {
         f"{COPY}/fstab": with_host_paths(found.fstab, found.host_paths),
-        f"{COPY}/not-copied": "".join(f"{path}\n" for path in found.left_out),
-        f"{COPY}/left-out": "".join(f"{path}\n" for path in left_out),
+        f"{COPY}/left-out": "".join(f"{path}\n" for path in found.left_out if path not in on_disk),
         f"{COPY}/saved-at": f"{now:.0f}\n",
         NEW_ID: uuid4().hex,
     }
-    put_short_files(Sudo(shell), records)
-    mover.run_all(list(_commands(found)), found.size_bytes)
+    put_short_files(root, records)
 
 
 def _commands(found: Contents) -> Iterator[str]:
     yield from map(shlex.join, copying((*found.folders, *found.host_paths), below=OLD))
     yield shlex.join([*belongings_copy.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"])
-    yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
-    yield f"cd {OLD}"
-    yield PACK_SYSTEM_FILES
+    if found.folders:  # else the data disk has k3s already
+        yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
+        yield f"cd {OLD}"
+        yield PACK_SYSTEM_FILES
     yield f"sync -f {DATA}"
 
 
 def complete(shell: Shell) -> None:
     """Have the copy count: the next login mounts it, and gives this system its k3s. Raises NodeFailed."""
     root = Sudo(shell)
-    for words in (["cp", NEW_ID, f"{DATA_ID}.new"], ["mv", f"{DATA_ID}.new", DATA_ID], ["sync", "-f", DATA_ID]):
+    sync = ["sync", "-f", NEW_ID]
+    for words in (["cp", NEW_ID, f"{DATA_ID}.new"], sync, ["mv", f"{DATA_ID}.new", DATA_ID], sync):
         if (result := root.run(words, timeout_s=STEP_TIMEOUT_S)).exit_code:
             raise NodeFailed("its data disk takes nothing", result.stderr.strip()[-300:], "run again")
 
