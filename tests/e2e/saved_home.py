@@ -84,6 +84,7 @@ class SavedHome:
         assert lab.shell(FIRST, "k3s kubectl get configmaps -n default -o name").split() == ["configmap/early"]
         assert ready_members(lab) == set(k3s(lab)["nodes"]) == self.members
         assert voters(lab) == self.voters
+        assert f"{FIRST}.node-password.k3s" in k3s(lab)["secrets"]
         assert self.identities() == self.vms
         written = len(lab.writes)
         later = self()

@@ -71,6 +71,11 @@ def stop_k3s(shell: Shell, name: str) -> None:
     _do(shell, name, ["sync", "-f", "/etc"])
 
 
+def stop_server(shell: Shell, name: str) -> None:
+    """Return when k3s has ended, so that the next answer is one of its next start. Pods go on. Raises NodeFailed."""
+    _do(shell, name, ["systemctl", "stop", "k3s"])
+
+
 def set_database_aside(shell: Shell, name: str, stamp: str, data_folder: str) -> str:
     """Rename the folder with a server's database and snapshots; returns the new path, empty if there was none.
 

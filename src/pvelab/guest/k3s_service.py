@@ -597,10 +597,7 @@ class ServerProgram(AgentProgram):
             if cluster.has_etcd:
                 cluster.lease_holders.append(self._lease_lost)
             deploy(cluster, self.settings, self.run.guest.files)
-            if self._is_new_here:
-                self.run.after(FIRST_KUBELET_S, partial(self._configure, cluster))
-            else:
-                self._configure(cluster)
+            self._configure(cluster)
             return
         self.log("info", self._why_waiting(cluster))
         self.run.after(RETRY_S, partial(self._wait_for_datastore, cluster))
@@ -619,9 +616,16 @@ class ServerProgram(AgentProgram):
         return "Waiting for etcd server to become available"
 
     def _configure(self, cluster: Cluster) -> None:
+        """Store the node password, once for each start and as soon as the API answers; the kubelet may be later."""
         try:
             cluster.admit_node(self.request(f"https://{self.address}:6443"), is_server=True)
         except Refused as refused:
             self.refused(refused, partial(self._configure, cluster))
+            return
+        if self._is_new_here:
+            self.run.after(FIRST_KUBELET_S, partial(self._start_first_kubelet, cluster))
         else:
             self.start_kubelet(cluster)
+
+    def _start_first_kubelet(self, cluster: Cluster) -> None:
+        self.start_kubelet(cluster)

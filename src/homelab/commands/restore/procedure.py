@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 from homelab import main
@@ -14,7 +13,7 @@ from homelab.commands.restore.obstacles import AGAIN, first_server, old_address,
 from homelab.commands.restore.survey import Place, Survey
 from homelab.commands.restore.texts import held_on
 from homelab.context import Context
-from homelab.errors import NodeFailed, Refused
+from homelab.errors import NodeFailed
 from homelab.k3s_manager import authority, flags, restoring, roles
 from homelab.k3s_manager.join import install
 from homelab.k3s_manager.join.inherited_settings import Inheritance
@@ -182,26 +181,23 @@ class Procedure:
         name, server = place.name, K3sServer(shell, shell.machine.host)
         boot_id = shell.run(["cat", BOOT_ID]).stdout.strip()
 
-        @cache
-        def forget_password() -> None:
-            """That of the old machine, once k3s answers: it stores the present one."""
-            server.delete_password(name)
-
         def look() -> K3sNode | None:
-            nodes = server.nodes()
-            forget_password()
-            return next((one for one in nodes if one.name == name and one.boot_id == boot_id), None)
+            return next((one for one in server.nodes() if one.name == name and one.boot_id == boot_id), None)
 
-        with suppress(Refused):  # k3s of an earlier attempt may have stored it already, and does so once for each start
-            forget_password()
-        since = install.restart_service(shell, "k3s")
+        def start() -> None:
+            log = partial(install.service_log, shell, "k3s", install.restart_service(shell, "k3s"))
+            awaited = Awaited(name, vm, log, goes_on=self._say, is_server=True, is_etcd=self._manifest.has_etcd)
+            wait_until_member(look, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+
         self._say(f"{name}: waiting until its Node is Ready")
-        log = partial(install.service_log, shell, "k3s", since)
-        awaited = Awaited(name, vm, log, goes_on=self._say, is_server=True, is_etcd=self._manifest.has_etcd)
-        wait_until_member(look, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+        start()
         if self._manifest.cluster_uid not in ("", server.uid()):
             cure = f"{shell.login} 'sudo journalctl -u k3s' may say why; else the same command with an older backup"
             raise NodeFailed(f"{name} does not run the cluster of the backup", "k3s has begun an empty one", cure)
+        self._say(f"{name}: restarting k3s, so that the cluster learns its node password")
+        server.delete_password(name)  # that of the old machine; k3s stores the present one only when it starts
+        restoring.stop_server(shell, name)
+        start()
         return server
 
     def _take_out_others(self, server: K3sServer, first: Place, vms: dict[str, VmFacts]) -> None:
