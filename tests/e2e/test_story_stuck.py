@@ -109,6 +109,17 @@ def test_only_k3s_server_with_one_disk_comes_up_and_that_no_k3s_answers_meanwhil
     assert (uuids(lab) == before) is is_first_run
 
 
+def test_first_run_that_has_to_start_the_only_server_remembers_it(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1, disks=1)
+    lab.shell("pve1", "qm set 100 --tags homelab; qm stop 100")
+    assert homelab().exit_code == 0
+    lab.shell("pve1", "qm stop 100")
+
+    planned = homelab("plan")
+
+    assert re.search(r"\(vmid=100\): replace: VM is stopped; .*it is the k3s server", planned.out), planned.text
+
+
 def test_agents_wait_for_their_only_server_however_long_its_new_system_takes(lab: Lab, homelab: Homelab) -> None:
     lab.reset("self-founded", servers=1)
     lab.fault("slow-imports", seconds=240)

@@ -158,6 +158,8 @@ class Completion:
 
     def _remember_cluster(self) -> tuple[Outcome, ...]:
         """Store the cluster, its servers and our VMs for later runs. They work without, so a failure only warns."""
+        if self._members_seen and not self._k3s.addresses.seen:  # no server answered before this run started one
+            self._k3s.observe()
         if not (self._members_seen and self._k3s.addresses.seen and self._k3s.servers.cluster):
             return ()
         try:
