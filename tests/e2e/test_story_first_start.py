@@ -45,6 +45,7 @@ def test_k3s_that_crashes_at_every_start_is_told_with_its_reason_within_two_minu
     run = homelab(*command, **({"K3S_EXISTING_NODE_IP": None} if command else {}), **ONLY_PVE3)
 
     assert "k3s crashes at every start: panic: runtime error: invalid memory address" in run.err, run.text
+    assert "k3s has ended, and is started again; it said: panic: runtime error" in run.text, run.text
     assert shared_clock.now() - began[0] < 120
 
 

@@ -256,6 +256,12 @@ def last_log_line(journal: str) -> str:
     return lines[-1][-300:] if lines else ""
 
 
+def words_before_restart(journal: str) -> str:
+    """What k3s said last before systemd first started it again; empty if that has not happened."""
+    before, *restarts = RESTARTS.split(journal, maxsplit=1)
+    return (_message(last_log_line(before)) or "nothing") if restarts else ""
+
+
 def _message(line: str) -> str:
     """What a line of the log says, without its time and level."""
     found = MESSAGE.search(line)

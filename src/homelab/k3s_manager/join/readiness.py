@@ -93,11 +93,11 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
 
     Raises NotReady if that takes too long, and sooner if the VM's log keeps showing a permanent error.
     """
-    began, seen = clock.now(), ""
+    began, seen, has_told = clock.now(), "", False
     progress = Progress(awaited.name, began)
 
     def is_ready() -> bool:
-        nonlocal seen
+        nonlocal seen, has_told
         node = None
         try:
             node = look()
@@ -108,7 +108,11 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
         if node and awaited.has_joined(node):
             return node.boot_id != awaited.stale_boot_id or waited_s >= STALE_READY_S
         if waited_s >= FIRST_LOG_S:
-            progress.look(_log_of(awaited), clock.now())
+            journal = _log_of(awaited)
+            progress.look(journal, clock.now())
+            if awaited.goes_on and not has_told and (words := diagnosis.words_before_restart(journal)):
+                has_told = True
+                awaited.goes_on(f"{awaited.name}: k3s has ended, and is started again; it said: {words}")
         return False
 
     while True:
