@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from homelab.errors import Unreachable
-from homelab.remote.host_keys import ChangedHostKey, HostKey, KnownHosts, UnknownHostKey
-from homelab.remote.ssh_config import SshSettings, host_options
+from homelab.remote import ssh
+from homelab.remote.host_keys import ChangedHostKey, HostKey, KnownHosts, LoginRefused, UnknownHostKey
+from homelab.remote.login import Machine
+from homelab.remote.ssh_config import HostOptions, SshSettings, host_options
 
 KEY = HostKey("ssh-ed25519", "AAAA1111")
 OTHER = HostKey("ssh-ed25519", "AAAA2222")
@@ -313,3 +315,27 @@ def test_agent_is_named_as_openssh_allows(
     assert host_options("pve1", 22, wanted(tmp_path, f"Host *\n IdentityAgent {named}\n")).agent == agent.replace(
         "~", str(tmp_path)
     )
+
+
+def test_machine_with_an_unknown_key_is_not_connected_to_again_until_that_is_trusted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sshd of Proxmox VE 9 drops all connections of an address that has made some 15 without a login."""
+    hosts, connections = known(tmp_path, ""), []
+
+    def log_in(options: HostOptions, *_: object) -> None:
+        connections.append(options.host)
+        hosts.check("pve1", 22, KEY)
+        raise LoginRefused("SSH to pve1")
+
+    monkeypatch.setattr(ssh, "log_in", log_in)
+    shell = ssh.Shell(lambda: HostOptions("pve1", 22, "root", (), False, "", "", hosts), Machine("pve1"))
+    for _ in range(3):
+        with pytest.raises(UnknownHostKey):
+            shell.connect()
+    assert len(connections) == 1
+
+    (tmp_path / "known_hosts").write_text(f"pve1 {KEY}\n")
+
+    with pytest.raises(LoginRefused):
+        shell.connect()

@@ -120,6 +120,7 @@ class Shell:
         self._trust = trust
         self._confirm_key = confirm_key
         self._jump = jump
+        self._unknown_key: ShownKey | None = None
         self._connection: tuple[paramiko.SSHClient, paramiko.Transport] | None = None
         self._lock = threading.Lock()
         self._sessions = threading.BoundedSemaphore(SESSIONS_AT_ONCE)
@@ -230,11 +231,21 @@ class Shell:
             options = self._options()._replace(host=host, port=port)
             return log_in(options, self.machine, self._trust, self._jump.tunnel(host, port))
         try:
+            self._check_last_unknown_key()
             return log_in(self._options(), self.machine, self._trust)
         except UnknownHostKey as unknown:
+            self._unknown_key = unknown.shown
             if unknown.shown is None or not self._confirm_key(unknown.shown):
                 raise
         return log_in(self._options(), self.machine, self._trust)
+
+    def _check_last_unknown_key(self) -> None:
+        """Raise without connecting while the key that the machine has shown is not trusted.
+
+        OpenSSH 9.8 and later (Proxmox VE 9) shuts an address out after some 15 connections without a login.
+        """
+        if shown := self._unknown_key:
+            (self._trust or self._options().known_hosts).check(shown.host, shown.port, shown.key)
 
     def host_key(self) -> CheckedKey:
         """The machine's host key; connects only until it is known. Raises Unreachable."""
