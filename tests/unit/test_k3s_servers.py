@@ -457,6 +457,15 @@ def test_only_the_tokens_that_were_made_for_the_machine_are_taken_back() -> None
     assert [line.partition(" k3s ")[2] for line in machine.commands] == ["token list", "token delete abc123"]
 
 
+def test_k3s_that_makes_no_tokens_has_none_to_take_back_and_is_not_called_broken() -> None:
+    """The answer is that of v1.22.4."""
+    machine = FakeShell(lambda *_: Result(3, "", "No help topic for 'token'\n"))
+
+    delete_token(K3sServer(machine, ONE), "a")
+
+    assert len(machine.commands) == 1
+
+
 def item(name: str) -> dict[str, object]:
     info = {"systemUUID": "u", "kubeletVersion": "v1.33.4+k3s1"}
     return {"metadata": {"name": name}, "status": {"nodeInfo": info}}

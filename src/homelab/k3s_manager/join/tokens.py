@@ -19,6 +19,8 @@ BOOTSTRAP_TTL = "75m"
 BOOTSTRAP_FROM = (1, 28)
 """The first k3s version whose agents can restart after their token has expired, by their kubelet certificate.
 Source: k3s pull request 6663, issue 7797."""
+NO_SUCH_COMMAND = "No help topic for 'token'"
+"""What a k3s says that is too old to make temporary tokens."""
 
 
 Hide = Callable[[Secret], None]
@@ -77,7 +79,13 @@ def create_token(server: K3sServer, name: str, permanent: Tokens, hide: Hide) ->
 
 def delete_token(server: K3sServer, name: str) -> None:
     """Delete the tokens that `create_token` has made for this agent, in earlier runs too."""
-    for line in server.run([*K3S, "token", "list"]).stdout.splitlines():
+    try:
+        listed = server.run([*K3S, "token", "list"])
+    except Refused as refused:
+        if NO_SUCH_COMMAND in refused.why:  # no failure of this server
+            return
+        raise
+    for line in listed.stdout.splitlines():
         token_id, *words = line.split() or [""]
         if _description(name) in words:
             server.run([*K3S, "token", "delete", token_id])
