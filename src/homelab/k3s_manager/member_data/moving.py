@@ -77,6 +77,8 @@ class Mover:
         self._title = title
         self._clock = clock
         self._say = say
+        self._not_copied_bytes = 0
+        """What the data disk held before the copy, and is no part of its progress."""
 
     def move(self, total_bytes: int) -> None:
         """Copy while k3s runs, then once more what has changed while it is stopped, and have it use the copy.
@@ -112,6 +114,7 @@ class Mover:
 
     def run_all(self, lines: list[str], total_bytes: int) -> None:
         """Run command lines that copy so much to the data disk. Raises HomelabError if any of them fails."""
+        self._not_copied_bytes += self._used_on_disk()
         self._check(self._run(lines, total_bytes), {"0"})
 
     def wait_for_switch(self) -> None:
@@ -219,7 +222,7 @@ class Mover:
 
     def _used_on_disk(self) -> int:
         used = self._root.run(["df", "-B1", "--output=used", DATA]).stdout.split()[-1:]
-        return int(used[0]) if used and used[0].isdigit() else 0
+        return max(int(used[0]) - self._not_copied_bytes, 0) if used and used[0].isdigit() else 0
 
     def _failed(self, why: str, cure: str = "run again") -> NodeFailed:
         return NodeFailed(f"{self._title}: its k3s data cannot be moved", f"{why}; it stays where it is", cure)
