@@ -11,7 +11,7 @@ from e2e.test_story_one_disk import AGENT, PHOTO, SERVER, member, with_photo
 from e2e.world import ALL_MEMBERS, k3s, ready_members, system_disk, vm_on
 from pvelab.lab import Lab
 
-CONSENT = ("--replace", AGENT, "--allow-data-loss", AGENT)
+CONSENT = ("--force-replace", AGENT)
 
 
 def break_system(lab: Lab, name: str) -> str:
