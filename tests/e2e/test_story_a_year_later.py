@@ -96,7 +96,7 @@ def test_member_whose_certificate_has_expired_gets_a_new_one(lab, homelab, via, 
 
 def test_files_of_a_pod_that_waits_for_its_dead_machine_are_not_deleted(lab, homelab, shared_clock):
     lab.reset("healthy")
-    before = uuids(lab)
+    lab.shell(NAME, "mkdir /srv/media; echo film > /srv/media/a")
     power_off(lab, "pve3")
     shared_clock.advance(900)
     media = {"name": "media", "hostPath": {"path": "/srv/media"}}
@@ -106,8 +106,8 @@ def test_files_of_a_pod_that_waits_for_its_dead_machine_are_not_deleted(lab, hom
 
     run = homelab()
 
-    assert (run.exit_code, uuids(lab)) == (0, before), run.text
-    assert "host path /srv/media (pod default/media-0)" in run.err
+    assert (run.exit_code, "has brought along /srv/media" in run.out) == (0, True), run.text
+    assert lab.shell(NAME, "cat /srv/media/a") == "film\n"
 
 
 def test_vm_in_a_vlan_is_replaced_only_where_the_new_one_can_be_found_there(lab, homelab):
