@@ -134,6 +134,8 @@ class Cluster:
     """Addresses of servers whose port is open, and whose Kubernetes API is not up yet."""
     cast_out: set[str] = field(default_factory=set)
     """Addresses of servers that etcd has removed and whose k3s goes on, without an etcd of its own."""
+    kubelet_listeners: list[Callable[[], None]] = field(default_factory=list)
+    """Told when a kubelet has started: its Node may look as it did before."""
     lease_holders: list[Callable[[], None]] = field(default_factory=list)
     """Told when etcd has had no quorum for so long that no server can still be the leader."""
     admin_tokens: set[str] = field(default_factory=set)
@@ -331,6 +333,8 @@ class Cluster:
         """A kubelet registers its Node, or reports for the one it has."""
         name = kubelet.node_name
         self.kubelets[name] = Running(kubelet, node_deleted)
+        for listener in self.kubelet_listeners:
+            listener()
         if not self.store.find("nodes", name):
             self.store.create("nodes", kube_nodes.new_node(kubelet, self._pod_number, self.timer.now()))
             self._pod_number += 1

@@ -137,6 +137,7 @@ class PodController:
         self._awaited: dict[str, str] = {}
         """By the UID of a pod: the Node that it waits for, since its volume is there."""
         self._store.listeners.append(self._note)
+        cluster.kubelet_listeners.append(self._wake)
         metadata = {"name": EVERYWHERE, "namespace": SYSTEM}
         self._store.create("daemonsets", {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata})
         for name in DEPLOYED:
