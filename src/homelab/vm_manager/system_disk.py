@@ -197,9 +197,9 @@ class Rebuilder:
         """In order, since the old system may be wanted again; a paused one cannot do that."""
         vm = node.facts.found
         if vm.is_running:
-            self._say(f"{vm.node}: shutting VM {vm.config.name} down")
             belongings.save(self._context, self._k3s, node)
             power.stop_k3s(self._context, self._k3s, node)
+            self._say(f"{vm.node}: shutting VM {vm.config.name} down")
             self._pve.shut_down_vm(vm.node, vm.vmid)
         else:
             self._pve.stop_vm(vm.node, vm.vmid)
