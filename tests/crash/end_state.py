@@ -24,6 +24,10 @@ _DATABASE_COPIES = tuple(
 )
 _SET_ASIDE = re.compile(r"/(db\.before|etcd-old)-")
 """Databases that a restore has moved aside: one that loads the snapshot twice has more of them."""
+_KEPT_SNAPSHOT = "/k3s/server/db/snapshots/homelab-"
+"""Any server may keep it, and each run that goes on with an upgrade saves another one."""
+_UNPACKED = "/var/lib/rancher/k3s/data/"
+"""k3s unpacks itself there for each release. The lab's does so only where one of its commands needs that."""
 
 
 def macs(lab: Lab) -> dict[str, str]:
@@ -50,6 +54,7 @@ def end_state(lab: Lab, known: Mapping[str, str]) -> dict[str, str]:
         "pools": sorted(snapshot["pools"]),
         "k3s": [_cluster(cluster, uuids) for cluster in snapshot["k3s"]],
         "files": files_left(lab),
+        "snapshot": any(_KEPT_SNAPSHOT in path for machine in _guests(lab) for path in lab.files(machine)),
         "tasks": sorted(task["type"] for node in lab.spec.nodes for task in running_tasks(lab, node.name)),
     }
     return dict(_flat("", facts))
@@ -126,17 +131,21 @@ def _cluster(cluster: Mapping[str, Any], uuids: Mapping[str, str]) -> dict[str, 
 def files_left(lab: Lab) -> dict[str, list[str]]:
     """Files on nodes and in guests, where a run may leave something."""
     nodes = {node.name: _NODE_FOLDERS for node in lab.spec.nodes}
-    vms = lab.snapshot()["vms"].values()
-    running = [str(vm["config"]["name"]) for vm in vms if vm["status"] != "stopped" and "name" in vm["config"]]
-    guests = dict.fromkeys([*lab.k3s_servers, *running], (*_GUEST_FOLDERS, *_DATABASE_COPIES))
+    guests = dict.fromkeys(_guests(lab), (*_GUEST_FOLDERS, *_DATABASE_COPIES))
     return {
         machine: sorted(
             re.sub(r"vm-\d+|/\d+/|vzdump-.*", "vm", path)
             for path in lab.files(machine)
-            if path.startswith(folders) and not _SET_ASIDE.search(path)
+            if path.startswith(folders) and not (_SET_ASIDE.search(path) or _KEPT_SNAPSHOT in path or _UNPACKED in path)
         )
         for machine, folders in (nodes | guests).items()
     }
+
+
+def _guests(lab: Lab) -> list[str]:
+    vms = lab.snapshot()["vms"].values()
+    running = [str(vm["config"]["name"]) for vm in vms if vm["status"] != "stopped" and "name" in vm["config"]]
+    return [*lab.k3s_servers, *running]
 
 
 def running_tasks(lab: Lab, node: str) -> list[dict[str, Any]]:

@@ -97,7 +97,7 @@ def test_no_vm_is_lost_or_joins_another_cluster_when_what_was_broken_still_is_af
 
 
 def test_upgrade_that_was_killed_ends_with_the_new_release_everywhere_and_nobody_cordoned(arena: Arena) -> None:
-    """While the first Node is drained, and before the last one takes pods again; `scripts/bench` has all writes."""
+    """With a program exchanged, a Node being drained, the last one cordoned; `scripts/bench` has all writes."""
     reference = without_crash(arena, STORIES["upgrade"], "ssh")
     drains = [
         point for point in reference.points if "kubectl drain" in point.write.what and point.moment is Moment.DURING
@@ -105,7 +105,8 @@ def test_upgrade_that_was_killed_ends_with_the_new_release_everywhere_and_nobody
     ends = [
         point for point in reference.points if "kubectl uncordon" in point.write.what and point.moment is Moment.BEFORE
     ]
-    chosen = [(reference, drains[0]), (reference, ends[-1])]
+    exchanged = [point for point in reference.points if "mv -f" in point.write.what and point.moment is Moment.AFTER]
+    chosen = [(reference, exchanged[1]), (reference, drains[0]), (reference, ends[-1])]
 
     assert {fact for path, fact in reference.end.items() if path.endswith("/version")} == {"v1.34.9+k3s1"}
     assert not (wrong := _unhealed(arena, chosen)), wrong
