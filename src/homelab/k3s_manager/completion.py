@@ -71,9 +71,8 @@ class Completion:
             return (*lines, *self._note_role(plan, vm))
         if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
             self._look_at_data_disk(plan, vm)
-        vm_notes.complete_notes(self._context, self._k3s.servers, vm)
-        is_mistaken = TAG_AGENT in vm.config.tags and self._k3s.last_facts.knows_as_server(vm)
-        if is_mistaken and vm_notes.correct_role_tag(self._context, self._k3s.servers, vm):
+        is_server = self._k3s.last_facts.knows_as_server(vm)
+        if vm_notes.complete_notes(self._context, self._k3s.servers, vm, is_server=is_server):
             what = f"{plan.config.vm_name} is a k3s server, and is tagged {TAG_SERVER} now, not {TAG_AGENT}"
             return (*lines, Outcome(plan.name, Status.CHANGED, what))
         return lines

@@ -38,30 +38,22 @@ def note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
     notes.save(pve, vm, record._replace(only_copies=others | {volume}))
 
 
-def complete_notes(context: Context, servers: Servers, vm: VmFacts) -> None:
-    """Add a member's cluster and role if they are missing; errors are left to the next run.
+def complete_notes(context: Context, servers: Servers, vm: VmFacts, *, is_server: bool) -> bool:
+    """Add a member's cluster and role if they are missing. Returns whether it was tagged as an agent, and no longer is.
 
-    They are missing if a run was killed after the join, or if somebody joined the VM by hand.
+    They are missing if a run was killed after the join, or if somebody joined the VM by hand. `is_server`: it is known
+    as one. Errors are left to the next run.
     """
-    if vm.status.lock or notes.read(vm.config).cluster == servers.ca_hash:
-        return
+    is_mistagged = is_server and TAG_AGENT in vm.config.tags
+    if vm.status.lock or (notes.read(vm.config).cluster == servers.ca_hash and not is_mistagged):
+        return False
     with suppress(HomelabError):
-        has_role = bool(MEMBER_TAGS & vm.config.tags) or not vm.is_ours
-        role = set() if has_role else {role_tag(servers.node(vm.config.name.lower()))} - {""}
+        needs_role = is_mistagged or (vm.is_ours and not MEMBER_TAGS & vm.config.tags)
+        role = role_tag(servers.node(vm.config.name.lower())) if needs_role else ""
         record = notes.load(context.pve, vm)
-        notes.save(context.pve, vm, record._replace(cluster=servers.ca_hash, tags=record.tags | role))
-
-
-def correct_role_tag(context: Context, servers: Servers, vm: VmFacts) -> bool:
-    """Tag a VM as a server that is one, and has the tag of an agent; returns whether that was done.
-
-    Earlier versions tagged a new server before its Node showed its role. Errors are left to the next run.
-    """
-    with suppress(HomelabError):
-        if not vm.status.lock and role_tag(servers.node(vm.config.name.lower())) == TAG_SERVER:
-            record = notes.load(context.pve, vm)
-            notes.save(context.pve, vm, record._replace(tags=(record.tags - MEMBER_TAGS) | {TAG_SERVER}))
-            return True
+        tags = (record.tags - MEMBER_TAGS) | {role} if role else record.tags
+        notes.save(context.pve, vm, record._replace(cluster=servers.ca_hash, tags=tags))
+        return is_mistagged and role == TAG_SERVER
     return False
 
 
