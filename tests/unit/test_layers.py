@@ -71,7 +71,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "redact",
         "remote",
     }
-    | {"data_disk", "state", "turns", "ubuntu", "vm_spec"},
+    | {"data_disk", "earlier_versions", "state", "turns", "ubuntu", "vm_spec"},
     "stakes": EVERYWHERE
     | {"context", "data_disk", "guards", "k3s_manager", "power_history", "state", "ubuntu", "vm_spec"},
     "health_checker": EVERYWHERE
@@ -183,6 +183,7 @@ MAY_CALL_FILES = frozenset(
         "commands.schedule.timer",
         "commands.ssh",
         "config.build",
+        "earlier_versions.receiver_files",
         "config.env_file",
         "config.files",
         "config.saving",

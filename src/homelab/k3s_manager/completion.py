@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from homelab.context import Context
 from homelab.data_disk import drive_of, is_in_use, is_use_noted
+from homelab.earlier_versions import named_disks
 from homelab.errors import HomelabError, Interrupted
 from homelab.k3s_manager import vm_notes
 from homelab.k3s_manager.full_disks import full_disks
@@ -78,12 +79,12 @@ class Completion:
         return lines
 
     def _look_at_data_disk(self, plan: NodePlan, vm: VmFacts) -> None:
-        """Log in to a member, which has it find its data disk by UUID, and notes that and the use of the disk.
+        """Log in to a member, which sets its data disk up, and notes the use of that.
 
-        That is missing in VMs of earlier versions, after the disk was moved to another storage, and if `data-disk` was
-        killed at its end, which raises HomelabError.
+        The note is missing after the disk was moved to another storage, and if `data-disk` was killed at its end, which
+        raises HomelabError.
         """
-        name, is_by_uuid = plan.config.vm_name, notes.read(vm.config).is_disk_by_uuid
+        name, is_by_name = plan.config.vm_name, named_disks.may_be_one(notes.read(vm.config))
         try:
             self._k3s.guests.login(plan.config, vm)
         except Interrupted:
@@ -91,14 +92,11 @@ class Completion:
         except HomelabError as error:
             if not is_in_use(vm.config):
                 raise
-            if is_by_uuid:
-                return
-            why = f"its data disk has another name there, and homelab cannot prepare the VM for that: {error}"
-            cure = f"; try: {error.cure}" if error.cure else ""
-            self._context.report.warn(f"k3s of {name} may not start on Proxmox VE 9: {why}{cure}")
+            if is_by_name:
+                self._context.report.warn(named_disks.not_mended(name, error))
             return
-        if not is_by_uuid:
-            self._context.report.note(f"{name} finds its data disk by UUID from now on: Proxmox VE 9 changes its name")
+        if is_by_name:
+            self._context.report.note(named_disks.mended(name))
 
     def _note_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Write cluster and role to the VM's notes and tags, where they outlast its Node, and mark it finished.

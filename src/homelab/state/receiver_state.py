@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from homelab import json_text
+from homelab.earlier_versions.receiver_files import take_over
 from homelab.settings import Secret
 from homelab.state.folder import replace_file
 
@@ -28,13 +28,11 @@ class ReceiverState(NamedTuple):
 
 
 def read(folder: Path, receiver: Secret, env_id: str = "") -> ReceiverState:
-    """What it was told of the `.env` with this identity. Nothing if no file says so, or it is not as it was written.
-
-    Earlier versions had one file for all: the first `.env` to write takes it over.
-    """
+    """What it was told of the `.env` with this identity. Nothing if no file says so, or it is not as it was written."""
+    own = _file(folder, receiver, env_id)
+    take_over(_file(folder, receiver), own)
     try:
-        own = _file(folder, receiver, env_id)
-        state = ReceiverState(**json_text.read((own if own.exists() else _file(folder, receiver)).read_bytes()))
+        state = ReceiverState(**json_text.read(own.read_bytes()))
         is_as_written = all(type(value) is type(default) for value, default in zip(state, ReceiverState(), strict=True))
         return state if is_as_written else ReceiverState()
     except (OSError, ValueError, TypeError):
@@ -44,9 +42,6 @@ def read(folder: Path, receiver: Secret, env_id: str = "") -> ReceiverState:
 def write(folder: Path, receiver: Secret, state: ReceiverState, env_id: str = "") -> None:
     """Raises HomelabError."""
     replace_file(_file(folder, receiver, env_id), json.dumps(state._asdict()))
-    if env_id:
-        with suppress(OSError):
-            _file(folder, receiver).unlink()
 
 
 def _file(folder: Path, receiver: Secret, env_id: str = "") -> Path:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from homelab.context import Context
 from homelab.data_disk import FOLDERS, is_in_use
+from homelab.earlier_versions import named_disks
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import K3sManager, vm_notes
 from homelab.k3s_manager.paths import is_below
@@ -31,7 +32,7 @@ def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old
     if not may_read_old_disk or (vm.is_running and _answers(context, k3s, vm)):
         _move_host_paths(context, k3s, plan)
         return may_read_old_disk and is_untold
-    return is_untold or not notes.read(vm.config).is_disk_by_uuid or bool(unmoved_folders(k3s, vm))
+    return is_untold or named_disks.may_be_one(notes.read(vm.config)) or bool(unmoved_folders(k3s, vm))
 
 
 def unmoved_folders(k3s: K3sManager, vm: VmFacts) -> list[str]:

@@ -67,7 +67,7 @@ def unescaped(field: str) -> str:
 
 
 def has_disk_by_uuid(text: str) -> bool:
-    """Is the data disk found whatever Proxmox calls it? Earlier versions wrote a name that Proxmox VE 9 changes."""
+    """Is the data disk found whatever Proxmox calls it? Its names in /dev/disk/by-id depend on the release."""
     sources = [found[0].strip() for found in SOURCE.finditer(text)]
     return bool(sources) and all(source.startswith("UUID=") for source in sources)
 

@@ -190,7 +190,7 @@ def _find_disk(shell: Shell, title: str) -> str:
 def _put_uuid_into_fstab(shell: Shell, title: str, device: str) -> None:
     """Have the system mount this disk by the UUID of its file system, which no release of Proxmox changes.
 
-    The script of earlier versions has the old name too. fstab is written last, since it tells that both are done.
+    The script that k3s runs first may name the disk too. fstab is written last, since it tells that both are done.
     """
     root = Sudo(shell)
     uuid = root.run(["blkid", "-p", "-o", "value", "-s", "UUID", device]).stdout.strip()
