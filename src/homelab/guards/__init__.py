@@ -1,6 +1,6 @@
 """Reasons not to delete or rebuild a VM, each with the command or setting that resolves it. Pure functions."""
 
-from homelab.guards.deciding import against_deleting, against_new_system, combined, of_node
+from homelab.guards.deciding import against_deleting, against_new_system, combined, consent_to_replace, of_node
 from homelab.guards.of_k3s import (
     MAX_NAMED,
     k3s_guards,
@@ -35,6 +35,7 @@ __all__ = [
     "against_deleting",
     "against_new_system",
     "combined",
+    "consent_to_replace",
     "data_drives",
     "k3s_guards",
     "loss_guards",

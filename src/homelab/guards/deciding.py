@@ -34,7 +34,7 @@ def of_node(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
     if stakes is None:
         return node
     if node.is_half_made:
-        found = against_deleting(node.found, name, k3s, stakes, _consent_to_replace(name))
+        found = against_deleting(node.found, name, k3s, stakes, consent_to_replace(name))
     else:
         found = against_new_system(node.found, node.config, k3s, stakes, request)
     if unread := stakes.unread_names:
@@ -53,7 +53,7 @@ def against_new_system(
 ) -> tuple[Guard, ...]:
     """Fewer than against deleting, since the VM and all its disks stay."""
     name, is_undone = node.vm_name, node.number in request.undone
-    consent = "" if is_undone else _consent_to_replace(name)
+    consent = "" if is_undone else consent_to_replace(name)
     found = rebuild_guards(vm, name, stakes.attached, is_named=node.number in request.replaced - request.unnamed)
     if stakes.keeps_member and not stakes.has_new_cluster:
         return (*found, *same_member_guards(vm, k3s, stakes.risks, consent))
@@ -70,7 +70,8 @@ def _against_leaving(vm: VmFacts, k3s: K3sFacts, stakes: Stakes, consent: str) -
     return (*creating, *k3s_guards(vm, k3s, stakes.risks, is_resumed=stakes.is_begun, consent=consent))
 
 
-def _consent_to_replace(name: str) -> str:
+def consent_to_replace(name: str) -> str:
+    """The command that gives the VM a new system although pods lose data."""
     return command(f"--replace {name} --allow-data-loss {name}")
 
 

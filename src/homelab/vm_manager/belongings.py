@@ -8,6 +8,7 @@ from homelab.context import Context
 from homelab.data_disk import FOLDERS, is_in_use
 from homelab.earlier_versions import named_disks
 from homelab.errors import HomelabError, Interrupted, NodeFailed
+from homelab.guards import consent_to_replace
 from homelab.k3s_manager import K3sManager, vm_notes
 from homelab.k3s_manager.paths import is_below
 from homelab.model import (
@@ -16,7 +17,6 @@ from homelab.model import (
     Status,
     VmFacts,
 )
-from homelab.program import command
 from homelab.state import notes
 from homelab.ubuntu.agent import does_agent_answer
 from homelab.ubuntu.login import Guests
@@ -81,7 +81,7 @@ def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error:
     """Raise NodeFailed for folders of pods that cannot come along, unless their loss is allowed."""
     why, name = f"pods have files in {', '.join(folders)}: {error}", plan.config.vm_name
     if plan.config.number not in context.config.request.data_loss:
-        consent = f"to accept the loss: {command(f'--replace {name} --allow-data-loss {name}')}"
+        consent = f"to accept the loss: {consent_to_replace(name)}"
         raise NodeFailed(plan.facts.vm_title, why, f"{error.cure or 'run again'}; or, {consent}") from error
     context.report.warn(f"{name} loses data, as allowed: {why}")
 
@@ -114,7 +114,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
         return
     shell = k3s.guests.login(plan.config, vm)
     if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.folders_to_move(vm))):
-        consent = command(f"--replace {name} --allow-data-loss {name}")
+        consent = consent_to_replace(name)
         raise NodeFailed(
             "pods would start without their files",
             "; ".join(f"{place} is not mounted: {why}" for place, why in missing.items()),
