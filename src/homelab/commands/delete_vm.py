@@ -177,7 +177,7 @@ def _find(context: Context, node: NodeConfig, vmid: int) -> VmFacts | None:
         cure = f"look which VM you mean: on {node.name}, qm list"
         raise NodeFailed(f"{vmid} is {what}", "only the VM that was named is deleted", cure)
     try:
-        return VmFacts(node.name, vmid, pve.vm_status(node.name, vmid), pve.vm_config(node.name, vmid))
+        return pve.vm(node.name, vmid)
     except NotThere:
         return None
     except HomelabError as error:

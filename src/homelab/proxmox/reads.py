@@ -21,6 +21,7 @@ from homelab.model import (
     TagRules,
     TaskRow,
     VmConfig,
+    VmFacts,
     VmRow,
     VmStatus,
     VolumeRow,
@@ -152,6 +153,10 @@ class Reads:
         """The config including pending changes, or without them if `is_current`. Raises NotThere as vm_status does."""
         params: Params | None = {"current": 1} if is_current else None
         return answers.vm_config(self._read(node, f"/nodes/{node}/qemu/{vmid}/config", params))
+
+    def vm(self, node: str, vmid: int) -> VmFacts:
+        """Its status and config as they are now. Raises NotThere as vm_status does."""
+        return VmFacts(node, vmid, self.vm_status(node, vmid), self.vm_config(node, vmid))
 
     def memory_from_boot(self, row: VmRow) -> int:
         """The memory in bytes of a guest that starts when its host boots, else 0. Raises NotThere as vm_status does.

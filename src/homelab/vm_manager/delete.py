@@ -196,7 +196,7 @@ def check_unchanged(pve: Proxmox, seen: VmFacts, done: str = "deleted") -> None:
 
     HA and replication are not part of the VM's config, so its digest does not cover them.
     """
-    now = VmFacts(seen.node, seen.vmid, pve.vm_status(seen.node, seen.vmid), pve.vm_config(seen.node, seen.vmid))
+    now = pve.vm(seen.node, seen.vmid)
     digests = {seen.config.digest, now.config.digest} - {""}
     if _identity_and_state(seen) != _identity_and_state(now) or len(digests) > 1:
         raise _changed(seen, now, done)

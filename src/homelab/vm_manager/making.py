@@ -82,7 +82,7 @@ class Maker:
         with self.slots:
             self.say(f"{node.name}: creating VM {spec.name}")
             vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
-        vm = power.seen(self.pve, node.name, vmid)
+        vm = self.pve.vm(node.name, vmid)
         what = f"{what}: {spec.cores} core{'s' * (spec.cores > 1)}, {spec.memory_mib} MiB"
         lines = (
             Outcome(node.name, Status.CHANGED, f"{vm.title} {what}, running"),
@@ -124,10 +124,8 @@ class Maker:
             power.power_on(self.context, vm)
         if node.facts.found.is_running:
             what = f"{node.facts.vm_title} is running; this run went on with what an earlier one had left unfinished"
-            return Result((Outcome(node.name, Status.OK, what),), power.seen(self.pve, vm.node, vm.vmid))
-        return report_started(
-            node, power.seen(self.pve, vm.node, vm.vmid), "started: an earlier run had left it unfinished"
-        )
+            return Result((Outcome(node.name, Status.OK, what),), self.pve.vm(vm.node, vm.vmid))
+        return report_started(node, self.pve.vm(vm.node, vm.vmid), "started: an earlier run had left it unfinished")
 
     def _unlocked(self, node: NodePlan) -> VmFacts:
         """Remove the lock of an interrupted creation; raises NodeFailed if a task still works on the VM."""
@@ -141,7 +139,7 @@ class Maker:
             self.pve.unlock_vm(vm.node, vm.vmid)
         except HomelabError as error:
             raise NodeFailed(title, f"{why}, and cannot be unlocked: {error}", cure) from error
-        return power.seen(self.pve, vm.node, vm.vmid)
+        return self.pve.vm(vm.node, vm.vmid)
 
 
 def _vmids(node: NodeFacts) -> tuple[int, ...]:

@@ -20,7 +20,7 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.state import journal
-from homelab.vm_manager import old_disks, power
+from homelab.vm_manager import old_disks
 from homelab.vm_manager.adding_data_disk import move_to_data_disk
 from homelab.vm_manager.making import Maker
 from homelab.vm_manager.replacing import Replacer
@@ -75,7 +75,7 @@ class VmManager:
                 return self._move_data(node)
             case Action.PATCH:
                 outcome = install_updates(self.context, self.k3s, node)
-                return Result((outcome,), power.seen(self.pve, node.facts.found.node, node.facts.found.vmid))
+                return Result((outcome,), self.pve.vm(node.facts.found.node, node.facts.found.vmid))
             case Action.KEEP | Action.NOTHING:
                 return report_kept(node)
 
@@ -87,7 +87,7 @@ class VmManager:
             raise
         except HomelabError as error:
             outcome = Outcome.failed(node.name, error.problem)
-        return Result((outcome,), power.seen(self.pve, vm.node, vm.vmid))
+        return Result((outcome,), self.pve.vm(vm.node, vm.vmid))
 
     def delete_old_disks(self, node: NodePlan, vm: VmFacts) -> Iterable[Outcome]:
         """Delete the disks of earlier systems that the plan names."""

@@ -105,7 +105,7 @@ class Preparation:
 
     def _as_it_is(self, node: NodePlan) -> NodePlan:
         vm = node.facts.found
-        return node._replace(facts=node.facts._replace(vm=power.seen(self._context.pve, vm.node, vm.vmid)))
+        return node._replace(facts=node.facts._replace(vm=self._context.pve.vm(vm.node, vm.vmid)))
 
     def _started(self, node: NodePlan) -> HomelabError | None:
         """Have the VM run; returns why it does not."""

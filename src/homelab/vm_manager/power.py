@@ -9,13 +9,7 @@ from homelab.model import (
     NodePlan,
     VmFacts,
 )
-from homelab.proxmox.client import Proxmox
 from homelab.ubuntu.login import Guests
-
-
-def seen(pve: Proxmox, node: str, vmid: int) -> VmFacts:
-    """The VM as it is now."""
-    return VmFacts(node, vmid, pve.vm_status(node, vmid), pve.vm_config(node, vmid))
 
 
 def power_on(context: Context, vm: VmFacts) -> None:

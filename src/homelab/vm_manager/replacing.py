@@ -33,7 +33,7 @@ from homelab.program import command
 from homelab.stakes import StakesReader
 from homelab.state import notes
 from homelab.state.notes import stamp
-from homelab.vm_manager import one_disk, power
+from homelab.vm_manager import one_disk
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.making import Maker
 from homelab.vm_manager.member import SystemChanges
@@ -116,7 +116,7 @@ class Replacer:
         """Give up a rebuild that has not changed the VM yet, or only its system disk."""
         vm = node.facts.found
         self.rebuilder.set_back(vm, begun)
-        now = power.seen(self.pve, vm.node, vm.vmid)
+        now = self.pve.vm(vm.node, vm.vmid)
         what = f"{node.facts.vm_title} keeps the system that it had: {node.reason}, which is given up now"
         return Result((Outcome(node.name, Status.OK, what),), now if now.is_running else None)
 
@@ -188,7 +188,7 @@ class Replacer:
     def _not_replaced(self, node: NodePlan, error: HomelabError) -> Result:
         """The VM has the system that it had. If it is down, it is started instead, unless it is kept off or in use."""
         title, vm = node.facts.vm_title, node.facts.found
-        now = one_disk.no_longer_due(self.context, power.seen(self.pve, vm.node, vm.vmid))
+        now = one_disk.no_longer_due(self.context, self.pve.vm(vm.node, vm.vmid))
         why = error.why if error.what.startswith(title) else str(error)
         if node.action is Action.FINISH:  # what an earlier run had begun is over, and the VM like any that is down
             node = node._replace(action=Action.REPLACE, facts=node.facts._replace(verdict=Verdict.STOPPED))

@@ -43,7 +43,7 @@ class Starter:
             raise self._start_failed(node, error) from error
         if node.rule is Rule.UNATTENDED_START:  # if it is down again within 24 h, it will be replaced
             journal.note_unattended_start(self.journal, node.config.vm_name, vm.config.uuid)
-        return report_started(node, power.seen(self.pve, vm.node, vm.vmid), f"started ({node.reason})")
+        return report_started(node, self.pve.vm(vm.node, vm.vmid), f"started ({node.reason})")
 
     def start_instead(self, node: NodePlan, reason: HomelabError) -> Result:
         """Start a VM that is down and cannot be replaced; if that fails too, both reasons are reported."""

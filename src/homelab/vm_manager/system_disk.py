@@ -170,7 +170,7 @@ class Rebuilder:
             if disk.is_new and not (rebuild.reads_old_disk and self._has_let_us_in(host, vmid)):
                 prepare_first_start(self._pve, guest, host, vmid, disk.size_bytes, drive=rebuild.drive)
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
-        now = power.seen(self._pve, host, vmid)
+        now = self._pve.vm(host, vmid)
         if rebuild.reads_old_disk:
             from homelab.vm_manager.reading_old_disk import copy_folders, copy_member
 

@@ -128,7 +128,7 @@ def _other_vms(
             continue
         with suppress(HomelabError):
             if (found := identified(pve, row, offline)) and found.uuid and found.uuid in uuids:
-                yield VmFacts(row.node, row.vmid, pve.vm_status(row.node, row.vmid), pve.vm_config(row.node, row.vmid))
+                yield pve.vm(row.node, row.vmid)
 
 
 def answering(servers: Sequence[KnownServer]) -> dict[str, str]:
