@@ -68,7 +68,11 @@ def _belongings(node: NodePlan) -> tuple[Outcome, ...]:
     vm = node.facts.vm
     if node.action is not Action.REPLACE or vm is None or not is_in_use(vm.config):
         return ()
-    copied = "" if vm.is_running else ", if its system has made a copy of them"
+    copied = ""
+    if not vm.is_running:
+        may_read = node.facts.stakes is not None and node.facts.stakes.may_read_old_disk
+        read = ", and the folders of its pods: what its data disk lacks of these is read from its old disk"
+        copied = read if may_read else ", if its system has made a copy of them"
     what = f"its mounts and /home come along ({HOME_LIMITS}){copied}; other files and packages stay on the old disk"
     return (Outcome(node.name, Status.OK, what),)
 

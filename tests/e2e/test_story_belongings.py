@@ -88,7 +88,9 @@ def test_home_comes_along_from_a_vm_that_was_shut_down_but_not_who_may_log_in(la
     )
     lab.shell(NAME, f"cp {HOME}/.ssh/id {HOME}/.ssh/authorized_keys2; chmod 777 {HOME}")
     switch_off(lab, "shutdown")
-    assert "/home come along (500 MiB for each" in succeeds(homelab, "plan")
+    planned = succeeds(homelab, "plan")
+    assert "/home come along (500 MiB for each" in planned
+    assert "what its data disk lacks of these is read from its old disk" in planned
 
     told = succeeds(homelab)
 
