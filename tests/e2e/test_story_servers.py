@@ -179,6 +179,19 @@ def test_server_with_an_unknown_host_key_is_not_asked_by_its_agent_either(lab: L
     assert ready_members(lab) == ALL_MEMBERS - {NAME}
 
 
+def test_unknown_host_key_of_a_server_that_was_started_is_told_without_waiting(lab, homelab, shared_clock):
+    lab.reset("healthy")
+    address = address_of(lab, "pve1")
+    lab.shell("pve1", "qm stop 100")
+    began = shared_clock.now()
+
+    run = homelab("--node", "pve1", K3S_EXISTING_NODE_IP=address, KUBECONFIG=None, VM_START_TIMEOUT="900")
+
+    assert run.exit_code == 3, run.text
+    assert "host key" in run.err
+    assert shared_clock.now() - began < 300, run.text
+
+
 def move(lab: Lab) -> str:
     """The server gets another address, and is up again with it; which one."""
     address = lab.network.moved(1)

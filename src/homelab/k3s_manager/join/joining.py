@@ -35,6 +35,7 @@ from homelab.k3s_manager.versions.downloads import releases_for
 from homelab.kubernetes import url_at
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
 from homelab.remote.files import get_text
+from homelab.remote.host_keys import UnknownHostKey
 from homelab.remote.ssh import Shell
 from homelab.settings import Role
 from homelab.ubuntu.cloud_init import wait_for_cloud_init
@@ -144,6 +145,8 @@ class Joining:
         while True:
             try:
                 return self._servers.nodes()
+            except UnknownHostKey:  # it answers, and no wait makes it known
+                raise
             except (*SERVER_FAILURES, Misunderstood):  # one that is just starting may answer in part
                 for done in [one for one in self.server_vms_done if not one.is_set()]:
                     self._progress("waiting for a k3s server to answer")
