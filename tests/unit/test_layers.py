@@ -53,7 +53,7 @@ ROOMS: dict[str, frozenset[str]] = {
     "identities": EVERYWHERE | {"clock", "remote", "report", "state"},
     "context": EVERYWHERE
     | {"clock", "config", "identities", "preflight", "proxmox", "remote", "report", "run_marker", "state"},
-    "turns": EVERYWHERE | {"clock", "context"},
+    "one_at_a_time": EVERYWHERE | {"clock", "context"},
     "unfinished": EVERYWHERE | {"context", "identities", "proxmox", "state"},
     "image_manager": EVERYWHERE | {"clock", "context", "download", "proxmox"},
     "ubuntu": EVERYWHERE | {"clock", "context", "data_disk", "json_text", "proxmox", "remote", "state", "vm_spec"},
@@ -71,7 +71,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "redact",
         "remote",
     }
-    | {"data_disk", "earlier_versions", "state", "turns", "ubuntu", "vm_spec"},
+    | {"data_disk", "earlier_versions", "state", "one_at_a_time", "ubuntu", "vm_spec"},
     "stakes": EVERYWHERE
     | {"context", "data_disk", "guards", "k3s_manager", "power_history", "state", "ubuntu", "vm_spec"},
     "health_checker": EVERYWHERE
@@ -103,7 +103,16 @@ ROOMS: dict[str, frozenset[str]] = {
     },
     "vm_manager": EVERYWHERE
     | {"clock", "context", "health_checker", "image_manager", "k3s_manager", "preflight", "proxmox", "state"}
-    | {"data_disk", "earlier_versions", "guards", "network_validator", "stakes", "turns", "ubuntu", "unfinished"}
+    | {
+        "data_disk",
+        "earlier_versions",
+        "guards",
+        "network_validator",
+        "stakes",
+        "one_at_a_time",
+        "ubuntu",
+        "unfinished",
+    }
     | {"vm_spec"},
     "backup": EVERYWHERE
     | {

@@ -19,12 +19,12 @@ from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager, disruption
 from homelab.k3s_manager.member_data.belongings_restore import staying_behind
 from homelab.model import Outcome, Plan, Status, without_name
+from homelab.one_at_a_time import Turn, take_turns
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
 from homelab.renewal import Step, Work, in_order, is_due, plan_updates, step_for, with_belongings, without_fresh_system
 from homelab.report import Report
 from homelab.settings import Request, RequestByName
-from homelab.turns import Turn, take_turns
 from homelab.ubuntu.apt import AGENT
 from homelab.ubuntu.belongings import on_system_disk
 from homelab.ubuntu.packages import FOR_VOLUMES

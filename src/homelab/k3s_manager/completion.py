@@ -6,7 +6,7 @@ from homelab.context import Context
 from homelab.data_disk import drive_of, is_in_use, is_use_noted
 from homelab.earlier_versions import named_disks
 from homelab.errors import HomelabError, Interrupted
-from homelab.k3s_manager import vm_notes
+from homelab.k3s_manager import marking_members
 from homelab.k3s_manager.full_disks import full_disks
 from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.ready_members import address_to_reserve
@@ -45,7 +45,7 @@ class Completion:
 
     def give_up(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts, error: HomelabError) -> tuple[Outcome, ...]:
         """Say why the VM is no member, and let other VMs and runs go on without it."""
-        vm_notes.release_claim(self._context, vm)
+        marking_members.release_claim(self._context, vm)
         hanging = None if isinstance(error, Interrupted) else self._k3s.guests.hanging.get(vm.config.uuid)
         if hanging and facts.problem:  # k3s may not answer because this is its server
             error = hanging
@@ -73,7 +73,7 @@ class Completion:
         if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
             self._look_at_data_disk(plan, vm)
         is_server = self._k3s.last_facts.knows_as_server(vm)
-        if vm_notes.complete_notes(self._context, self._k3s.servers, vm, is_server=is_server):
+        if marking_members.complete_notes(self._context, self._k3s.servers, vm, is_server=is_server):
             what = f"{plan.config.vm_name} is a k3s server, and is tagged {TAG_SERVER} now, not {TAG_AGENT}"
             return (*lines, Outcome(plan.name, Status.CHANGED, what))
         return lines
@@ -106,10 +106,10 @@ class Completion:
         try:
             member = self._k3s.servers.node(vm.config.name.lower())
             installed = self._k3s.joining.joined_as.get(vm.config.uuid)
-            role = vm_notes.ROLE_TAGS[installed] if installed else vm_notes.role_tag(member)
+            role = marking_members.ROLE_TAGS[installed] if installed else marking_members.role_tag(member)
             if member and member.is_server:
                 self._k3s.guests.trust_by_address(vm, member.addresses)
-            vm_notes.note_member(self._context.pve, vm, role, self._k3s.servers.ca_hash)
+            marking_members.note_member(self._context.pve, vm, role, self._k3s.servers.ca_hash)
         except HomelabError as error:
             what = f"VM {vm.config.name} has joined, but lacks the tag of its role"
             return (Outcome(plan.name, Status.FAILED, what, str(error), error.cure or "run again"),)
@@ -139,7 +139,7 @@ class Completion:
         if TAG_UNFINISHED not in vm.config.tags:
             return ()
         try:
-            vm_notes.note_finished(self._context.pve, vm)
+            marking_members.note_finished(self._context.pve, vm)
         except HomelabError as error:
             what = f"VM {vm.config.name} runs, but still has the tag {TAG_UNFINISHED}"
             return (Outcome(node, Status.FAILED, what, str(error), error.cure or "run again"),)

@@ -14,10 +14,10 @@ from homelab.k3s_manager.bound_data import members_without_node
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
 from homelab.k3s_manager.disruption import reasons_to_wait
 from homelab.k3s_manager.join.readiness import PACE
+from homelab.k3s_manager.marking_members import role_tag
 from homelab.k3s_manager.roles import as_former
 from homelab.k3s_manager.server import K3S, K3sServer, last_line
 from homelab.k3s_manager.snapshots import SAVE_BY_HAND, save_etcd
-from homelab.k3s_manager.vm_notes import role_tag
 from homelab.model import K3sFacts, K3sNode
 from homelab.settings import Role
 from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, note_leaving

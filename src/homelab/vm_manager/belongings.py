@@ -9,7 +9,7 @@ from homelab.data_disk import FOLDERS, is_in_use
 from homelab.earlier_versions import named_disks
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.guards import consent_to_replace
-from homelab.k3s_manager import K3sManager, vm_notes
+from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.paths import is_below
 from homelab.model import (
     NodePlan,
@@ -17,6 +17,7 @@ from homelab.model import (
     Status,
     VmFacts,
 )
+from homelab.proxmox.client import Proxmox
 from homelab.state import notes
 from homelab.ubuntu.agent import does_agent_answer
 from homelab.ubuntu.login import Guests
@@ -45,7 +46,7 @@ def leave_folders(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """For the way back to a system that has files of its own in the folders of pods: none is mounted over them."""
     vm = plan.facts.found
     if (drive := vm.config.system_drive) and (left := unmoved_folders(k3s, vm)):
-        vm_notes.note_only_copy(context.pve, vm, drive.volume)
+        _note_only_copy(context.pve, vm, drive.volume)
         context.report.warn(f"{vm.config.name}: pods get {', '.join(left)} as the earlier system has it")
 
 
@@ -132,7 +133,7 @@ def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tupl
 
     result = restored_in(k3s.guests.login(plan.config, vm))
     if result.left_out and not rebuild.is_lost:
-        vm_notes.note_only_copy(context.pve, vm, rebuild.volume)
+        _note_only_copy(context.pve, vm, rebuild.volume)
     if rebuild.copies_data:
         return (*outcomes(plan, result, has_old_disk=False), *left_on_unused_disk(plan, result, rebuild.volume))
     return tuple(
@@ -149,7 +150,14 @@ def folders_left_behind(context: Context, k3s: K3sManager, plan: NodePlan, vm: V
     left = unmoved_folders(k3s, vm)
     if not left:
         return ()
-    vm_notes.note_only_copy(context.pve, vm, rebuild.volume)
+    _note_only_copy(context.pve, vm, rebuild.volume)
     what = f"{vm.title} has left {', '.join(left)} on {rebuild.volume}, unless that is a mount"
     cure = f"to read that in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
     return (Outcome(plan.name, Status.SKIPPED, what, "k3s could not tell in time that pods use it", cure),)
+
+
+def _note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
+    """Write to the VM's notes that the disk of an old system has files that the present one lacks."""
+    record = notes.load(pve, vm)
+    others = record.only_copies & {old.volume for old in record.old_systems}
+    notes.save(pve, vm, record._replace(only_copies=others | {volume}))

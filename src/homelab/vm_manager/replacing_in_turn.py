@@ -10,8 +10,8 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Problem
 from homelab.k3s_manager import K3sManager, disruption
 from homelab.model import NodePlan
+from homelab.one_at_a_time import Turn, take_turns
 from homelab.program import command
-from homelab.turns import Turn, take_turns
 from homelab.vm_manager.manager import VmManager
 
 

@@ -20,13 +20,13 @@ from homelab.context import Context, cache_folder
 from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Refused
 from homelab.k3s_manager import K3sManager
 from homelab.model import VmFacts
+from homelab.one_at_a_time import Turn, take_turns
 from homelab.program import command
 from homelab.report import Report
 from homelab.settings import ApiToken, Via
 from homelab.state import destroyed
 from homelab.state.journal import end_destroying, is_being_destroyed, note_destroying, vms_of_ending_cluster
 from homelab.state.notes import stamp
-from homelab.turns import Turn, take_turns
 from homelab.vm_manager.delete import next_steps, refuse_if_guarded, users_of_disks
 from homelab.vm_manager.delete_member import Membership, delete_member, read_membership
 

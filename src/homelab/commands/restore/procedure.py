@@ -20,10 +20,10 @@ from homelab.k3s_manager.join.inherited_settings import Inheritance
 from homelab.k3s_manager.join.install import JoinOrder
 from homelab.k3s_manager.join.joining import READY_TIMEOUT_S
 from homelab.k3s_manager.join.readiness import Awaited, wait_until_member
+from homelab.k3s_manager.marking_members import note_member
 from homelab.k3s_manager.member_data.mounting import mount_data
 from homelab.k3s_manager.server import K3sServer
 from homelab.k3s_manager.versions.downloads import releases_for
-from homelab.k3s_manager.vm_notes import note_member
 from homelab.model import (
     TAG_SERVER,
     Action,

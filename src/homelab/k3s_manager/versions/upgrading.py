@@ -29,12 +29,12 @@ from homelab.k3s_manager.versions.downloads import BINARY
 from homelab.k3s_manager.versions.releases import goal_of, line_after, line_of, may_return, upgrade_path
 from homelab.k3s_manager.versions.removed_settings import refusals
 from homelab.model import K3sNode, NodeFacts
+from homelab.one_at_a_time import Turn, take_turns
 from homelab.private_files import make_folder, remove_older, write_whole
 from homelab.remote.files import Sudo
 from homelab.remote.ssh import Shell
 from homelab.settings import Role, Secret
 from homelab.state.notes import stamp
-from homelab.turns import Turn, take_turns
 
 OLD_PROGRAM = f"{BINARY}.before"
 PUT_BACK = ("mv", "-f", OLD_PROGRAM, BINARY)

@@ -31,13 +31,6 @@ def note_finished(pve: Proxmox, vm: VmFacts) -> None:
     notes.save(pve, vm, _finished(notes.load(pve, vm)))
 
 
-def note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
-    """Write to the VM's notes that the disk of an old system has files that the present one lacks."""
-    record = notes.load(pve, vm)
-    others = record.only_copies & {old.volume for old in record.old_systems}
-    notes.save(pve, vm, record._replace(only_copies=others | {volume}))
-
-
 def complete_notes(context: Context, servers: Servers, vm: VmFacts, *, is_server: bool) -> bool:
     """Add a member's cluster and role if they are missing. Returns whether it was tagged as an agent, and no longer is.
 
