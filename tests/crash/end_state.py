@@ -40,8 +40,14 @@ def macs(lab: Lab) -> dict[str, str]:
     }
 
 
+def node_uids(lab: Lab) -> dict[str, str]:
+    """Every Node's UID, with its name."""
+    nodes = (item for cluster in lab.snapshot()["k3s"] for item in cluster["nodes"].items())
+    return {node["uid"]: f"Node {name} of before" for name, node in nodes}
+
+
 def end_state(lab: Lab, known: Mapping[str, str]) -> dict[str, str]:
-    """Every fact about the world, by a path. `known` names the MAC addresses of before."""
+    """Every fact about the world, by a path. `known` names the MAC addresses and Node UIDs of before."""
     snapshot = lab.snapshot()
     names = {str(vmid): str(vm["config"].get("name")) for vmid, vm in snapshot["vms"].items()}
     uuids = {str(vm["config"].get("smbios1")).removeprefix("uuid="): names[str(v)] for v, vm in snapshot["vms"].items()}
@@ -52,7 +58,7 @@ def end_state(lab: Lab, known: Mapping[str, str]) -> dict[str, str]:
         },
         "served": {node: sorted(files) for node, files in snapshot["files"].items()},
         "pools": sorted(snapshot["pools"]),
-        "k3s": [_cluster(cluster, uuids) for cluster in snapshot["k3s"]],
+        "k3s": [_cluster(cluster, uuids, known) for cluster in snapshot["k3s"]],
         "files": files_left(lab),
         "snapshot": any(_KEPT_SNAPSHOT in path for machine in _guests(lab) for path in lab.files(machine)),
         "tasks": sorted(task["type"] for node in lab.spec.nodes for task in running_tasks(lab, node.name)),
@@ -118,9 +124,13 @@ def _owned(text: str, names: Mapping[str, str]) -> str:
     return _VMID.sub(lambda vmid: names.get(vmid[0], f"(no VM {vmid[0]})"), text)
 
 
-def _cluster(cluster: Mapping[str, Any], uuids: Mapping[str, str]) -> dict[str, Any]:
+def _cluster(cluster: Mapping[str, Any], uuids: Mapping[str, str], known: Mapping[str, str]) -> dict[str, Any]:
     nodes = {
-        name: {**node, "uid": "(any)", "uuid": f"machine {uuids.get(node['uuid'], 'outside Proxmox')}"}
+        name: {
+            **node,
+            "uid": known.get(node["uid"], "new"),
+            "uuid": f"machine {uuids.get(node['uuid'], 'outside Proxmox')}",
+        }
         for name, node in cluster["nodes"].items()
     }
     members = sorted(f"{name.rpartition('-')[0]} {kind}" for name, kind in cluster["members"].items())

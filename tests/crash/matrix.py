@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from crash import home_data
 from crash.arena import Arena
-from crash.end_state import differences, end_state, macs
+from crash.end_state import differences, end_state, macs, node_uids
 from crash.points import CrashPoint, Killer, Moment, Recorder
 from crash.processes import KILLED, Ended
 from crash.soundness import broken_promises, vms_of_nodes
@@ -35,7 +36,7 @@ class Reference:
 def without_crash(arena: Arena, story: Story, via: str) -> Reference:
     """Run a story without a crash. Raises AssertionError if that alone does not end well."""
     story.begin(arena)
-    known = macs(arena.lab)
+    known, uids = macs(arena.lab), node_uids(arena.lab)
     recorder = Recorder()
     arena.lab.on_request(recorder.take)
     first = story.run(arena, via)
@@ -44,13 +45,17 @@ def without_crash(arena: Arena, story: Story, via: str) -> Reference:
     second = story.run(arena, via)
     assert second.exit_code in story.ends_in, f"{first.text}\n{second.text}"
     arena.pass_time(SETTLED_S)
-    return Reference(story, via, tuple(recorder.points), known, end_state(arena.lab, known))
+    return Reference(story, via, tuple(recorder.points), known, _end(arena, story, {**known, **uids}))
+
+
+def _end(arena: Arena, story: Story, known: Mapping[str, str]) -> dict[str, str]:
+    return end_state(arena.lab, known) | (home_data.contents(arena.lab, story.data_on) if story.data_on else {})
 
 
 def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_machine: bool = False) -> list[str]:
     """Kill the first run at a point, run again; what is then not as it should be."""
     reference.story.begin(arena)
-    before = vms_of_nodes(arena.lab)
+    before, known = vms_of_nodes(arena.lab), {**reference.macs, **node_uids(arena.lab)}
     killer = Killer(point, arena.tool.kill)
     arena.lab.on_request(killer.take)
     killed = reference.story.run(arena, reference.via)
@@ -73,7 +78,7 @@ def crash(arena: Arena, reference: Reference, point: CrashPoint, *, is_other_mac
         problems.append(f"run again, it ended with {runs[-1].exit_code}: {last_lines(runs[-1])}")
     problems += [f"{path.name} is left" for path in arena.backups() if path.suffix == ".part"]
     wanted = _compared(reference.end, reference, is_other_machine)
-    problems += differences(wanted, _compared(end_state(arena.lab, reference.macs), reference, is_other_machine))
+    problems += differences(wanted, _compared(_end(arena, reference.story, known), reference, is_other_machine))
     return [*problems, f"run again, it said:\n{runs[-1].text}"] if problems else []
 
 

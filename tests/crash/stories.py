@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from crash import home_data
 from crash.arena import LED_ELSEWHERE, Arena
 from crash.processes import Ended
 from e2e.saved_home import save_vms
 
 WIRES = ("api", "ssh")
-AGENT_NODE, AGENT_VMID = "pve3", "102"
+AGENT_NODE, AGENT_VMID, AGENT = "pve3", "102", "k3s-vm-pve3"
 FILE = "FILE"
 """In a command, it stands for the newest backup."""
 ONE_DISK = {"disks": 1}
@@ -26,6 +27,7 @@ class Story:
     still is when it is done again for the first time; nothing may be lost by then. `command`: what is run, if that is
     not a plain run. `first`: a command that was run well before, and `typed`: what a person then typed on pve3.
     `saved`: the nodes whose VMs Proxmox has saved; they come back from that after the faults, and are not started.
+    `data_on`: the VM on which a person has files.
     """
 
     name: str
@@ -41,10 +43,13 @@ class Story:
     first: str = ""
     typed: str = ""
     saved: tuple[str, ...] = ()
+    data_on: str = ""
 
     def begin(self, arena: Arena) -> None:
         """The world before the first run."""
         arena.begin(self.seed, self.options)
+        if self.data_on:
+            home_data.plant(arena.lab, self.data_on)
         if self.first:
             assert arena.homelab(*self.first.split()).exit_code == 0
         if self.typed:
@@ -56,6 +61,8 @@ class Story:
 
     def run(self, arena: Arena, via: str) -> Ended:
         """What the person does."""
+        if self.data_on:
+            home_data.replace_pod(arena.lab, self.data_on)
         if self.is_deletion:
             return arena.delete(AGENT_NODE, AGENT_VMID, "--yes", "--via", via, **self.settings)
         words = [str(max(arena.backups())) if word == FILE else word for word in self.command.split()]
@@ -83,14 +90,25 @@ _RESTORE = Story(
     ends_in=(0, 1),
 )
 """Once it is done, the same command is refused."""
+_RENEW = Story(
+    "renew",
+    "healthy",
+    settings=dict.fromkeys(("NODE_ENABLED_1", "NODE_ENABLED_2"), "0"),
+    command="renew",
+    faults=_fault("image-renewed", days=30),
+    lasts=True,
+)
+"""A VM with files of its own on the system disk keeps that, and gets updates of its packages."""
 
 _ALL = (
     Story("stuck", "stopped"),
     Story("stuck-server", "stopped-server"),
     Story("stuck-one-disk", "stopped", ONE_DISK),
     Story("stuck-server-one-disk", "stopped-server", ONE_DISK),
-    Story("old-disk", "healthy", ONE_DISK, typed="qm stop 102", faults=NO_BOOT, lasts=True),
-    Story("only-server", "self-founded", {"servers": 1}, first="--quiet", typed=STOP_FIRST_VM),
+    Story("folders", "healthy", typed="qm stop 102", data_on=AGENT),
+    Story("folders-one-disk", "healthy", ONE_DISK, typed="qm stop 102", data_on=AGENT),
+    Story("old-disk", "healthy", ONE_DISK, typed="qm stop 102", faults=NO_BOOT, lasts=True, data_on=AGENT),
+    Story("only-server", "self-founded", {"servers": 1}, first="--quiet", typed=STOP_FIRST_VM, data_on="k3s-vm-pve1"),
     Story("new-agent", "stopped", ONE_DISK, faults=DAMAGED, command="--allow-data-loss pve3", lasts=True),
     Story("new-server", "stopped-server", ONE_DISK, faults=DAMAGED, command="--allow-data-loss pve1", lasts=True),
     Story("fresh", "fresh"),
@@ -101,14 +119,8 @@ _ALL = (
     Story("delete", "healthy", is_deletion=True, ends_in=(0, 3)),
     Story("data-disk", "healthy", ONE_DISK, command="data-disk k3s-vm-pve3"),
     Story("same-member", "healthy", ONE_DISK, first="data-disk k3s-vm-pve3", typed="qm stop 102"),
-    Story(
-        "renew",
-        "healthy",
-        settings=dict.fromkeys(("NODE_ENABLED_1", "NODE_ENABLED_2"), "0"),
-        command="renew",
-        faults=_fault("image-renewed", days=30),
-        lasts=True,
-    ),
+    _RENEW,
+    replace(_RENEW, name="renew-packages", data_on=AGENT),
     Story("upgrade", "healthy", command="upgrade --to v1.34 --yes"),
     Story("create-cluster", "bare", command="create-cluster", ends_in=(0, 1)),
     Story("backup", "healthy", command="backup"),

@@ -96,6 +96,15 @@ def test_no_vm_is_lost_or_joins_another_cluster_when_what_was_broken_still_is_af
     assert not (wrong := _unhealed(arena, points[1::EACH_WHILE_BROKEN])), wrong
 
 
+def test_files_and_node_are_those_of_before_when_a_run_was_killed_while_it_read_the_old_disk(arena: Arena) -> None:
+    reference = without_crash(arena, STORIES["folders"], "api")
+    point = next(one for one in reference.points if "umount" in one.write.what and one.moment is Moment.BEFORE)
+
+    assert [fact for path, fact in reference.end.items() if path.startswith("/data/")] == ["precious"] * 3
+    assert reference.end["/k3s/0/nodes/k3s-vm-pve3/uid"] == "Node k3s-vm-pve3 of before"
+    assert not (wrong := _unhealed(arena, [(reference, point)])), wrong
+
+
 def test_upgrade_that_was_killed_ends_with_the_new_release_everywhere_and_nobody_cordoned(arena: Arena) -> None:
     """With a program exchanged, a Node being drained, the last one cordoned; `scripts/bench` has all writes."""
     reference = without_crash(arena, STORIES["upgrade"], "ssh")

@@ -1,0 +1,48 @@
+"""What a person has on a VM and must still have afterwards: a volume, a folder of a pod, and a file in /home."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from contextlib import suppress
+from posixpath import dirname
+
+from e2e.test_story_leaving_members import a_replica
+from pvelab.lab import Lab
+
+FOLDER = "/opt/app"
+FILES = (f"{FOLDER}/db", "/home/ubuntu/notes", "/var/lib/rancher/k3s/storage/photos/one")
+
+
+def plant(lab: Lab, vm: str) -> None:
+    for path in FILES:
+        lab.shell(vm, f"mkdir -p {dirname(path)}; echo precious > {path}")
+    _create_pod(lab, vm, is_running=True)
+
+
+def replace_pod(lab: Lab, vm: str) -> None:
+    """As a Deployment does once its pod was drained, and the lab does not: the new one waits for the Node."""
+    server = _server(lab, vm)  # an only server is not drained
+    if server != vm and not lab.shell(server, "k3s kubectl get pod app -o name || true").strip():
+        _create_pod(lab, vm, is_running=False)
+
+
+def contents(lab: Lab, vm: str) -> dict[str, str]:
+    """By the paths of end_state; empty if the VM is off."""
+    with suppress(KeyError):
+        return {f"/data/{vm}{path}": lab.shell(vm, f"cat {path} || true").strip() for path in FILES}
+    return {}
+
+
+def _server(lab: Lab, vm: str) -> str:
+    return next(iter(lab.k3s_servers), vm)
+
+
+def _create_pod(lab: Lab, vm: str, *, is_running: bool) -> None:
+    pod = a_replica("app")
+    pod["spec"] |= {"nodeName": vm, "nodeSelector": {"kubernetes.io/hostname": vm}}
+    pod["spec"]["volumes"] = [{"name": "data", "hostPath": {"path": FOLDER}}]
+    if not is_running:
+        del pod["spec"]["nodeName"]
+        pod["status"] = {"phase": "Pending"}
+    lab.shell(_server(lab, vm), f"echo {shlex.quote(json.dumps(pod))} | k3s kubectl create -f -")
