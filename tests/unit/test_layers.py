@@ -56,7 +56,8 @@ ROOMS: dict[str, frozenset[str]] = {
     "one_at_a_time": EVERYWHERE | {"clock", "context"},
     "unfinished": EVERYWHERE | {"context", "identities", "proxmox", "state"},
     "image_manager": EVERYWHERE | {"clock", "context", "download", "proxmox"},
-    "ubuntu": EVERYWHERE | {"clock", "context", "data_disk", "json_text", "proxmox", "remote", "state", "vm_spec"},
+    "ubuntu": EVERYWHERE
+    | {"clock", "context", "data_disk", "earlier_versions", "json_text", "proxmox", "remote", "state", "vm_spec"},
     "k3s_manager": EVERYWHERE
     | {
         "clock",

@@ -208,6 +208,6 @@ def dd(path: str) -> list[str]:
 
 
 def find_and_delete_parts(path: str) -> list[str]:
-    """Deletes the temporary files for `path`. Earlier versions used the same names."""
+    """Deletes the temporary files for `path`. Their names stay, so that those of any killed run are found."""
     folder, name = posixpath.split(path)
     return ["find", folder, "-maxdepth", "1", "-name", f".{escape(name)}.{'?' * 8}.part", "-delete"]

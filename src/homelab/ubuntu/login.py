@@ -13,6 +13,7 @@ from homelab import vm_spec
 from homelab.clock import Pace, Wait, wait_for
 from homelab.context import Context, state_root
 from homelab.data_disk import Use, drive_of, is_use_noted, with_use_noted
+from homelab.earlier_versions import unnoted_keys
 from homelab.errors import (
     FORBIDDEN,
     BeingMoved,
@@ -68,15 +69,11 @@ class Hanging(NodeFailed):
 
 
 def is_new(vm: VmFacts) -> bool:
-    """Has homelab never logged in to the VM's system, from any machine? Then it may show any host key.
-
-    The notes of a VM that an earlier version made do not say so: it is new while it has the tag of unfinished ones.
-    """
+    """Has homelab never logged in to the VM's system, from any machine? Then it may show any host key."""
     record = notes.read(vm.config)
-    is_unfinished = TAG_UNFINISHED in record.tags and not record.host_key
     if record.rebuild:
-        return is_unfinished
-    return not MEMBER_TAGS & record.tags and (is_unfinished or record.is_key_unseen)
+        return TAG_UNFINISHED in record.tags and not record.host_key
+    return not MEMBER_TAGS & record.tags and (record.is_key_unseen or unnoted_keys.is_key_unseen(record))
 
 
 def _awaits_copy(vm: VmFacts) -> bool:
@@ -282,7 +279,7 @@ class Guests:
             raise NodeFailed(f"{vm.node} is not in the network of the VM", f"net0: {card}", INSTALL_AGENT)
         trust = self._known_key(vm)
         if trust is None:
-            cure = f"{_trusting_next_key(self.pve, vm)}{INSTALL_AGENT}"
+            cure = f"{unnoted_keys.trusting_next_key(self.pve, vm)}{INSTALL_AGENT}"
             raise UnknownKey("this machine does not know its SSH host key yet", "", cure)
         return self._shell_at(vm, address, trust), trust
 
@@ -448,20 +445,11 @@ class Guests:
         return seen
 
 
-def _trusting_next_key(pve: Proxmox, vm: VmFacts) -> str:
-    """The command that makes a VM count as new, for one that an earlier version made and never logged in to."""
-    if not vm.is_ours or MEMBER_TAGS & vm.config.tags:
-        return ""
-    tags = ",".join(sorted(vm.config.tags | {TAG_UNFINISHED}))
-    trusting = f"{pve.login(vm.node)} qm set {vm.vmid} --tags {tags}"
-    return f"if the VM is new, trust the key that it shows: {trusting}; then run again; else "
-
-
 def _unchecked(pve: Proxmox, vm: VmFacts, why: str) -> NodeFailed:
     return NodeFailed(
         f"{vm.title}: its SSH host key cannot be checked",
         why,
-        f"{_trusting_next_key(pve, vm)}{INSTALL_AGENT}, and let the token read files through it "
+        f"{unnoted_keys.trusting_next_key(pve, vm)}{INSTALL_AGENT}, and let the token read files through it "
         "(VM.GuestAgent.FileRead; before Proxmox VE 9: VM.Monitor)",
     )
 

@@ -17,7 +17,7 @@ from homelab.private_files import make_folder, write_whole
 from homelab.program import command
 
 FIRST_NAME = "homelab"
-"""Of the units for the first `.env`, and the only one in earlier versions. Further ones add the file's identity."""
+"""Of the units for the first `.env`. Further ones add the file's identity."""
 _SERVICE_FILE = re.compile(r"homelab(-[0-9a-f]{8})?\.service")
 EVERY_30_MINUTES = "OnCalendar=*:0/30\n"
 _TIMER_TEXT = f"""\
