@@ -72,35 +72,42 @@ def is_copied(shell: Shell) -> bool:
 
 
 def mount(shell: Shell, sign: str = DATA_FOLDER) -> None:
-    """Mount the partition that has the path `sign`, read-only. Raises NodeFailed."""
-    root, reasons = Sudo(shell), []
+    """Mount the partition that has the path `sign`, read-only. Raises NodeFailed.
+
+    udev probes the partitions side by side, and may know /boot before the root partition.
+    """
+    root = Sudo(shell)
+    reasons: dict[str, str] = {}
     root.run(["mkdir", "-p", OLD])
-    for device, kind in _partitions(root).items():
-        if kind != "ext4":
-            reasons.append(f"{device} holds {kind}")
-        elif (mounted := root.run(["mount", "-o", "ro", device, OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
-            reasons.append(mounted.stderr.strip().partition("\n")[0])
-        elif root.run(["ls", "-d", f"{OLD}{sign}"]).exit_code:
-            reasons.append(f"{device} has no {sign}")
-            unmount(shell)
-        else:
-            return
-    raise _unreadable("; ".join(reasons) or "the VM sees no file system on it")
-
-
-def _partitions(root: Sudo) -> dict[str, str]:
-    """What they hold, by their devices, as soon as one holds ext4."""
-    found: dict[str, str] = {}
     for look in range(LOOKS):
         if look:
             root.run(["sleep", "1"])
-        disks = (row.split() for row in root.run(["lsblk", "-dnpo", "NAME,SERIAL"]).stdout.splitlines())
-        if disk := next((row[0] for row in disks if row[1:] == [SERIAL]), ""):
-            rows = (row.split() for row in root.run(["lsblk", "-rnpo", "NAME,FSTYPE", disk]).stdout.splitlines())
-            found = {row[0]: row[1] for row in rows if len(row) == 2}
-        if "ext4" in found.values():
-            break
-    return found
+        for device, kind in _partitions(root).items():
+            if device not in reasons:
+                reasons[device] = _try_mount(shell, device, sign) if kind == "ext4" else f"{device} holds {kind}"
+                if not reasons[device]:
+                    return
+    raise _unreadable("; ".join(reasons.values()) or "the VM sees no file system on it")
+
+
+def _partitions(root: Sudo) -> dict[str, str]:
+    """What they hold, by their devices, as far as udev knows it yet."""
+    disks = (row.split() for row in root.run(["lsblk", "-dnpo", "NAME,SERIAL"]).stdout.splitlines())
+    if not (disk := next((row[0] for row in disks if row[1:] == [SERIAL]), "")):
+        return {}
+    rows = (row.split() for row in root.run(["lsblk", "-rnpo", "NAME,FSTYPE", disk]).stdout.splitlines())
+    return {row[0]: row[1] for row in rows if len(row) == 2}
+
+
+def _try_mount(shell: Shell, device: str, sign: str) -> str:
+    """Leave the partition mounted if it has the path `sign`; else return why not."""
+    root = Sudo(shell)
+    if (mounted := root.run(["mount", "-o", "ro", device, OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
+        return mounted.stderr.strip().partition("\n")[0] or f"{device} cannot be mounted"
+    if root.run(["ls", "-d", f"{OLD}{sign}"]).exit_code:
+        unmount(shell)
+        return f"{device} has no {sign}"
+    return ""
 
 
 def unmount(shell: Shell) -> None:
