@@ -182,6 +182,7 @@ def _write_cluster_files(blueprint: Blueprint, world: World) -> None:
         kind, key = identity.host_keys[name].public_line.split()[:2]
         world.pve.provide(f"{folder}/ssh_known_hosts", f"{name} {kind} {key}".encode(), mode=0o640)
         world.pve.provide(f"{folder}/pve-ssl.pem", identity.certificates[name].certificate_pem, mode=0o640)
+    world.pve.make_folder("/firewall")
     world.pve.provide("/datacenter.cfg", b"keyboard: en-us\n", mode=0o640)
     if world.cluster_name:
         world.pve.provide("/corosync.conf", _corosync(world).encode(), mode=0o640)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import threading
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -14,7 +16,7 @@ import pytest
 
 from homelab.errors import Misunderstood, NotThere, Refused, TimedOut, Undecided, Unreachable
 from homelab.proxmox.link import Place, Upload
-from homelab.proxmox.over_ssh import Ssh
+from homelab.proxmox.over_ssh import READS_AT_ONCE, Ssh
 from homelab.remote.ssh import Result
 from support.fake_shell import FakeShell, FileShell, Respond, done
 
@@ -58,6 +60,23 @@ def test_call_without_a_command_is_refused_by_name() -> None:
     with pytest.raises(Refused, match="POST /cluster/firewall") as refused:
         ssh.call("POST", "/cluster/firewall")
     assert (refused.value.status, shell.commands) == (501, [])
+
+
+def test_node_gets_only_a_few_reads_at_once() -> None:
+    running, counts, together = set(), [], threading.Barrier(READS_AT_ONCE, timeout=30)
+
+    def respond(line: str, _typed: bytes) -> Result:
+        running.add(line)
+        together.wait()
+        counts.append(len(running))
+        running.remove(line)
+        return done("{}")
+
+    ssh, _ = transport(respond)
+    paths = [f"/nodes/pve1/qemu/{100 + number}/config" for number in range(READS_AT_ONCE * 10)]
+    with ThreadPoolExecutor(len(paths)) as pool:
+        list(pool.map(lambda path: ssh.call("GET", path), paths))
+    assert max(counts) == READS_AT_ONCE
 
 
 def test_password_is_typed_and_stands_in_no_command() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -158,6 +159,8 @@ def _text(value: Any) -> str:
 
 NOT_FOUND = 127
 ABSOLUTE = re.compile(r"/[\x20-\x7e]+")
+READS_AT_ONCE = 3
+"""Each `pvesh` takes a second of CPU and 150 MB to start. More at once starve a small node's VMs, and time out."""
 
 
 class Ssh:
@@ -169,6 +172,7 @@ class Ssh:
         self._shell = shell
         self._user = user
         self._is_known = False
+        self._reading = threading.BoundedSemaphore(READS_AT_ONCE)
 
     @property
     def where(self) -> str:
@@ -238,7 +242,8 @@ class Ssh:
         values = dict(params or {})
         what = f"{method} {path} at {self._shell.where}"
         if method == "GET":
-            return self._read(what, command_for(method, path, values), timeout_s)
+            with self._reading:
+                return self._read(what, command_for(method, path, values), timeout_s)
         password = values.pop("cipassword", None)
         is_password_only = password is not None and not values.keys() - {"digest"}
         answer = None if is_password_only else self._write_with_keys(what, method, path, values, timeout_s)

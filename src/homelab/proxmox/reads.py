@@ -5,6 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from homelab import json_text
@@ -39,6 +40,7 @@ NOT_IMPLEMENTED = 501
 ROOT_CA = "pve-root-ca.pem"
 FIREWALL_LISTS = {"rules": "rules", "aliases": "aliases", "IP sets": "ipset"}
 """The lists of a VM's firewall configuration: the name to report, and the last part of the API path."""
+LIST_FIREWALL_FILES = ("ls", "/etc/pve/firewall")
 LIST_INTERFACES = ("ip", "-j", "address", "show")
 Answer = TypeVar("Answer")
 CACHE_S = 1.0
@@ -183,6 +185,8 @@ class Reads:
 
     def own_firewall(self, node: str, vmid: int) -> tuple[str, ...]:
         """What is configured in the VM's firewall: `rules`, `aliases`, `IP sets`, and the names of options."""
+        if self._lacks_firewall_file(node, vmid):
+            return ()
         path = f"/nodes/{node}/qemu/{vmid}/firewall"
         with Workers() as pool:
             asked = {what: pool.submit(self._optional, node, f"{path}/{name}") for what, name in FIREWALL_LISTS.items()}
@@ -190,6 +194,12 @@ class Reads:
         lists = [what for what, found in asked.items() if found.result()]
         given = sorted(key for key in options if key != "digest" and (key != "enable" or flag(options, key)))
         return (*lists, *given)
+
+    def _lacks_firewall_file(self, node: str, vmid: int) -> bool:
+        """Over SSH, one `ls` saves four starts of `pvesh`. False if it cannot be told."""
+        with suppress(HomelabError):
+            return self.uses_ssh(node) and f"{vmid}.fw" not in output(self.root(node), LIST_FIREWALL_FILES).split()
+        return False
 
     def replication_jobs(self, node: str, vmid: int) -> tuple[str, ...]:
         """IDs of the VM's replication jobs, such as `100-0`."""

@@ -133,6 +133,7 @@ def set_firewall_options(call: Call) -> None:
     vm = configs.find(call.world, call.vmid, call.node)
     (options,) = vm.firewall.get("options", [{}])
     vm.firewall["options"] = [{**options, **call.own}]
+    configs.save_firewall(call.world, vm)
 
 
 def _list_firewall(call: Call, part: str) -> list[dict[str, Any]]:
@@ -142,7 +143,9 @@ def _list_firewall(call: Call, part: str) -> list[dict[str, Any]]:
 
 
 def _add_to_firewall(call: Call, part: str) -> None:
-    configs.find(call.world, call.vmid, call.node).firewall.setdefault(part, []).insert(0, dict(call.own))
+    vm = configs.find(call.world, call.vmid, call.node)
+    vm.firewall.setdefault(part, []).insert(0, dict(call.own))
+    configs.save_firewall(call.world, vm)
 
 
 def _digest(rows: list[dict[str, str]]) -> str:

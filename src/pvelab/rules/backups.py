@@ -227,6 +227,7 @@ async def restore(world: World, node: Node, params: Mapping[str, str], who: Who,
             raise
         vm.config = {**_restored(world, archive.config, made, is_unique=params.get("unique") == "1"), **options}
         vm.firewall = {part: [dict(row) for row in rows] for part, rows in archive.firewall.items()} or vm.firewall
+        configs.save_firewall(world, vm)
         configs.save(world, vm)
         task.log.append("rescan volumes...")
         transfers.rescan(world, node, vm, task.log, is_dry=False)

@@ -61,6 +61,17 @@ def save(world: World, vm: Vm) -> None:
     world.pve.provide(file_path(vm), text(vm).encode(), mode=0o640)
 
 
+def save_firewall(world: World, vm: Vm) -> None:
+    """Write the VM's firewall file, if it has such settings; only the headings of its sections are in it."""
+    if vm.firewall:
+        headings = "".join(f"[{part.upper()}]\n\n" for part in vm.firewall)
+        world.pve.provide(_firewall_path(vm), headings.encode(), mode=0o640)
+
+
+def _firewall_path(vm: Vm) -> str:
+    return f"/firewall/{vm.vmid}.fw"
+
+
 def unused(vm: Vm) -> dict[str, str]:
     """The VM's disks that are in no drive, by option."""
     return {option: volid for option, volid in vm.config.items() if drives.UNUSED.fullmatch(option)}
@@ -69,8 +80,8 @@ def unused(vm: Vm) -> dict[str, str]:
 def remove(world: World, vm: Vm) -> None:
     """Take a VM out of the cluster; its disks are not touched."""
     world.vms.pop(vm.vmid, None)
-    if world.pve.is_file(file_path(vm)):
-        world.pve.remove(file_path(vm))
+    for path in filter(world.pve.is_file, (file_path(vm), _firewall_path(vm))):
+        world.pve.remove(path)
     for pool in world.pools.values():
         pool.vmids.discard(vm.vmid)
 

@@ -197,8 +197,9 @@ def test_both_wires_read_the_same(wired: Wired) -> None:
     wired.lab.reset("healthy")
     with wired.proxmox(Via.API) as by_api, wired.proxmox(Via.SSH) as by_ssh:
         vms = {row.node: row.vmid for row in by_api.cluster_vms()}
+        wired.lab.shell("pve1", f"pvesh set /nodes/pve1/qemu/{vms['pve1']}/firewall/options --enable 1")
         assert facts(by_api, vms) == facts(by_ssh, vms)
-        assert len(vms) == 3
+        assert [by_ssh.own_firewall(node, vms[node]) for node in sorted(vms)] == [("enable",), (), ()]
 
 
 # --- changing over ---------------------------------------------------------------------------------------------------
