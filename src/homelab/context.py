@@ -14,7 +14,7 @@ from pathlib import Path
 
 from homelab.clock import Clock, InterruptibleClock, start_thread
 from homelab.config.files import home
-from homelab.errors import HomelabError, Locked, Problem, Refused, Unreachable
+from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable
 from homelab.identities import Identities, Questions
 from homelab.model import ClusterStatus
 from homelab.proxmox.busy import Patience
@@ -122,6 +122,10 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
                     unreached=found.problems,
                     silent=found.silent,
                 )
+            except NoNodeReached:
+                for problem in found.problems.values():
+                    report.problem(problem)
+                raise
             except KeyboardInterrupt:
                 release_timeout_s = RELEASE_AFTER_CTRL_C_S
                 raise

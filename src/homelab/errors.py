@@ -70,6 +70,13 @@ class Silent(Unreachable):
     """Nobody answers at any address or port of the machine: it seems to be off."""
 
 
+class NoNodeReached(Unreachable):
+    """There is no connection to any node; the search for the nodes knows why."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(what, "no node is reached", "see what is said of each node")
+
+
 class ChangedIdentity(Unreachable):
     """The machine shows another certificate or host key than the one that it is known by: it may be another one."""
 

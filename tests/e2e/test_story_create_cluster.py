@@ -58,6 +58,15 @@ def test_three_nodes_become_a_cluster_that_every_later_run_knows(lab, home, via)
     assert len(work_on(lab)) == written
 
 
+def test_why_no_node_is_reached_is_said(lab, home):
+    lab.fault("bad-certificate")
+
+    refused = home("create-cluster", "--via", "api")
+
+    assert refused.exit_code == 1
+    assert len(re.findall("is not reached: .*certificate verify failed", refused.err)) == 3, refused.text
+
+
 @pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
 def test_last_line_is_the_command_that_shows_the_nodes(home):
     founded = home("create-cluster")

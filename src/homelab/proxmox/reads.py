@@ -10,7 +10,16 @@ from typing import Any, TypeVar, cast
 
 from homelab import json_text
 from homelab.clock import Clock, Wait, wait_for
-from homelab.errors import ChangedIdentity, HomelabError, Misunderstood, NodeFailed, NotThere, Refused, Unreachable
+from homelab.errors import (
+    ChangedIdentity,
+    HomelabError,
+    Misunderstood,
+    NodeFailed,
+    NoNodeReached,
+    NotThere,
+    Refused,
+    Unreachable,
+)
 from homelab.model import (
     CONSOLE_TASKS,
     CREATE_TASKS,
@@ -290,7 +299,7 @@ class Reads:
         If the node that `path` is about shows a changed certificate or host key, the request fails: another node would
         forward it to the same suspicious machine.
         """
-        failure: HomelabError = Unreachable(f"GET {path}", "no node is reached", "see what is said of each node")
+        failure: HomelabError = NoNodeReached(f"GET {path}")
         for link in links:
             try:
                 return link.call("GET", path, params, timeout_s=timeout_s)
@@ -321,7 +330,7 @@ class Reads:
 
     def _any_root(self) -> Ssh:
         """A root SSH connection to the first node that accepts one."""
-        failure = Unreachable("SSH to a node", "no node is reached", "see what is said of each node")
+        failure: Unreachable = NoNodeReached("SSH to a node")
         for link in self.links.values():
             try:
                 return link.root
