@@ -10,7 +10,7 @@ from homelab.remote.ssh import Result
 from support.fake_shell import FakeShell, done
 
 WITHOUT_ROOT = "/dev/sdc \n/dev/sdc1 \n/dev/sdc14 \n/dev/sdc15 vfat\n/dev/sdc16 ext4\n"
-"""What lsblk printed in a VM in the first second."""
+"""What lsblk prints while udev has found nothing on the root partition."""
 COMPLETE = WITHOUT_ROOT.replace("sdc1 ", "sdc1 ext4")
 
 
