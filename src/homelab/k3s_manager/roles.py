@@ -211,7 +211,7 @@ def _with_one_server(k3s: K3sFacts, agents: Sequence[NodeConfig]) -> tuple[str, 
         return ()
     names = " and ".join(node.vm_name for node in agents[:missing])
     return (
-        f"k3s has one server, {k3s.voters[0].name}, and stops working while that is down; this makes {names} anew as "
+        f"k3s has one server, {k3s.voters[0].name}, and stops working while that is down; to make {names} anew as "
         f"servers too, {FILES_STAY}: {remedy}",
     )
 
