@@ -23,7 +23,7 @@ from homelab.k3s_manager.member_data.mounting import (
     mounting,
 )
 from homelab.k3s_manager.stopping import KILLALL, stopping
-from homelab.model import GIB
+from homelab.model import GIB, MIB
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
 
@@ -215,7 +215,8 @@ class Mover:
 
     def _progress(self, total_bytes: int, before: int, seconds: float) -> str:
         done = self._used_on_disk()
-        text = f"{self._title}: {done / GIB:.1f} of {total_bytes / GIB:.1f} GiB copied"
+        unit, name = (GIB, "GiB") if total_bytes >= GIB else (MIB, "MiB")
+        text = f"{self._title}: {done / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
         if seconds < PACE.longest_s or done <= before:
             return text
         return f"{text}, {duration(max(total_bytes - done, 0) / (done - before) * seconds)} left"
