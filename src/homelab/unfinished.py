@@ -106,8 +106,12 @@ def _wait(context: Context, intent: Intent) -> None:
     if not is_busy(context.pve, intent):
         return
     context.report.progress(f"{intent.node}: waiting for {describe(intent)}, begun by an earlier run")
-    left_s = max(LEAST_WAIT_S, intent.at + WAIT_S - context.journal.now)
-    context.pve.wait_while(lambda: is_busy(context.pve, intent), f"{describe(intent)} on {intent.node}", left_s)
+    what = f"{describe(intent)} on {intent.node}"
+    context.pve.wait_while(lambda: is_busy(context.pve, intent), what, _wait_s(context, intent))
+
+
+def _wait_s(context: Context, intent: Intent) -> float:
+    return max(LEAST_WAIT_S, intent.at + WAIT_S - context.journal.now)
 
 
 def _clean(pve: Proxmox, node: str, remove: Callable[[str], None]) -> None:
@@ -139,15 +143,21 @@ def _remove_failed_creation(context: Context, intent: Intent) -> None:
 
 def _remove_cut_off_import(context: Context, intent: Intent) -> None:
     """Remove the volume of a new system disk whose import was cut off, as when its host went down: no VM names it."""
-    pve, creation = context.pve, creation_of(context.journal, intent.node, intent.vmid)
-    if creation is None or pve.has_snapshots(intent.node, intent.vmid):
+    pve, node, vmid = context.pve, intent.node, intent.vmid
+    creation = creation_of(context.journal, node, vmid)
+    if creation is None or pve.has_snapshots(node, vmid) or not _unnamed_disks(pve, creation):
         return
-    configs = [pve.vm_config(intent.node, intent.vmid, is_current=is_current) for is_current in (False, True)]
+    pve.wait_while(lambda: pve.is_being_changed(node, vmid), f"{describe(intent)} on {node}", _wait_s(context, intent))
+    for volume in _unnamed_disks(pve, creation):
+        context.report.progress(f"{node}: removing {volume}, a system disk that is only half written")
+        pve.free_volume(node, volume)
+
+
+def _unnamed_disks(pve: Proxmox, creation: Creation) -> list[str]:
+    """The new volumes that the VM's config does not name: an import names its volume only when it has ended."""
+    configs = [pve.vm_config(creation.node, creation.vmid, is_current=is_current) for is_current in (False, True)]
     named = {drive.volume for config in configs for drive in config.drives}
-    for volume in _own_disks(pve, creation):
-        if volume not in named:
-            context.report.progress(f"{intent.node}: removing {volume}, a system disk that is only half written")
-            pve.free_volume(intent.node, volume)
+    return [volume for volume in _own_disks(pve, creation) if volume not in named]
 
 
 def is_busy(pve: Proxmox, intent: Intent) -> bool:

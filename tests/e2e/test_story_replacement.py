@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 
 import pytest
+from proxmoxer import ResourceException
 
 from e2e.conftest import Homelab, over_api_and_ssh
 from e2e.half_replaced import begin_to_replace
@@ -30,6 +31,7 @@ from e2e.world import (
     uuids,
     vm_on,
 )
+from lab.lab_clients import api
 from pvelab.lab import Arrival, Lab
 
 
@@ -85,6 +87,33 @@ def test_replacement_that_was_killed_goes_on_where_it_was(
     assert "k3s-vm-pve3" not in servers(lab)
     assert left_over(lab) == {}
     assert open_writes(homelab) == 0
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True], ids=["goes-on", "cut-off"])
+def test_disk_of_a_killed_import_is_removed_only_if_nothing_writes_to_it(
+    lab: Lab, homelab: Homelab, is_cut_off: bool
+) -> None:
+    """`qm set` goes on after its run was killed, and is no task; so is a PUT whose caller was sent away."""
+    lab.reset("stopped")
+    vmid, vm = vm_on(lab, "pve3")
+    with killed("POST", CONFIG):
+        homelab()
+    node = api(lab, "pve3").nodes("pve3")
+    (image,) = node.storage("local").content.get(content="import")
+    lab.fault("slow-imports", seconds=150)
+    with pytest.raises(ResourceException, match="596"):
+        node.qemu(vmid).config.put(scsi0=f"vmdata:0,import-from={image['volid']}")
+    if is_cut_off:
+        lab.fault("node-down", node="pve3")
+        lab.shell("pve1", "sleep 10")
+    lab.clear_faults()
+
+    run = homelab()
+
+    assert (run.exit_code, "only half written" in run.err) == (0, is_cut_off), run.text
+    assert system_disk(vm) in str(vm_on(lab, "pve3")[1]["config"])
+    assert left_over(lab) == {}
+    assert ready_members(lab) == ALL_MEMBERS
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["before-destroy", "destroy"])

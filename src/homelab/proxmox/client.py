@@ -269,6 +269,20 @@ class Proxmox(Reads):
         """Wait until `is_busy` returns False. Raises TimedOut."""
         wait_for(is_busy, lambda busy: not busy, Wait(what, timeout_s, self._clock), lambda _: "it still goes on")
 
+    def is_being_changed(self, node: str, vmid: int) -> bool:
+        """Does anything hold the lock of the VM's config? Only a write shows that, so the VM is given its own name.
+
+        `qm set` holds the lock while it imports a disk. It is no task, and goes on when its SSH connection is lost.
+        """
+        config = self.vm_config(node, vmid)
+        try:
+            self.set_vm(node, vmid, {"name": config.name}, digest=config.digest)
+        except (Refused, TaskFailed) as error:
+            if not (is_lock_timeout(error) or is_stale(error)):
+                raise
+            return is_lock_timeout(error)
+        return False
+
     def wait_for_backup(self, node: str, vmid: int) -> None:
         """See busy.wait_for_backup."""
         busy.wait_for_backup(self, node, vmid, self._patience)
