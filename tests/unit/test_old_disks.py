@@ -2,9 +2,9 @@
 
 import pytest
 
-from homelab.model import DataDisk, VmConfig
+from homelab.model import MIB, DataDisk, OldSystem, VmConfig, VolumeRow
 from homelab.state.notes import stamp, text_of
-from homelab.vm_manager.old_disks import kept_long_enough
+from homelab.vm_manager.old_disks import is_disk_of, kept_long_enough
 from homelab.vm_spec import DESCRIPTION
 from unit.recorded import noted, record_in
 
@@ -65,3 +65,24 @@ def test_next_disk_of_that_name_is_no_old_system() -> None:
     assert OLD not in left
     assert [old.volume for old in record_in(left).old_systems] == ["none"]
     assert found(left) == []
+
+
+@pytest.mark.parametrize(
+    ("volume", "noted_size", "size_mib", "changed_at", "is_it"),
+    [
+        pytest.param(OLD, "16G", 16_384, 900, True, id="same"),
+        pytest.param(OLD, "17M", 20, 900, True, id="rounded-up-to-extents"),
+        pytest.param(OLD, "16M", 20, 900, False, id="one-extent-larger"),
+        pytest.param(OLD, "21M", 20, 900, False, id="smaller"),
+        pytest.param(OLD, "?", 20, 900, False, id="size-unknown"),
+        pytest.param(OLD, "20M", 20, 1_001, False, id="made-later"),
+        pytest.param(OLD, "20M", 20, None, False, id="age-unknown"),
+        pytest.param("local:100/vm-100-disk-0.raw", "20M", 20, 1_001, True, id="file-written-during-the-shutdown"),
+        pytest.param("local:100/vm-100-disk-0.raw", "17M", 20, 900, False, id="files-are-not-rounded"),
+    ],
+)
+def test_volume_is_the_old_disk_by_size_and_age(volume, noted_size, size_mib, changed_at, is_it) -> None:
+    row = VolumeRow(volume, "images", size_mib * MIB, 100, changed_at=changed_at)
+
+    assert is_disk_of(OldSystem(volume, noted_size, 1_000), row) == is_it
+    assert not is_disk_of(OldSystem(DATA, noted_size, 1_000), row)

@@ -13,6 +13,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.model import (
     DAY_S,
+    MIB,
     Action,
     Drive,
     K3sFacts,
@@ -24,6 +25,7 @@ from homelab.model import (
     Verdict,
     VmConfig,
     VmFacts,
+    VolumeRow,
 )
 from homelab.proxmox.answers import show_size
 from homelab.state import notes
@@ -32,6 +34,8 @@ from homelab.vm_spec import DESCRIPTION
 
 SHUTDOWN_S = 3_600
 """Of a file a storage tells when it was last written, which the old system did until it was off."""
+EXTENT_MIB = 4
+"""LVM rounds a volume up to whole extents, while the VM's config has the size that was asked for."""
 
 
 def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tuple[OldSystem, ...]:
@@ -81,11 +85,16 @@ def _expired(context: Context, vm: VmFacts) -> list[tuple[OldSystem, Drive]]:
 def _is_there(context: Context, vm: VmFacts, old: OldSystem) -> bool:
     """Is the volume that has this name still the disk of the old system?"""
     rows = context.pve.disks_of_vm(vm.node, old.volume.partition(":")[0], vm.vmid) or ()
-    row = next((row for row in rows if row.volume == old.volume), None)
-    if row is None or row.changed_at is None:
+    return any(is_disk_of(old, row) for row in rows)
+
+
+def is_disk_of(old: OldSystem, row: VolumeRow) -> bool:
+    """Has the volume the name and size of the old system's disk, and is it old enough to be that disk?"""
+    if row.volume != old.volume or row.changed_at is None:
         return False
     is_file = "/" in old.volume
-    return show_size(row.size_bytes) == old.size and row.changed_at <= old.replaced_at + is_file * SHUTDOWN_S
+    sizes = {show_size(row.size_bytes - added_mib * MIB) for added_mib in range(1 if is_file else EXTENT_MIB)}
+    return old.size in sizes and row.changed_at <= old.replaced_at + is_file * SHUTDOWN_S
 
 
 def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Outcome]:
