@@ -160,19 +160,21 @@ def test_content_that_a_type_does_not_have_is_left_out(
 
 
 def test_an_import_that_does_not_fit_says_why_in_its_log_only(lab: Lab, pve: ProxmoxAPI) -> None:
-    source = fetch_image(lab, "pve1")
-    lab.look(lambda world: setattr(world.capacities["pve1", "local-lvm"], "total_bytes", 1 << 20))
-    lab.look(lambda world: setattr(world.capacities["pve1", "local-lvm"], "other_bytes", (1 << 20) - 8192))
-    upid = pve.nodes("pve1").qemu.post(vmid=100, scsi0=f"local-lvm:0,import-from={source}")
+    """On LVM-thin it ends well: see lvmthin.import_does_not_fit in the recordings."""
+    source = fetch_image(lab, "pve2")
+    lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "total_bytes", 1 << 20))
+    lab.look(lambda world: setattr(world.capacities["pve2", "local-zfs"], "other_bytes", (1 << 20) - 8192))
+    upid = pve.nodes("pve2").qemu.post(vmid=100, scsi0=f"local-zfs:0,import-from={source}")
     command = (
-        "/usr/bin/qemu-img convert -p -n -f qcow2 -O raw /var/lib/vz/import/noble.qcow2 zeroinit:/dev/pve/vm-100-disk-0"
+        "/usr/bin/qemu-img convert -p -n -t none -f qcow2 -O raw /var/lib/vz/import/noble.qcow2 "
+        "zeroinit:/dev/zvol/rpool/data/vm-100-disk-0"
     )
     said = f"cannot import from '{source}' - copy failed: command '{command}' failed: exit code 1"
     assert ended(lab, upid) == f"unable to create VM 100 - {said}"
-    log = [line["t"] for line in pve.nodes("pve1").tasks(upid).log.get()]
+    log = [line["t"] for line in pve.nodes("pve2").tasks(upid).log.get()]
     assert "qemu-img: error while writing at byte 8192: No space left on device" in log
-    assert pve.nodes("pve1").storage("local-lvm").content.get() == []
-    assert pve.nodes("pve1").qemu.get() == []
+    assert pve.nodes("pve2").storage("local-zfs").content.get() == []
+    assert pve.nodes("pve2").qemu.get() == []
 
 
 def test_a_full_thin_pool_takes_no_new_disk(lab: Lab) -> None:

@@ -11,11 +11,14 @@ from typing import Any
 from pvelab.rules import permissions
 from pvelab.rules.images import parse_size
 from pvelab.shell.files import Mounted
+from pvelab.state import Capacity
 from replay.cases import Case
 from replay.matching import TOKEN, differences, text_differences, without_progress
 from replay.stage import Reply, Stage
 
 UPID = re.compile(r"UPID:pve1:[0-9A-F:]+:[^\s\"]+:")
+THIN_POOL = ("pve1", "local-lvm")
+TO_THIN_VOLUME = "of=/dev/pve/"
 AFTER_PATHS = {
     "config": "/nodes/pve1/qemu/{}/config",
     "current": "/nodes/pve1/qemu/{}/config",
@@ -64,6 +67,11 @@ def _set_up_by_command(stage: Stage, argv: Sequence[str]) -> None:
         case ["mount", "-t", kind, "-o", option, device, point]:
             room = Mounted(device, kind, point, parse_size(option.removeprefix("size=").upper()))
             stage.look(lambda world: world.nodes["pve1"].files.mounted.append(room))
+        case ["lvcreate", "-L", size, "-T", "pve/data"]:
+            stage.look(lambda world: world.capacities.update({THIN_POOL: Capacity(parse_size(size), other_bytes=0)}))
+        case ["dd", "if=/dev/urandom", target, "bs=1M", count, _] if target.startswith(TO_THIN_VOLUME):
+            volume = stage.look(lambda world: world.volumes[THIN_POOL][target.removeprefix(TO_THIN_VOLUME)])
+            volume.used_bytes = int(count.removeprefix("count=")) << 20
         case ["dd", "if=/dev/urandom", target, "bs=1M", count, _]:
             content = os.urandom(int(count.removeprefix("count=")) << 20)
             stage.look(lambda world: world.nodes["pve1"].files.provide(target.removeprefix("of="), content))

@@ -146,7 +146,9 @@ def recorded(*names: str) -> Iterator[Any]:
                 yield pytest.param(case["response"], id=case["id"])
 
 
-@pytest.mark.parametrize("response", [*recorded("cli-qm.jsonl", "cli-pvesh.jsonl", "cli-pvesm.jsonl")])
+@pytest.mark.parametrize(
+    "response", [*recorded("cli-qm.jsonl", "cli-pvesh.jsonl", "cli-pvesm.jsonl", "lvm-thin.jsonl")]
+)
 def test_every_recorded_failure_is_an_answer_with_a_cure(response: dict[str, Any]) -> None:
     ssh, _ = transport(always(response["stdout"], response["stderr"], response["rc"]))
     with pytest.raises(Refused) as refused:

@@ -61,6 +61,7 @@ def read(call: Call) -> dict[str, Any]:
     image = volumes.find(place, name) if parsed.content == "images" else None
     if image:
         facts, used_bytes = images.ImageFacts(image.format, image.size_bytes), image.used_bytes
+        used_bytes = 0 if place.storage.type == "lvmthin" else used_bytes
     else:
         content = call.node.files.content(where)
         facts, used_bytes = images.inspect(content), content.allocated_bytes
@@ -115,7 +116,7 @@ def _may_see(call: Call, listed: Listed) -> bool:
 
 
 def _shown(storage: Storage, listed: Listed) -> dict[str, Any]:
-    """A row as the storage's plugin gives it: only files have a `used`, and volumes on ZFS have no time."""
+    """A row as the storage's plugin gives it: only files have a `used`; the time is text on LVM, and missing on ZFS."""
     shown: dict[str, Any] = {
         "content": listed.content,
         "ctime": int(listed.created_at),
@@ -129,6 +130,8 @@ def _shown(storage: Storage, listed: Listed) -> dict[str, Any]:
             shown |= {"parent": None, "used": listed.used_bytes}
         elif storage.type == "zfspool":
             del shown["ctime"]
+        else:
+            shown["ctime"] = str(shown["ctime"])
     elif listed.vmid:
         shown |= {"subtype": "qemu", "vmid": listed.vmid}
     return shown

@@ -117,7 +117,9 @@ class DiskMaker:
         volume = self._allocate_next(place, form, facts.size_bytes, content if fits else None)
         if is_volume:
             self.log.append(f"allocated target volume '{volume.volid}'")
-        if not fits:
+        if not fits and storage.type == "lvmthin":  # the page cache takes every write, and qemu-img never flushes it
+            volumes.set_used(place, volume, free_bytes)
+        elif not fits:
             self.log.extend(transfer_lines(volume.size_bytes))  # it writes behind what it reports
             position = free_bytes - free_bytes % SECTOR_BYTES
             self.log.append(f"qemu-img: error while writing at byte {position}: {os.strerror(ENOSPC)}")

@@ -89,7 +89,7 @@ def keep_unused(world: World, vm: Vm, drive: Drive, log: Log) -> None:
     volid = drives.volume(drive)
     if drives.is_cloudinit(drive):
         try:
-            _free(world, vm, volid)
+            _free(world, vm, volid, log)
         except ApiError as error:
             log.append(WarningLine(error.reason))
     elif volid and not drives.is_cdrom(drive):
@@ -102,14 +102,14 @@ def keep_unused(world: World, vm: Vm, drive: Drive, log: Log) -> None:
             volumes.note_written(world, world.nodes[vm.node], volid)
 
 
-def destroy(world: World, vm: Vm, option: str, volid: str, who: Who) -> None:
+def destroy(world: World, vm: Vm, option: str, volid: str, who: Who, log: Log) -> None:
     """Remove the disk of an option for good; one that is another VM's stays. Raises ApiError."""
     if volumes.owner(world, volid) != vm.vmid:
         return
     permissions.require(world, who, f"/storage/{volume_names.split(volid)[0]}", "Datastore.AllocateSpace")
     if is_used_elsewhere(world, vm, option, volid):
         raise refused(f"unable to delete '{volid}' - volume is still in use (snapshot?)")
-    _free(world, vm, volid)
+    _free(world, vm, volid, log)
 
 
 def is_used_elsewhere(world: World, vm: Vm, option: str, volid: str) -> bool:
@@ -119,9 +119,9 @@ def is_used_elsewhere(world: World, vm: Vm, option: str, volid: str) -> bool:
     return any(drive["file"] == volid for drive in used)
 
 
-def _free(world: World, vm: Vm, volid: str) -> None:
+def _free(world: World, vm: Vm, volid: str, log: Log) -> None:
     storage, name = volume_names.split(volid)
-    volumes.remove(volumes.at(world, world.nodes[vm.node], storage), name, [])
+    volumes.remove(volumes.at(world, world.nodes[vm.node], storage), name, log)
 
 
 def _take_away(world: World, vm: Vm, option: str, is_forced: bool, log: Log, who: Who) -> None:
@@ -129,7 +129,7 @@ def _take_away(world: World, vm: Vm, option: str, is_forced: bool, log: Log, who
     if option in vm.config and drives.is_drive(option):
         drive = drives.parse(world, option, vm.config[option])
         if is_forced and drives.volume(drive) and not drives.is_cdrom(drive):
-            destroy(world, vm, option, drive["file"], who)
+            destroy(world, vm, option, drive["file"], who, log)
         else:
             keep_unused(world, vm, drive, log)
     vm.config.pop(option, None)

@@ -203,7 +203,7 @@ def _delete(world: World, change: Change, option: str, log: Log) -> None:
         what = f"unused disk '{value.split(',')[0]}'" if is_unused else f"drive '{option}'"
         raise refused(f"can't remove {what} - protection mode enabled")
     if is_unused:
-        pending.destroy(world, vm, option, value, change.access.who)
+        pending.destroy(world, vm, option, value, change.access.who, log)
         del vm.config[option]
     else:
         if vm.pending.pop(option, "") and is_drive:  # the disk that holds now, not the one that waits, as in Proxmox

@@ -7,15 +7,15 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from pvelab.answers import refused
-from pvelab.rules import storages, volume_names
+from pvelab.answers import WarningLine, refused
+from pvelab.rules import lvm, storages, volume_names
 from pvelab.rules.images import DiskImage, inspect
 from pvelab.shell.contents import Content
 from pvelab.state import Node, Storage, Volume, World
 
 LISTED_WITHOUT_OWNER = ("import", "snippets")
 METADATA_BYTES = 65_536
-EXTENT_BYTES = {"lvmthin": 4 << 20, "zfspool": 1 << 20}
+EXTENT_BYTES = {"lvmthin": lvm.EXTENT_BYTES, "zfspool": 1 << 20}
 """Block storages give out whole extents."""
 REFUSED_AT = {
     "lvmthin": ("LvmThinPlugin", {"9": 102, "8.4": 89, "8.2": 87}),
@@ -160,8 +160,7 @@ def unsupported_format(place: Place, form: str) -> str:
 def allocate(place: Place, vmid: int, name: str, size_bytes: int, log: Log, origin: Content | None = None) -> Volume:
     """Make a disk image of that name. Raises ApiError: name taken, format not possible, no space."""
     form = volume_names.parse(place.storage, name).format
-    unit = EXTENT_BYTES.get(place.storage.type, 1)
-    size_bytes = -(-size_bytes // unit) * unit
+    wanted_bytes, size_bytes = size_bytes, _in_extents(place, size_bytes)
     volume = Volume(place.storage.name, name, form, size_bytes, vmid, place.world.clock.now(), origin=origin)
     volume.used_bytes = _used_bytes(volume)
     where = volume_names.path(place.storage, name)
@@ -171,10 +170,12 @@ def allocate(place: Place, vmid: int, name: str, size_bytes: int, log: Log, orig
         _write_file(place, volume, where)
         log.append(f"Formatting '{where}', {creation_options(form, size_bytes)}")
     else:
-        _reserve(place, volume)
-        if place.storage.type == "lvmthin":
-            log.append(f'  Logical volume "{name}" created.')
+        _reserve(place, volume, log)
     place.volumes[name] = volume
+    if place.storage.type == "lvmthin":
+        log.extend(lvm.created(name, wanted_bytes, size_bytes, _overcommitted(place)))
+        if not place.world.profile.release.startswith("8"):  # from 9 on, Proxmox switches its autoactivation off
+            log.append(f"  Logical volume {lvm.group(place.storage)}/{name} changed.")
     return volume
 
 
@@ -186,13 +187,14 @@ def resize(place: Place, volume: Volume, size_bytes: int, log: Log) -> None:
         command = f"/usr/bin/qemu-img resize '--preallocation=off' -f {volume.format} {where} {size_bytes}"
         raise refused(f"command '{command}' failed: exit code 1")
     if storages.is_thick(place.storage):
-        _need_space(place, size_bytes - volume.size_bytes, volume.name)
-    volume.size_bytes = size_bytes
+        _need_space(place, size_bytes - volume.size_bytes, volume.name, log)
+    before_bytes, volume.size_bytes = volume.size_bytes, _in_extents(place, size_bytes)
     if storages.in_folder(place.storage):
         _write_file(place, volume, where)
         log.append("Image resized.")
     elif place.storage.type == "lvmthin":
-        log.append(f"  Logical volume {place.storage.options.get('vgname', 'pve')}/{volume.name} successfully resized.")
+        path = f"{lvm.group(place.storage)}/{volume.name}"
+        log.extend(lvm.resized(path, before_bytes, size_bytes, volume.size_bytes, _overcommitted(place)))
 
 
 def set_used(place: Place, volume: Volume, used_bytes: int) -> None:
@@ -326,20 +328,31 @@ def _write_file(place: Place, volume: Volume, where: str) -> None:
         raise refused(f"unable to create image: qemu-img: {where}: Could not write: {error.strerror}") from error
 
 
-def _reserve(place: Place, volume: Volume) -> None:
+def _in_extents(place: Place, size_bytes: int) -> int:
+    unit = EXTENT_BYTES.get(place.storage.type, 1)
+    return -(-size_bytes // unit) * unit
+
+
+def _overcommitted(place: Place) -> str:
+    pool_bytes = storages.room(place.world, place.storage, place.node).total_bytes
+    return lvm.overcommitted(place.storage, sum(volume.size_bytes for volume in place.volumes.values()), pool_bytes)
+
+
+def _reserve(place: Place, volume: Volume, log: Log) -> None:
     """A thin volume needs no more than that its pool is not full."""
     needed = volume.size_bytes if storages.is_thick(place.storage) else max(1, volume.used_bytes)
-    _need_space(place, needed, volume.name)
+    _need_space(place, needed, volume.name, log)
 
 
-def _need_space(place: Place, needed_bytes: int, name: str) -> None:
+def _need_space(place: Place, needed_bytes: int, name: str, log: Log) -> None:
     if needed_bytes <= storages.room(place.world, place.storage, place.node).available_bytes:
         return
     options = place.storage.options
     if place.storage.type == "zfspool":
         raise refused(f"zfs error: cannot create '{options.get('pool', 'rpool/data')}/{name}': out of space")
-    group = options.get("vgname", "pve")
-    text = f"free space in thin pool {group}/{options.get('thinpool', 'data')} reached threshold."
+    group, pool = lvm.group(place.storage), lvm.pool(place.storage)
+    log.append(WarningLine(f"  WARNING: Thin pool {pool} is out of data space."))
+    text = f"free space in thin pool {pool} reached threshold."
     raise refused(f"lvcreate '{group}/{name}' error:   Cannot create new thin volume, {text}")
 
 
@@ -348,7 +361,7 @@ def _taken_text(storage: Storage, where: str, name: str) -> str:
         return f"disk image '{where}' already exists"
     if storage.type == "zfspool":
         return f"zfs error: cannot create '{storage.options.get('pool', 'rpool/data')}/{name}': dataset already exists"
-    group = storage.options.get("vgname", "pve")
+    group = lvm.group(storage)
     return f'lvcreate \'{group}/{name}\' error:   Logical Volume "{name}" already exists in volume group "{group}"'
 
 
