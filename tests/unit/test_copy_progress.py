@@ -11,14 +11,14 @@ from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
 
 
-@pytest.mark.parametrize(("unit", "name"), [(GIB, "GiB"), (MIB, "MiB")])
-def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, name: str) -> None:
+@pytest.mark.parametrize(("unit", "copied", "text"), [(GIB, 1, "1.0 of 2.0 GiB"), (MIB, 3, "2.0 of 2.0 MiB")])
+def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: int, text: str) -> None:
     used, said = 20, list[str]()
 
     def respond(line: str, _: bytes) -> Result:
         nonlocal used
         if "is-active" in line and any("systemd-run" in one for one in shell.commands) and used == 20:
-            used += 1
+            used += copied
             return done("active\n")
         return done(f"Used\n{used * unit}\n" if " df " in line else "0\n")
 
@@ -26,4 +26,4 @@ def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, name: str)
 
     Mover(shell, "VM", SteppingClock(), said.append).run_all(["true"], 2 * unit)
 
-    assert said == [f"VM: 1.0 of 2.0 {name} copied"]
+    assert said == [f"VM: {text} copied"]

@@ -216,7 +216,7 @@ class Mover:
     def _progress(self, total_bytes: int, before: int, seconds: float) -> str:
         done = self._used_on_disk()
         unit, name = (GIB, "GiB") if total_bytes >= GIB else (MIB, "MiB")
-        text = f"{self._title}: {done / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
+        text = f"{self._title}: {min(done, total_bytes) / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
         if seconds < PACE.longest_s or done <= before:
             return text
         return f"{text}, {duration(max(total_bytes - done, 0) / (done - before) * seconds)} left"
