@@ -12,7 +12,7 @@ from pvelab.requestlog import Request
 from replay.cases import records
 from support.request_check import request_findings
 from support.schema_check import RELEASES, request_problems
-from support.tool_words import command_problems
+from support.tool_words import TOOLS, command_problems
 
 RECORDED_RELEASE = "9.2"
 UPID_TOKEN = re.compile(r"<UPID:(.*?)>")
@@ -40,7 +40,8 @@ def as_sent(params: Mapping[str, Any]) -> dict[str, str]:
 def problems(case: Mapping[str, Any]) -> list[str]:
     request = case["request"]
     if case["via"] == "cli":
-        return command_problems(RECORDED_RELEASE, request["argv"], "pve1")
+        has_schema = request["argv"][0] in TOOLS
+        return command_problems(RECORDED_RELEASE, request["argv"], "pve1") if has_schema else []
     path = UPID_TOKEN.sub(r"UPID:pve1:00000001:00000001:00000001:\1:", request["path"])
     return request_problems(RECORDED_RELEASE, request["method"], path, as_sent(request.get("params") or {}))
 
