@@ -84,7 +84,7 @@ class Completion:
         The note is missing after the disk was moved to another storage, and if `data-disk` was killed at its end, which
         raises HomelabError.
         """
-        name, is_by_name = plan.config.vm_name, named_disks.may_be_one(notes.read(vm.config))
+        name, is_by_name = plan.config.vm_name, named_disks.may_mount_by_name(notes.read(vm.config))
         try:
             self._k3s.guests.login(plan.config, vm)
         except Interrupted:
@@ -93,10 +93,10 @@ class Completion:
             if not is_in_use(vm.config):
                 raise
             if is_by_name:
-                self._context.report.warn(named_disks.not_mended(name, error))
+                self._context.report.warn(named_disks.warning_without_login(name, error))
             return
         if is_by_name:
-            self._context.report.note(named_disks.mended(name))
+            self._context.report.note(named_disks.note_after_login(name))
 
     def _note_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Write cluster and role to the VM's notes and tags, where they outlast its Node, and mark it finished.

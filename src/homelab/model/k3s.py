@@ -132,7 +132,7 @@ class K3sFacts(NamedTuple):
         return vm.config.uuid in servers - {""}
 
     def role_tag(self, vm: VmFacts) -> str:
-        """The tag of the VM's role; empty if it has none. What is known as a server is one, however it is tagged."""
+        """The tag of the VM's role; empty if it has none. A known server counts as one even if tagged as an agent."""
         if TAG_SERVER in vm.config.tags or self.knows_as_server(vm):
             return TAG_SERVER
         return TAG_AGENT if TAG_AGENT in vm.config.tags else ""

@@ -33,7 +33,7 @@ def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old
     if not may_read_old_disk or (vm.is_running and _answers(context, k3s, vm)):
         _move_host_paths(context, k3s, plan)
         return may_read_old_disk and is_untold
-    return is_untold or named_disks.may_be_one(notes.read(vm.config)) or bool(unmoved_folders(k3s, vm))
+    return is_untold or named_disks.may_mount_by_name(notes.read(vm.config)) or bool(unmoved_folders(k3s, vm))
 
 
 def unmoved_folders(k3s: K3sManager, vm: VmFacts) -> list[str]:
