@@ -154,7 +154,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
     What fails is reported, and ends the work on this node. `before` is the cluster as it was before the run.
     """
     from homelab.errors import HomelabError
-    from homelab.vm_manager import belongings
+    from homelab.vm_manager import belongings, host_paths
 
     report = vms.context.report
     with k3s.working_on(node):
@@ -177,7 +177,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
                     joined = k3s.joining.join(node, vm, shell)
             report.add(joined)
             report.add(completion.note_member(node, vm))
-            report.add(() if was_known else belongings.folders_left_behind(vms.context, k3s, node, vm))
+            report.add(() if was_known else host_paths.folders_left_behind(vms.context, k3s, node, vm))
         report.add(completion.finish(node, vm, before))
         report.add(vms.delete_old_disks(node, vm))
     except HomelabError as error:

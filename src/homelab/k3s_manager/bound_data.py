@@ -13,7 +13,6 @@ from homelab.k3s_manager.objects import Document, EtcdMember, understanding
 from homelab.k3s_manager.paths import is_below
 from homelab.k3s_manager.server import K3sServer
 from homelab.model import TAG_SERVER, DeletionRisks, K3sFacts, K3sNode, VmFacts
-from homelab.ubuntu.belongings import SYSTEM_FOLDERS
 
 # --- volumes and host paths -------------------------------------------------------------------------------------------
 
@@ -23,6 +22,10 @@ UNUSED_PHASES = frozenset({"Available", "Pending"})
 FINISHED_PHASES = frozenset({"Succeeded", "Failed"})
 ONCE = frozenset({"Never", "OnFailure"})
 SYSTEM_PATHS = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/tmp", "/usr", "/var/log", "/var/run")
+SYSTEM_FOLDERS = frozenset(
+    {"bin", "boot", "dev", "etc", "home", "lib", "lib32", "lib64", "libx32", "lost+found", "proc", "run", "sbin"}
+    | {"bin.usr-is-merged", "lib.usr-is-merged", "sbin.usr-is-merged", "snap", "sys", "tmp", "usr", "var"}
+)
 STORES = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
 """Where a DaemonSet keeps the volumes of a cluster's own storage: its pods stay when the Node is drained."""
 KUBERNETES_PATHS = ("/opt/cni", "/var/lib/cni", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/rancher/k3s/agent")

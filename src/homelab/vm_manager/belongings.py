@@ -1,90 +1,19 @@
-"""Brings what people have on a VM's system along to another one: folders of pods, mounts, and files below /home."""
+"""Brings what people have on a VM's system along to another one: mounts, and files below /home."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from homelab.context import Context
-from homelab.data_disk import FOLDERS, is_in_use
-from homelab.earlier_versions import named_disks
-from homelab.errors import HomelabError, Interrupted, NodeFailed
-from homelab.guards import consent_to_replace
+from homelab.data_disk import is_in_use
+from homelab.errors import HomelabError, Interrupted
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.paths import is_below
 from homelab.model import (
     NodePlan,
     Outcome,
-    Status,
     VmFacts,
 )
-from homelab.proxmox.client import Proxmox
 from homelab.state import notes
-from homelab.ubuntu.agent import does_agent_answer
 from homelab.ubuntu.login import Guests
-
-
-def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old_disk: bool) -> bool:
-    """Have the old system move the folders of pods to the data disk. Returns whether the new one has to read its disk.
-
-    It has to if the old one does not answer and has such folders, or has never copied /home; and if the cluster cannot
-    tell which folders its pods use. Raises NodeFailed.
-    """
-    vm, is_untold = plan.facts.found, k3s.last_facts.problem is not None
-    if not may_read_old_disk or (vm.is_running and _answers(context, k3s, vm)):
-        _move_host_paths(context, k3s, plan)
-        return may_read_old_disk and is_untold
-    return is_untold or named_disks.may_mount_by_name(notes.read(vm.config)) or bool(unmoved_folders(k3s, vm))
-
-
-def unmoved_folders(k3s: K3sManager, vm: VmFacts) -> list[str]:
-    """The folders of pods that the cluster has named in this run, and that are not known to be on the data disk."""
-    moved = notes.read(vm.config).host_paths
-    return [folder for folder in k3s.risks.folders_to_move(vm) if not is_below(folder, moved)]
-
-
-def leave_folders(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
-    """For the way back to a system that has files of its own in the folders of pods: none is mounted over them."""
-    vm = plan.facts.found
-    if (drive := vm.config.system_drive) and (left := unmoved_folders(k3s, vm)):
-        _note_only_copy(context.pve, vm, drive.volume)
-        context.report.warn(f"{vm.config.name}: pods get {', '.join(left)} as the earlier system has it")
-
-
-def _answers(context: Context, k3s: K3sManager, vm: VmFacts) -> bool:
-    return k3s.last_facts.has_ready(vm) or does_agent_answer(context.pve, vm)
-
-
-def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
-    """Bring the folders that `Risks.of_new_system` has left out to the data disk, and note them in the VM.
-
-    Raises NodeFailed if that cannot be done, unless their loss is allowed.
-    """
-    from homelab.k3s_manager.member_data.host_paths import bring_to_data_disk
-    from homelab.k3s_manager.member_data.moving import Mover
-
-    vm, pve = plan.facts.found, context.pve
-    folders = k3s.risks.folders_to_move(vm)
-    if not (folders and is_in_use(vm.config)):  # without a data disk, the guards count them as lost
-        return
-    try:
-        shell = k3s.guests.login(plan.config, vm)
-        mover = Mover(shell, vm.title, context.clock, context.report.progress)
-        if moved := bring_to_data_disk(shell, mover, folders, sorted(notes.read(vm.config).host_paths)):
-            record = notes.load(pve, vm)
-            notes.save(pve, vm, record._replace(host_paths=record.host_paths.union(moved)))
-    except Interrupted:
-        raise
-    except HomelabError as error:
-        accept_loss(context, plan, folders, error)
-
-
-def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error: HomelabError) -> None:
-    """Raise NodeFailed for folders of pods that cannot come along, unless their loss is allowed."""
-    why, name = f"pods have files in {', '.join(folders)}: {error}", plan.config.vm_name
-    if plan.config.number not in context.config.request.data_loss:
-        consent = f"to accept the loss: {consent_to_replace(name)}"
-        raise NodeFailed(plan.facts.vm_title, why, f"{error.cure or 'run again'}; or, {consent}") from error
-    context.report.warn(f"{name} loses data, as allowed: {why}")
+from homelab.vm_manager.host_paths import is_answering, note_only_copy
 
 
 def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
@@ -96,7 +25,7 @@ def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     from homelab.k3s_manager.member_data.mounting import mount_data
 
     vm = plan.facts.found
-    if not is_in_use(vm.config) or not _answers(context, k3s, vm):
+    if not is_in_use(vm.config) or not is_answering(context, k3s, vm):
         return
     try:
         save_copy(Guests(context, mount_data, is_read_only=True).login(plan.config, vm))
@@ -104,24 +33,6 @@ def save(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
         raise
     except HomelabError as error:
         context.report.progress(f"{plan.config.vm_name}: its /home cannot be copied first: {error}")
-
-
-def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
-    """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
-    from homelab.k3s_manager.member_data.belongings_restore import missing_mounts
-
-    rebuild, name = notes.read(vm.config).rebuild, plan.config.vm_name
-    if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
-        return
-    shell = k3s.guests.login(plan.config, vm)
-    if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.folders_to_move(vm))):
-        consent = consent_to_replace(name)
-        raise NodeFailed(
-            "pods would start without their files",
-            "; ".join(f"{place} is not mounted: {why}" for place, why in missing.items()),
-            "see that the disk or share is there, that CLOUD_PACKAGES has what mounts it (such as cifs-utils), and "
-            f"that its credentials lie below /home; then run again; or, to do without it: {consent}",
-        )
 
 
 def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
@@ -133,31 +44,9 @@ def told(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tupl
 
     result = restored_in(k3s.guests.login(plan.config, vm))
     if result.left_out and not rebuild.is_lost:
-        _note_only_copy(context.pve, vm, rebuild.volume)
+        note_only_copy(context.pve, vm, rebuild.volume)
     if rebuild.copies_data:
         return (*outcomes(plan, result, has_old_disk=False), *left_on_unused_disk(plan, result, rebuild.volume))
     return tuple(
         outcomes(plan, result, has_old_disk=notes.read(vm.config).previous_system is not None and not rebuild.is_lost)
     )
-
-
-def folders_left_behind(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-    """The folders that pods lack in a new system, if the cluster could not name them while its only server was off."""
-    rebuild = notes.read(vm.config).rebuild
-    if not (plan.is_write and rebuild and rebuild.is_new) or rebuild.copies_data or rebuild.is_lost:
-        return ()
-    k3s.risks.of_new_system(vm, k3s.observe())
-    left = unmoved_folders(k3s, vm)
-    if not left:
-        return ()
-    _note_only_copy(context.pve, vm, rebuild.volume)
-    what = f"{vm.title} has left {', '.join(left)} on {rebuild.volume}, unless that is a mount"
-    cure = f"to read that in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
-    return (Outcome(plan.name, Status.SKIPPED, what, "k3s could not tell in time that pods use it", cure),)
-
-
-def _note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
-    """Write to the VM's notes that the disk of an old system has files that the present one lacks."""
-    record = notes.load(pve, vm)
-    others = record.only_copies & {old.volume for old in record.old_systems}
-    notes.save(pve, vm, record._replace(only_copies=others | {volume}))

@@ -19,7 +19,7 @@ from homelab.program import command
 from homelab.proxmox.busy import has_backup
 from homelab.stakes import StakesReader
 from homelab.state import notes
-from homelab.vm_manager import belongings
+from homelab.vm_manager import host_paths
 from homelab.vm_manager.delete import check_unchanged
 from homelab.vm_manager.system_disk import HalfRebuilt, Rebuilder, SystemDisk
 
@@ -80,12 +80,12 @@ class SystemChanges:
         return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
 
     def _hand_over(self, node: NodePlan, disk: SystemDisk) -> bool:
-        """See belongings.hand_over."""
+        """See host_paths.hand_over."""
         if disk.disk in notes.read(node.facts.found.config).only_copies:
-            belongings.leave_folders(self._context, self._k3s, node)
+            host_paths.leave_folders(self._context, self._k3s, node)
             return False
         may_read = disk.is_new and node.facts.stakes is not None and node.facts.stakes.may_read_old_disk
-        return belongings.hand_over(self._context, self._k3s, node, may_read_old_disk=may_read)
+        return host_paths.hand_over(self._context, self._k3s, node, may_read_old_disk=may_read)
 
     def _as_same_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         from homelab.k3s_manager.member_data.mounting import start_k3s

@@ -21,7 +21,7 @@ from homelab.model import NodePlan, Rebuild, VmFacts, VmRecord
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
 from homelab.vm_manager.adding_data_disk import with_data_disk
-from homelab.vm_manager.belongings import accept_loss, unmoved_folders
+from homelab.vm_manager.host_paths import accept_loss, unmoved_folders
 from homelab.vm_manager.one_disk import check_unattended
 
 OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"

@@ -28,7 +28,7 @@ from homelab.proxmox.client import Proxmox
 from homelab.settings import GuestConfig
 from homelab.state import notes
 from homelab.state.journal import note_taken_out, taken_out
-from homelab.vm_manager import belongings, power
+from homelab.vm_manager import belongings, host_paths, power
 from homelab.vm_manager.new_vm import note_new_disk, prepare_first_start
 from homelab.vm_spec import settings_of_new_system
 
@@ -179,7 +179,7 @@ class Rebuilder:
         self._k3s.guests.forget(now)
         self._k3s.guests.login(node.config, now)
         if is_in_use(now.config):
-            belongings.check_mounts_of_pods(self._context, self._k3s, node, now)
+            host_paths.check_mounts_of_pods(self._context, self._k3s, node, now)
         return now
 
     def _has_let_us_in(self, host: str, vmid: int) -> bool:

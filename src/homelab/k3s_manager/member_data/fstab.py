@@ -10,6 +10,7 @@ from typing import NamedTuple
 from homelab.data_disk import FOLDERS
 
 FSTAB = "/etc/fstab"
+MOUNTS_OF_IMAGE = frozenset({"/", "/boot", "/boot/efi"})
 DATA = "/var/lib/homelab/data"
 """Where the disk is mounted. Its FOLDERS have the same path there as in the system."""
 SYSTEM_ID, DATA_ID = "/var/lib/homelab/system-id", f"{DATA}/system-id"

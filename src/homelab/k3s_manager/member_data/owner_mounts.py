@@ -11,6 +11,7 @@ from homelab.k3s_manager.member_data.fstab import (
     BEFORE_K3S,
     DATA,
     LONGHORN,
+    MOUNTS_OF_IMAGE,
     Line,
     lines_in,
     unescaped,
@@ -19,7 +20,6 @@ from homelab.k3s_manager.member_data.fstab import (
 )
 from homelab.k3s_manager.paths import is_below
 from homelab.remote.files import Sudo
-from homelab.ubuntu.belongings import MOUNTS_OF_IMAGE
 from homelab.ubuntu.login import InstallPackage
 
 IN_KERNEL = re.compile(r"auto|none|bind|ext[234]|xfs|btrfs|vfat|exfat|ntfs3|iso9660|tmpfs|hugetlbfs|bpf|9p|virtiofs")
