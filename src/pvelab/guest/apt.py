@@ -33,8 +33,6 @@ VERSIONS = {
 """The packages that there are; some are newer than those of the image."""
 NEW_KERNEL = "linux-image-6.8.0-84-generic"
 """What the newer version of KERNEL needs in addition."""
-FILES = {"sysstat": "/etc/cron.d/sysstat", "nfs-common": "/sbin/mount.nfs", "cifs-utils": "/sbin/mount.cifs"}
-"""What the lab has of the files of packages."""
 AUTOMATIC = "/var/lib/apt/extended_states"
 REBOOT_REQUIRED = "/run/reboot-required"
 LOCK = "/var/lib/dpkg/lock-frontend"
@@ -87,7 +85,7 @@ def _note_installed(guest: GuestMachine, names: Sequence[str], *, automatic: str
     versions = installed(guest) | {name: VERSIONS.get(name, VERSIONS[KERNEL]) for name in names}
     guest.files.provide(ubuntu.DPKG_STATUS, ubuntu.dpkg_status(versions).encode())
     for name in names:
-        guest.files.make_folder(f"{ubuntu.DOCS}/{name}", parents=True)
+        ubuntu.unpack(guest.files, name)
     if automatic:
         guest.files.provide(AUTOMATIC, f"Package: {automatic}\nArchitecture: amd64\nAuto-Installed: 1\n".encode())
 
@@ -99,17 +97,12 @@ def has_agent(guest: GuestMachine) -> bool:
 
 def put_in_place(guest: GuestMachine, names: Sequence[str]) -> None:
     """Install packages. None of their services is started: the agent's has nothing to enable, iscsid waits for use."""
-    _note_installed(guest, names)
-    for name in names:
-        own = FILES.get(name, "")
-        guest.files.provide(f"/var/lib/dpkg/info/{name}.list", f"/.\n{own}\n".encode() if own else b"/.\n")
-        if own:
-            guest.files.provide(own)
     if AGENT in names:
         ubuntu.add_unit(guest.files, AGENT, "QEMU Guest Agent", "/usr/sbin/qemu-ga", is_wanted=False)
     if ISCSI in names:
         ubuntu.add_unit(guest.files, "iscsid", "iSCSI initiator daemon (iscsid)", "/usr/sbin/iscsid", is_wanted=True)
         guest.systemd.disable("iscsid.service")
+    _note_installed(guest, names)
 
 
 async def apt_get(guest: GuestMachine, process: Process) -> int:
@@ -152,13 +145,17 @@ async def dpkg_query(guest: GuestMachine, process: Process) -> int:
         raise Misused("only -S PATH... is known here", 2)
     code = 0
     for path in paths:
-        owner = next((name for name in installed(guest) if FILES.get(name) == path), ubuntu.owner_of(path))
-        if owner:
-            process.print(f"{owner}: {path}")
+        owners = [name for name in installed(guest) if path in _listed_paths(guest, name)]
+        if owners:
+            process.print(f"{', '.join(owners)}: {path}")
         else:
             process.complain(f"dpkg-query: no path found matching pattern {path}")
             code = 1
     return code
+
+
+def _listed_paths(guest: GuestMachine, package: str) -> list[str]:
+    return guest.files.read(f"{ubuntu.DPKG_INFO}/{package}.list").decode().splitlines()
 
 
 async def apt_mark(guest: GuestMachine, process: Process) -> int:

@@ -27,14 +27,43 @@ DOCS = "/usr/share/doc"
 DPKG_STATUS = "/var/lib/dpkg/status"
 PACKAGES: Mapping[str, str] = {
     "base-files": "13ubuntu10.3",
+    "cloud-init": "25.1.4-0ubuntu0~24.04.1",
     "cron": "3.0pl1-184ubuntu2",
     "curl": "8.5.0-2ubuntu10.6",
     "e2fsprogs": "1.47.0-2.4~exp1ubuntu4.1",
     "linux-image-virtual": "6.8.0-71.71",
+    "multipath-tools": "0.9.4-5ubuntu8.1",
+    "openssh-server": "1:9.6p1-3ubuntu13.13",
     "openssl": "3.0.13-0ubuntu3.5",
+    "snapd": "2.68.5+ubuntu24.04.1",
+    "systemd": "255.4-1ubuntu8.10",
 }
 """A few of the image's packages, with their versions."""
-_OWNED_FILES = {"/etc/cron.d/.placeholder": "cron", "/etc/cron.d/e2scrub_all": "e2fsprogs"}
+DPKG_INFO = "/var/lib/dpkg/info"
+PACKAGE_FILES: Mapping[str, tuple[str, ...]] = {
+    "base-files": (
+        *("/boot/", "/dev/", "/etc/os-release", "/home/", "/proc/", "/root/", "/run/", "/sys/", "/tmp/", "/usr/bin/"),
+        *("/usr/sbin/", "/var/cache/", "/var/lib/dpkg/", "/var/log/", "/var/spool/", "/var/tmp/"),
+    ),
+    "cloud-init": ("/etc/cloud/cloud.cfg.d/", "/var/lib/cloud/"),
+    "cron": (
+        *("/etc/cron.d/.placeholder", "/etc/cron.daily/", "/etc/cron.hourly/", "/etc/cron.monthly/"),
+        *("/etc/cron.weekly/", "/etc/default/", "/var/spool/cron/crontabs/", f"{VENDOR_FOLDER}/cron.service"),
+    ),
+    "e2fsprogs": ("/etc/cron.d/e2scrub_all",),
+    "multipath-tools": ("/etc/multipath.conf",),
+    "openssh-server": ("/etc/ssh/sshd_config.d/", f"{VENDOR_FOLDER}/ssh.service"),
+    "openssl": ("/etc/ssl/certs/", "/etc/ssl/private/"),
+    "snapd": ("/snap/", "/var/lib/snapd/snaps/partial/"),
+    "systemd": ("/etc/modprobe.d/", "/etc/modules-load.d/", "/etc/sysctl.d/", "/etc/systemd/system/"),
+    "cifs-utils": ("/sbin/mount.cifs",),
+    "nfs-common": ("/sbin/mount.nfs",),
+    "open-iscsi": (f"{VENDOR_FOLDER}/iscsid.service",),
+    "qemu-guest-agent": (f"{VENDOR_FOLDER}/{AGENT_UNIT}",),
+    "sysstat": ("/etc/cron.d/sysstat",),
+}
+"""The emulated files of packages. Directories end with a slash. The files are empty, except units and os-release."""
+_EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
 _FIRST_UID = 1000
 _FOLDERS = (
     *("/boot", "/etc/cloud/cloud.cfg.d", "/etc/cron.d", "/etc/cron.daily", "/etc/cron.hourly", "/etc/cron.monthly"),
@@ -74,10 +103,10 @@ def new_disk(clock: LabClock, size_bytes: int) -> Disk:
     files.provide("/etc/hostname", b"ubuntu\n")
     files.provide(MACHINE_ID, b"")
     files.provide("/etc/fstab", _FSTAB.encode())
-    for path in (*_OWNED_FILES, "/etc/sysctl.d/99-cloudimg-ipv6.conf"):
-        files.provide(path)
+    files.provide("/etc/sysctl.d/99-cloudimg-ipv6.conf")
+    files.provide("/etc/passwd", b"root:x:0:0:root:/root:/bin/bash\n")
     for name in PACKAGES:
-        files.make_folder(f"{DOCS}/{name}", parents=True)
+        unpack(files, name)
     files.provide(DPKG_STATUS, dpkg_status(PACKAGES).encode())
     for name, (description, command) in _UNITS.items():
         add_unit(files, name, description, command, is_wanted=True)
@@ -89,13 +118,27 @@ def new_disk(clock: LabClock, size_bytes: int) -> Disk:
 
 def dpkg_status(versions: Mapping[str, str]) -> str:
     """What dpkg remembers of the packages that are installed."""
-    rows = (f"Package: {name}\nStatus: install ok installed\nVersion: {one}\n" for name, one in versions.items())
-    return "\n".join(rows)
+    return "\n".join(_status_paragraph(name, version) for name, version in versions.items())
 
 
-def owner_of(path: str) -> str:
-    """The image's package that a file came with, empty if it is none of those that the lab knows."""
-    return _OWNED_FILES.get(path, "")
+def _status_paragraph(name: str, version: str) -> str:
+    text = f"Package: {name}\nStatus: install ok installed\nArchitecture: amd64\nVersion: {version}\n"
+    paths = (path for path in PACKAGE_FILES.get(name, ()) if path.startswith("/etc/") and path != "/etc/os-release")
+    conffiles = "".join(f" {path} {_EMPTY_MD5}\n" for path in paths if not path.endswith("/"))
+    return f"{text}Conffiles:\n{conffiles}" if conffiles else text
+
+
+def unpack(files: FileSystem, package: str) -> None:
+    """Create the missing files of a package, and write dpkg's list of them and of their directories."""
+    listed: dict[str, None] = {}
+    for path in (*PACKAGE_FILES.get(package, ()), f"{DOCS}/{package}/"):
+        if path.endswith("/"):
+            files.make_folder(path.rstrip("/"), parents=True)
+        elif not files.exists(path):
+            files.provide(path)
+        parts = path.strip("/").split("/")
+        listed |= dict.fromkeys("/" + "/".join(parts[: depth + 1]) for depth in range(len(parts)))
+    files.provide(f"{DPKG_INFO}/{package}.list", "\n".join(["/.", *listed, ""]).encode())
 
 
 def add_unit(files: FileSystem, name: str, description: str, command: str, *, is_wanted: bool) -> None:
@@ -116,6 +159,8 @@ def add_account(disk: Disk, name: str, keys: list[str], *, sudo: bool) -> None:
         home = "/root" if name == "root" else f"/home/{name}"
         account = Account(name, _FIRST_UID + len(disk.accounts) - 1, home)
         disk.accounts[name] = account
+        line = f"{name}:x:{account.uid}:{account.uid}::{home}:/bin/bash\n"
+        disk.files.write("/etc/passwd", disk.files.read("/etc/passwd") + line.encode())
         disk.files.make_folder(home, parents=True)
         disk.files.change(home, mode=0o750, owner=name)
     account.sudo = account.sudo or sudo
