@@ -149,11 +149,12 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
 
 
 def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, completion: Completion) -> VmFacts | None:
-    """One node, step by step, until its VM is a Ready member of the cluster. Returns the VM if that runs.
+    """One node, step by step, until its VM is a Ready member of the cluster. Returns the VM if it is usable.
 
     What fails is reported, and ends the work on this node. `before` is the cluster as it was before the run.
     """
     from homelab.errors import HomelabError
+    from homelab.ubuntu.packages import has_new_system
     from homelab.vm_manager import belongings, host_paths
 
     report = vms.context.report
@@ -167,12 +168,18 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
     report.add_running(node.name, vm.vmid)
     was_known, before = before.is_known, result.cluster or before
     try:
+        if has_new_system(vm):
+            report.add(k3s.joining.provisioner.provision(node, vm))
+    except HomelabError as error:
+        report.add(completion.give_up(node, vm, before, error))
+        return None
+    try:
         report.add(belongings.told(vms.context, k3s, node, vm))
         if before.is_wanted:
             joined = k3s.keep_member(node, vm, before)  # a healthy VM is not even logged in to
             if not joined:
                 shell = k3s.guests.login(node.config, vm)
-                report.add(k3s.joining.wait_for_cloud_init(node, shell))
+                report.add(k3s.joining.wait_for_cloud_init(node, vm, shell))
                 with k3s.joining.packages.installing(node, vm, shell):  # beside the join, which saves minutes
                     joined = k3s.joining.join(node, vm, shell)
             report.add(joined)

@@ -26,8 +26,8 @@ UNITS = "/etc/systemd/system"
 CRONTABS = "/var/spool/cron/crontabs"
 CRON_FOLDERS = tuple(f"/etc/cron.{when}" for when in ("d", "hourly", "daily", "weekly", "monthly"))
 SETTINGS = ("/etc/sysctl.d", "/etc/modules-load.d", "/etc/modprobe.d", "/etc/netplan", "/etc/ssh/sshd_config.d")
-OF_IMAGE = ("cloudimg", "cloud-init")
-"""In the names of settings that belong to the image or to cloud-init, and to no package."""
+OF_IMAGE = ("cloudimg", "cloud-init", "homelab")
+"""In the names of settings that belong to the image, cloud-init or homelab, and to no package."""
 SNAPS, SNAPS_OF_IMAGE = "/var/lib/snapd/snaps", "/var/lib/snapd/seed/snaps"
 SNAPS_FOR_OTHERS = re.compile(r"snapd|bare|core\d*")
 COUNTED = {

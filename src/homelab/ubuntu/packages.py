@@ -28,7 +28,12 @@ NOT_INSTALLED = "no-packages"
 def has_new_system(vm: VmFacts) -> bool:
     """Has the VM a system that no run has finished yet, and that is not an old one which came back?"""
     rebuild = notes.read(vm.config).rebuild
-    return TAG_UNFINISHED in vm.config.tags and (rebuild is None or rebuild.is_new)
+    if TAG_UNFINISHED not in vm.config.tags:
+        return False
+    if rebuild is None:
+        return True
+    has_new_disk = rebuild.is_lost or vm.config.volume(rebuild.drive) != rebuild.volume
+    return rebuild.is_new and has_new_disk
 
 
 def needs_packages(context: Context, vm: VmFacts, agent: AgentAnswer) -> bool:
@@ -56,8 +61,8 @@ class PackageInstaller:
 
     @contextmanager
     def installing(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> Iterator[None]:
-        """Install the packages of a new system while the block works on k3s there; wait for both."""
-        if not has_new_system(vm):
+        """Install the packages of a new OS, unless provisioning did, while the block works on k3s; wait for both."""
+        if not has_new_system(vm) or vm.config.uuid in self._missing:
             yield
             return
         with Workers(1) as pool:
@@ -75,16 +80,24 @@ class PackageInstaller:
                 shell = self._guests.login(plan.config, vm)
                 agent = ask_agent(self._context.pve, vm)  # it may have started meanwhile
                 if needs_packages(self._context, vm, agent):
-                    self._say(f"{vm.config.name}: installing packages")
-                    self._install(plan.config, vm, shell)
+                    self.install(plan, vm, shell)
             except Interrupted:
                 raise
             except HomelabError as error:
-                title = vm.title
-                why = str(error).replace(f"{title}: ", "").replace(f"{title} ", "it ")
-                what, cure = f"{title} did not get its packages", error.cure or "run again"
-                self._note(vm, Outcome(plan.name, Status.SKIPPED, what, why, cure))
+                self.skip(plan, vm, error)
         return self._missing.get(vm.config.uuid, ())
+
+    def install(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
+        """Install the packages now. `finish` reports those that are unavailable. Raises Interrupted."""
+        self._say(f"{vm.config.name}: installing packages")
+        self._install(plan.config, vm, shell)
+
+    def skip(self, plan: NodePlan, vm: VmFacts, error: HomelabError) -> None:
+        """Give up on the VM's packages for this run because the login failed. `finish` reports the error."""
+        title = vm.title
+        why = str(error).replace(f"{title}: ", "").replace(f"{title} ", "it ")
+        what = f"{title} did not get its packages"
+        self._note(vm, Outcome(plan.name, Status.SKIPPED, what, why, error.cure or "run again"))
 
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
         agent = [AGENT] if has_agent_enabled(vm) else []

@@ -151,7 +151,7 @@ class Rebuilder:
         return bool(self._pve.missing_disks(vm.node, vm.vmid, (volume,)))
 
     def come_up(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        """Put the disk in, start the VM and wait until somebody can log in. Can be repeated."""
+        """Put the disk in, start the VM and wait for a login, and provision a new OS. Can be repeated."""
         host, vmid, guest = node.facts.found.node, node.facts.found.vmid, self._guest
         if not self.has_new_disk(node.facts.found, rebuild):
             self._delete_taken_out(node.facts.found, rebuild)
@@ -180,6 +180,7 @@ class Rebuilder:
         self._k3s.guests.login(node.config, now)
         if is_in_use(now.config):
             host_paths.check_mounts_of_pods(self._context, self._k3s, node, now)
+        self._k3s.joining.provisioner.provision(node, now)
         return now
 
     def _has_let_us_in(self, host: str, vmid: int) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from pvelab.guest import apt, cloud_init, mounts, ubuntu
+from pvelab.guest import apt, cloud_init, mounts, sysctl, ubuntu
 from pvelab.guest.cloud_init import Seed
 
 if TYPE_CHECKING:
@@ -47,6 +47,7 @@ class Boot:
         disk.boots += 1
         ubuntu.new_identity(disk, self.guest.hardware.system_uuid)
         self.guest.hostname = disk.files.read("/etc/hostname").decode().strip()
+        sysctl.load_at_boot(self.guest)
         if not mounts.mount_all(self.guest):
             return
         self.guest.after(pace.network_s, self._network)

@@ -18,6 +18,7 @@ from pvelab.guest.machine import GuestCommand
 from pvelab.guest.mounts import blkid, df, findmnt, lsblk, mkfs_ext4, mount, resize2fs, umount
 from pvelab.guest.network import ip
 from pvelab.guest.python import python3
+from pvelab.guest.sysctl import sysctl
 from pvelab.guest.systemctl import systemctl, systemd_run
 from pvelab.guest.systemd import Idle, Program, Run
 from pvelab.machine import Misused
@@ -96,6 +97,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "python3": python3,
         "resize2fs": resize2fs,
         "rsync": rsync,
+        "sysctl": sysctl,
         "systemctl": systemctl,
         "systemd-run": systemd_run,
         "umount": umount,

@@ -135,6 +135,7 @@ class GuestMachine:
     """Did k3s start any? They go on when it stops."""
     locks: dict[str, asyncio.Lock] = field(default_factory=dict)
     """Those of flock, by file."""
+    sysctls: dict[str, str] = field(default_factory=dict)
     cloud_init: CloudInit = field(default_factory=CloudInit)
     is_off: asyncio.Event = field(default_factory=asyncio.Event)
     devices: Devices = field(init=False)

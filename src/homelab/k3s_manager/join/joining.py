@@ -40,7 +40,8 @@ from homelab.remote.ssh import Shell
 from homelab.settings import Role
 from homelab.ubuntu.cloud_init import wait_for_cloud_init
 from homelab.ubuntu.login import Guests
-from homelab.ubuntu.packages import PackageInstaller
+from homelab.ubuntu.packages import PackageInstaller, has_new_system
+from homelab.ubuntu.provisioning import Provisioner
 
 OLDER_MINORS = 3
 """So many minor versions may a member be older than the servers. Source: Kubernetes' version skew policy."""
@@ -80,6 +81,7 @@ class Joining:
         )
         self.guests = Guests(context, mount_data)
         self.packages = PackageInstaller(context, self.guests)
+        self.provisioner = Provisioner(context, self.guests, self.packages)
         self.releases = releases_for(context)
         self.orders = JoinOrders(context, servers, self.releases)
         self.started_uuids: set[str] = set()
@@ -284,9 +286,11 @@ class Joining:
 
     # --- a VM without a Node -------------------------------------------------------------------------------------
 
-    def wait_for_cloud_init(self, plan: NodePlan, shell: Shell) -> tuple[Outcome, ...]:
+    def wait_for_cloud_init(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
         """Returns errors that leave the VM usable. Raises HomelabError."""
         name = plan.config.vm_name
+        if has_new_system(vm):  # provisioning has waited already
+            return ()
         if install.unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
             return ()
         self._progress(f"{name}: waiting for cloud-init to end")
