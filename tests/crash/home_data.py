@@ -17,14 +17,7 @@ FILES = (f"{FOLDER}/db", "/home/ubuntu/notes", "/var/lib/rancher/k3s/storage/pho
 def plant(lab: Lab, vm: str) -> None:
     for path in FILES:
         lab.shell(vm, f"mkdir -p {dirname(path)}; echo precious > {path}")
-    _create_pod(lab, vm, is_running=True)
-
-
-def replace_pod(lab: Lab, vm: str) -> None:
-    """As a Deployment does once its pod was drained, and the lab does not: the new one waits for the Node."""
-    server = _server(lab, vm)  # an only server is not drained
-    if server != vm and not lab.shell(server, "k3s kubectl get pod app -o name || true").strip():
-        _create_pod(lab, vm, is_running=False)
+    _create_pod(lab, vm)
 
 
 def contents(lab: Lab, vm: str) -> dict[str, str]:
@@ -38,11 +31,8 @@ def _server(lab: Lab, vm: str) -> str:
     return next(iter(lab.k3s_servers), vm)
 
 
-def _create_pod(lab: Lab, vm: str, *, is_running: bool) -> None:
+def _create_pod(lab: Lab, vm: str) -> None:
     pod = a_replica("app")
     pod["spec"] |= {"nodeName": vm, "nodeSelector": {"kubernetes.io/hostname": vm}}
     pod["spec"]["volumes"] = [{"name": "data", "hostPath": {"path": FOLDER}}]
-    if not is_running:
-        del pod["spec"]["nodeName"]
-        pod["status"] = {"phase": "Pending"}
     lab.shell(_server(lab, vm), f"echo {shlex.quote(json.dumps(pod))} | k3s kubectl create -f -")

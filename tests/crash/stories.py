@@ -61,8 +61,6 @@ class Story:
 
     def run(self, arena: Arena, via: str) -> Ended:
         """What the person does."""
-        if self.data_on:
-            home_data.replace_pod(arena.lab, self.data_on)
         if self.is_deletion:
             return arena.delete(AGENT_NODE, AGENT_VMID, "--yes", "--via", via, **self.settings)
         words = [str(max(arena.backups())) if word == FILE else word for word in self.command.split()]

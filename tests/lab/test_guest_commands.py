@@ -186,7 +186,8 @@ def test_kubectl_drain_names_the_pods_that_stand_in_its_way(tmp_path: Path) -> N
         assert "cannot delete Pods that declare no controller (use --force to override): default/alone" in said
         said = await output(existing, "k3s kubectl drain agent --ignore-daemonsets --force")
         assert "evicting pod default/web\npod/alone evicted\npod/web evicted\n" in said
-        assert await output(existing, "k3s kubectl get pods -o name") == "pod/daemon\n"
+        left = await output(existing, "k3s kubectl get pods --field-selector spec.nodeName=agent -o name")
+        assert left == "pod/daemon\n"
 
     play(tmp_path, scenario)
 

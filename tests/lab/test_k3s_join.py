@@ -195,7 +195,7 @@ def test_three_servers_survive_one_and_stop_answering_without_two(tmp_path: Path
         assert not await is_ready(bench, "second")
         bench.guests.power_off(third)
         result = await shell(existing, "k3s kubectl --request-timeout=5s get nodes")
-        assert result.exit_code == 1 and b"ServiceUnavailable" in result.err
+        assert result.exit_code == 1 and b"Client.Timeout exceeded" in result.err
         info = await output(existing, "curl -sk https://127.0.0.1:6443/db/info")
         assert "failed to get etcd MemberList" in info
         for vm in (second, third):

@@ -84,7 +84,7 @@ def test_a_pod_that_does_not_end_holds_a_drain_up_until_its_time_is_over(tmp_pat
         )
         assert refused.exit_code == 1
         assert b'error when waiting for pod "coredns-' in refused.err
-        assert b'in namespace "kube-system" to terminate: global timeout reached: 10s' in refused.err
+        assert b'in namespace "kube-system" to terminate: context deadline exceeded' in refused.err
 
     play(tmp_path, scenario)
 

@@ -121,5 +121,9 @@ class RealFiles:
         Path(old).rename(new)
 
     @_inside
+    def remove_folder(self, path: str, *, tree: bool = False) -> None:
+        (shutil.rmtree if tree else os.rmdir)(path)
+
+    @_inside
     def remove(self, path: str) -> None:
         Path(path).unlink()

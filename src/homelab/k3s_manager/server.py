@@ -69,7 +69,9 @@ SUDO_PASSWORD = re.compile(r"sudo: (a password|a terminal|interactive authentica
 """The last wording is that of sudo from Ubuntu 25.10 on."""
 SUDO_MISSING = re.compile(r"sudo: (command )?not found")
 NOT_RUNNING = re.compile(r"connection to the server \S+ was refused|Failed to connect to 127\.0\.0\.1")
-NO_QUORUM = re.compile(r"\(ServiceUnavailable\)|\(Timeout\)|etcdserver: ")
+NO_QUORUM = re.compile(
+    r"\(ServiceUnavailable\)|\(Timeout\)|etcdserver: |context deadline exceeded|Client\.Timeout exceeded"
+)
 STARTING = "apiserver not ready"
 """What k3s answers from when it listens until its Kubernetes API is up."""
 AROUND_ERROR = re.compile(r"^Error from server( \(\w+\))?: | - did you specify the right host or port\?$")

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from pvelab.guest.kube_containers import write_specs
 from pvelab.shell.command_line import run_argv
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ async def killall(guest: GuestMachine, _process: Process) -> int:
             guest.systemd.stop(unit)
             await guest.systemd.stopped(unit)
     guest.has_pods = False
+    write_specs(guest.files, {})
     return 0
 
 

@@ -19,6 +19,7 @@ from pvelab.guest.k3s_reach import has_peers, reach
 from pvelab.guest.k3s_release import commit_of, etcd_in, etcd_release
 from pvelab.guest.k3s_settings import DATA_FOLDER, Settings, SettingsProblem, read_settings, shown_variables
 from pvelab.guest.k3s_tokens import ca_hash
+from pvelab.guest.kube_containers import write_specs
 from pvelab.guest.kube_nodes import Kubelet
 from pvelab.shell.contents import Hole
 
@@ -362,6 +363,7 @@ class AgentProgram:
             arguments=("server" if self.is_server else "agent", *self.settings.arguments),
             variables=shown_variables(self.run.env),
             mount=self._mount,
+            set_containers=partial(write_specs, guest.files),
         )
 
     def _mount(self, path: str) -> bool:

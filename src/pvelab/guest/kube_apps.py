@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from pvelab.guest import kube_nodes, kube_pods, kube_protobuf
+from pvelab.guest import kube_nodes, kube_pods, kube_protobuf, kube_scheduler
 from pvelab.guest.kube_objects import Document, Kind, KubeError, value_at
 
 if TYPE_CHECKING:
@@ -99,16 +99,16 @@ def _pods_of(cluster: Cluster, owner: Document) -> list[Document]:
 
 
 def _run_pods(cluster: Cluster, deployment: Document) -> Document:
-    """Start the pods that are missing, on nodes that take pods; returns the Deployment's status."""
+    """Start the pods that are missing, which the scheduler places; returns the Deployment's status."""
     metadata, template = deployment["metadata"], deployment["spec"]["template"]
-    free = [node for node in _ready_nodes(cluster) if not node["spec"].get("taints")]
-    for number in range(len(_pods_of(cluster, metadata)), deployment["spec"]["replicas"]) if free else ():
+    for _ in range(len(_pods_of(cluster, metadata)), deployment["spec"]["replicas"]):
         name = f"{metadata['name']}-{secrets.token_hex(5)}-{secrets.token_hex(2)}"
         pod = kube_pods.new_pod(name, metadata["namespace"], "ReplicaSet", metadata["name"])
         pod["metadata"]["ownerReferences"][0]["uid"] = metadata["uid"]
         pod["metadata"]["labels"] = value_at(template, "metadata.labels") or {}
         pod["spec"] = dict(template["spec"])
-        kube_pods.run_on(pod, free[number % len(free)], cluster.timer.now())
+        if not pod["spec"].get("nodeName") and (node := kube_scheduler.choose_node(cluster.store, pod)):
+            kube_pods.run_on(pod, node, cluster.timer.now())
         cluster.store.create("pods", pod)
     status: Document = kube_pods.counted(cluster, "deployments", [{"metadata": metadata}])[0]["status"]
     available = {"availableReplicas": status["readyReplicas"]} if "readyReplicas" in status else {}

@@ -50,6 +50,8 @@ class Kubelet:
     variables: Mapping[str, str] = field(default_factory=dict)
     mount: Callable[[str], bool] = lambda _: True
     """Has a folder of the machine ready for a pod; False where it cannot."""
+    set_containers: Callable[[Mapping[str, Document]], None] = lambda _: None
+    """Receives the OCI specs of all containers that run on the machine, by container ID."""
 
 
 def new_node(kubelet: Kubelet, pod_number: int, now: float) -> Document:

@@ -1,4 +1,8 @@
-"""Pods: those that k3s runs itself, and how any of them ends."""
+"""The life cycle of pods: k3s' own pods, evictions, disruption budgets, and the replacements that controllers create.
+
+Tests often create a pod whose controller exists only in its ownerReferences. Such a pod is replaced when it is evicted
+or its node is lost. Deleting it stands for deleting its workload, so it is not replaced then.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from pvelab.guest import kube_nodes
+from pvelab.guest import kube_containers, kube_nodes, kube_scheduler
 from pvelab.guest.kube_objects import Document, KubeError, value_at
 from pvelab.guest.timestamps import timestamp
 
@@ -27,15 +31,20 @@ _ORPHAN_S = 40.0
 """How long a pod outlives its Node."""
 MOUNT_AGAIN_S = 122.0
 """The longest that a kubelet waits before it tries a volume again."""
+_TOLERATION_S = 300
+"""How long a pod stays on a node that is not Ready, unless it has a toleration of its own."""
 _CREATING = ("ContainerCreating", "")
 _DISTURBED = "Cannot evict pod as it would violate the pod's disruption budget."
+_TWO_BUDGETS = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
+_EVICTED = "DisruptionTarget"
+"""The condition that marks an evicted pod."""
 
 
-def new_pod(name: str, namespace: str, owner_kind: str, owner: str) -> Document:
+def new_pod(name: str, namespace: str, kind: str, owner: str) -> Document:
     """A pod with one container that no node runs yet; without an owner nobody would start it again."""
     metadata: Document = {"name": name, "namespace": namespace, "labels": {"app": owner or name}}
-    if owner_kind:
-        reference = {"apiVersion": "apps/v1", "kind": owner_kind, "name": owner, "uid": f"uid-of-{owner}"}
+    if kind:
+        reference = {"apiVersion": "apps/v1", "kind": kind, "name": owner, "uid": f"uid-of-{owner}"}
         metadata["ownerReferences"] = [reference | {"controller": True, "blockOwnerDeletion": True}]
     spec = {"containers": [{"name": "main", "image": f"docker.io/library/{owner or name}"}]}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec, "status": {"phase": "Pending"}}
@@ -62,12 +71,54 @@ def terminate(cluster: Cluster, pod: Document, grace_s: int = _GRACE_S) -> None:
 
 
 def evict(cluster: Cluster, pod: Document) -> None:
-    """Delete a pod unless a disruption budget forbids it. Raises KubeError (TooManyRequests)."""
-    namespace = pod["metadata"]["namespace"]
-    for budget in counted(cluster, "poddisruptionbudgets", cluster.store.list("poddisruptionbudgets", namespace)):
-        if _covers(budget, pod) and budget["status"]["disruptionsAllowed"] <= 0:
+    """Delete a pod unless a disruption budget forbids it. Raises KubeError (429, or 500 for several budgets).
+
+    Source: Kubernetes, pkg/registry/core/pod/storage/eviction.go.
+    """
+    if not (is_finished(pod) or value_at(pod, "status.phase") == "Pending" or _is_terminating(pod)):
+        _check_budgets(cluster, pod)
+    _disrupt(cluster, pod, "EvictionByEvictionAPI")
+
+
+def _check_budgets(cluster: Cluster, pod: Document) -> None:
+    budgets = cluster.store.list("poddisruptionbudgets", pod["metadata"]["namespace"])
+    budgets = counted(cluster, "poddisruptionbudgets", [one for one in budgets if _covers(one, pod)])
+    if len(budgets) > 1:
+        raise KubeError(500, "", _TWO_BUDGETS)
+    for budget in budgets:
+        status = budget["status"]
+        is_met = status.get("currentHealthy", 0) >= status.get("desiredHealthy", 0) > 0
+        lets_unready_go = is_met or budget["spec"].get("unhealthyPodEvictionPolicy") == "AlwaysAllow"
+        if lets_unready_go and not _is_ready(pod, _ready_node_names(cluster)):
+            return
+        if status["disruptionsAllowed"] <= 0:
             raise KubeError(429, "TooManyRequests", _DISTURBED)
+
+
+def _disrupt(cluster: Cluster, pod: Document, reason: str) -> None:
+    """Mark a pod as evicted, so that its controller replaces it, and delete it."""
+    if _is_terminating(pod):
+        return
+
+    def mark(held: Document) -> None:
+        conditions = held.setdefault("status", {}).setdefault("conditions", [])
+        conditions.append({"type": _EVICTED, "status": "True", "reason": reason})
+
+    cluster.store.change("pods", pod["metadata"]["name"], mark, pod["metadata"]["namespace"])
     terminate(cluster, pod)
+
+
+def is_finished(pod: Document) -> bool:
+    """Check whether the pod's containers have ended for good."""
+    return value_at(pod, "status.phase") in ("Succeeded", "Failed")
+
+
+def _is_terminating(pod: Document) -> bool:
+    return "deletionTimestamp" in pod["metadata"]
+
+
+def _ready_node_names(cluster: Cluster) -> set[str]:
+    return {node["metadata"]["name"] for node in cluster.store.list("nodes") if kube_nodes.is_ready(node)}
 
 
 def counted(cluster: Cluster, plural: str, documents: list[Document]) -> list[Document]:
@@ -75,7 +126,7 @@ def counted(cluster: Cluster, plural: str, documents: list[Document]) -> list[Do
     count = _COUNTS.get(plural)
     if count is None or all("status" in one for one in documents):
         return documents
-    ready = {node["metadata"]["name"] for node in cluster.store.list("nodes") if kube_nodes.is_ready(node)}
+    ready = _ready_node_names(cluster)
     pods = [(pod, _is_ready(pod, ready)) for pod in cluster.store.list("pods")]
     return [{"status": count(one, pods), **one} for one in documents]
 
@@ -94,19 +145,35 @@ def _count_deployment(deployment: Document, pods: Sequence[tuple[Document, bool]
     return {field: number for field, number in numbers.items() if number}
 
 
+def _count_stateful_set(stateful_set: Document, pods: Sequence[tuple[Document, bool]]) -> Document:
+    """Count as for a Deployment, except that `replicas` and `availableReplicas` are present even if they are 0."""
+    numbers = _count_deployment(stateful_set, pods)
+    return {"replicas": 0, "availableReplicas": numbers.get("readyReplicas", 0)} | numbers
+
+
 def _count_budget(budget: Document, pods: Sequence[tuple[Document, bool]]) -> Document:
-    """Source: Kubernetes, pkg/controller/disruption/disruption.go."""
-    covered, spec = [is_ready for pod, is_ready in pods if _covers(budget, pod)], budget["spec"]
+    """Source: Kubernetes, pkg/controller/disruption/disruption.go.
+
+    An integer minAvailable counts every selected pod, even a finished one. Other limits use the controllers' scale.
+    """
+    spec = budget["spec"]
+    covered = [pod for pod, _ in pods if _covers(budget, pod)]
+    healthy = sum(is_ready for pod, is_ready in pods if _covers(budget, pod))
+    expected = len(covered) if isinstance(spec.get("minAvailable"), int) else sum(map(_counts_as_replica, covered))
     if "maxUnavailable" in spec:
-        desired = max(len(covered) - _share(spec["maxUnavailable"], len(covered)), 0)
+        desired = max(expected - _share(spec["maxUnavailable"], expected), 0)
     else:
-        desired = _share(spec["minAvailable"], len(covered))
+        desired = _share(spec["minAvailable"], expected)
     return {
-        "currentHealthy": sum(covered),
+        "currentHealthy": healthy,
         "desiredHealthy": desired,
-        "disruptionsAllowed": max(sum(covered) - desired, 0) if covered else 0,
-        "expectedPods": len(covered),
+        "disruptionsAllowed": max(healthy - desired, 0) if expected else 0,
+        "expectedPods": expected,
     }
+
+
+def _counts_as_replica(pod: Document) -> bool:
+    return not is_finished(pod) and (not _is_terminating(pod) or owner_kind(pod) == "StatefulSet")
 
 
 def _share(value: int | str, total: int) -> int:
@@ -117,12 +184,17 @@ def _share(value: int | str, total: int) -> int:
 def _covers(budget: Document, pod: Document) -> bool:
     wanted: dict[str, str] = budget["spec"]["selector"].get("matchLabels", {})
     is_near = bool(budget["metadata"]["namespace"] == pod["metadata"]["namespace"])
-    return is_near and wanted.items() <= _labels(pod).items()
+    expressions = budget["spec"]["selector"].get("matchExpressions", [])
+    labels = _labels(pod)
+    return (
+        is_near and wanted.items() <= labels.items() and all(kube_scheduler.meets(one, labels) for one in expressions)
+    )
 
 
 _COUNTS: Mapping[str, Callable[[Document, Sequence[tuple[Document, bool]]], Document]] = {
     "deployments": _count_deployment,
     "poddisruptionbudgets": _count_budget,
+    "statefulsets": _count_stateful_set,
 }
 
 
@@ -134,8 +206,11 @@ class PodController:
         self._is_due = False
         self._mounted: dict[str, tuple[Kubelet, bool]] = {}
         """By the UID of a pod: the kubelet that has last tried its volumes, and whether they could be had."""
-        self._awaited: dict[str, str] = {}
-        """By the UID of a pod: the Node that it waits for, since its volume is there."""
+        self._replaced: set[str] = set()
+        """The UIDs of the pods that already have a replacement."""
+        self._countdowns: dict[str, object] = {}
+        """By the UID of a pod on a node that is not Ready: identifies the timer that will evict it."""
+        self._kubelets_seen: dict[str, Kubelet] = {}
         self._store.listeners.append(self._note)
         cluster.kubelet_listeners.append(self._wake)
         metadata = {"name": EVERYWHERE, "namespace": SYSTEM}
@@ -151,7 +226,66 @@ class PodController:
             self._cluster.timer.after(_ORPHAN_S, lambda: self._collect(document["metadata"]["name"]))
         if event == "ADDED" and (running := self._cluster.kubelets.get(document["spec"].get("nodeName"))):
             self._mounted.setdefault(document["metadata"]["uid"], (running.kubelet, True))
+        if plural == "pods":
+            self._publish_containers(document["spec"].get("nodeName", ""))
+            if _is_due_for_replacement(document, is_gone=event == "DELETED"):
+                self._replace(document)
         self._wake()
+
+    def _publish_containers(self, node_name: str) -> None:
+        if running := self._cluster.kubelets.get(node_name):
+            running.kubelet.set_containers(kube_containers.specs_on(self._store, node_name))
+
+    def _replace(self, pod: Document) -> None:
+        """Create the Pending pod that the controller of `pod` would create."""
+        metadata = pod["metadata"]
+        workload = self._workload_of(pod)
+        is_ours = metadata["namespace"] == SYSTEM and _owner(pod) in (*DEPLOYED, EVERYWHERE)
+        is_app = bool(workload) and metadata["ownerReferences"][0].get("uid") == workload["metadata"]["uid"]
+        has_own_controller = is_ours or (is_app and owner_kind(pod) == "ReplicaSet")  # see _work and kube_apps
+        if has_own_controller or metadata["uid"] in self._replaced:
+            return
+        self._replaced.add(metadata["uid"])
+        spec = {key: value for key, value in pod["spec"].items() if key != "nodeName"}
+        if node_name := value_at(workload, "spec.template.spec.nodeName"):
+            spec["nodeName"] = node_name
+        copied = {key: metadata[key] for key in ("name", "namespace", "labels", "ownerReferences") if key in metadata}
+        if owner_kind(pod) != "StatefulSet":
+            copied["name"] = f"{_owner(pod)}-{secrets.token_hex(3)}"
+        self._store.create("pods", pod | {"metadata": copied, "spec": spec, "status": {"phase": "Pending"}})
+
+    def _workload_of(self, pod: Document) -> Document:
+        """Return the pod's StatefulSet or Deployment, or an empty document if it does not exist as an object."""
+        plural = "statefulsets" if owner_kind(pod) == "StatefulSet" else "deployments"
+        names = (_owner(pod), _owner(pod).rpartition("-")[0])
+        found = (self._store.find(plural, name, pod["metadata"]["namespace"]) for name in names)
+        return next(filter(None, found), {})
+
+    def _watch_node_of(self, pod: Document, node: Document) -> None:
+        """Start the countdown to the pod's eviction if its node is not Ready, and cancel it otherwise."""
+        metadata = pod["metadata"]
+        uid = metadata["uid"]
+        if kube_nodes.is_ready(node):
+            self._countdowns.pop(uid, None)
+            return
+        delay_s = _toleration_s(pod, node)
+        if uid in self._countdowns or delay_s is None:
+            return
+        countdown = object()
+        self._countdowns[uid] = countdown
+
+        def expire() -> None:
+            if self._countdowns.get(uid) is not countdown:
+                return
+            del self._countdowns[uid]
+            held = self._store.find("pods", metadata["name"], metadata["namespace"])
+            ready = _ready_node_names(self._cluster)
+            # Kubernetes evicts nothing while no node at all is Ready.
+            is_evicting = self._cluster.is_available and ready and node["metadata"]["name"] not in ready
+            if is_evicting and held and held["metadata"]["uid"] == uid:
+                _disrupt(self._cluster, held, "DeletionByTaintManager")
+
+        self._cluster.timer.after(delay_s, expire)
 
     def _wake(self) -> None:
         if not self._is_due:
@@ -167,9 +301,18 @@ class PodController:
                 self._end(pod)
         living = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
         for pod in living:
-            node = nodes.get(pod["spec"].get("nodeName") or self._awaited.get(pod["metadata"]["uid"]))
-            if node and self._has_volumes(pod, node) and pod.get("status", {}).get("phase") == "Pending":
+            node = nodes.get(pod["spec"].get("nodeName"))
+            is_pending = value_at(pod, "status.phase") == "Pending"
+            if node:
+                self._watch_node_of(pod, node)
+            elif is_pending and _owner(pod) and not pod["spec"].get("nodeName"):
+                node = kube_scheduler.choose_node(self._store, pod)
+            if node and self._has_volumes(pod, node) and is_pending:
                 self._try_again(pod, node)
+        for name, running in self._cluster.kubelets.items():
+            if self._kubelets_seen.get(name) is not running.kubelet:
+                self._kubelets_seen[name] = running.kubelet
+                self._publish_containers(name)
         for name in sorted(nodes.keys() - {pod["spec"].get("nodeName") for pod in living if _owner(pod) == EVERYWHERE}):
             self._start(EVERYWHERE, "DaemonSet", nodes[name])
         free = [node for node in nodes.values() if kube_nodes.is_ready(node) and not node["spec"].get("taints")]
@@ -213,17 +356,13 @@ class PodController:
     def _host_paths(self, pod: Document) -> list[str]:
         """The folders of its node behind the claims of a pod, and its own host paths of the type DirectoryOrCreate."""
         volumes = pod["spec"].get("volumes", [])
-        claims = [value_at(one, "persistentVolumeClaim.claimName") for one in volumes]
-        return [one["hostPath"]["path"] for one in volumes if value_at(one, "hostPath.type") == "DirectoryOrCreate"] + [
-            path
-            for volume in (self._store.list("persistentvolumes") if any(claims) else ())
-            if value_at(volume, "spec.claimRef.namespace") == pod["metadata"]["namespace"]
-            and value_at(volume, "spec.claimRef.name") in claims
-            and (path := value_at(volume, "spec.hostPath.path"))
-        ]
+        own = [one["hostPath"]["path"] for one in volumes if value_at(one, "hostPath.type") == "DirectoryOrCreate"]
+        claimed = [value_at(one, "spec.hostPath.path") for one in kube_scheduler.volumes_of(self._store, pod)]
+        return [*own, *filter(None, claimed)]
 
     def _try_again(self, pod: Document, node: Document) -> None:
-        if not self._trouble(node):
+        """Start a Pending pod, unless its node has no kubelet or cannot run containers."""
+        if node["metadata"]["name"] in self._cluster.kubelets and not self._trouble(node):
             metadata, now = pod["metadata"], self._cluster.timer.now()
             self._store.change("pods", metadata["name"], lambda held: run_on(held, node, now), metadata["namespace"])
 
@@ -238,15 +377,40 @@ class PodController:
             self._store.delete("pods", metadata["name"], metadata["namespace"])
 
     def _collect(self, node: str) -> None:
-        """Nobody ends the pods of a Node that is no more. One with a volume there is made anew, and waits for it."""
+        """Delete the pods of a Node that no longer exists, as the pod garbage collector does."""
         if self._store.find("nodes", node) is None:
             for pod in self._store.list("pods", selector=f"spec.nodeName={node}"):
+                _disrupt(self._cluster, pod, "DeletionByPodGC")
                 self._end(pod)
-                metadata = pod["metadata"]
-                if self._host_paths(pod) and not (metadata.get("finalizers") or "deletionTimestamp" in metadata):
-                    del pod["spec"]["nodeName"]
-                    made = self._store.create("pods", pod | {"status": {"phase": "Pending"}})
-                    self._awaited[made["metadata"]["uid"]] = node
+
+
+def _is_due_for_replacement(pod: Document, *, is_gone: bool) -> bool:
+    """Check whether an evicted pod is replaced now. A StatefulSet reuses the name, so it waits until it is free."""
+    conditions = value_at(pod, "status.conditions") or []
+    if is_finished(pod) or not any(one["type"] == _EVICTED for one in conditions):
+        return False
+    if owner_kind(pod) == "StatefulSet":
+        return is_gone
+    return owner_kind(pod) in ("ReplicaSet", "Job") and (is_gone or _is_terminating(pod))
+
+
+def _toleration_s(pod: Document, node: Document) -> float | None:
+    """Return how long the pod may stay on a node that is not Ready, or None if it may stay forever."""
+    if owner_kind(pod) in ("DaemonSet", "Node"):
+        return None
+    is_silent = kube_nodes.condition(node, "Ready").get("status") == "Unknown"
+    taint = {"key": kube_nodes.UNREACHABLE if is_silent else kube_nodes.NOT_READY, "effect": "NoExecute"}
+    for toleration in pod["spec"].get("tolerations", []):
+        if kube_scheduler.tolerates(toleration, taint):
+            seconds: float | None = toleration.get("tolerationSeconds")
+            return seconds
+    return _TOLERATION_S
+
+
+def owner_kind(pod: Document) -> str:
+    """Return the kind of the pod's controller, or an empty string if it has none."""
+    owners = pod["metadata"].get("ownerReferences", [])
+    return str(owners[0]["kind"]) if owners else ""
 
 
 def _labels(pod: Document) -> dict[str, str]:

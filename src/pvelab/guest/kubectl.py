@@ -17,6 +17,7 @@ from pvelab.guest.k3s_cluster import API_NOT_READY, ETCD_STOPPED
 from pvelab.guest.k3s_files import KUBECONFIG
 from pvelab.guest.kube_nodes import parse_taint
 from pvelab.guest.kube_objects import KINDS, Document, Kind, KubeError, value_at
+from pvelab.guest.kube_pods import is_finished, owner_kind
 from pvelab.guest.kube_table import cells_of, is_wide
 from pvelab.machine import read_options
 
@@ -26,10 +27,13 @@ if TYPE_CHECKING:
     from pvelab.machine import Process
 
 _FLAGS = ("ignore-not-found", "no-headers", "overwrite", "ignore-daemonsets", "delete-emptydir-data", "force")
-_VALUES = ("request-timeout=", "timeout=", "field-selector=", "raw=")
+_VALUES = ("request-timeout=", "timeout=", "field-selector=", "raw=", "pod-selector=")
 _DURATION = re.compile(r"(\d+)([smh]?)")
 _UNITS_S = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
-_NO_QUORUM_S = 10.0
+_SERVER_TIMEOUT_S = 60.0
+_NO_RESPONSE = (
+    "the server was unable to return a response in the time allotted, but may still be processing the request"
+)
 _FOREVER_S = 7 * 24 * 3600.0
 _LOOK_S, _RETRY_S = 1, 5
 _NO_VERSION = {"resourceVersion": "", "selfLink": ""}
@@ -103,8 +107,12 @@ async def _connect(guest: GuestMachine, process: Process, patience_s: float) -> 
         text = f'an error on the server ("{API_NOT_READY}") has prevented the request from succeeding'
         raise KubeError(500, "InternalError", text)
     if not endpoint.is_available:
-        await guest.clock.sleep(min(_NO_QUORUM_S, patience_s or _NO_QUORUM_S))
-        raise KubeError(503, "ServiceUnavailable", "the server is currently unable to handle the request")
+        if not 0 < patience_s < _SERVER_TIMEOUT_S:
+            await guest.clock.sleep(_SERVER_TIMEOUT_S)
+            raise KubeError(504, "Timeout", _NO_RESPONSE)
+        await guest.clock.sleep(patience_s)
+        text = "net/http: request canceled (Client.Timeout exceeded while awaiting headers)"
+        raise Complaint(f"Unable to connect to the server: {text}")
     return endpoint.cluster
 
 
@@ -260,19 +268,20 @@ async def _delete(call: Call) -> None:
 
 
 async def _label(call: Call) -> None:
-    """`label node NAME KEY=VALUE KEY-`."""
+    """`label KIND NAME KEY=VALUE KEY-`, for a node or a pod."""
     kind, words = _target(call, call.words)
     changes = {word.rstrip("-").partition("=")[0]: word for word in words[1:]}
-    if kind.plural != "nodes" or not changes:
-        raise Complaint("error: at least one label update is required, of a node")
-    name, held = words[0], call.cluster.store.get("nodes", words[0])["metadata"]["labels"]
+    if kind.plural not in ("nodes", "pods") or not changes:
+        raise Complaint("error: at least one label update is required, of a node or a pod")
+    name = words[0]
+    held = call.cluster.store.get(kind.key, name, call.place(kind))["metadata"].get("labels") or {}
     labels = {key: word.partition("=")[2] if "=" in word else None for key, word in changes.items()}
     for key, value in labels.items():
         if value is not None and held.get(key, value) != value and "--overwrite" not in call.options:
             raise Complaint(f"error: '{key}' already has a value ({held[key]}), and --overwrite is false")
-    kube_api.patch(call.cluster, kind, name, {"metadata": {"labels": labels}})
+    kube_api.patch(call.cluster, kind, name, {"metadata": {"labels": labels}}, call.place(kind))
     is_changed = any(held.get(key) != value for key, value in labels.items())
-    call.process.print(f"node/{name} {'' if is_changed else 'not '}labeled")
+    call.process.print(f"{kind.shown}/{name} {'' if is_changed else 'not '}labeled")
 
 
 async def _taint(call: Call) -> None:
@@ -312,7 +321,8 @@ async def _drain(call: Call) -> None:
     for name in call.words:
         _schedule(call, name, is_allowed=False)
         pods = call.cluster.store.list("pods", selector=f"spec.nodeName={name}")
-        of_daemons = [pod for pod in pods if _owner(pod) == "DaemonSet"]
+        pods = [pod for pod in pods if _is_selected(call, pod) and owner_kind(pod) != "Node"]
+        of_daemons = [pod for pod in pods if owner_kind(pod) == "DaemonSet" and not is_finished(pod)]
         others = [pod for pod in pods if pod not in of_daemons]
         problems = _problems(call, of_daemons, others)
         if of_daemons and not problems:
@@ -325,12 +335,25 @@ async def _drain(call: Call) -> None:
         call.process.print(f"node/{name} drained")
 
 
+def _is_selected(call: Call, pod: Document) -> bool:
+    """Apply --pod-selector. Raises Complaint unless it has the form KEY=VALUE or KEY!=VALUE."""
+    if "--pod-selector" not in call.options:
+        return True
+    found = re.fullmatch(r"([\w./-]+)(!?=)([\w.-]*)", call.options["--pod-selector"])
+    if not found:
+        raise Complaint("error: the emulator's kubectl only selects pods by KEY=VALUE or KEY!=VALUE")
+    key, operator, value = found.groups()
+    return bool(((pod["metadata"].get("labels") or {}).get(key) == value) == (operator == "="))
+
+
 def _problems(call: Call, of_daemons: list[Document], others: list[Document]) -> list[str]:
+    others = [pod for pod in others if not is_finished(pod)]
+    bare = [pod for pod in others if not owner_kind(pod)]
     scratch = [pod for pod in others if any("emptyDir" in volume for volume in pod["spec"].get("volumes", []))]
     checks = (
         ("ignore-daemonsets", "DaemonSet-managed Pods (use --ignore-daemonsets to ignore)", of_daemons),
         ("delete-emptydir-data", "Pods with local storage (use --delete-emptydir-data to override)", scratch),
-        ("force", "Pods that declare no controller (use --force to override)", [p for p in others if not _owner(p)]),
+        ("force", "Pods that declare no controller (use --force to override)", bare),
     )
     return [
         f"cannot delete {what}: {_names(pods)}"
@@ -340,46 +363,56 @@ def _problems(call: Call, of_daemons: list[Document], others: list[Document]) ->
 
 
 async def _evict(call: Call, pods: Sequence[Document]) -> list[str]:
-    """Evict pods and wait until they are gone; what stands in the way when time is up."""
-    waited_s, refused = 0, list(pods)
+    """Evict pods and wait until they are gone. Return one error for each pod that is not."""
+    waited_s = 0
+    refused = list(pods)
+    errors: list[str] = []
+    left = list(pods)
     while True:
-        if waited_s % _RETRY_S == 0:
-            refused = [pod for pod in refused if not _is_ending(call, pod)]
-        left = [pod for pod in pods if _held(call, pod)]
-        if not left:
-            for pod in pods:
-                call.process.print(f"pod/{pod['metadata']['name']} evicted")
-            return []
-        if waited_s >= call.timeout_s:
-            name, namespace = left[0]["metadata"]["name"], left[0]["metadata"]["namespace"]
-            what = f'waiting for pod "{name}" in namespace "{namespace}" to terminate'
-            what = f'evicting pods/"{name}" -n "{namespace}"' if left[0] in refused else what
-            return [f"error when {what}: global timeout reached: {call.options.get('--timeout')}"]
+        for pod in list(refused) if waited_s % _RETRY_S == 0 else ():
+            try:
+                if _try_eviction(call, pod):
+                    refused.remove(pod)
+            except KubeError as error:
+                errors.append(f"error when {_evicting(pod)}: {error.message}")
+                refused.remove(pod)
+                left.remove(pod)
+        for pod in [pod for pod in left if not _held(call, pod)]:
+            call.process.print(f"pod/{pod['metadata']['name']} evicted")
+            left.remove(pod)
+        if not left or waited_s >= call.timeout_s:
+            break
         await call.guest.clock.sleep(_LOOK_S)
         waited_s += _LOOK_S
+    for pod in left:
+        waiting = 'waiting for pod "{name}" in namespace "{namespace}" to terminate'.format_map(pod["metadata"])
+        timed_out = f"{_evicting(pod)}: global timeout reached: {call.options.get('--timeout')}"
+        errors.append(f"error when {timed_out if pod in refused else f'{waiting}: context deadline exceeded'}")
+    return errors
 
 
-def _is_ending(call: Call, pod: Document) -> bool:
-    """Have a pod evicted; False where a disruption budget forbids it for now."""
-    name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
-    call.process.print(f"evicting pod {namespace}/{name}")
+def _try_eviction(call: Call, pod: Document) -> bool:
+    """Evict a pod. Return False if a disruption budget forbids that for now, and raise KubeError for other errors."""
+    call.process.print(f"evicting pod {_names([pod])}")
     try:
-        if _held(call, pod):
-            kube_pods.evict(call.cluster, pod)
-    except KubeError as refused:
-        why = f"(will retry after {_RETRY_S}s): {refused.message}"
-        call.process.complain(f'error when evicting pods/"{name}" -n "{namespace}" {why}')
+        if held := _held(call, pod):
+            kube_pods.evict(call.cluster, held)
+    except KubeError as error:
+        if error.code != HTTPStatus.TOO_MANY_REQUESTS:
+            raise
+        call.process.complain(f"error when {_evicting(pod)} (will retry after {_RETRY_S}s): {error.message}")
         return False
     return True
 
 
+def _evicting(pod: Document) -> str:
+    return 'evicting pods/"{name}" -n "{namespace}"'.format_map(pod["metadata"])
+
+
 def _held(call: Call, pod: Document) -> Document | None:
-    return call.cluster.store.find("pods", pod["metadata"]["name"], pod["metadata"]["namespace"])
-
-
-def _owner(pod: Document) -> str:
-    owners = pod["metadata"].get("ownerReferences", [])
-    return str(owners[0]["kind"]) if owners else ""
+    """Return the pod's current state, or None if it is gone. A replacement with the same name does not count."""
+    found = call.cluster.store.find("pods", pod["metadata"]["name"], pod["metadata"]["namespace"])
+    return found if found and found["metadata"]["uid"] == pod["metadata"]["uid"] else None
 
 
 def _names(pods: Sequence[Document]) -> str:
