@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
@@ -43,28 +44,9 @@ FOLDERS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/ra
 FSTAB_LINES = f"{DATA} ext4 nofail,private,x-systemd.device-timeout=300s 0 2\n" + "".join(
     f"{DATA}{folder} {folder} none bind,nofail 0 0\n" for folder in FOLDERS
 )
-BEFORE_K3S = rf"""# Written by homelab. k3s runs this before it starts.
-grep -q '^{DATA}/' {FSTAB} || exit 0 # its data is still on the system disk
-cmp -s {FOLDER}/system-id {DATA}/system-id || echo 'k3s last ran on another system disk of this VM; homelab sets it up here'
-cmp -s {FOLDER}/system-id {DATA}/system-id || exit 1
-cd {DATA} || exit 1
-findmnt -fno SOURCE {DATA} | xargs -r resize2fs >/dev/null 2>&1
-rm -f k3s.new
-cmp -s /usr/local/bin/k3s k3s || cp -p /usr/local/bin/k3s k3s.new 2>/dev/null || rm -f k3s.new
-mv k3s.new k3s 2>/dev/null
-ls -d /etc/systemd/system/k3s* /etc/systemd/system/k3s*.d/* /etc/systemd/system/multi-user.target.wants/k3s* /etc/default/k3s* /etc/sysconfig/k3s* /etc/ssh/ssh_host_* /usr/local/bin/k3s-* /usr/local/bin/kubectl /usr/local/bin/crictl /usr/local/bin/ctr >system-files 2>/dev/null
-grep -rohsE "/(etc|opt|root|home|srv)/[^][\"',: ]+" /etc/rancher /etc/systemd/system/k3s* | grep -v -e '^/etc/rancher' -e % >>system-files
-tar --no-recursion --ignore-failed-read -cPf system.tar.new -T system-files && mv system.tar.new system.tar
-sync -f system.tar
-exit 0
-"""  # noqa: E501
-DROP_IN = f"""# Written by homelab: k3s of this VM has its data on a disk of its own.
-[Unit]
-RequiresMountsFor={" ".join((DATA, *FOLDERS))}
-
-[Service]
-ExecStartPre=/bin/sh {FOLDER}/before-k3s.sh
-"""
+GUEST_FILES = Path(__file__).parents[1] / "homelab" / "ubuntu" / "files"
+"""The files that homelab installs in its VMs."""
+DROP_IN = (GUEST_FILES / "homelab-data.conf").read_text()
 COPY = f"{DATA}/belongings"
 SAME_SYSTEM = f"cmp -s {FOLDER}/system-id {DATA}/system-id"
 SAVE = f"flock /run/homelab-belongings.lock sh {FOLDER}/save-belongings.sh"
@@ -104,7 +86,10 @@ FILES = {
     "/etc/systemd/system/homelab-belongings.service": BELONGINGS_UNIT,
     "/etc/cron.d/homelab-belongings": f"# Written by homelab.\n47 * * * * root timeout 1800 {SAVE} >/dev/null 2>&1\n",
     "/etc/cloud/cloud.cfg.d/99-homelab.cfg": "ssh_deletekeys: false\n",
-    f"{FOLDER}/before-k3s.sh": BEFORE_K3S,
+    **{
+        f"{FOLDER}/{name}": (GUEST_FILES / name).read_text()
+        for name in ("before-k3s.sh", "save-system-files.sh", "k3s_files.py")
+    },
     "/etc/systemd/system/k3s.service.d/homelab-data.conf": DROP_IN,
     "/etc/systemd/system/k3s-agent.service.d/homelab-data.conf": DROP_IN,
 }

@@ -199,6 +199,7 @@ MAY_CALL_FILES = frozenset(
         "config.saving",
         "config.sources",
         "image_manager.signature",
+        "k3s_manager.member_data.system_files",
     }
 )
 
@@ -209,7 +210,9 @@ def name_of(path: Path) -> str:
     return ".".join(part for part in parts if part != "__init__")
 
 
-MODULES = {name_of(path): path for path in sorted((SOURCE / "homelab").rglob("*.py"))}
+GUEST_PROGRAMS = sorted((SOURCE / "homelab" / "ubuntu" / "files").glob("*.py"))
+"""These run in a VM, where the rules for homelab's own process do not apply."""
+MODULES = {name_of(path): path for path in sorted((SOURCE / "homelab").rglob("*.py")) if path not in GUEST_PROGRAMS}
 LAB_FILES = sorted((SOURCE / "pvelab").rglob("*.py"))
 
 
@@ -301,6 +304,13 @@ def test_tool_and_lab_do_not_know_each_other() -> None:
 
     assert LAB_FILES
     assert (tool_knows, lab_knows) == (set(), set())
+
+
+def test_programs_for_guests_need_neither_homelab_nor_a_newer_python_than_ubuntu_22_04_has() -> None:
+    assert GUEST_PROGRAMS
+    for path in GUEST_PROGRAMS:
+        ast.parse(path.read_text(), feature_version=(3, 10))
+        assert [name for name in imports(path) if room_of(name) == "homelab"] == []
 
 
 def test_the_lab_does_not_need_its_demo() -> None:

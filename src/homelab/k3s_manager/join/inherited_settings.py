@@ -8,33 +8,22 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-import yaml
-
 from homelab.errors import Misunderstood, Problem, Refused
 from homelab.k3s_manager import flags
 from homelab.k3s_manager.server import REGISTRIES, K3sServer, last_line
 from homelab.model import K3sNode
 from homelab.remote.ssh import run_all
 from homelab.settings import Secret
+from homelab.ubuntu.files import k3s_files
 
 MANIFESTS = "server/manifests"
 """The folder of the packaged components, relative to k3s's data folder."""
 SKIP = ".skip"
 """k3s does not deploy NAME.yaml, whose settings are then the owner's, if there is a file NAME.yaml.skip beside it."""
-PATH = re.compile(r"(?:^|[=,])(?:unix://)?(/[^,:=\s]+)")
-"""A path as the value of a setting, or of an argument in it."""
-WRITTEN = re.compile(r"-*(?:[\w-]*log-(?:path|file|dir)|log|cert-dir)=")
-"""Arguments that name what a component writes."""
-OUTPUTS = frozenset({"l", "log", "write-kubeconfig", "container-runtime-endpoint", "image-service-endpoint"})
-"""Settings that name what k3s writes, or a socket."""
 PRIVATE = "600"
-NEEDED = re.compile(r".*(?:file|config|conf|-ca)=(?:unix://)?/")
-"""A setting with its value, where that is a file without which k3s does not start."""
 LOCAL_DATASTORE = re.compile(r"sqlite|.*(?:[@/(](?:localhost|127\.|\[::1)|\(/)")
 """An address of the datastore that another server would take for its own machine."""
 LARGEST_BYTES = 1 << 20
-DEPTH = 3
-"""A file may name a file that names another one."""
 NO_SECRET = Secret("")
 
 
@@ -131,15 +120,14 @@ def paths_named_by(settings: flags.Settings, text_of: Callable[[str], str | None
     found: set[str] = set()
     left = _read_by_k3s(settings)
     while left:
-        if (path := posixpath.normpath(left.pop().path)) not in found:
+        for path in set(map(posixpath.normpath, left.pop().paths)) - found:
             found.add(path)
             left += _named_in_file(path, text_of(path) or "")
     return found
 
 
 def _read_by_k3s(settings: flags.Settings) -> list[Named]:
-    read = {name: value for name, value in settings.items() if name not in OUTPUTS}
-    return [Named(REGISTRIES, "k3s", is_needed=False), *_named_in_settings(read)]
+    return [Named((REGISTRIES,), "k3s", is_needed=False), *_named_in_settings(settings)]
 
 
 def _skip_files(server: K3sServer, settings: flags.Settings) -> list[str]:
@@ -176,9 +164,9 @@ def _obstacle(server: K3sServer, datastore: str, missing: Sequence[MissingFile])
 
 
 class Named(NamedTuple):
-    """A path, and where it is named. Without a file that `is_needed` k3s does not start."""
+    """A k3s_files.Reference, with the setting or file that contains it."""
 
-    path: str
+    paths: tuple[str, ...]
     where: str
     is_needed: bool
 
@@ -192,30 +180,12 @@ class MissingFile(NamedTuple):
 
 def _named_in_settings(settings: flags.Settings) -> Iterator[Named]:
     for name, value in settings.items():
-        for text in map(str, value if isinstance(value, list) else [value]):
-            if name not in flags.SECRETS and not WRITTEN.match(text):
-                for path in PATH.findall(text):
-                    yield Named(path, name, bool(NEEDED.match(f"{name}={text}")))
+        if name not in flags.SECRETS:  # a part of the value would end up in a command line
+            yield from (Named(one.paths, name, one.is_required) for one in k3s_files.setting_references(name, value))
 
 
 def _named_in_file(file: str, text: str) -> Iterator[Named]:
-    """Whatever in a YAML file may be a path, perhaps relative to its folder: only what exists will count."""
-    try:
-        documents = list(yaml.safe_load_all(text))
-    except (yaml.YAMLError, ValueError, RecursionError):
-        return
-    for found in _texts(documents):
-        plain = found.removeprefix("unix://")
-        if re.fullmatch(r"[^\s:]{3,200}", plain) and re.search("[./]", plain):
-            yield Named(posixpath.normpath(posixpath.join(posixpath.dirname(file), plain)), file, plain != found)
-
-
-def _texts(data: object) -> Iterator[str]:
-    if isinstance(data, str):
-        yield data
-    elif isinstance(data, dict | list):
-        for one in data.values() if isinstance(data, dict) else data:
-            yield from _texts(one)
+    return (Named(one.paths, file, one.is_required) for one in k3s_files.document_references(file, text))
 
 
 def _read_files(server: K3sServer, named: Iterable[Named]) -> tuple[tuple[CopiedFile, ...], tuple[MissingFile, ...]]:
@@ -223,13 +193,14 @@ def _read_files(server: K3sServer, named: Iterable[Named]) -> tuple[tuple[Copied
     found: dict[str, CopiedFile] = {}
     missing: list[MissingFile] = []
     left = list(named)
-    for _ in range(DEPTH):
-        left = [one for one in dict.fromkeys(left) if one.path not in found]
-        kinds = _kinds(server, {one.path for one in left})
+    for _ in range(k3s_files.MAX_DEPTH):
+        left = [one for one in dict.fromkeys(left) if found.keys().isdisjoint(one.paths)]
+        kinds = _kinds(server, {path for one in left for path in one.paths})
         for one in left:
-            kind = kinds.get(one.path)
+            path = next((path for path in one.paths if path in kinds), one.paths[0])
+            kind = kinds.get(path)
             if why := _why_not(one, kind):
-                text = f"{one.path}, which {one.where} names on {server.where}, {why}"
+                text = f"{path}, which {one.where} names on {server.where}, {why}"
                 missing.append(MissingFile(text, is_absent=kind is None))
         paths = [path for path, kind in kinds.items() if kind.is_file and kind.size_bytes <= LARGEST_BYTES]
         read = run_all(server.remote, [["sudo", "-n", "cat", path] for path in paths])
@@ -264,7 +235,9 @@ def _kinds(server: K3sServer, paths: Iterable[str]) -> dict[str, Kind]:
     listed = server.attempt(["sudo", "-n", "stat", "-L", "-c", "%a:%s:%F:%n", *wanted])
     rows = (re.fullmatch(r"([0-7]+):(\d+):([^:]+):(/.*)", line) for line in listed.stdout.splitlines())
     found = {row[4]: Kind(row[1], int(row[2]), row[3]) for row in rows if row}
-    if unknown := [path for path in wanted if path not in found and path not in listed.stderr]:
+    absent = [path for path in wanted if path not in found]
+    unknown = [path for path in absent if path not in listed.stderr]
+    if unknown and listed.stderr.count("stat: ") < len(absent):  # its messages escape quotes and accents
         why = f"stat does not say what is at {unknown[0]}"
         raise Misunderstood(f"{server.where}: the files of k3s's settings cannot be read", why, "run again")
     return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ from homelab.redact import without_tokens
 from homelab.remote.files import Sudo, Target, get_text, put_file, put_private_file
 from homelab.remote.ssh import Shell
 from homelab.settings import Role, Secret
+from homelab.ubuntu.files import k3s_files
 
 # --- an existing installation -----------------------------------------------------------------------------------------
 
@@ -189,12 +191,21 @@ def put_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> None:
 
 def _put_inherited_files(shell: Shell, order: JoinOrder) -> None:
     """Write the files that settings name, and for a server those that keep k3s from deploying a component."""
-    for file in order.files:
+    for file in _without_os_files(shell, order.files):
         sha256 = hashlib.sha256(file.content).hexdigest()
         put_file(Sudo(shell), Target(file.path, sha256, file.mode, COPY_TIMEOUT_S), file.content)
     if order.role is Role.SERVER:
         for name in order.inherited.skipped:
             put_private_file(Sudo(shell), f"{flags.DATA_FOLDER}/{MANIFESTS}/{name}", b"")
+
+
+def _without_os_files(shell: Shell, files: Sequence[CopiedFile]) -> list[CopiedFile]:
+    """Leave out the files that the VM's OS generates or has from a package: its own are the right ones."""
+    spellings = {file.path: k3s_files.package_spellings(file.path) for file in files}
+    paths = sorted(set().union(*spellings.values()))
+    listed = shell.run(["dpkg-query", "-S", *paths]).stdout if paths else ""
+    owned = {line.partition(": ")[2] for line in listed.splitlines()}
+    return [file for file in files if not k3s_files.is_generated(file.path) and owned.isdisjoint(spellings[file.path])]
 
 
 def _remove_partial_files(shell: Shell) -> None:

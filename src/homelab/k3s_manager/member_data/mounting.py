@@ -22,55 +22,16 @@ from homelab.k3s_manager.member_data.fstab import (
     with_folders,
 )
 from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_fstab
+from homelab.k3s_manager.member_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
 from homelab.k3s_manager.server import SUDO_PASSWORD, allowing_sudo
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
 from homelab.k3s_manager.versions.downloads import BINARY
 from homelab.model import Rebuild
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
+from homelab.ubuntu.files.k3s_files import ARCHIVE
 from homelab.ubuntu.login import InstallPackage
 
-SYSTEM_FILES = (
-    *("/etc/systemd/system/k3s*", "/etc/systemd/system/k3s*.d/*", "/etc/systemd/system/multi-user.target.wants/k3s*"),
-    *("/etc/default/k3s*", "/etc/sysconfig/k3s*", "/etc/ssh/ssh_host_*"),
-    *("/usr/local/bin/k3s-*", "/usr/local/bin/kubectl", "/usr/local/bin/crictl", "/usr/local/bin/ctr"),
-)
-"""What else k3s needs of a system: its units with their settings, and the host keys by which others know the VM."""
-NAMED_FILE = r"""/(etc|opt|root|home|srv)/[^][\"',: ]+"""
-"""What in the settings of k3s is a file, such as an audit policy. Of a folder, nothing but its name is kept.
-
-A path with `%` is a pattern of systemd, as /etc/default/%N in the unit of k3s; SYSTEM_FILES has those files.
-"""
-BEFORE_K3S = "/var/lib/homelab/before-k3s.sh"
-SCRIPT = f"""# Written by homelab. k3s runs this before it starts.
-grep -q '^{DATA}/' {FSTAB} || exit 0 # its data is still on the system disk
-cmp -s {SYSTEM_ID} {DATA_ID} || echo 'k3s last ran on another system disk of this VM; homelab sets it up here'
-cmp -s {SYSTEM_ID} {DATA_ID} || exit 1
-cd {DATA} || exit 1
-findmnt -fno SOURCE {DATA} | xargs -r resize2fs >/dev/null 2>&1
-rm -f k3s.new
-cmp -s {BINARY} k3s || cp -p {BINARY} k3s.new 2>/dev/null || rm -f k3s.new
-mv k3s.new k3s 2>/dev/null
-ls -d {" ".join(SYSTEM_FILES)} >system-files 2>/dev/null
-grep -rohsE "{NAMED_FILE}" /etc/rancher /etc/systemd/system/k3s* | grep -v -e '^/etc/rancher' -e % >>system-files
-tar --no-recursion --ignore-failed-read -cPf system.tar.new -T system-files && mv system.tar.new system.tar
-sync -f system.tar
-exit 0
-"""
-"""Refuses to start k3s in a system on which it did not run last, as after a way back: its program may be an older one.
-
-Else it copies to the disk what the next system will need, so that anybody may upgrade k3s or change its settings.
-"""
-DROP_INS = tuple(f"/etc/systemd/system/{unit}.service.d/homelab-data.conf" for unit in ("k3s", "k3s-agent"))
-DROP_IN = f"""# Written by homelab: k3s of this VM has its data on a disk of its own.
-[Unit]
-RequiresMountsFor={" ".join((DATA, *FOLDERS))}
-
-[Service]
-ExecStartPre=/bin/sh {BEFORE_K3S}
-"""
-
-K3S_FILES = {BEFORE_K3S: SCRIPT, **dict.fromkeys(DROP_INS, DROP_IN)}
 UNIT_FILES = tuple(
     f"/etc/systemd/system/{name}"
     for unit in ("k3s.service", "k3s-agent.service")
@@ -123,6 +84,8 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild |
     if is_in_use and not has_run_here:
         if rebuild and rebuild.copies_folders:
             return Use.NOT_YET
+        put_short_files(root, SCRIPTS)
+        _do(root, title, *restore_commands(only_credentials=True))  # the user's mounts need them
         restore_belongings(shell, install)
     _mount_folders(shell, title)
     if has_run_here:
@@ -198,8 +161,8 @@ def _put_uuid_into_fstab(shell: Shell, title: str, device: str) -> None:
         raise _unusable(shell, title, f"blkid tells no UUID of {device}")
     before = get_text(shell, FSTAB) or ""
     if (text := with_disk(before, uuid)) != before:
-        put_short_files(root, {BEFORE_K3S: SCRIPT})
-        _do(root, title, ["sync", BEFORE_K3S])
+        put_short_files(root, SCRIPTS)
+        _do(root, title, ["sync", *SCRIPTS])
         write_fstab(shell, text)
 
 
@@ -226,8 +189,8 @@ def mounting(folders: Sequence[str]) -> list[list[str]]:
 
 def _restore_system_files(root: Sudo, title: str) -> None:
     """Give this system what the last one had beside the disk, in place of anything that it has of k3s itself."""
-    if root.run(["ls", f"{DATA}/system.tar"]).exit_code == 0:  # else k3s has never run
-        _do(root, title, ["rm", "-rf", *UNIT_FILES], ["tar", "-xPf", f"{DATA}/system.tar"])
+    if root.run(["ls", ARCHIVE]).exit_code == 0:  # else k3s has never run
+        _do(root, title, ["rm", "-rf", *UNIT_FILES], *restore_commands())
     if root.run(["ls", f"{DATA}{DATA_FOLDER}"]).exit_code:  # its uninstall script deletes that, and knows no copies
         _do(root, title, ["rm", "-rf", *UNIT_FILES])
     elif root.run(["ls", f"{DATA}/k3s"]).exit_code == 0:

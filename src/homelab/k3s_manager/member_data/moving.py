@@ -15,13 +15,13 @@ from homelab.k3s_manager.join.install import service_log, time_in, unit_states
 from homelab.k3s_manager.member_data.fstab import DATA, FSTAB, SYSTEM_ID, with_folders, with_host_paths
 from homelab.k3s_manager.member_data.mount_table import mounted_devices
 from homelab.k3s_manager.member_data.mounting import (
-    K3S_FILES,
     SWITCH,
     USE_IN_THIS_SYSTEM,
     are_mounted,
     copying,
     mounting,
 )
+from homelab.k3s_manager.member_data.system_files import K3S_FILES
 from homelab.k3s_manager.stopping import KILLALL, stopping
 from homelab.model import GIB, MIB
 from homelab.remote.files import Sudo, get_text, put_short_files

@@ -14,7 +14,7 @@ from homelab.data_disk import FOLDERS
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.bound_data import is_owners
 from homelab.k3s_manager.flags import DATA_FOLDER
-from homelab.k3s_manager.member_data import belongings_copy, owner_mounts
+from homelab.k3s_manager.member_data import belongings_copy, owner_mounts, system_files
 from homelab.k3s_manager.member_data.belongings_copy import COPY
 from homelab.k3s_manager.member_data.fstab import (
     DATA,
@@ -25,7 +25,7 @@ from homelab.k3s_manager.member_data.fstab import (
     lines_in,
     with_host_paths,
 )
-from homelab.k3s_manager.member_data.mounting import NAMED_FILE, STEP_TIMEOUT_S, SYSTEM_FILES, copying
+from homelab.k3s_manager.member_data.mounting import STEP_TIMEOUT_S, copying
 from homelab.k3s_manager.member_data.moving import Mover, used_bytes
 from homelab.k3s_manager.paths import is_below, with_parents
 from homelab.k3s_manager.versions.downloads import BINARY
@@ -43,13 +43,6 @@ PLACES_OF_APPS = ("/var/lib/rook", "/var/openebs", "/var/www")
 """Folders of pods that lie among those of Ubuntu."""
 NEW_ID = f"{COPY}/final"
 """Becomes the data disk's DATA_ID, which also says that the old system has not run since the copy."""
-PACK_SYSTEM_FILES = (
-    f"ls -d {' '.join(path[1:] for path in SYSTEM_FILES)} >{DATA}/system-files 2>/dev/null; "
-    f"""grep -rohsE "{NAMED_FILE}" etc/rancher etc/systemd/system/k3s* | grep -v -e '^/etc/rancher' -e % """
-    f"| grep -o '[^/].*' >>{DATA}/system-files; "
-    f"tar --no-recursion --ignore-failed-read '--transform=s,^,/,S' -cPf {DATA}/system.tar -T {DATA}/system-files"
-)
-"""As mounting.SCRIPT does it, below the folder in which this runs."""
 
 
 class Contents(NamedTuple):
@@ -195,7 +188,8 @@ def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:
     The records that name what is there are written last: without them, a system ignores the folders of pods.
     """
     root, on_disk = Sudo(shell), {*found.host_paths, *host_paths_in(found.fstab)}
-    put_short_files(root, {f"{COPY}/not-copied": "".join(f"{path}\n" for path in found.left_out)})
+    not_copied = "".join(f"{path}\n" for path in found.left_out)
+    put_short_files(root, {f"{COPY}/not-copied": not_copied, **system_files.SCRIPTS})
     mover.run_all(list(_commands(found)), found.size_bytes)
     records = {
         f"{COPY}/fstab": with_host_paths(found.fstab, found.host_paths),
@@ -211,8 +205,7 @@ def _commands(found: Contents) -> Iterator[str]:
     yield shlex.join([*belongings_copy.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"])
     if found.folders:  # else the data disk has k3s already
         yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
-        yield f"cd {OLD}"
-        yield PACK_SYSTEM_FILES
+    yield shlex.join(system_files.save_command(OLD))
     yield f"sync -f {DATA}"
 
 

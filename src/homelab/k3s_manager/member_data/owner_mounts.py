@@ -20,6 +20,7 @@ from homelab.k3s_manager.member_data.fstab import (
 )
 from homelab.k3s_manager.paths import is_below
 from homelab.remote.files import Sudo
+from homelab.ubuntu.files.k3s_files import CREDENTIALS_OPTION
 from homelab.ubuntu.login import InstallPackage
 
 IN_KERNEL = re.compile(r"auto|none|bind|ext[234]|xfs|btrfs|vfat|exfat|ntfs3|iso9660|tmpfs|hugetlbfs|bpf|9p|virtiofs")
@@ -27,7 +28,6 @@ IN_KERNEL = re.compile(r"auto|none|bind|ext[234]|xfs|btrfs|vfat|exfat|ntfs3|iso9
 NUMBERED_DISK = re.compile(r"/dev/[sv]d[a-z]+\d*")
 """Such a name may be that of another disk at the next boot."""
 TAG = re.compile(r'(UUID|LABEL|PARTUUID|PARTLABEL)="?([^"]*)"?')
-FILE_OPTION = re.compile(r"(?:^|,)(?:cred|credentials|secretfile|IdentityFile)=(/[^,]+)")
 
 
 class Mount(NamedTuple):
@@ -66,13 +66,13 @@ def _text(mount: Mount) -> str:
 
 
 def known_to_stay(fstab: str) -> list[str]:
-    """The places of those lines that need something of this system disk: swap, or a file outside /home."""
+    """The places of those lines that need something of this system disk: swap, or a source outside /home."""
     lines = owners_lines(fstab)
     coming = ["/dev", "/home", *FOLDERS, *(line.place for line in lines if line.kind != "swap")]
     return [
         line.place
         for line in lines
-        if line.kind == "swap" or not all(is_below(path, coming) for path in _needed_paths(line))
+        if line.kind == "swap" or ((source := _source_path(line)) and not is_below(source, coming))
     ]
 
 
@@ -104,7 +104,7 @@ def _obstacle(root: Sudo, line: Line, coming: Collection[str]) -> str:
 
 
 def _needed_paths(line: Line) -> list[str]:
-    return [path for path in (_source_path(line), *map(unescaped, FILE_OPTION.findall(line.options))) if path]
+    return [path for path in (_source_path(line), *map(unescaped, CREDENTIALS_OPTION.findall(line.options))) if path]
 
 
 def _source_path(line: Line) -> str:
