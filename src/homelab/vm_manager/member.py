@@ -11,14 +11,15 @@ from collections.abc import Callable
 
 from homelab.context import Context
 from homelab.data_disk import is_in_use
-from homelab.errors import HomelabError, Interrupted, InUse, StillMember, or_none
-from homelab.guards import must_leave_etcd_before_stop
+from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, or_none
+from homelab.guards import consent_to_replace, must_leave_etcd_before_stop
 from homelab.k3s_manager import K3sManager
 from homelab.model import NodePlan, Rebuild, VmFacts
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
 from homelab.stakes import StakesReader
 from homelab.state import notes
+from homelab.state.news import LOG
 from homelab.vm_manager import host_paths
 from homelab.vm_manager.delete import check_unchanged
 from homelab.vm_manager.system_disk import HalfRebuilt, Rebuilder, SystemDisk
@@ -88,12 +89,33 @@ class SystemChanges:
         return host_paths.hand_over(self._context, self._k3s, node, may_read_old_disk=may_read)
 
     def _as_same_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        from homelab.k3s_manager.member_data.mounting import start_k3s
-
         now = self._rebuilder.come_up(node, rebuild, disk)
         if is_in_use(now.config):
-            start_k3s(self._k3s.guests.login(node.config, now), node.facts.vm_title)
+            self._start_k3s(node, rebuild, now)
         return now
+
+    def _start_k3s(self, node: NodePlan, rebuild: Rebuild, vm: VmFacts) -> None:
+        """Start k3s. Raise NodeFailed if a new OS cannot run it and the old OS can still be restored."""
+        # The code that works inside a VM is imported late, because a run that changes nothing does not need it.
+        from homelab.k3s_manager.join.install import time_in
+        from homelab.k3s_manager.member_data.first_start import start_failure
+        from homelab.k3s_manager.member_data.mounting import start_k3s
+
+        shell = self._k3s.guests.login(node.config, vm)
+        name = node.config.vm_name
+        can_roll_back = rebuild.is_new and not (rebuild.is_lost or rebuild.copies_data)
+        if not can_roll_back or node.config.number in self._context.config.request.data_loss:
+            start_k3s(shell, vm.title)
+            return
+        since = time_in(shell)
+        start_k3s(shell, vm.title)
+        self._context.report.progress(f"{name}: checking that k3s starts on the new OS")
+        if log := start_failure(shell, vm.title, since, self._context.clock):
+            cure = (
+                "if k3s needs a package or a file that the new OS lacks, add it with CLOUD_PACKAGES or "
+                f"VM_SETUP_SCRIPT and run again; to keep the new OS anyway: {consent_to_replace(name)}"
+            )
+            raise NodeFailed("k3s cannot start", f"it keeps exiting{LOG}{log}", cure)
 
     def _as_new_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         """Once the old member has left, the old system is no way back any more: the next run goes on."""

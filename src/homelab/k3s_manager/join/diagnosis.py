@@ -18,11 +18,14 @@ REJOINS = "tombstone file has been detected, removing"
 """What a server says that etcd has taken out, when it joins anew: what it said before is over."""
 AT_EVERY_START = 3
 """After so many restarts k3s does not end by chance."""
-HARMLESS = ("panic: unreachable", "panic: context canceled")
+HARMLESS = ("panic: unreachable", "panic: context canceled", "Shutdown request received: context canceled")
 """How a server ends that is no longer the leader, as on a busy host, and one that is stopped while it starts."""
 OF_SYSTEMD = re.compile(
     r"-- |k3s(-agent)?\.service: |(Started|Starting|Stopped|Stopping|Failed to start) k3s(-agent)?\."
 )
+FATAL = ("level=fatal", 'level=error msg="Shutdown request received')
+"""How k3s logs the reason for its exit. From 1.33.6 and 1.34.2 on it also uses the second form, with exit code 0."""
+PANIC = ("panic: ", "fatal error: ", "SIGILL")
 MESSAGE = re.compile(r'msg="((?:[^"\\]|\\.)*)"')
 
 
@@ -33,6 +36,7 @@ class KnownError:
     `is_temporary`: it may go away by itself. Any other is final once k3s has logged it for `lasts_s`, over several of
     its starts. `is_crash`: it counts only if k3s ends at every start, and the line in the log is the reason.
     `is_renewable`: a restart with a new token ends it. Certificates are valid for a year, and renewed when k3s starts.
+    `depends_on_os`: the cause lies in the OS and not in the cluster or its data, so a rollback can end it.
     """
 
     texts: tuple[str, ...]
@@ -42,11 +46,12 @@ class KnownError:
     lasts_s: float = 20
     is_crash: bool = False
     is_renewable: bool = False
+    depends_on_os: bool = False
 
     def problem(self, name: str, line: str) -> Problem:
         """For the machine with this name; `line` is that of the log."""
         cure = self.cure.format(name=name, replace=command(f"--replace {name}"))
-        return Problem(self.cause, _message(line) if self.is_crash else "", cure)
+        return Problem(self.cause, message_in(line) if self.is_crash else "", cure)
 
 
 EXPIRED = "a certificate has expired, or the clocks differ"
@@ -112,12 +117,14 @@ KNOWN_ERRORS = (
         ("failed to find memory cgroup",),
         "its kernel runs without the memory cgroup",
         "in the VM: cat /proc/cmdline; boot without cgroup_disable=memory",
+        depends_on_os=True,
     ),
     KnownError(
         ("containerd exited",),
         "containerd ends whenever k3s starts it",
         "in the VM: sudo tail /var/lib/rancher/k3s/agent/containerd/containerd.log",
         is_temporary=True,
+        depends_on_os=True,
     ),
     KnownError(
         ("has been permanently removed", "has been removed from the cluster", "etcdserver: server stopped"),
@@ -134,11 +141,19 @@ KNOWN_ERRORS = (
         ("must share the same IP version",),
         "the cluster has IPv4 and IPv6, and the VM only one of them",
         "set CLOUD_IP_CONFIG_n=ip=dhcp,ip6=auto (or your ip= and gw=), and make the VM anew: {replace}",
+        depends_on_os=True,
     ),
     KnownError(
         ("no default routes found",),
         "the VM has no default route",
         "check DHCP; or set CLOUD_IP_CONFIG_n with gw=, and make the VM anew: {replace}",
+        depends_on_os=True,
+    ),
+    KnownError(
+        ("failed to find interface with specified node ip",),
+        "the VM does not have the address that k3s is configured with as node-ip",
+        "give the VM that address again, or correct node-ip in /etc/rancher/k3s/config.yaml and restart k3s",
+        depends_on_os=True,
     ),
     KnownError(
         ("certificate has expired or is not yet valid",),
@@ -213,14 +228,14 @@ KNOWN_ERRORS = (
         is_temporary=True,
     ),
     KnownError(
-        ("panic: ", "fatal error: ", "SIGILL"),
+        PANIC,
         "k3s crashes at every start",
         "check the VM's memory, its disk and VM_CPU_TYPE; in the VM: journalctl -u k3s -u k3s-agent",
         lasts_s=0,
         is_crash=True,
     ),
     KnownError(
-        ("level=fatal",),
+        FATAL,
         "k3s ends at every start",
         "in the VM: journalctl -u k3s -u k3s-agent -n 100",
         lasts_s=60,
@@ -250,6 +265,16 @@ def latest_error(journal: str) -> tuple[KnownError, str] | None:
     return None
 
 
+def error_in(line: str) -> KnownError | None:
+    """Return the known error that a line of the log shows."""
+    return next((error for error in KNOWN_ERRORS if any(text in line for text in error.texts)), None)
+
+
+def is_exit(line: str) -> bool:
+    """Return whether a line of the log gives the reason why k3s exits."""
+    return any(text in line for text in (*FATAL, *PANIC, "containerd exited"))
+
+
 def last_log_line(journal: str) -> str:
     """The last line that k3s itself has written, and not systemd about it; empty if there is none."""
     lines = [line.strip() for line in journal.splitlines() if line.strip() and not OF_SYSTEMD.match(line)]
@@ -259,10 +284,10 @@ def last_log_line(journal: str) -> str:
 def words_before_restart(journal: str) -> str:
     """What k3s said last before systemd first started it again; empty if that has not happened."""
     before, *restarts = RESTARTS.split(journal, maxsplit=1)
-    return (_message(last_log_line(before)) or "nothing") if restarts else ""
+    return (message_in(last_log_line(before)) or "nothing") if restarts else ""
 
 
-def _message(line: str) -> str:
+def message_in(line: str) -> str:
     """What a line of the log says, without its time and level."""
     found = MESSAGE.search(line)
     return (found[1].replace('\\"', '"') if found else line.strip())[:300]
