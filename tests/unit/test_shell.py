@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import queue
 import socket
 import subprocess
 import sys
@@ -59,6 +60,11 @@ async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
         return
     elif command == "language":
         process.stdout.write(process.env.get("LC_MESSAGES", "").encode())
+    elif command == "disk-full":
+        await process.stdin.read(1)
+        process.stderr.write(b"No space left on device")
+        process.exit(1)
+        return
     elif command == "early":
         process.exit(7)
         return
@@ -116,6 +122,29 @@ def test_large_input_is_streamed(shell: Shell) -> None:
 
 def test_exit_code_is_kept_when_a_command_does_not_read_its_input(shell: Shell) -> None:
     assert shell.run(["early"], stdin=b"x" * BIG).exit_code == 7
+
+
+def test_input_file_is_not_read_after_the_command_has_failed(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command fails between two chunks, as `dd` does on a full disk, and the caller closes the file."""
+    is_file_closed = threading.Event()
+    senders: queue.Queue[threading.Thread] = queue.Queue()
+    crashes: list[BaseException | None] = []
+    sendall = paramiko.Channel.sendall
+
+    def send_and_pause(channel: paramiko.Channel, data: bytes) -> None:
+        senders.put(threading.current_thread())
+        sendall(channel, data)
+        is_file_closed.wait()
+
+    monkeypatch.setattr(paramiko.Channel, "sendall", send_and_pause)
+    monkeypatch.setattr(threading, "excepthook", lambda crash: crashes.append(crash.exc_value))
+
+    with io.BytesIO(b"first chunk") as file:
+        result = shell.run(["disk-full"], stdin=file)
+    is_file_closed.set()
+    senders.get().join()
+
+    assert (result.exit_code, result.stderr, crashes) == (1, "No space left on device", [])
 
 
 def test_deadline_ends_a_hanging_command(shell: Shell) -> None:

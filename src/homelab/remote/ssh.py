@@ -290,6 +290,26 @@ class _EventBefore(threading.Event):
         return True
 
 
+class _Input:
+    """Lends the caller's file to the thread that sends it, which may outlive the command."""
+
+    def __init__(self, source: bytes | Readable) -> None:
+        self._source: Readable | None = BytesIO(source) if isinstance(source, bytes) else source
+        self._lock = threading.Lock()
+
+    def read(self, size: int, /) -> bytes:
+        """Read from the file. Raises EOFError after `release`, so that partial input never looks complete."""
+        with self._lock:
+            if self._source is None:
+                raise EOFError("the command has ended")
+            return self._source.read(size)
+
+    def release(self) -> None:
+        """Wait for a read in progress and prevent further reads, so that the caller can close the file."""
+        with self._lock:
+            self._source = None
+
+
 class _Run:
     """Runs one command on a channel."""
 
@@ -303,12 +323,12 @@ class _Run:
     def execute(self, line: str, stdin: bytes | Readable | None) -> Result:
         import paramiko
 
+        source = None if stdin is None else _Input(stdin)
         try:
             self._start(line)
-            if stdin is None:
+            if source is None:
                 self._end_input()
             else:
-                source = BytesIO(stdin) if isinstance(stdin, bytes) else stdin
                 threading.Thread(target=self._feed, args=(source,), daemon=True).start()
             self._drain()
             return self._ended()
@@ -318,6 +338,9 @@ class _Run:
             words = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
             what = f"{self._where}: {' '.join(words[:2])} ..."
             raise TimedOut(what, "no end within its time", "see what it is doing on that machine") from error
+        finally:
+            if source is not None:
+                source.release()
 
     def _start(self, line: str) -> None:
         """Paramiko waits for the server's word that the command has begun without any limit; its event gets one."""
@@ -373,11 +396,13 @@ class _Run:
 
     def _feed(self, source: Readable) -> None:
         """Send standard input, in a thread. It is no error if the command exits without reading all of it."""
+        import paramiko
+
         try:
             while chunk := source.read(CHUNK_BYTES):
                 self._channel.sendall(chunk)
             self._end_input()
-        except (OSError, EOFError) as error:
+        except (paramiko.SSHException, OSError, EOFError) as error:
             logger.debug("%s: input not taken: %s", self._where, error)
             close(self._channel)
 
