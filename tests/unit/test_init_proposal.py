@@ -72,6 +72,24 @@ def test_disk_is_smaller_where_the_usual_size_does_not_fit(free_gib, size):
     assert disk_size(storage(free_gib=free_gib), 200 * GIB) == size
 
 
+@pytest.mark.parametrize(
+    ("kind", "free_gib", "size"),
+    [
+        ("lvm", 232, ""),
+        ("lvm", 231, "190G"),
+        ("lvm", 100, "60G"),
+        ("lvm", 40, "20G"),
+        ("lvm", 32, "16G"),
+        ("lvm", 10, ""),
+        ("zfspool", 256, ""),
+        ("zfspool", 232, "170G"),
+        ("zfspool", 100, "50G"),
+    ],
+)
+def test_disk_on_a_thick_storage_leaves_room_for_two_more_os_disks(kind, free_gib, size):
+    assert disk_size(storage(free_gib=free_gib, kind=kind), 200 * GIB, is_thick=True) == size
+
+
 # --- bridges ------------------------------------------------------------------------------------------------------
 
 

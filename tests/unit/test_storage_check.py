@@ -178,3 +178,23 @@ def test_zfs_pool_that_is_not_sparse_needs_room_for_the_whole_disk() -> None:
     with pytest.raises(NodeFailed, match=r"50\.0 GiB are needed, 49\.0 GiB are free"):
         space(storage, disks=Disks(is_sparse=False))
     space(storage, old=vm(), disks=Disks(size_bytes=GIB, is_sparse=False))
+
+
+def check_rebuild(kind: str, free_gib: int, *, is_sparse: bool) -> Problem | None:
+    """Check a rebuild that needs a 50 GiB disk on a storage of 1,000 GiB."""
+    storage = replace(STORAGE, kind=kind, free_bytes=free_gib * GIB, total_bytes=1000 * GIB)
+    return check_space(cast(Proxmox, Disks(is_sparse=is_sparse)), node_config(1), storage, rebuilt=vm())
+
+
+@pytest.mark.parametrize("kind", ["zfspool", "lvm"])
+def test_rebuild_on_a_thick_storage_needs_only_room_for_the_new_disk(kind: str) -> None:
+    assert check_rebuild(kind, 50, is_sparse=False) is None
+    with pytest.raises(NodeFailed, match="too little space"):
+        check_rebuild(kind, 49, is_sparse=False)
+
+
+@pytest.mark.parametrize("kind", ["zfspool", "lvmthin"])
+def test_rebuild_may_not_fill_a_thin_pool_beyond_the_limit(kind: str) -> None:
+    assert check_rebuild(kind, 204, is_sparse=True) is None
+    with pytest.raises(NodeFailed, match="thin pool to 80% at most"):
+        check_rebuild(kind, 203, is_sparse=True)

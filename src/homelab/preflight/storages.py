@@ -99,7 +99,10 @@ def check_image_storage(
 
 
 MOST_USED = 0.8
-"""Of a thin pool that keeps old system disks: full, it stops every VM on it."""
+"""The share of a thin pool that a rebuild may fill, because a full one stops every VM on it.
+
+It does not apply to thick volumes, whose space is reserved when they are created.
+"""
 
 
 def check_space(
@@ -130,7 +133,7 @@ def check_space(
             f"{smaller}free some space on it, or set {node.key('IMG_STORAGE')} (or {node.key('STORAGE')}) to another",
         )
     used = storage.total_bytes - free + needed
-    if rebuilt and storage.kind in THIN_POOLS and used > MOST_USED * storage.total_bytes > 0:
+    if rebuilt and grows and storage.kind in THIN_POOLS and used > MOST_USED * storage.total_bytes > 0:
         raise _too_full(node, storage, rebuilt, used, is_data_copied=bool(data_bytes))
     if not grows or size_bytes <= free:
         return None

@@ -26,6 +26,7 @@ from homelab.config.parsers import BadValue, hosts
 from homelab.errors import HomelabError, NodeFailed
 from homelab.model import TAG_SERVER, Member, VmRow
 from homelab.preflight.addresses import Guest, all_guests, holder_of, neighbours
+from homelab.preflight.storages import is_thin, takes_disks
 from homelab.program import command
 from homelab.proxmox.answers import rows, text
 from homelab.proxmox.tls import NODE_CERTIFICATES
@@ -84,6 +85,7 @@ class Inventory:
         pve, host = self.first.pve, self.first.host if member.is_local else member.address or member.name
         try:
             storages, bridges = tuple(pve.storages(member.name)), pve.bridges(member.name)
+            thick = frozenset(one.name for one in storages if takes_disks(one) and not is_thin(pve, member.name, one))
         except HomelabError as error:
             self.prompts.say(f"  {member.name} is left out: {error}")
             return None
@@ -93,7 +95,7 @@ class Inventory:
                 f"  {member.name} is left out: it has no storage for a VM's disk, or the login may not see it"
             )
             return None
-        return FoundNode(member.name, host, member.address, storage, bridges, storages)
+        return FoundNode(member.name, host, member.address, storage, bridges, storages, thick)
 
     def _confirm_host_keys(self, nodes: Sequence[FoundNode]) -> None:
         """Connect by SSH, which asks about unknown host keys. Other failures are left to doctor."""

@@ -165,6 +165,9 @@ def node_block(
     is_found_like_others = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
     of_storage = f"the VM's disk: {storage.free_bytes // GIB} GiB are free there"
     of_address = "the VM's own address: take it out of your router's DHCP range"
+    is_thick = storage.name in node.thick_storages
+    shortage = "leave no room for rebuilds" if is_thick else "not fit"
+    of_size = f"the usual {wanted_bytes // GIB}G would {shortage} there"
     if "images" not in storage.content:
         of_storage = "it takes no VM disks yet: see doctor"
     if own_ip_config == DHCP:
@@ -173,7 +176,7 @@ def node_block(
         "NODE": (node.name, "a node of your Proxmox cluster"),
         "NODE_HOST": ("" if is_found_like_others else node.host, "its address"),
         "STORAGE": (storage.name, of_storage),
-        "VM_DISK_SIZE": (disk_size(storage, wanted_bytes), f"the usual {wanted_bytes // GIB}G would not fit there"),
+        "VM_DISK_SIZE": (disk_size(storage, wanted_bytes, is_thick=is_thick), of_size),
         "NETWORK_IFACES": _own_bridge(node, others),
         "CLOUD_IP_CONFIG": (own_ip_config, of_address),
         "PROXMOX_FINGERPRINT": (fingerprint, "its certificate, as another node of the cluster knows it"),

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from itertools import islice
 from typing import NamedTuple
 
+from homelab.data_disk import shared
 from homelab.model import GIB, BridgeState, StorageState, VmRow
 from homelab.preflight.storages import FOLDERS, takes_disks
 from homelab.program import as_called
@@ -20,12 +21,17 @@ USUAL_BRIDGE = "vmbr0"
 INSTALLED_NAMES = ("pve", "proxmox")
 """What many leave a machine to be called when they install Proxmox."""
 MIN_DISK_BYTES = 16 * GIB
+SPARE_OS_DISKS = 2
+"""A rebuild creates an OS disk and keeps the old one, which may still exist at the next rebuild."""
+ZFS_OVERHEAD = 1.1
+"""A thick ZFS volume also reserves space for metadata, and ZFS keeps some for itself. RAIDZ can need much more."""
 
 
 class FoundNode(NamedTuple):
     """An online node. `host` is where this machine reaches it, `address` is its address in the Proxmox cluster.
 
-    `storage` is the one for the VM's disk, the best of its `storages`.
+    `storage` is the one for the VM's disk, the best of its `storages`. `thick_storages` names those that reserve the
+    whole size of a disk.
     """
 
     name: str
@@ -34,6 +40,7 @@ class FoundNode(NamedTuple):
     storage: StorageState
     bridges: tuple[BridgeState, ...]
     storages: tuple[StorageState, ...] = ()
+    thick_storages: frozenset[str] = frozenset()
 
     @property
     def bridge(self) -> BridgeState | None:
@@ -82,10 +89,34 @@ def has_room(storage: StorageState) -> bool:
     return storage.free_bytes >= 2 * MIN_DISK_BYTES
 
 
-def disk_size(storage: StorageState, wanted_bytes: int) -> str:
-    """A smaller size such as 100G if the wanted one does not fit; empty if it fits, or the storage is too full."""
+def disk_size(storage: StorageState, wanted_bytes: int, *, is_thick: bool = False) -> str:
+    """Return a smaller size such as 100G if the wanted one does not fit; empty if it fits or the storage is too full.
+
+    `is_thick`: the storage reserves the whole size of each disk, so the disks of later rebuilds need room too.
+    """
+    if is_thick:
+        return _thick_disk_size(storage, wanted_bytes)
     fitting_gib = storage.free_bytes * 8 // 10 // (10 * GIB) * 10
     return f"{fitting_gib}G" if storage.free_bytes < wanted_bytes and fitting_gib * GIB >= MIN_DISK_BYTES else ""
+
+
+def _thick_disk_size(storage: StorageState, wanted_bytes: int) -> str:
+    """Find the largest size that leaves room for the spare OS disks, or else the smallest usable size."""
+    smallest_gib = MIN_DISK_BYTES // GIB
+    if _reserved_bytes(storage, wanted_bytes) <= storage.free_bytes:
+        return ""
+    if min(storage.free_bytes, wanted_bytes) <= MIN_DISK_BYTES:
+        return ""
+    largest_gib = min(storage.free_bytes, wanted_bytes) // (10 * GIB) * 10
+    sizes_gib = range(largest_gib, smallest_gib, -10)
+    fitting_gib = (size for size in sizes_gib if _reserved_bytes(storage, size * GIB) <= storage.free_bytes)
+    return f"{next(fitting_gib, smallest_gib)}G"
+
+
+def _reserved_bytes(storage: StorageState, size_bytes: int) -> int:
+    """Estimate what a VM of this size and its spare OS disks reserve on a thick storage."""
+    nominal_bytes = size_bytes + SPARE_OS_DISKS * shared(size_bytes).system_bytes
+    return int(nominal_bytes * ZFS_OVERHEAD) if storage.kind == "zfspool" else nominal_bytes
 
 
 # --- addresses --------------------------------------------------------------------------------------------------------
