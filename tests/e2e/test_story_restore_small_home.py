@@ -235,6 +235,37 @@ def test_restore_that_was_broken_off_can_be_given_up(lab, home):
     assert home("create-cluster", **{KEY: ""}).exit_code == 0
 
 
+def restore_on_another_machine_after_a_failure(lab, home):
+    """Leave a failed restore on this machine, finish it on another, and give the cluster the object `since`."""
+    lab.fault("burnt-down")
+    lab.fault("on", do="error", command="*--cluster-reset*", status=1, text="panic: input/output error")
+    assert home.restore().exit_code == 3
+    lab.clear_faults()
+    lab.shell("pve1", "qm shutdown 100")
+    elsewhere = home.restore(XDG_STATE_HOME=str(home.homelab.home / "desktop"))
+    assert elsewhere.exit_code == 0, elsewhere.text
+    home.create("ConfigMap", "since")
+
+
+def test_resumed_restore_never_rolls_back_a_cluster_that_another_machine_has_restored(lab, home):
+    restore_on_another_machine_after_a_failure(lab, home)
+    lab.shell("pve1", "qm shutdown 100")
+
+    while_off = home("restore", str(home.file))
+
+    assert (while_off.exit_code, vm_on(lab, "pve1")[1]["status"]) == (2, "stopped"), while_off.text
+    assert "add --yes" in while_off.err
+    lab.shell("pve1", "qm start 100")
+    lab.wait_until(lambda: lab.shell(FIRST, "systemctl is-active k3s || true") == "active\n")
+
+    while_running = home.restore()
+
+    assert (while_running.exit_code, "qm shutdown 100" in while_running.err) == (1, True), while_running.text
+    assert "configmap/since" in lab.shell(FIRST, "k3s kubectl get configmaps -n default -o name")
+    later = home()
+    assert later.exit_code == 0, later.text
+
+
 # --- nothing is changed -----------------------------------------------------------------------------------------------
 
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
-from homelab.model import VmConfig
+from homelab.model import VmConfig, VmFacts
 from homelab.state.journal import RESTORED, RESTORING, Entry, Journal
 
 STEP = "restore-step"
+START_S = 120
+"""How long Proxmox may take to start a VM after Step.TAKEN was noted."""
+RECENT_S = 1800
+"""A server that the restore started may be reset for this long. After that, it may hold new data."""
 
 
 class Step(Enum):
@@ -24,6 +28,13 @@ class Step(Enum):
     PREPARED = "prepared"
     LOADED = "loaded"
     RUNNING = "running"
+
+
+class Hold(NamedTuple):
+    """The last step that still holds for a running VM. `may_run_k3s`: a server there was started by this restore."""
+
+    step: Step
+    may_run_k3s: bool
 
 
 def unfinished_file(journal: Journal) -> str:
@@ -61,10 +72,28 @@ class Progress(NamedTuple):
         """Was the step done to this very VM, with whichever backup?"""
         return self._latest(step, name=name, disks=_disks(config)) is not None
 
-    def state_of(self, name: str, config: VmConfig) -> Step | None:
-        """PREPARED or LOADED if that was last done to this very VM, and with this backup."""
-        entry = self._latest(Step.PREPARED, Step.LOADED, name=name, disks=_disks(config))
-        return Step(entry["step"]) if entry and entry.get("backup") == self.backup else None
+    def hold_on(self, name: str, vm: VmFacts) -> Hold | None:
+        """Return what the restore has done to the VM since it last booted; None if nothing, or if the VM is off.
+
+        Earlier steps do not count, because the cluster may have been restored from another machine since. `vm` must
+        have been read just now.
+        """
+        if not vm.is_running:
+            return None
+        booted_at = self.journal.now - vm.status.uptime_s
+        changed = self._latest(Step.PREPARED, Step.LOADED, name=name, disks=_disks(vm.config))
+        if changed and changed["at"] >= booted_at:
+            step = Step(changed["step"])
+            is_current = changed.get("backup") == self.backup
+            may_run_k3s = step is Step.LOADED and (is_current or self._is_recent(changed))
+            return Hold(step if is_current else Step.TAKEN, may_run_k3s)
+        taken = self._latest(Step.TAKEN, name=name, disks=_disks(vm.config))
+        if taken and taken["at"] + START_S >= booted_at:
+            return Hold(Step.TAKEN, may_run_k3s=self._is_recent(taken))  # an old VM starts its k3s when it boots
+        return None
+
+    def _is_recent(self, entry: Entry) -> bool:
+        return bool(self.journal.now - entry["at"] < RECENT_S)
 
     def blocked_paths(self, name: str) -> tuple[str, ...]:
         """The folders of volumes that the VM lacked."""

@@ -89,11 +89,13 @@ def _restore(context: Context, settings: Config, backup: Backup, given: argparse
         run.settle_earlier_runs(context)  # Proxmox may still be making or starting a VM
     survey = take_survey(context, backup, progress)
     if problems := obstacles(survey, settings) or tuple(_unmakeable(context, survey, progress)):
+        if survey.is_cluster_running and not given.dry_run:
+            _abandon_unfinished(context)
         return report.refuse_to_start(problems)
     _show_plan(context, settings, survey, progress)
     if given.dry_run:
         return ExitCode.OK
-    if not progress.is_begun:
+    if not progress.is_begun or survey.has_old_servers:
         if not _is_confirmed(survey, given, ask):
             report.say("nothing was changed")
             return ExitCode.FAILED
@@ -103,6 +105,13 @@ def _restore(context: Context, settings: Config, backup: Backup, given: argparse
     if not _start_cluster(context, survey, given, progress):
         return report.finish()
     return _join_others(context, settings, backup, progress)
+
+
+def _abandon_unfinished(context: Context) -> None:
+    """End an unfinished restore whose cluster came back another way, because it would block all other runs."""
+    if restoring.unfinished_file(context.journal):
+        restoring.end(context.journal)
+        context.report.say("The cluster is running, so the unfinished restore on this machine was cancelled.")
 
 
 def _show_plan(context: Context, settings: Config, survey: Survey, progress: Progress) -> None:

@@ -104,8 +104,8 @@ class Procedure:
             with context.report.at_work(place.config.name):
                 vm = vms[place.config.name] = self._start(place, vms[place.config.name])
                 context.report.add_running(place.config.name, vm.vmid)
-                state = self._progress.state_of(place.name, vm.config)
-                if state is None or (state is Step.LOADED and place is not first):
+                is_prepared = place.step is Step.PREPARED or (place.step is Step.LOADED and place is first)
+                if not is_prepared:
                     self._prepare(place, vm)
                 if place is first and self._manifest.has_etcd:
                     _check_address(place, vm, self._guests.login(place.config, vm))
@@ -113,7 +113,7 @@ class Procedure:
         vm = vms[first.config.name]
         with context.report.at_work(first.config.name):
             shell = self._guests.login(first.config, vm)
-            if self._progress.state_of(first.name, vm.config) is not Step.LOADED:
+            if first.step is not Step.LOADED:
                 self._load(first, shell)
                 self._progress.note(Step.LOADED, first.name, vm.config)
             server = self._run(first, vm, shell)

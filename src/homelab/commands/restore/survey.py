@@ -18,19 +18,29 @@ from homelab.proxmox.probing import Probes
 from homelab.proxmox.reads import OfflineVms, identified
 from homelab.settings import NodeConfig, is_address
 from homelab.state.known import ClusterMemory
-from homelab.state.restoring import Progress, Step
+from homelab.state.restoring import Hold, Progress, Step
 from homelab.vm_ownership import Inventory
 
 
 class Place(NamedTuple):
     """An enabled node of `.env`. `member` is what the backup says of its VM; None if that came later.
 
-    `is_taken`: the restore that has not ended has made or started the VM, which is no server of the old cluster then.
+    `hold` is set if the unfinished restore created or started the VM, and nobody has used it since. Such a VM is not a
+    server of the old cluster.
     """
 
     facts: NodeFacts
     member: Member | None
-    is_taken: bool = False
+    hold: Hold | None = None
+
+    @property
+    def is_taken(self) -> bool:
+        return self.hold is not None
+
+    @property
+    def step(self) -> Step | None:
+        """The last step of the unfinished restore that need not be repeated."""
+        return self.hold.step if self.hold else None
 
     @property
     def config(self) -> NodeConfig:
@@ -77,6 +87,16 @@ class Survey(NamedTuple):
         is_member = membership_of(vm.config).is_member
         return TAG_SERVER in vm.config.tags or vm.config.uuid in named or (bool(named) and is_member)
 
+    @property
+    def has_old_servers(self) -> bool:
+        """Does a server's VM have data that the restore has not set aside, or that may have changed since?"""
+        return any(self.is_old_server(place) for place in self.places)
+
+    @property
+    def is_cluster_running(self) -> bool:
+        """Do enough servers answer for a quorum, apart from those that the restore has started?"""
+        return 2 * len(self.answering) > len({server.name for server in self.servers})
+
     def is_taken_out(self, name: str) -> bool:
         """For a member that is none of `places`: is it a server, or was it a VM and is gone? Others may come back."""
         was_vm = any(member.name == name and member.vm for member in self.backup.manifest.members)
@@ -100,21 +120,23 @@ def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
     health = VMHealthChecker(context, K3sManager(context))
     inventory, members = health.inventory(), {member.name: member for member in backup.manifest.members}
     seen = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)
-    places = tuple(Place(facts, members.get(facts.config.vm_name), _is_taken(facts, progress)) for facts in seen)
+    places = tuple(Place(facts, members.get(facts.config.vm_name), _hold_on(facts, progress)) for facts in seen)
     known, saved = ClusterMemory(context.folder).recall(), cluster_in(backup)
     servers = tuple(dict.fromkeys((*saved.servers, *(known.servers if known and known.is_same_as(saved) else ()))))
     names = {one.system_uuid: one.name for one in members.values()} | {one.uuid: one.name for one in servers}
     strays = {names[vm.config.uuid]: vm for vm in _other_vms(context, inventory, places, names)}
-    taken = {place.name for place in places if place.is_taken}
-    return Survey(backup, known, places, servers, strays, answering([one for one in servers if one.name not in taken]))
+    expected = {place.name for place in places if place.hold and place.hold.may_run_k3s}
+    running = answering([one for one in servers if one.name not in expected])
+    places = tuple(place._replace(hold=None) if place.name in running else place for place in places)
+    return Survey(backup, known, places, servers, strays, running)
 
 
-def _is_taken(facts: NodeFacts, progress: Progress) -> bool:
+def _hold_on(facts: NodeFacts, progress: Progress) -> Hold | None:
     name, vm = facts.config.vm_name, facts.vm
     if vm is None:
-        return False
+        return None
     is_new = progress.has_done(Step.MAKING, name) and not membership_of(vm.config).is_member
-    return is_new or progress.has_done(Step.TAKEN, name, vm.config)
+    return progress.hold_on(name, vm) or (Hold(Step.MAKING, may_run_k3s=False) if is_new else None)
 
 
 def _other_vms(
