@@ -6,7 +6,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model import GIB, DataDisk, Drive, VmConfig, VmFacts, VmRecord
+from homelab.model import GIB, TAG_UNFINISHED, DataDisk, Drive, VmConfig, VmFacts, VmRecord
 from homelab.program import command
 from homelab.state import notes
 
@@ -90,6 +90,9 @@ def with_use_noted(record: VmRecord, now: float) -> VmRecord:
     if (drive := drive_of(record.config)) is None:
         return record
     disk = DataDisk(drive.volume, record.data_disk.since if record.data_disk else now, record.config.generation)
+    if record.data_disk and record.rebuild and record.rebuild.boot_id and not record.is_rebuild_over:
+        # Stale data stays marked until the VM has joined as a new member, in case the rebuild is rolled back.
+        disk = disk._replace(generation=record.data_disk.generation)
     return record._replace(data_disk=disk, is_data_disk_new=False, is_disk_by_uuid=True)
 
 
@@ -104,6 +107,18 @@ def came_back(config: VmConfig, known: DataDisk, restored_at: float | None) -> b
     """Is the VM from a backup or snapshot, with or without its data disk? For the arguments see `trouble`."""
     has_other_generation = "" not in (known.generation, config.generation) and known.generation != config.generation
     return has_other_generation or (restored_at is not None and restored_at > known.since)
+
+
+def is_rebuild_mark_stale(config: VmConfig) -> bool:
+    """Check whether the VM's marks of an unfinished rebuild come from a backup or snapshot.
+
+    A restored backup has the tags and notes of its time. A rollback restores the tags, but keeps the current notes.
+    """
+    record = notes.read(config)
+    if record.rebuild:
+        return record.is_rebuild_over
+    is_rolled_back = record.data_disk is not None and came_back(config, record.data_disk, None)
+    return TAG_UNFINISHED in config.tags and record.replaced_at is not None and is_rolled_back
 
 
 def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_shared: bool) -> Problem | None:

@@ -76,7 +76,7 @@ STOPPED_BY_BACKUP = "stopping virtual guest"
 def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
     """Verdict, reason and cure by the VM's power state alone, without its k3s membership."""
     status = vm.status
-    if TAG_UNFINISHED in vm.config.tags and not notes.read(vm.config).is_rebuild_over:
+    if TAG_UNFINISHED in vm.config.tags and not data_disk.is_rebuild_mark_stale(vm.config):
         return Verdict.UNFINISHED, f"left unfinished by an earlier run ({status.qmpstatus})", ""
     if vm.is_running:
         return Verdict.HEALTHY, "running", ""
@@ -338,6 +338,8 @@ class VMHealthChecker:
             reason = f"{node.reason}, but its Node is Ready: it went off just now, or a copy of it runs elsewhere"
             cure = f"run again in a minute; if it stays so, kubectl get node {copy} -o wide shows where the copy runs"
             return node._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure, is_changeable=False)
+        if node.vm and node.past.data_disk and data_disk.came_back(node.vm.config, node.past.data_disk, None):
+            node = node._replace(has_stale_etcd_data=k3s.is_shared_by(node.vm))
         if node.vm and node.past.data_disk and (problem := self._trouble_with_data(node, node.past.data_disk, k3s)):
             return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure)
         if node.verdict is Verdict.HEALTHY and (reason := why_not_member(node.found, k3s)):
@@ -356,7 +358,8 @@ class VMHealthChecker:
         """
         vm, is_shared = node.found, k3s.is_shared_by(node.found)
         is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
-        if node.verdict is Verdict.UNFINISHED or is_named or node.config.number in self._config.request.forced:
+        is_resumed = node.verdict is Verdict.UNFINISHED and (node.past.rebuild or not node.has_stale_etcd_data)
+        if is_resumed or is_named or node.config.number in self._config.request.forced:
             return None
         is_well = vm.is_running and not why_not_member(vm, k3s) and not is_shared
         has_trouble = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None

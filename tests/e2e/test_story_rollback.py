@@ -7,7 +7,7 @@ import re
 import pytest
 
 from e2e.conftest import Homelab, Run
-from e2e.world import ALL_MEMBERS, k3s, ready_members, system_disk, until_not_ready, vm_on, voters
+from e2e.world import ALL_MEMBERS, before, k3s, ready_members, system_disk, until_not_ready, vm_on, voters
 from pvelab.lab import Lab
 
 PHOTO = "/var/lib/rancher/k3s/storage/pvc-1/photo"
@@ -100,3 +100,39 @@ def test_server_that_is_off_is_not_advised_to_just_start(lab: Lab, homelab: Home
 
     assert (run.exit_code, vm_on(lab, "pve1")[1]["status"]) == (3, "stopped"), run.text
     assert "try: do not start its k3s as the member that it was" in run.err
+
+
+def assert_server_stays_off(lab: Lab, run: Run) -> None:
+    assert (run.exit_code, vm_on(lab, "pve1")[1]["status"]) == (3, "stopped"), run.text
+    assert k3s(lab)["lost_writes"] == []
+
+
+def test_server_from_a_snapshot_taken_during_its_rebuild_only_starts_as_a_new_member(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy")
+    assert homelab("--replace", "pve1").exit_code == 0
+    before(lab, "POST /nodes/pve1/qemu/100/config", lambda: lab.shell("pve1", "qm snapshot 100 nightly"))
+    homelab("--replace", "pve1")
+    lab.shell("pve1", "qm stop 100; qm rollback 100 nightly")
+    until_not_ready(lab, "k3s-vm-pve1")
+    assert "homelab-unfinished" in vm_on(lab, "pve1")[1]["config"]["tags"]
+
+    run = homelab()
+    assert_server_stays_off(lab, run)
+    assert "it has old k3s data" in run.err
+
+    undo = homelab("undo", "pve1", "--yes")
+    assert_server_stays_off(lab, undo)
+    assert "stale etcd data" in undo.err
+
+    assert_server_stays_off(lab, homelab("--replace", "pve1", IMG_STORAGE_1="missing"))
+
+    lab.fault("on", do="error", command="*kubectl delete node*", status=1, text="forbidden")
+    assert_server_stays_off(lab, homelab("--replace", "pve1"))
+    lab.clear_faults()
+    assert_server_stays_off(lab, homelab())
+
+    rebuild = homelab("--replace", "pve1")
+    assert rebuild.exit_code == 0, rebuild.text
+    assert_quiet(lab, homelab)

@@ -154,6 +154,8 @@ class NodeFacts(NamedTuple):
     `moves_data`: the VM has one disk, and would get a data disk before a new system, to go on as the same member.
     `copies_data`: its old system has turned out to be of no use for that, so that the new one reads its disk.
     `leaves_data`: nor can that be done, and --force-replace has given the data up.
+    `has_stale_etcd_data`: the VM is one of several etcd members, and came back from a backup or snapshot. Its OS must
+    not be started, because k3s would undo writes that the cluster has confirmed.
     """
 
     config: NodeConfig
@@ -172,6 +174,7 @@ class NodeFacts(NamedTuple):
     copies_data: bool = False
     leaves_data: bool = False
     stakes: Stakes | None = None
+    has_stale_etcd_data: bool = False
 
     @property
     def name(self) -> str:

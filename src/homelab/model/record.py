@@ -130,8 +130,12 @@ class VmRecord(NamedTuple):
         old, present = rebuild.old_system._replace(image=self.image), self.config.volume(rebuild.drive)
         noted = next((one.volume for one in self.old_systems if self._name_now(one.volume) == present), present)
         image = rebuild.image or next((one.image for one in self.replaced_systems if one.volume == noted), None)
+        data_disk = self.data_disk
+        if data_disk and rebuild.boot_id and not self.is_rebuild_over:  # a new member has none of the old k3s data
+            data_disk = data_disk._replace(generation=self.config.generation)
         return self._replace(
             claim=None,
+            data_disk=data_disk,
             rebuild=None,
             due=None,
             updated_at=None,

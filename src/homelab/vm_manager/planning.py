@@ -257,7 +257,7 @@ def guarded_plan(node: NodeFacts, rule: Rule | None = None) -> NodePlan:
 
 def _may_start(node: NodeFacts) -> bool:
     vm = node.found
-    return not (vm.config.is_template or vm.status.lock or vm.status.is_ha_managed)
+    return not (vm.config.is_template or vm.status.lock or vm.status.is_ha_managed or node.has_stale_etcd_data)
 
 
 # --- the plan ---------------------------------------------------------------------------------------------------------
@@ -415,6 +415,10 @@ def _plan_undo(node: NodeFacts) -> NodePlan:
         return NodePlan(node, Action.UNDO, "an earlier run had begun to rebuild it")
     if old is None:
         return _not_replaced(node, "no disk of an earlier system is left in it", "", "cannot go back")
+    if node.has_stale_etcd_data:
+        why = "it came back from a backup or snapshot, and its previous OS would start k3s with stale etcd data"
+        cure = f"rebuild it, so that it joins as a new member: {command(f'--replace {node.config.vm_name}')}"
+        return _not_replaced(node, why, cure, "cannot go back")
     if node.guards or not node.is_changeable:
         why, cure = combined(node.guards) if node.guards else (node.reason, node.cure)
         return _not_replaced(node, why, cure, "keeps its present system")

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from homelab.context import Context
-from homelab.data_disk import is_in_use, with_use_noted
+from homelab.data_disk import is_in_use, is_rebuild_mark_stale, with_use_noted
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
@@ -73,10 +73,10 @@ def new_system(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts
 
 
 def settle_restored(pve: Proxmox, vm: VmFacts) -> VmFacts:
-    """Take the marks of a rebuild from a VM whose backup was made during it; returns the VM as it is then."""
-    record = notes.read(vm.config)
-    if not record.is_rebuild_over:
+    """Take the marks of a rebuild from a VM whose backup or snapshot was made during it; returns the VM then."""
+    if not is_rebuild_mark_stale(vm.config):
         return vm
+    record = notes.read(vm.config)
     return notes.save(pve, vm, record.set_back()._replace(tags=record.tags - {TAG_UNFINISHED}))
 
 
