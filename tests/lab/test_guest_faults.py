@@ -173,6 +173,17 @@ def test_k3s_ends_again_and_again_where_its_machine_is_wanting(booted: Lab, kind
     assert not is_ready(booted)
 
 
+def test_newer_k3s_requests_a_shutdown_and_exits_with_0_when_a_component_fails(booted: Lab) -> None:
+    booted.fault("k3s-trouble", kind="containerd", machine=NAME)
+    join(booted)
+    binary = f"{booted.env['K3S_ARTIFACT_URL']}/v1.33.10+k3s1/k3s"
+
+    booted.shell(NAME, f"curl -sfo /usr/local/bin/k3s {binary}; systemctl restart --no-block k3s-agent")
+
+    assert 'level=error msg="Shutdown request received: containerd exited: exit status 1"' in journal(booted)
+    assert booted.shell(NAME, "systemctl show -p ExecMainStatus --value k3s-agent") == "0\n"
+
+
 @pytest.mark.parametrize(
     ("kind", "reason", "said"),
     [

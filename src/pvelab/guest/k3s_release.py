@@ -51,6 +51,12 @@ def release_of(version: str) -> tuple[int, ...]:
     return tuple(map(int, version.removeprefix("v").partition("+")[0].split(".")))
 
 
+def requests_shutdown(version: str) -> bool:
+    """Return whether this release logs "Shutdown request received" and exits with 0 when a component fails."""
+    release = release_of(version)
+    return release >= (1, 34, 2) or (1, 33, 6) <= release < (1, 34)
+
+
 def etcd_release(version: str) -> tuple[int, int, int]:
     """The version of etcd in a release; its last number only as far as it matters. Source: k3s' release notes."""
     return next(etcd for since, etcd in _ETCD if release_of(version) >= since)

@@ -16,7 +16,7 @@ from pvelab.guest.k3s_cluster import ETCD_STOPPED, NODE_LOST_S, PREPARING, Clust
 from pvelab.guest.k3s_data import Damaged, key_of
 from pvelab.guest.k3s_files import K3sFiles, log_line
 from pvelab.guest.k3s_reach import has_peers, reach
-from pvelab.guest.k3s_release import commit_of, etcd_in, etcd_release
+from pvelab.guest.k3s_release import commit_of, etcd_in, etcd_release, requests_shutdown
 from pvelab.guest.k3s_settings import DATA_FOLDER, Settings, SettingsProblem, read_settings, shown_variables
 from pvelab.guest.k3s_tokens import ca_hash
 from pvelab.guest.kube_containers import write_specs
@@ -121,10 +121,18 @@ def k3s_program(run: Run) -> Program | None:
         return Failing(run, [f"Error: {problem}"], 1)
     if command == "server" and settings.missing_file:
         why = f"apiserver exited: open {settings.missing_file}: no such file or directory"
-        return Failing(run, [log_line(run.guest.now(), "fatal", why)], 1)
+        line, status = _component_failure(run, version, why)
+        return Failing(run, [line], status)
     program = (ServerProgram if command == "server" else AgentProgram)(run, settings, version)
     slowness = [how for how in run.guest.ails(Ailment.SLOW) if isinstance(how, float)]
     return Slow(run, program, slowness[-1]) if slowness and is_first else program
+
+
+def _component_failure(run: Run, version: str, reason: str, level: str = "fatal") -> tuple[str, int]:
+    """Return the log line and the exit code of a k3s whose API server, kubelet or containerd has failed."""
+    if requests_shutdown(version):
+        return log_line(run.guest.now(), "error", f"Shutdown request received: {reason}"), 0
+    return log_line(run.guest.now(), level, reason), 1
 
 
 def _unpacked(version: str) -> str:
@@ -245,6 +253,12 @@ class AgentProgram:
         self.log("fatal", message)
         self.run.exited(1)
 
+    def component_failed(self, reason: str, level: str = "fatal") -> None:
+        """Log the failure of a component, and exit."""
+        line, status = _component_failure(self.run, self.version, reason, level)
+        self.run.log(line)
+        self.run.exited(status)
+
     def request(self, url: str) -> JoinRequest:
         """What this machine brings along when it joins."""
         name, password, token = self.settings.node_name, self.files.node_password(), self.settings.token
@@ -296,11 +310,10 @@ class AgentProgram:
         self.files.keep_agent(cluster)
         self.run.guest.has_pods = True
         if self.version in self.run.guest.ails(Ailment.BAD_RELEASE):
-            self.fatal(_UNKNOWN_FLAG)
+            self.component_failed(_UNKNOWN_FLAG)
             return False
         if self.run.guest.ails(Ailment.CONTAINERD):
-            self.log("error", "containerd exited: exit status 1")
-            self.run.exited(1)
+            self.component_failed("containerd exited: exit status 1", "error")
             return False
         for path, is_good in self.files.image_archives(self.version):
             if is_good:

@@ -253,13 +253,18 @@ class Systemd:
     def main_process_exited(self, unit: Unit, status: int, process: str = "Main") -> None:
         """A main process ended, or a control process failed: the unit is restarted where it says so."""
         self._end(unit)
-        unit.exit_status, unit.result = status, "exit-code" if status else "success"
         was_starting = unit.active == "activating"
-        text = f"code=exited, status={status}/{_STATUSES.get(status, 'n/a')}"
-        self.note(unit, f"{unit.name}: {process} process exited, {text}")
+        never_notified = was_starting and self._options(unit).get("Type") == ["notify"]
+        unit.exit_status = status
+        unit.result = "exit-code" if status else "protocol" if never_notified else "success"
         if status:
-            self.note(unit, f"{unit.name}: Failed with result 'exit-code'.")
-        if status and was_starting:
+            text = f"code=exited, status={status}/{_STATUSES.get(status, 'n/a')}"
+            self.note(unit, f"{unit.name}: {process} process exited, {text}")
+        if unit.result == "success":
+            self.note(unit, f"{unit.name}: Deactivated successfully.")
+        else:
+            self.note(unit, f"{unit.name}: Failed with result '{unit.result}'.")
+        if unit.result != "success" and was_starting:
             self.note(unit, f"Failed to start {self.title(unit)}.")
         self.note(unit, f"{unit.name}: Consumed 2.417s CPU time.")
         options = self._options(unit)
