@@ -337,10 +337,10 @@ def test_vm_that_is_off_with_such_a_folder_is_only_started_if_its_hardware_is_un
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        (f"touch {APP}", f"{APP} is a regular empty file"),
+        (f"mkdir /srv/app; ln -s /srv/app {APP}", f"{APP} depends on a symbolic link"),
         (f"mkdir -p {APP}/a; echo '/srv {APP}/a none bind' >> /etc/fstab; mount {APP}/a", "/a has a mount of its own"),
     ],
-    ids=["file", "mount"],
+    ids=["link", "mount"],
 )
 def test_vm_keeps_its_system_if_the_folder_cannot_move(lab: Lab, homelab: Homelab, line: str, why: str) -> None:
     lab.shell(NAME, line)

@@ -26,6 +26,7 @@ LINES = [
     ("is_data_disk_new", True, "data disk not used yet"),
     ("is_disk_by_uuid", True, "data disk mounted by UUID"),
     ("host_paths", frozenset({"/srv", "/data"}), "data disk also has /data /srv"),
+    ("host_paths", frozenset({"/my app", "/é%20"}), "data disk also has, percent-encoded: /%C3%A9%2520 /my%20app"),
     ("due", Due(AT, ""), f"due for a new system since {WHEN}, generation none"),
     ("only_copies", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
     (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,9 +16,11 @@ from homelab.k3s_manager import authority, flags, snapshots
 from homelab.k3s_manager.join.inherited_settings import read_setup
 from homelab.k3s_manager.join.tokens import read_tokens
 from homelab.k3s_manager.member_data.mounting import mount_data
+from homelab.k3s_manager.member_data.path_inspection import Finding, inspect_paths
 from homelab.k3s_manager.member_login import log_in_to_member
 from homelab.k3s_manager.server import K3sServer
 from homelab.k3s_manager.versions.releases import etcd_in
+from homelab.k3s_manager.workloads import WORKLOAD_KINDS
 from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
 from homelab.remote.files import Sudo
 from homelab.remote.ssh import Shell
@@ -58,7 +60,13 @@ class Taking:
             cluster_uid=self._cluster.uid,
             members=self._members(),
             volumes=self._measured(
-                volumes_in(server.objects("pv"), server.objects("pods", "-A"), self._facts.k3s.nodes)
+                volumes_in(
+                    server.objects("pv"),
+                    server.objects("pods", "-A"),
+                    self._facts.k3s.nodes,
+                    server.objects(WORKLOAD_KINDS, "-A"),
+                    self._inspect,
+                )
             ),
         )
         backup = Backup(manifest, token, (files, *(one for _, _, one in others)), self._context.config.texts)
@@ -156,6 +164,13 @@ class Taking:
             if numbers and (last := self._series.last(self._context.clock.now())):
                 members = archive.read(last.path).manifest.members
                 return {one.system_uuid: one.vm for one in members if one.vm and one.vm.number in numbers}
+        return {}
+
+    def _inspect(self, node: K3sNode, paths: Collection[str]) -> dict[str, Finding]:
+        """Examine host paths in one of our VMs. Return nothing if that fails, so that all of them are listed."""
+        if node.system_uuid in self._vms:
+            with suppress(HomelabError):
+                return inspect_paths(self._log_in(node), paths)
         return {}
 
     def _measured(self, volumes: Sequence[Volume]) -> tuple[Volume, ...]:

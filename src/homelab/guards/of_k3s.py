@@ -81,6 +81,11 @@ def same_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent
     It takes nothing from the cluster, which need not even answer: only volumes on the system disk would be missing.
     """
     found = (*_namesake_guards(vm, k3s), *_data_guards(risks, consent))
+    if risks.unpinned_pods:
+        pods = ", ".join(risks.unpinned_pods[:MAX_NAMED])
+        selector = f"kubernetes.io/hostname: {vm.config.name.lower()}"
+        pinning = f"to keep the data, pin {pods} to this node with the nodeSelector `{selector}` and run again"
+        found = tuple(one._replace(cure=f"{pinning}; or {one.cure}") if one.is_data else one for one in found)
     if risks.movable:
         moving = f"once it runs, this brings {', '.join(risks.movable)} along: {command('renew', vm.config.name)}"
         found = tuple(one._replace(cure=f"{moving}; or {one.cure}") if one.is_data else one for one in found)

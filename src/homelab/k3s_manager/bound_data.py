@@ -2,139 +2,133 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import Servers
 from homelab.k3s_manager.cluster_of_vm import membership_of
+from homelab.k3s_manager.host_path_rules import can_move, canonical
+from homelab.k3s_manager.member_data.path_inspection import Finding
 from homelab.k3s_manager.objects import Document, EtcdMember, understanding
 from homelab.k3s_manager.paths import is_below
 from homelab.k3s_manager.server import K3sServer
+from homelab.k3s_manager.workloads import (
+    WORKLOAD_KINDS,
+    claims_of,
+    host_paths_of,
+    is_dormant,
+    name_of,
+    owners_of,
+    pod_spec_of,
+)
 from homelab.model import TAG_SERVER, DeletionRisks, K3sFacts, K3sNode, VmFacts
-
-# --- volumes and host paths -------------------------------------------------------------------------------------------
-
 
 HOST_NAME_LABEL = "kubernetes.io/hostname"
 UNUSED_PHASES = frozenset({"Available", "Pending"})
 FINISHED_PHASES = frozenset({"Succeeded", "Failed"})
 ONCE = frozenset({"Never", "OnFailure"})
-SYSTEM_PATHS = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/tmp", "/usr", "/var/log", "/var/run")
-SYSTEM_FOLDERS = frozenset(
-    {"bin", "boot", "dev", "etc", "home", "lib", "lib32", "lib64", "libx32", "lost+found", "proc", "run", "sbin"}
-    | {"bin.usr-is-merged", "lib.usr-is-merged", "sbin.usr-is-merged", "snap", "sys", "tmp", "usr", "var"}
-)
+PER_NODE_OWNERS = frozenset({"DaemonSet", "Node"})
 STORES = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
-"""Where a DaemonSet keeps the volumes of a cluster's own storage: its pods stay when the Node is drained."""
-KUBERNETES_PATHS = ("/opt/cni", "/var/lib/cni", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/rancher/k3s/agent")
-FOLDER_TYPES = frozenset({"", "Directory", "DirectoryOrCreate"})
-"""The types of a hostPath that is no file, socket or device."""
-PLAIN_PATH = re.compile(r"(/\w[\w.-]*)+", re.ASCII)
+"""Where a cluster's own storage keeps its volumes."""
 Labels = Mapping[str, str]
+Inspect = Callable[[Collection[str]], Mapping[str, Finding]]
+"""Examines paths in a VM. A path is absent from the result if the VM cannot be asked."""
 
-
-def bound_to(
-    name: str,
-    nodes: Mapping[str, Labels],
-    volumes: Sequence[Document],
-    pods: Sequence[Document],
-    kept: Sequence[str] = (),
-) -> tuple[str, ...]:
-    """Describe the volumes and host paths that exist only on the Node `name`, and not in the folders `kept`.
-
-    `nodes` has the labels of all Nodes, `pods` are those on this Node and those on none. If the Node is gone, its only
-    label is taken to be its host name. Raises Misunderstood if an object cannot be parsed, so that no data is
-    overlooked.
-    """
-    labels = nodes.get(name, {HOST_NAME_LABEL: name})
-    others = [labels for other, labels in nodes.items() if other != name]
-    with understanding(f"{name}: what is bound to it"):
-        own_pods = [pod for pod in pods if _is_active(pod) and _belongs_here(pod, (name, labels), others)]
-        claimed = {claim for pod in own_pods for claim in _claims(pod)}
-        bound = (one for one in volumes if _is_bound(one, (name, labels), others, claimed))
-        found = [_volume(one) for one in bound if not is_below(path_of(one), kept)]
-        return (*found, *(text for pod in own_pods for text in _host_paths(pod, kept)))
-
-
-def movable_folders(
-    name: str, nodes: Mapping[str, Labels], volumes: Sequence[Document], pods: Sequence[Document]
-) -> tuple[str, ...]:
-    """The outermost host paths and folders of volumes that may move to the data disk; the arguments as in bound_to.
-
-    Not those of a pod that another Node may run: when this one is drained, it would go on there without its files.
-    """
-    labels = nodes.get(name, {HOST_NAME_LABEL: name})
-    others = [labels for other, labels in nodes.items() if other != name]
-    with understanding(f"{name}: what is bound to it"):
-        own_pods = [pod for pod in pods if _is_active(pod) and _belongs_here(pod, (name, labels), others)]
-        pinned = [pod for pod in own_pods if _runs_only_here(pod, (name, labels), others)]
-        claimed = {claim for pod in pinned for claim in _claims(pod)}
-        paths = [path_of(one) for one in volumes if _is_bound(one, (name, labels), others, claimed)]
-        paths += [path for pod in pinned for path in _paths_of(pod)]
-        roaming = [path for pod in own_pods if pod not in pinned for path in _paths_of(pod)]
-    folders = {path.rstrip("/") for path in paths if is_owners(path.rstrip("/"))}
-    folders = {one for one in folders if not any(is_below(path, [one]) for path in roaming)}
-    return tuple(sorted(one for one in folders if not is_below(one, list(folders - {one}))))
+# --- where pods run ---------------------------------------------------------------------------------------------------
 
 
 class PlacedPod(NamedTuple):
-    """A pod that is to run on `node`. `name` and `claims` are NAMESPACE/NAME; `folders` are host paths with data."""
+    """A pod that runs on `node`, or waits for it. `name` and `claims` are NAMESPACE/NAME.
+
+    `is_pinned`: no replacement for it would start on another node. `folders` are its writable host paths that can hold
+    workload data, and `mounted` also has the read-only ones. `template_of` is empty for a real pod. Otherwise it is
+    the kind of the workload `name`, which has no pod with these folders here now but may have left data on the node.
+    """
 
     name: str
     node: str
     is_pinned: bool
     claims: tuple[str, ...]
     folders: tuple[str, ...]
+    mounted: tuple[str, ...] = ()
+    template_of: str = ""
 
 
-def placed_pods(nodes: Mapping[str, Labels], pods: Sequence[Document]) -> list[PlacedPod]:
-    """Those of all pods that are on a Node, or may run on only one."""
-    found = []
-    for name, labels in nodes.items():
-        own, others = (name, labels), [theirs for other, theirs in nodes.items() if other != name]
-        for pod in pods:
-            if pod["spec"].get("nodeName", "") in (name, "") and _is_active(pod) and _belongs_here(pod, own, others):
-                title, claims = "{namespace}/{name}".format_map(pod["metadata"]), tuple(map("/".join, _claims(pod)))
-                found.append(PlacedPod(title, name, _runs_only_here(pod, own, others), claims, _folders_of(pod)))
-    return found
+def placed_pods(
+    nodes: Mapping[str, Labels],
+    pods: Sequence[Document],
+    volumes: Sequence[Document] = (),
+    workloads: Sequence[Document] = (),
+) -> list[PlacedPod]:
+    """Return the pods that are on a node or can run on only one, followed by the pod templates of `workloads`.
 
-
-def _folders_of(pod: Document) -> tuple[str, ...]:
-    sources = (volume["hostPath"] for volume in pod["spec"].get("volumes", []) if "hostPath" in volume)
-    paths = (one.get("path", "/") for one in sources if one.get("type", "") in FOLDER_TYPES)
-    return tuple(filter(_may_hold_data, paths))
-
-
-def _may_hold_data(path: str) -> bool:
-    """Is it a path outside of the folders of the system and of Kubernetes?"""
-    return path != "/" and not is_below(path, (*SYSTEM_PATHS, *KUBERNETES_PATHS))
-
-
-def is_owners(path: str) -> bool:
-    """Is it a place that neither Ubuntu nor Kubernetes uses, such as /opt/homeassistant or a folder in a home?"""
-    if not PLAIN_PATH.fullmatch(path) or is_below(path, KUBERNETES_PATHS):
-        return False
-    top, *below = path[1:].split("/")
-    return len(below) > 1 if top == "home" else top not in SYSTEM_FOLDERS and path != "/root"
-
-
-def _is_bound(
-    volume: Document, own: tuple[str, Labels], others: Sequence[Labels], claimed: set[tuple[str, str]]
-) -> bool:
-    """Is this Node (name and labels) the only one that has the volume?
-
-    A hostPath volume without node affinity is taken to be where the pod that claims it runs.
+    A pod that its PersistentVolume pins is recognized only with `volumes`, and one whose template has a nodeName only
+    with `workloads` (see WORKLOAD_KINDS).
     """
-    spec = volume["spec"]
-    if volume.get("status", {}).get("phase", "") in UNUSED_PHASES:
-        return False
-    if terms := _terms_of(volume):
-        name, labels = own
-        return _fits(terms, labels, name) and not any(_fits(terms, one, one.get(HOST_NAME_LABEL, "")) for one in others)
-    claim = spec.get("claimRef") or {}
-    return "hostPath" in spec and (claim.get("namespace", ""), claim.get("name", "")) in claimed
+    by_claim = {_claim_of(volume): volume for volume in volumes}
+    with_node_name = {(one["kind"], name_of(one)) for one in workloads if pod_spec_of(one).get("nodeName")}
+    placed = []
+    for pod in filter(_is_active, pods):
+        spec = pod["spec"]
+        claims = claims_of(spec, pod["metadata"]["namespace"])
+        eligible = _eligible_nodes(spec, [by_claim[claim] for claim in claims if claim in by_claim], nodes)
+        node = spec.get("nodeName") or (eligible[0] if len(eligible) == 1 else "")
+        if node not in nodes:
+            continue
+        owners = owners_of(pod)
+        is_per_node = any(kind in PER_NODE_OWNERS for kind, _ in owners)
+        is_pinned = set(eligible) <= {node} or not owners or is_per_node or bool(owners & with_node_name)
+        mounted = host_paths_of(spec, only_writable=False)
+        placed.append(PlacedPod(name_of(pod), node, is_pinned, claims, host_paths_of(spec), mounted))
+    templates = [one for workload in workloads for one in _placed_templates(workload, nodes, by_claim, placed)]
+    return placed + templates
+
+
+def _placed_templates(
+    workload: Document, nodes: Mapping[str, Labels], by_claim: Mapping[str, Document], pods: Sequence[PlacedPod]
+) -> Iterator[PlacedPod]:
+    """Yield the template for each node on which the workload may have data that none of the `pods` shows."""
+    spec = pod_spec_of(workload)
+    kind = workload["kind"]
+    claims = claims_of(spec, workload["metadata"]["namespace"])
+    eligible = _eligible_nodes(spec, [by_claim[claim] for claim in claims if claim in by_claim], nodes)
+    if spec.get("nodeName"):
+        eligible = [spec["nodeName"]] if spec["nodeName"] in nodes else []
+    is_pinned = kind == "DaemonSet" or len(eligible) == 1
+    if not (is_dormant(workload) or (is_pinned and kind != "Job")):
+        return
+    for node in eligible:
+        shown = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.folders)}
+        new_claims = tuple(claim for claim in claims if claim not in shown)
+        folders = tuple(path for path in host_paths_of(spec) if path not in shown)
+        if new_claims or folders:
+            yield PlacedPod(name_of(workload), node, is_pinned, new_claims, folders, folders, kind)
+
+
+def _is_active(pod: Document) -> bool:
+    """Tell whether a pod is meant to keep running. One that is Terminating is, and one that uses STORES always counts.
+
+    A shutdown of its machine ends a pod too: as Terminated, or as if it had done its work, which only a Job's pod has.
+    """
+    if any(is_below(path, STORES) for path in host_paths_of(pod["spec"])):
+        return True
+    status = pod.get("status", {})
+    is_over = status.get("phase", "") in FINISHED_PHASES and status.get("reason") != "Terminated"
+    return not (is_over and pod["spec"].get("restartPolicy") in ONCE)
+
+
+def _eligible_nodes(spec: Document, volumes: Sequence[Document], nodes: Mapping[str, Labels]) -> list[str]:
+    """Return the nodes that the pod's nodeSelector, its node affinity and the affinity of its volumes all allow."""
+    affinity = spec.get("affinity", {}).get("nodeAffinity", {})
+    own_terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [])
+    constraints = [terms for terms in (own_terms, *map(_terms_of, volumes)) if terms]
+    return [
+        name
+        for name, labels in nodes.items()
+        if all(labels.get(key) == value for key, value in spec.get("nodeSelector", {}).items())
+        and all(_fits(terms, labels, name) for terms in constraints)
+    ]
 
 
 def only_node_of(volume: Document, nodes: Mapping[str, Labels]) -> str:
@@ -168,8 +162,97 @@ def holds(requirement: Document, labels: Labels) -> bool:
             return key in labels
         case "DoesNotExist":
             return key not in labels
+        case "Gt" | "Lt" as operator:
+            try:
+                difference = int(labels[key]) - int(values[0])
+            except (KeyError, ValueError):  # Kubernetes does not match a label that is missing or is not an integer
+                return False
+            return difference > 0 if operator == "Gt" else difference < 0
         case operator:
             raise ValueError(f"node selector operator {operator}")
+
+
+# --- volumes and host paths -------------------------------------------------------------------------------------------
+
+
+class LocalData(NamedTuple):
+    """A volume or host path that exists only on one node. `path` is empty if only a storage driver knows it.
+
+    `unpinned_pod` names a pod that uses it and would start on another node without it. `is_presumed`: only a pod
+    template suggests that it is on this node.
+    """
+
+    path: str
+    description: str
+    is_volume: bool = False
+    unpinned_pod: str = ""
+    is_presumed: bool = False
+
+
+def local_data(
+    name: str, nodes: Mapping[str, Labels], volumes: Sequence[Document], pods: Sequence[PlacedPod]
+) -> list[LocalData]:
+    """Return the volumes and host paths that exist only on the node `name`.
+
+    A hostPath volume without node affinity is taken to be where the pod that claims it runs.
+    """
+    own_pods = [pod for pod in pods if pod.node == name]
+    found = []
+    for volume in volumes:
+        if volume.get("status", {}).get("phase", "") in UNUSED_PHASES:
+            continue
+        path = path_of(volume)
+        data = LocalData(path and canonical(path), _describe_volume(volume), is_volume=True)
+        if only_node_of(volume, nodes) == name:
+            found.append(data)
+        elif "hostPath" in volume["spec"] and not _terms_of(volume):
+            found += [_used_by(pod, data) for pod in own_pods if _claim_of(volume) in pod.claims]
+    for pod in own_pods:
+        user = f"{pod.template_of or 'pod'} {pod.name}"
+        found += [_used_by(pod, LocalData(path, f"host path {path} ({user})")) for path in pod.folders]
+    return found
+
+
+def _used_by(pod: PlacedPod, data: LocalData) -> LocalData:
+    if pod.template_of:  # there is no pod that a drain could send elsewhere
+        return data._replace(is_presumed=True)
+    return data._replace(unpinned_pod="" if pod.is_pinned else pod.name)
+
+
+def confirmed(data: Sequence[LocalData], findings: Mapping[str, Finding]) -> list[LocalData]:
+    """Leave out what the VM's disk shows not to be local workload data. A path without a finding stays."""
+    return [
+        one
+        for one in data
+        if (one.is_volume and not one.is_presumed) or may_hold_data(findings.get(one.path), is_presumed=one.is_presumed)
+    ]
+
+
+def may_hold_data(finding: Finding | None, *, is_presumed: bool) -> bool:
+    """Tell whether a host path counts as local data. A missing one does while a real pod can write to it."""
+    if finding is Finding.MISSING:
+        return not is_presumed
+    return finding is None or finding.is_local_data
+
+
+def assess(data: Sequence[LocalData], kept: Sequence[str], *, may_move: bool, is_drained: bool) -> DeletionRisks:
+    """Work out what is lost if only the directories `kept` survive, and those that can move if they `may_move`.
+
+    If the node `is_drained` first, the directory of an unpinned pod does not move: the pod would leave without it.
+    """
+    at_risk = [one for one in data if not is_below(one.path, kept)]
+    unpinned = [one for one in at_risk if one.unpinned_pod and is_drained]
+    movable = {
+        one.path
+        for one in at_risk
+        if kept and one.path and can_move(one.path) and not any(is_below(it.path, [one.path]) for it in unpinned)
+    }
+    lost = [one for one in at_risk if one in unpinned or not (may_move and one.path in movable)]
+    return DeletionRisks(
+        data=tuple(dict.fromkeys(one.description for one in lost)),
+        movable=tuple(sorted(movable)),
+        unpinned_pods=tuple(sorted({one.unpinned_pod for one in unpinned if kept})),
+    )
 
 
 def path_of(volume: Document) -> str:
@@ -178,72 +261,38 @@ def path_of(volume: Document) -> str:
     return str((spec.get("local") or spec.get("hostPath") or {}).get("path", ""))
 
 
-def _volume(volume: Document) -> str:
-    name, spec = volume["metadata"]["name"], volume["spec"]
-    claim = spec.get("claimRef")
-    kind = spec.get("storageClassName") or "no storage class"
-    return f"{claim['namespace']}/{claim['name']} (volume {name}, {kind})" if claim else f"volume {name} ({kind})"
+def _claim_of(volume: Document) -> str:
+    claim = volume["spec"].get("claimRef")
+    return f"{claim['namespace']}/{claim['name']}" if claim else ""
 
 
-def _is_active(pod: Document) -> bool:
-    """Is the pod to run on, and not one of a DaemonSet or a static pod? Those that keep volumes always count.
-
-    A shutdown of its machine ends a pod too: as Terminated, or as if it had done its work, which only a Job's pod has.
-    """
-    if any(is_below(path, STORES) for path in _paths_of(pod)):
-        return True
-    owners = {owner["kind"] for owner in pod["metadata"].get("ownerReferences", [])}
-    status = pod.get("status", {})
-    is_over = status.get("phase", "") in FINISHED_PHASES and status.get("reason") != "Terminated"
-    return not owners & {"DaemonSet", "Node"} and not (is_over and pod["spec"].get("restartPolicy") in ONCE)
-
-
-def _belongs_here(pod: Document, own: tuple[str, Labels], others: Sequence[Labels]) -> bool:
-    """Is it on this Node, or is it to run and no other Node may have it?
-
-    The second is what is left of a pod that was deleted after its machine had died.
-    """
-    return bool(pod["spec"].get("nodeName")) or _runs_only_here(pod, own, others)
-
-
-def _runs_only_here(pod: Document, own: tuple[str, Labels], others: Sequence[Labels]) -> bool:
-    spec = pod["spec"]
-    terms = spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
-
-    def may_run_on(labels: Labels, name: str) -> bool:
-        selected = all(labels.get(key) == value for key, value in spec.get("nodeSelector", {}).items())
-        return selected and (not terms or _fits(terms["nodeSelectorTerms"], labels, name))
-
-    name, labels = own
-    return may_run_on(labels, name) and not any(may_run_on(one, one.get(HOST_NAME_LABEL, "")) for one in others)
-
-
-def _claims(pod: Document) -> Iterator[tuple[str, str]]:
-    for volume in pod["spec"].get("volumes", []):
-        if "persistentVolumeClaim" in volume:
-            yield pod["metadata"]["namespace"], volume["persistentVolumeClaim"]["claimName"]
-
-
-def _host_paths(pod: Document, kept: Sequence[str]) -> Iterator[str]:
-    """The pod's hostPath volumes, except those in `kept` folders and in those of the system and of Kubernetes."""
-    for path in _paths_of(pod):
-        if _may_hold_data(path) and not is_below(path, kept):
-            yield f"host path {path} (pod {pod['metadata']['namespace']}/{pod['metadata']['name']})"
-
-
-def _paths_of(pod: Document) -> Iterator[str]:
-    return (volume["hostPath"].get("path", "/") for volume in pod["spec"].get("volumes", []) if "hostPath" in volume)
+def _describe_volume(volume: Document) -> str:
+    name = volume["metadata"]["name"]
+    claim = _claim_of(volume)
+    kind = volume["spec"].get("storageClassName") or "no storage class"
+    return f"{claim} (volume {name}, {kind})" if claim else f"volume {name} ({kind})"
 
 
 # --- reading from the cluster -----------------------------------------------------------------------------------------
 
 
-def read_deletion_risks(
-    servers: Servers, vm: VmFacts, k3s: K3sFacts, kept: Sequence[str] = (), *, may_move: bool = False
-) -> DeletionRisks:
-    """What the cluster would lose with the VM, if it were not for the folders `kept` and those that it `may_move`.
+class Survival(NamedTuple):
+    """What happens to a VM's data; the default is that the VM is deleted. The fields are the arguments of `assess`."""
 
-    Nothing if no server answers or the VM never was a member.
+    kept: Sequence[str] = ()
+    may_move: bool = False
+    is_drained: bool = True
+
+
+DELETION = Survival()
+
+
+def read_deletion_risks(
+    servers: Servers, vm: VmFacts, k3s: K3sFacts, survival: Survival = DELETION, inspect: Inspect | None = None
+) -> DeletionRisks:
+    """Return what the cluster would lose with the VM: nothing if no server answers or the VM never was a member.
+
+    `inspect` is called only if there seems to be data to lose or to move.
     """
     name, uuid = vm.config.name.lower(), vm.config.uuid
     own = [node for node in k3s.nodes if node.system_uuid == uuid]
@@ -257,32 +306,38 @@ def read_deletion_risks(
         names.append(name)  # its Node is gone, or was that of the VM from which this one was cloned
     is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in own)
     has_etcd = any(node.is_etcd for node in k3s.nodes)
-    risks = _data(servers, names, k3s.nodes, kept, may_move=may_move)
+    risks = _data(servers, names, k3s.nodes, survival, inspect)
     return risks._replace(nodeless_members=_nodeless_members(servers, k3s.nodes) if is_server and has_etcd else ())
 
 
 def _data(
-    servers: Servers, names: Sequence[str], nodes: Sequence[K3sNode], kept: Sequence[str], *, may_move: bool
+    servers: Servers, names: Sequence[str], nodes: Sequence[K3sNode], survival: Survival, inspect: Inspect | None
 ) -> DeletionRisks:
-    labels = {node.name: node.labels for node in nodes}
+    # Of a node that has been deleted, only the host name is known.
+    labels = {name: {HOST_NAME_LABEL: name} for name in names} | {node.name: node.labels for node in nodes}
 
-    def look(server: K3sServer) -> DeletionRisks:
-        volumes, waiting = server.objects("pv"), pods_on(server, "")
-        pods = {name: [*pods_on(server, name), *waiting] for name in names}
-        folders = {one for name in names if kept for one in movable_folders(name, labels, volumes, pods[name])}
-        movable = tuple(sorted(one for one in folders if not is_below(one, kept)))
-        safe = (*kept, *(movable if may_move else ()))
-        found = (text for name in names for text in bound_to(name, labels, volumes, pods[name], safe))
-        return DeletionRisks(data=tuple(dict.fromkeys(found)), movable=movable)
+    def read(server: K3sServer) -> tuple[list[LocalData], set[str]]:
+        volumes = server.objects("pv")
+        selectors = (f"spec.nodeName={name}" for name in ("", *names))  # the empty name selects Pending pods
+        pods = [pod for one in selectors for pod in server.objects("pods", "-A", "--field-selector", one)]
+        workloads = server.objects(WORKLOAD_KINDS, "-A")
+        with understanding(f"{names[0] if names else 'the VM'}: what is bound to it"):
+            placed = [pod for pod in placed_pods(labels, pods, volumes, workloads) if pod.node in names]
+            data = [one for name in names for one in local_data(name, labels, volumes, placed)]
+        return data, {path for pod in placed for path in pod.mounted}
 
-    def pods_on(server: K3sServer, name: str) -> list[Document]:
-        """Of no Node if the name is empty."""
-        return server.objects("pods", "-A", "--field-selector", f"spec.nodeName={name}")
+    def assessed(data: Sequence[LocalData]) -> DeletionRisks:
+        return assess(data, survival.kept, may_move=survival.may_move, is_drained=survival.is_drained)
 
     try:
-        return servers.ask(look)
+        data, mounted = servers.ask(read)
     except HomelabError:
         return DeletionRisks(data=None)
+    doubtful = {one.path for one in data if one.is_presumed or not one.is_volume}
+    unconfirmed = assessed(data)
+    if inspect and doubtful and (unconfirmed.data or unconfirmed.movable):
+        data = confirmed(data, inspect(doubtful))
+    return assessed(data)._replace(mounted=tuple(sorted(mounted | {one.path for one in data if one.path})))
 
 
 def _nodeless_members(servers: Servers, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:

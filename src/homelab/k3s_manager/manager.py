@@ -63,7 +63,7 @@ class K3sManager:
         self.loaded_joining: Joining | None = None
         self._lock = threading.Lock()
         self.addresses = ServerAddresses(context.config, self.servers)
-        self.risks = Risks(self.servers)
+        self.risks = Risks(context, self.servers)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
 
     @property

@@ -186,10 +186,13 @@ class DeletionRisks(NamedTuple):
 
     `data` describes what is stored only on this VM. `nodeless_members` are etcd members without a Node; they count in
     the quorum. `other_cluster` is the CA hash of the cluster that the VM belongs to instead; empty: it belongs to this.
-    `movable` are folders among `data` that could move to the data disk if the VM ran.
+    `movable` are folders among `data` that could move to the data disk if the VM ran. `unpinned_pods` use some of
+    `data` and could be scheduled on another node. `mounted` are the host paths in use, including read-only ones.
     """
 
     data: tuple[str, ...] | None = ()
     nodeless_members: tuple[str, ...] | None = ()
     other_cluster: str | None = ""
     movable: tuple[str, ...] = ()
+    unpinned_pods: tuple[str, ...] = ()
+    mounted: tuple[str, ...] = ()

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Protocol
+from urllib.parse import quote, unquote
 
 from homelab import json_text
 from homelab.earlier_versions.records import completed
@@ -107,6 +108,7 @@ DATA_DISK = _line(
 )
 DISK_BY_UUID = _line("data disk mounted by UUID")
 HOST_PATHS = _line(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
+ENCODED_HOST_PATHS = _line(r"data disk also has, percent-encoded: (?P<folders>/\S*(?: /\S*)*)")
 HOST_KEY = _line(r"SSH host key (?:(?P<unseen>not seen yet)|of (?P<system>.+?): (?P<key>\S+ \S+))")
 CLUSTER = _line(r"(?:member of k3s cluster (?P<joined>[0-9a-f]{12,64})|forgot k3s cluster (?P<left>[0-9a-f]{12,64}))")
 DUE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
@@ -164,8 +166,12 @@ def _lines_of_data_disk(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str
         yield DATA_DISK, "data disk not used yet"
     if record.is_disk_by_uuid:
         yield DISK_BY_UUID, "data disk mounted by UUID"
-    if record.host_paths:
-        yield HOST_PATHS, f"data disk also has {' '.join(sorted(record.host_paths))}"
+    plain = sorted(path for path in record.host_paths if quote(path) == path)
+    encoded = sorted(quote(path) for path in record.host_paths.difference(plain))
+    if plain:
+        yield HOST_PATHS, f"data disk also has {' '.join(plain)}"
+    if encoded:
+        yield ENCODED_HOST_PATHS, f"data disk also has, percent-encoded: {' '.join(encoded)}"
 
 
 def _lines_of_identity(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
@@ -212,7 +218,9 @@ def _parsed(text: str) -> VmRecord:
         data_disk=None if used_since is None else DataDisk(data["volume"], used_since, _generation(data)),
         is_data_disk_new=data["new"] != "",
         is_disk_by_uuid=DISK_BY_UUID.search(text) is not None,
-        host_paths=frozenset(first(HOST_PATHS)["folders"].split()),
+        host_paths=frozenset(first(HOST_PATHS)["folders"].split()).union(
+            map(unquote, first(ENCODED_HOST_PATHS)["folders"].split())
+        ),
         replaced_at=max((at for _, at in dated(REPLACED)), default=None),
         due=None if due_since is None else Due(due_since, _generation(due)),
         rebuild=_rebuild_or_none(first(REBUILD)["fields"]),

@@ -63,14 +63,20 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
 
     vm, pve = plan.facts.found, context.pve
     folders = k3s.risks.folders_to_move(vm)
-    if not (folders and is_in_use(vm.config)):  # without a data disk, the guards count them as lost
+    noted = notes.read(vm.config).host_paths
+    if not is_in_use(vm.config):  # without a data disk, the guards count them as lost
+        return
+    if not (folders or noted & k3s.risks.dismissed(vm)):
         return
     try:
         shell = k3s.guests.login(plan.config, vm)
         mover = Mover(shell, vm.title, context.clock, context.report.progress)
-        if moved := bring_to_data_disk(shell, mover, folders, sorted(notes.read(vm.config).host_paths)):
-            record = notes.load(pve, vm)
-            notes.save(pve, vm, record._replace(host_paths=record.host_paths.union(moved)))
+        moved = bring_to_data_disk(shell, mover, folders, sorted(noted))
+        k3s.risks.dismiss(vm, moved.dismissed)
+        record = notes.load(pve, vm)
+        # A path that is both noted and dismissed hid a mount of the user, and the login has removed it from fstab.
+        host_paths = record.host_paths.difference(k3s.risks.dismissed(vm)).union(moved.on_data_disk)
+        notes.save(pve, vm, record._replace(host_paths=host_paths))
     except Interrupted:
         raise
     except HomelabError as error:
@@ -94,7 +100,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
     if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
         return
     shell = k3s.guests.login(plan.config, vm)
-    if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.folders_to_move(vm))):
+    if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.mounted_paths(vm))):
         consent = consent_to_replace(name)
         raise NodeFailed(
             "pods would start without their files",

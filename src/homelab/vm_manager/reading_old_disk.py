@@ -17,6 +17,7 @@ from homelab.k3s_manager.member_data.fstab import SYSTEM_ID
 from homelab.k3s_manager.member_data.host_paths import lacking_room
 from homelab.k3s_manager.member_data.mount_table import mounted_devices
 from homelab.k3s_manager.member_data.moving import Mover
+from homelab.k3s_manager.paths import is_below
 from homelab.model import NodePlan, Rebuild, VmFacts, VmRecord
 from homelab.proxmox.client import Proxmox
 from homelab.state import notes
@@ -96,6 +97,7 @@ def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Reb
         mover = Mover(shell, vm.title, context.clock, context.report.progress)
         old_disk.copy(shell, mover, seen, context.clock.now())
         found = seen
+        k3s.risks.dismiss(vm, [path for path in host_paths or () if not is_below(path, seen.host_paths)])
     except (NodeFailed, Refused, TaskFailed) as error:
         if needed:
             accept_loss(context, node, needed, error)

@@ -185,7 +185,8 @@ class Devices:
         for mount in self.root.mounts:
             if mount.files is not self._shown:
                 held = mount.files.mounted[0]
-                yield f"{held.device} {mount.point} {held.kind} rw,relatime 0 0\n"
+                point = "".join(f"\\{ord(one):03o}" if one in " \t\n\\" else one for one in mount.point)
+                yield f"{held.device} {point} {held.kind} rw,relatime 0 0\n"
 
 
 def _names(bus: str) -> Iterator[str]:

@@ -82,6 +82,7 @@ KINDS = {
         Kind("daemonsets", "DaemonSet", "ds", "apps"),
         Kind("deployments", "Deployment", "deploy", "apps"),
         Kind("statefulsets", "StatefulSet", "sts", "apps"),
+        Kind("cronjobs", "CronJob", "cj", "batch"),
         Kind("jobs", "Job", "", "batch"),
         Kind("leases", "Lease", "", "coordination.k8s.io"),
         Kind(DEFINITIONS, "CustomResourceDefinition", "crd", "apiextensions.k8s.io", is_namespaced=False),

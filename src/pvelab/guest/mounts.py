@@ -73,8 +73,12 @@ def read_fstab(files: FileSystem) -> list[Line]:
     text = files.read(FSTAB).decode() if files.is_file(FSTAB) else ""
     rows = [line.split() for line in text.splitlines() if not line.lstrip().startswith("#")]
     rows = [[re.sub("^UUID=", BY_UUID, row[0]), *row[1:]] for row in rows if len(row) >= 4]
-    lines = [Line(row[0], row[1], tuple(row[3].split(","))) for row in rows]
+    lines = [Line(_unescaped(row[0]), _unescaped(row[1]), tuple(row[3].split(","))) for row in rows]
     return [line for line in lines if line.source.startswith("/") and line.point.startswith("/")]
+
+
+def _unescaped(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field)
 
 
 def attach(guest: GuestMachine, line: Line) -> None:

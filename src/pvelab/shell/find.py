@@ -137,12 +137,13 @@ def _kind(entry: Entry) -> str:
 
 
 def _formatted(template: str, found: Found) -> str:
-    """A text of -printf with %p, %f, %y, %s, %C@ and %T@, and backslash escapes."""
+    """A text of -printf with %p, %f, %y, %l, %s, %C@ and %T@, and backslash escapes."""
     entry = found.entry
     values = {
         "%p": found.shown,
         "%f": posixpath.basename(found.shown),
         "%y": _kind(entry),
+        "%l": entry.target or "",
         "%s": str(entry.content.size_bytes if entry.content else 4096),
         "%C@": f"{entry.changed:.10f}",
         "%T@": f"{entry.modified:.10f}",

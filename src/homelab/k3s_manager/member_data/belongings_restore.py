@@ -20,7 +20,7 @@ from homelab.k3s_manager.member_data.fstab import (
     host_paths_in,
     with_host_paths,
 )
-from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_fstab
+from homelab.k3s_manager.member_data.mount_table import mounted_devices, restrict_fstab, write_fstab
 from homelab.k3s_manager.paths import is_below
 from homelab.model import NodePlan, Outcome, Status
 from homelab.program import command
@@ -115,6 +115,8 @@ def _found(root: Sudo, folder: str, *tests: str, last: str = "") -> list[str]:
 
 def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> Restored:
     root, saved = Sudo(shell), get_text(shell, f"{COPY}/fstab") or ""
+    if saved:  # before any line with a password is written
+        restrict_fstab(shell, like=f"{COPY}/fstab")
     if host_paths := host_paths_in(saved):  # they are mounted with the folders of k3s
         write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
         result = result._replace(came=(*host_paths, *result.came))

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from homelab.data_disk import FOLDERS
+from homelab.k3s_manager.paths import is_below
 
 FSTAB = "/etc/fstab"
 MOUNTS_OF_IMAGE = frozenset({"/", "/boot", "/boot/efi"})
@@ -25,6 +26,8 @@ BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.servic
 """Nothing else waits for a mount with `nofail`, so that pods could write to the folder beneath it."""
 SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA}[ \t])", re.MULTILINE)
 """What is mounted at DATA, with the blanks before it."""
+DISABLED = re.compile(r"^# (.+) # homelab: (?!it would hide ).*$", re.MULTILINE)
+"""A user's line that homelab has commented out until what the mount needs is available."""
 
 
 class Line(NamedTuple):
@@ -50,6 +53,11 @@ class Line(NamedTuple):
         """Is it for the data disk, or for a folder that has the same path there?"""
         return self.place == DATA or self.source == f"{DATA}{self.target}"
 
+    @property
+    def is_users(self) -> bool:
+        """Tell whether neither the image, nor cloud-init, nor homelab has written it."""
+        return not (self.is_ours or self.place in MOUNTS_OF_IMAGE or self.has("comment=cloudconfig"))
+
     def has(self, option: str) -> bool:
         return option in self.options.split(",")
 
@@ -58,8 +66,19 @@ class Line(NamedTuple):
 
 
 def lines_in(text: str) -> list[Line]:
-    rows = (line.split() for line in text.splitlines() if not line.lstrip().startswith("#"))
+    rows = (re.findall(r"[^ \t]+", line) for line in text.splitlines() if not line.lstrip().startswith("#"))
     return [Line(*row[:6]) for row in rows if len(row) > 1]
+
+
+def user_mounts(text: str, *, with_disabled: bool = False) -> list[Line]:
+    """Return the user's lines that have a mount point, optionally with those that homelab has commented out."""
+    lines = lines_in(DISABLED.sub(r"\1", text) if with_disabled else text)
+    return [line for line in lines if line.is_users and line.kind != "swap" and line.place.startswith("/")]
+
+
+def escaped(path: str) -> str:
+    """Return the path as a field of fstab, with octal numbers for white space and backslashes."""
+    return re.sub(r"[ \t\n\\]", lambda character: f"\\{ord(character[0]):03o}", path)
 
 
 def unescaped(field: str) -> str:
@@ -84,12 +103,33 @@ def with_disk(text: str, uuid: str) -> str:
 def host_path_line(folder: str) -> str:
     """The line for a folder of pods on the data disk. k3s does not start without it: an older copy lies beneath."""
     required = (option.replace("before", "required-by") for option in BEFORE_K3S)
-    return str(Line(f"{DATA}{folder}", folder, "none", "bind,nofail").with_options(*BEFORE_K3S, *required))
+    field = escaped(folder)
+    return str(Line(f"{DATA}{field}", field, "none", "bind,nofail").with_options(*BEFORE_K3S, *required))
 
 
 def host_paths_in(text: str) -> tuple[str, ...]:
-    """The folders of pods that are on the data disk beside the FOLDERS."""
-    return tuple(line.place for line in lines_in(text) if line.is_ours and line.place not in (DATA, *FOLDERS))
+    """Return the directories of pods that are mounted from the data disk, except for misplaced ones."""
+    misplaced = misplaced_host_paths(text)
+    return tuple(line.place for line in _host_path_lines(text) if line.place not in misplaced)
+
+
+def misplaced_host_paths(text: str) -> tuple[str, ...]:
+    """Return the directories that are mounted from the data disk over a mount of the user, which they hide.
+
+    Versions up to 1.4.2 wrote such lines if the user's share was offline during a rebuild.
+    """
+    mount_points = [line.place for line in user_mounts(text)]
+    return tuple(line.place for line in _host_path_lines(text) if is_below(line.place, mount_points))
+
+
+def without_misplaced_host_paths(text: str) -> str:
+    misplaced = misplaced_host_paths(text)
+    rows = text.splitlines(keepends=True)
+    return "".join(row for row in rows if not any(line.place in misplaced for line in _host_path_lines(row)))
+
+
+def _host_path_lines(text: str) -> list[Line]:
+    return [line for line in lines_in(text) if line.is_ours and line.place not in (DATA, *FOLDERS)]
 
 
 def with_host_paths(text: str, folders: Iterable[str]) -> str:

@@ -5,15 +5,18 @@ They are not copied now and then like /home: a pod must never get an older state
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from homelab.errors import NodeFailed
-from homelab.k3s_manager.member_data import belongings_copy, owner_mounts
+from homelab.k3s_manager.host_path_rules import outermost
+from homelab.k3s_manager.member_data import belongings_copy
 from homelab.k3s_manager.member_data.fstab import DATA, FSTAB, host_paths_in
 from homelab.k3s_manager.member_data.mount_table import mounted_devices
 from homelab.k3s_manager.member_data.mounting import STEP_TIMEOUT_S, are_mounted
 from homelab.k3s_manager.member_data.moving import Mover, used_bytes
-from homelab.k3s_manager.paths import with_parents
+from homelab.k3s_manager.member_data.path_inspection import Finding, inspect_paths
+from homelab.k3s_manager.paths import is_below, with_parents
 from homelab.model import GIB
 from homelab.remote.files import Sudo, get_text
 from homelab.remote.ssh import Shell
@@ -22,19 +25,29 @@ FULLEST_PERCENT = 80
 """How full the data disk may be with them."""
 
 
-def bring_to_data_disk(shell: Shell, mover: Mover, folders: Sequence[str], noted: Collection[str]) -> list[str]:
-    """Returns the folders that are on the data disk then; the others are on mounts of the owner that come along.
+class Moved(NamedTuple):
+    """`on_data_disk` has all directories of pods that are there now. `dismissed` paths did not have to move."""
+
+    on_data_disk: list[str]
+    dismissed: list[str]
+
+
+def bring_to_data_disk(shell: Shell, mover: Mover, paths: Sequence[str], noted: Collection[str]) -> Moved:
+    """Move those of the host paths that are workload data on the OS disk.
 
     `noted` are those that have been moved before. Can be repeated. Raises HomelabError, and then nothing is lost.
     """
     mover.wait_for_switch()
-    fstab, devices = get_text(shell, FSTAB) or "", mounted_devices(shell)
-    coming = {line.place for line in owner_mounts.owners_lines(fstab)} - set(owner_mounts.known_to_stay(fstab))
-    wanted = [one for one in folders if not with_parents(one) & coming & devices.keys()]
-    moved = [one for one in host_paths_in(fstab) if are_mounted(shell, one)]
-    if to_move := [one for one in wanted if not with_parents(one) & set(moved)]:
-        if why := "; ".join(_obstacles(shell, to_move, devices.keys() - {"/"}, noted)):
-            raise NodeFailed("they cannot move to its data disk", why, "put that right in the VM; then run again")
+    moved = [one for one in host_paths_in(get_text(shell, FSTAB) or "") if are_mounted(shell, one)]
+    findings = inspect_paths(shell, [one for one in paths if not is_below(one, moved)])
+    wanted = [path for path, found in findings.items() if found in (Finding.DIRECTORY, Finding.MISSING)]
+    to_move = outermost(wanted)
+    obstacles = list(link_obstacles(findings))
+    if to_move:
+        obstacles += _obstacles(shell, to_move, noted)
+    if obstacles:
+        raise NodeFailed("they cannot move to its data disk", "; ".join(obstacles), "fix that; then run again")
+    if to_move:
         mover.move_host_paths(to_move)
     if on_disk := [*moved, *to_move]:
         # rsync -x never deletes below a mount, so the copy of /home would keep older files of such a folder
@@ -43,15 +56,20 @@ def bring_to_data_disk(shell: Shell, mover: Mover, folders: Sequence[str], noted
         if not set(on_disk) <= set(host_paths_in(get_text(shell, f"{belongings_copy.COPY}/fstab") or "")):
             cure = f"see why: {shell.login} sudo sh -x {belongings_copy.SCRIPT_FILE}; then run again"
             raise NodeFailed("another system would not mount them", f"{FSTAB} was not copied to the data disk", cure)
-    return on_disk
+    return Moved(on_disk, [path for path in findings if path not in wanted])
 
 
-def _obstacles(shell: Shell, folders: Sequence[str], places: Collection[str], noted: Collection[str]) -> Iterator[str]:
-    root = Sudo(shell)
-    paths = sorted({path for folder in folders for path in with_parents(folder)})
-    for line in root.run(["stat", "-c", "%n is a %F", *paths]).stdout.splitlines():  # one that is missing is made
-        if not line.endswith(" is a directory"):
-            yield line
+def link_obstacles(findings: Mapping[str, Finding]) -> Iterator[str]:
+    """Explain each path that depends on a symbolic link, unless the link is in a directory that moves."""
+    moving = [path for path, found in findings.items() if found is Finding.DIRECTORY]
+    for path, found in findings.items():
+        if found is Finding.BEHIND_LINK and not is_below(path, moving):
+            yield f"{path} depends on a symbolic link that a new OS would not have (use the real path as hostPath)"
+
+
+def _obstacles(shell: Shell, folders: Sequence[str], noted: Collection[str]) -> Iterator[str]:
+    places = sorted(mounted_devices(shell).keys() - {"/"})
+    paths = {path for folder in folders for path in with_parents(folder)}
     for place in places:
         if place in paths or with_parents(place) & set(folders):
             yield f"{place} has a mount of its own"

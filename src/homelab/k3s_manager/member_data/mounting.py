@@ -21,7 +21,7 @@ from homelab.k3s_manager.member_data.fstab import (
     with_disk,
     with_folders,
 )
-from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_fstab
+from homelab.k3s_manager.member_data.mount_table import mounted_devices, remove_misplaced_mounts, write_fstab
 from homelab.k3s_manager.member_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
 from homelab.k3s_manager.server import SUDO_PASSWORD, allowing_sudo
 from homelab.k3s_manager.stopping import is_stopped_for_shutdown
@@ -65,6 +65,7 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild |
         raise UnusableDisk(f"{title}: its data disk cannot be checked", "sudo wants a password", cure)
     fstab = (get_text(shell, FSTAB) or "") if compared.exit_code == 0 else ""
     if compared.exit_code == 0 and are_mounted(shell, DATA, *folders_in(fstab)):
+        remove_misplaced_mounts(shell, fstab)
         if not has_disk_by_uuid(fstab):
             _put_uuid_into_fstab(shell, title, mounted_devices(shell)[DATA])
             _do(root, title, ["systemctl", "daemon-reload"])
@@ -99,7 +100,7 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild |
 
 
 def _mount_folders(shell: Shell, title: str) -> None:
-    before = get_text(shell, FSTAB) or ""
+    before = remove_misplaced_mounts(shell, get_text(shell, FSTAB) or "")
     if folders := [folder for folder in folders_in(before) if not are_mounted(shell, folder)]:
         if (text := with_folders(before)) != before:
             write_fstab(shell, text)

@@ -13,7 +13,7 @@ from homelab.errors import HomelabError, NodeFailed
 from homelab.k3s_manager.join.diagnosis import last_log_line
 from homelab.k3s_manager.join.install import service_log, time_in, unit_states
 from homelab.k3s_manager.member_data.fstab import DATA, FSTAB, SYSTEM_ID, with_folders, with_host_paths
-from homelab.k3s_manager.member_data.mount_table import mounted_devices
+from homelab.k3s_manager.member_data.mount_table import mounted_devices, write_fstab
 from homelab.k3s_manager.member_data.mounting import (
     SWITCH,
     USE_IN_THIS_SYSTEM,
@@ -31,6 +31,8 @@ JOB = "homelab-data-disk"
 """A unit of systemd, which goes on if homelab is killed; the next call waits for it."""
 JOB_FILE, RESULT_FILE = "/var/lib/homelab/data-disk.sh", "/var/lib/homelab/data-disk.result"
 NEW_FSTAB = f"{FSTAB}.homelab"
+PREVIOUS_FSTAB = f"{FSTAB}.homelab-previous"
+"""Exists while directories of pods are switched over, so that a failure can be undone."""
 TO_DISK = (["sync", "-f", DATA], ["sync", NEW_FSTAB], ["mv", NEW_FSTAB, FSTAB])
 """First all data, then its use."""
 STAGED = "/var/lib/homelab/new"
@@ -98,19 +100,27 @@ class Mover:
         self._say(self._forecast(total_bytes))
         self._copy_first(FOLDERS, total_bytes)
         self._say(f"{self._title}: k3s and its pods are stopped while the rest is copied")
-        put_short_files(self._root, {NEW_FSTAB: with_folders(get_text(self._shell, FSTAB) or "")})
+        write_fstab(self._shell, with_folders(get_text(self._shell, FSTAB) or ""), NEW_FSTAB)
         folders = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
         files = [folders, *(["cp", f"{STAGED}{path}", path] for path in K3S_FILES)]
         self._switch(units, [*copying(FOLDERS), *TO_DISK, *files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM])
 
     def move_host_paths(self, folders: Sequence[str]) -> None:
-        """Bring further folders to the data disk that k3s uses, in the same two steps. Raises HomelabError."""
+        """Bring further folders to the data disk that k3s uses, in the same two steps.
+
+        If one cannot be mounted, all stay on the OS disk and k3s starts as before. Raises HomelabError.
+        """
         units = list(unit_states(self._shell, self._title))
         self._check_pods_can_stop(units)
         self._say(f"{self._title}: moving {', '.join(folders)} to its data disk; k3s stops only at the end")
         self._copy_first(folders, 0)
-        put_short_files(self._root, {NEW_FSTAB: with_host_paths(get_text(self._shell, FSTAB) or "", folders)})
-        self._switch(units, [*copying(folders), *TO_DISK, *mounting(folders)])
+        fstab = get_text(self._shell, FSTAB) or ""
+        write_fstab(self._shell, fstab, PREVIOUS_FSTAB)
+        write_fstab(self._shell, with_host_paths(fstab, folders), NEW_FSTAB)
+        undo = [f"ls {PREVIOUS_FSTAB} >/dev/null 2>&1 && umount {shlex.quote(one)} 2>/dev/null" for one in folders]
+        undo.append(f"mv {PREVIOUS_FSTAB} {FSTAB} 2>/dev/null && sync -f {FSTAB} && systemctl daemon-reload")
+        undo.append(f"rm -f {NEW_FSTAB}")
+        self._switch(units, [*copying(folders), *TO_DISK, *mounting(folders), ["rm", PREVIOUS_FSTAB]], undo)
 
     def run_all(self, lines: list[str], total_bytes: int) -> None:
         """Run command lines that copy so much to the data disk. Raises HomelabError if any of them fails."""
@@ -131,11 +141,14 @@ class Mover:
         codes = self._run([shlex.join(words) for words in (["mkdir", "-p", *folders], *copying(folders))], total_bytes)
         self._check(codes, {"0", VANISHED})
 
-    def _switch(self, units: Sequence[str], commands: Sequence[Sequence[str]]) -> None:
-        """Run the commands, up to the first that fails, while k3s and its pods are stopped."""
-        stop = map(shlex.join, stopping(units))
-        codes = self._run([*stop, " && ".join(map(shlex.join, commands))], 0, units, SWITCH)
-        self._check(codes[-1:], {"0"}, SWITCH)
+    def _switch(self, units: Sequence[str], commands: Sequence[Sequence[str]], cleanup: Sequence[str] = ()) -> None:
+        """Run the commands, up to the first that fails, while k3s and its pods are stopped.
+
+        The shell lines in `cleanup` run afterwards in any case, before k3s starts.
+        """
+        stop = [shlex.join(words) for words in stopping(units)]
+        codes = self._run([*stop, " && ".join(map(shlex.join, commands)), *cleanup], 0, units, SWITCH)
+        self._check(codes[len(stop) : len(stop) + 1], {"0"}, SWITCH)
 
     def _forecast(self, total_bytes: int) -> str:
         """Measured by writing: a copy is never faster than that."""

@@ -5,16 +5,18 @@ The data disk is then as if the old system had used it. Nothing of that system i
 
 from __future__ import annotations
 
+import posixpath
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
+from homelab import json_text
 from homelab.data_disk import FOLDERS
 from homelab.errors import NodeFailed
-from homelab.k3s_manager.bound_data import is_owners
 from homelab.k3s_manager.flags import DATA_FOLDER
-from homelab.k3s_manager.member_data import belongings_copy, owner_mounts, system_files
+from homelab.k3s_manager.host_path_rules import can_move, canonical, outermost
+from homelab.k3s_manager.member_data import belongings_copy, system_files
 from homelab.k3s_manager.member_data.belongings_copy import COPY
 from homelab.k3s_manager.member_data.fstab import (
     DATA,
@@ -25,8 +27,11 @@ from homelab.k3s_manager.member_data.fstab import (
     lines_in,
     with_host_paths,
 )
+from homelab.k3s_manager.member_data.host_paths import link_obstacles
+from homelab.k3s_manager.member_data.mount_table import write_fstab
 from homelab.k3s_manager.member_data.mounting import STEP_TIMEOUT_S, copying
 from homelab.k3s_manager.member_data.moving import Mover, used_bytes
+from homelab.k3s_manager.member_data.path_inspection import Finding, inspect_paths
 from homelab.k3s_manager.paths import is_below, with_parents
 from homelab.k3s_manager.versions.downloads import BINARY
 from homelab.remote.files import Sudo, get_text, put_short_files
@@ -41,6 +46,8 @@ LOOKS = 30
 """How often its partitions are looked for, a second apart; they take about three."""
 PLACES_OF_APPS = ("/var/lib/rook", "/var/openebs", "/var/www")
 """Folders of pods that lie among those of Ubuntu."""
+POD_MOUNTS = f"{COPY}/pod-mounts.json"
+"""The host paths that pods had mounted writable when the VM's hourly job last ran."""
 NEW_ID = f"{COPY}/final"
 """Becomes the data disk's DATA_ID, which also says that the old system has not run since the copy."""
 
@@ -118,7 +125,7 @@ def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
     if mounted := [line.place for line in lines_in(fstab) if line.place in FOLDERS and line.place != LONGHORN]:
         raise _unreadable(f"{' and '.join(mounted)} is mounted from another disk there")
     large = belongings_copy.too_large(root, OLD)
-    return _found(shell, fstab, FOLDERS, _owners_folders(root, large) if host_paths is None else host_paths, large)
+    return _found(shell, fstab, FOLDERS, _presumed_folders(shell, large) if host_paths is None else host_paths, large)
 
 
 def contents_beside_data_disk(shell: Shell, host_paths: Collection[str] | None, noted: Collection[str]) -> Contents:
@@ -130,19 +137,23 @@ def contents_beside_data_disk(shell: Shell, host_paths: Collection[str] | None, 
     if all(line.place != DATA for line in lines_in(fstab)):
         raise _unreadable(f"its {FSTAB} does not name the data disk")
     moved = {*noted, *host_paths_in(fstab)}
-    wanted = _owners_folders(root, (), moved) if host_paths is None else host_paths
+    wanted = _presumed_folders(shell, (), moved) if host_paths is None else host_paths
     wanted = [one for one in wanted if not is_below(one, moved)]
-    if around := [one for one in wanted if any(is_below(path, [one]) for path in moved)]:
+    found = _found(shell, fstab, (), wanted, belongings_copy.too_large(root, OLD))
+    if around := [one for one in found.host_paths if any(is_below(path, [one]) for path in moved)]:
         raise _unreadable(f"a part of {around[0]} is on the data disk already")
-    return _found(shell, fstab, (), wanted, belongings_copy.too_large(root, OLD))
+    return found
 
 
 def _found(shell: Shell, fstab: str, of_k3s: Sequence[str], wanted: Collection[str], large: Sequence[str]) -> Contents:
-    mounts = {line.place for line in owner_mounts.owners_lines(fstab)}
-    kinds = _kinds(Sudo(shell), [*of_k3s, *(one for one in wanted if not with_parents(one) & mounts)])
-    if others := [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]:
-        raise _unreadable("; ".join(others))
-    folders, of_pods = (tuple(one for one in paths if one in kinds) for paths in (of_k3s, sorted(wanted)))
+    kinds = _kinds(Sudo(shell), of_k3s)
+    findings = inspect_paths(shell, wanted, OLD)
+    obstacles = [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]
+    obstacles += link_obstacles(findings)
+    if obstacles:
+        raise _unreadable("; ".join(obstacles))
+    folders = tuple(one for one in of_k3s if one in kinds)
+    of_pods = outermost(path for path, found in findings.items() if found is Finding.DIRECTORY)
     left_out = tuple(
         dict.fromkeys((*large, *(one for one in (*of_pods, *host_paths_in(fstab)) if one.startswith("/home/"))))
     )
@@ -150,20 +161,48 @@ def _found(shell: Shell, fstab: str, of_k3s: Sequence[str], wanted: Collection[s
     return Contents(folders, of_pods, left_out, size_bytes, fstab, (get_text(shell, f"{OLD}{HOST_KEY}") or "").strip())
 
 
-def _owners_folders(root: Sudo, large: Collection[str], moved: Collection[str] = ()) -> list[str]:
-    """Those with files at the top, in /root and in PLACES_OF_APPS, and those too large to come along with /home.
+def _presumed_folders(shell: Shell, large: Collection[str], moved: Collection[str] = ()) -> list[str]:
+    """Return the directories that count as workload data while the cluster is unreachable.
 
-    Of a folder that holds one of the `moved`, the others in it count one by one.
+    These are the saved host paths of pods, and the directories with files that are at the top level, in /root, in
+    PLACES_OF_APPS, or too `large` for the copy of /home. One that holds any of the `moved` is never returned.
     """
-    opened = {"/", "/root"} | {
-        above for one in moved for above in with_parents(one) - {one} if not is_below(one, ["/home"])
-    }
-    listed = ((top.rstrip("/"), _read(root, ["ls", "-A", f"{OLD}{top}".rstrip("/")])) for top in sorted(opened))
-    names = [f"{top}/{name}" for top, text in listed for name in text.splitlines()]
-    wanted = [path for path in (*PLACES_OF_APPS, *filter(is_owners, (*names, *large))) if path not in opened]
-    kinds = _kinds(root, wanted)
-    folders = (path for path in wanted if kinds.get(path) == "directory")
-    return [one for one in folders if _read(root, ["find", f"{OLD}{one}", "-xdev", "-type", "f", "-print0", "-quit"])]
+    root = Sudo(shell)
+
+    def children(path: str) -> list[str]:
+        command = ["find", f"{OLD}{path}", "-mindepth", "1", "-maxdepth", "1", "-type", "d", "-print0"]
+        return [one.removeprefix(OLD) for one in _read(root, command).split("\0")[:-1]]
+
+    def around_moved(paths: Collection[str]) -> Iterator[str]:
+        for path in paths:
+            if not can_move(path) or is_below(path, (*FOLDERS, *moved)):
+                continue
+            if any(is_below(one, [path]) for one in moved):
+                yield from around_moved(children(path))
+            else:
+                yield path
+
+    listed = (*children(""), *children("/root"), *PLACES_OF_APPS, *large)
+    guesses = list(around_moved([path for path in listed if not posixpath.basename(path).startswith(".")]))
+    saved = list(around_moved(_saved_pod_mounts(shell)))
+    findings = inspect_paths(shell, {*guesses, *saved}, OLD)
+    # A package in /opt must not keep its neighbours from moving.
+    shared = [path for path in guesses if findings[path] is Finding.SYSTEM]
+    findings |= inspect_paths(shell, list(around_moved([one for path in shared for one in children(path)])), OLD)
+    directories = (path for path, found in findings.items() if found is Finding.DIRECTORY)
+    first_file = ("-xdev", "-type", "f", "-print0", "-quit")
+    return [path for path in directories if path in saved or _read(root, ["find", f"{OLD}{path}", *first_file])]
+
+
+def _saved_pod_mounts(shell: Shell) -> list[str]:
+    """Return the paths in POD_MOUNTS. VMs of earlier versions have no such file, and a crash can damage it."""
+    try:
+        paths = json_text.read(get_text(shell, POD_MOUNTS) or "[]")
+    except ValueError:
+        return []
+    if not isinstance(paths, list):
+        return []
+    return [canonical(path) for path in paths if isinstance(path, str) and path.startswith("/")]
 
 
 def _kinds(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
@@ -191,8 +230,8 @@ def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:
     not_copied = "".join(f"{path}\n" for path in found.left_out)
     put_short_files(root, {f"{COPY}/not-copied": not_copied, **system_files.SCRIPTS})
     mover.run_all(list(_commands(found)), found.size_bytes)
+    write_fstab(shell, with_host_paths(found.fstab, found.host_paths), f"{COPY}/fstab", like=f"{OLD}{FSTAB}")
     records = {
-        f"{COPY}/fstab": with_host_paths(found.fstab, found.host_paths),
         f"{COPY}/left-out": "".join(f"{path}\n" for path in found.left_out if path not in on_disk),
         f"{COPY}/saved-at": f"{now:.0f}\n",
         NEW_ID: uuid4().hex,

@@ -11,7 +11,6 @@ from homelab.k3s_manager.member_data.fstab import (
     BEFORE_K3S,
     DATA,
     LONGHORN,
-    MOUNTS_OF_IMAGE,
     Line,
     lines_in,
     unescaped,
@@ -39,8 +38,7 @@ class Mount(NamedTuple):
 
 def owners_lines(fstab: str) -> list[Line]:
     """Those that neither the image, nor cloud-init, nor homelab has written."""
-    lines = (line for line in lines_in(fstab) if not line.is_ours and line.place not in MOUNTS_OF_IMAGE)
-    return [line for line in lines if not line.has("comment=cloudconfig")]
+    return [line for line in lines_in(fstab) if line.is_users]
 
 
 def missing_lines(saved: str, present: str, uuids: Mapping[str, str]) -> list[Line]:
