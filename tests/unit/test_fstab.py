@@ -6,12 +6,12 @@ from homelab.k3s_manager.member_data.fstab import (
     DATA,
     FOLDER_LINES,
     has_disk_by_uuid,
+    host_paths_in,
+    user_mounts,
     with_disk,
     with_folders,
-    host_paths_in,
     with_host_paths,
     without_misplaced_host_paths,
-    user_mounts,
 )
 
 IMAGE = "LABEL=cloudimg-rootfs\t/\t ext4\tdiscard,commit=30,errors=remount-ro\t0 1\n"

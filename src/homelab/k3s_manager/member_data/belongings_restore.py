@@ -18,9 +18,15 @@ from homelab.k3s_manager.member_data.fstab import (
     LONGHORN,
     folders_in,
     host_paths_in,
+    misplaced_host_paths,
     with_host_paths,
 )
-from homelab.k3s_manager.member_data.mount_table import mounted_devices, restrict_fstab, write_fstab
+from homelab.k3s_manager.member_data.mount_table import (
+    mounted_devices,
+    restrict_fstab,
+    warn_of_removed_mount,
+    write_fstab,
+)
 from homelab.k3s_manager.paths import is_below
 from homelab.model import NodePlan, Outcome, Status
 from homelab.program import command
@@ -117,6 +123,8 @@ def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> 
     root, saved = Sudo(shell), get_text(shell, f"{COPY}/fstab") or ""
     if saved:  # before any line with a password is written
         restrict_fstab(shell, like=f"{COPY}/fstab")
+    for path in misplaced_host_paths(saved):
+        warn_of_removed_mount(shell, path)
     if host_paths := host_paths_in(saved):  # they are mounted with the folders of k3s
         write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
         result = result._replace(came=(*host_paths, *result.came))

@@ -40,7 +40,12 @@ def bring_to_data_disk(shell: Shell, mover: Mover, paths: Sequence[str], noted: 
     mover.wait_for_switch()
     moved = [one for one in host_paths_in(get_text(shell, FSTAB) or "") if are_mounted(shell, one)]
     findings = inspect_paths(shell, [one for one in paths if not is_below(one, moved)])
-    wanted = [path for path, found in findings.items() if found in (Finding.DIRECTORY, Finding.MISSING)]
+    # A missing path is not created, because the OS that `undo` brings back may have a file there.
+    wanted = [
+        path
+        for path, found in findings.items()
+        if found is Finding.DIRECTORY or (found is Finding.MISSING and path in noted)
+    ]
     to_move = outermost(wanted)
     obstacles = list(link_obstacles(findings))
     if to_move:

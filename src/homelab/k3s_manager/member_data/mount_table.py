@@ -56,15 +56,14 @@ def remove_misplaced_mounts(shell: Shell, fstab: str) -> str:
     for path in misplaced:
         is_mounted = path in devices and devices[path] == devices.get(DATA)
         is_busy = is_mounted and Sudo(shell).run(["umount", path]).exit_code != 0
-        logger.warning(
-            "%s: removed the entry for %s from %s, because it hid your own mount. %s Files written there are in %s.",
-            shell.where,
-            path,
-            FSTAB,
-            "Reboot the VM to apply this." if is_busy else "Restart the pods that use it.",
-            f"{DATA}{path}",
-        )
+        advice = "Reboot the VM to apply this. " if is_busy else "Restart the pods that use it. "
+        warn_of_removed_mount(shell, path, advice)
     return repaired
+
+
+def warn_of_removed_mount(shell: Shell, path: str, advice: str = "") -> None:
+    message = "%s: removed the entry for %s from %s, because it hid your own mount. %sFiles written there are in %s."
+    logger.warning(message, shell.where, path, FSTAB, advice, f"{DATA}{path}")
 
 
 def _mode(shell: Shell, path: str) -> int:

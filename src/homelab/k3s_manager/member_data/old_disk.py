@@ -175,7 +175,7 @@ def _presumed_folders(shell: Shell, large: Collection[str], moved: Collection[st
 
     def around_moved(paths: Collection[str]) -> Iterator[str]:
         for path in paths:
-            if not can_move(path) or is_below(path, (*FOLDERS, *moved)):
+            if not can_move(canonical(path)) or is_below(path, (*FOLDERS, *moved)):
                 continue
             if any(is_below(one, [path]) for one in moved):
                 yield from around_moved(children(path))
