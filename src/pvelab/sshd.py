@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+import re
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +26,8 @@ _WINDOW_BYTES = 8 << 20
 _PACKET_BYTES = 256 << 10
 _WAITING_CONNECTIONS = 256
 _READ_BYTES = 1 << 20
+_LOCALE = re.compile(r"^(?:(?:LANG|LC_MESSAGES)=\S* )+")
+"""The language settings before a command. They are executed, but faults and the request log do not see them."""
 UNTOUCHED = Action()
 _NO_PROMPT = b"the machines of the lab have no prompt: give ssh a command, as in `ssh root@pve1 qm list`\n"
 
@@ -177,6 +180,7 @@ class _Command:
         self._machine = server.machine()
         self._user = user
         self._text = text
+        self._logged = _LOCALE.sub("", text)
         self._abort = abort
         self._action = UNTOUCHED
         self._is_over = False
@@ -201,7 +205,7 @@ class _Command:
 
     async def run(self, streams: Streams) -> None:
         """Run it, or what a fault puts in its place."""
-        action = self._action = await self._hooks.intercept(self._machine, self._user, self._text) or UNTOUCHED
+        action = self._action = await self._hooks.intercept(self._machine, self._user, self._logged) or UNTOUCHED
         streams = _cut_short(streams, self.cut) if action.kind == "drop" else streams
         held = bytearray()
         out = collect(held) if action.kind in ("half", "altered") else streams.out
@@ -228,7 +232,7 @@ class _Command:
             learned = None
         finally:
             executed = tuple(terminal.executed)
-            self._hooks.record(SshRequest(self._machine, self._user, self._text, executed, learned))
+            self._hooks.record(SshRequest(self._machine, self._user, self._logged, executed, learned))
 
 
 class _Login(asyncssh.SSHServer):

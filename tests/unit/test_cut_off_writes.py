@@ -10,7 +10,7 @@ import pytest
 
 from homelab.errors import HomelabError, Refused, Undecided
 from homelab.proxmox.over_ssh import Ssh, output
-from homelab.remote.ssh import Shells
+from homelab.remote.ssh import IN_ENGLISH, Shells
 from homelab.remote.ssh_config import SshSettings
 from support.names import without_name_server
 from support.ssh_server import ssh_server
@@ -20,7 +20,7 @@ CREATION = ("POST", "/nodes/pve1/qemu", {"vmid": 100})
 
 async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
     """A node on which `qm` ends as the last word says: `signal-KILL`, `cut`, or `CODE-WORDS`."""
-    words = (process.command or "").split()
+    words = (process.command or "").removeprefix(IN_ENGLISH).split()
     if words[0] != "qm":
         process.stdout.write(b"pve1\n")
         process.exit(0)

@@ -30,7 +30,7 @@ from homelab.remote.host_keys import (
     UnknownHostKey,
 )
 from homelab.remote.login import Machine
-from homelab.remote.ssh import Shell, Shells, close
+from homelab.remote.ssh import IN_ENGLISH, Shell, Shells, close
 from homelab.remote.ssh_config import SshSettings
 from support.names import without_name_server
 from support.ssh_server import SshServer, ssh_server
@@ -40,7 +40,7 @@ BIG = 2_500_000
 
 async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
     """The commands that the server knows."""
-    command = process.command or ""
+    command = (process.command or "").removeprefix(f"{IN_ENGLISH} ")
     if command == "both":
         for _ in range(BIG // 1000):
             process.stderr.write(b"e" * 1000)
@@ -58,8 +58,6 @@ async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
     elif command == "killed":
         process.exit_with_signal("KILL")
         return
-    elif command == "language":
-        process.stdout.write(process.env.get("LC_MESSAGES", "").encode())
     elif command == "disk-full":
         await process.stdin.read(1)
         process.stderr.write(b"No space left on device")
@@ -102,8 +100,13 @@ def shell(shells: Shells, server: SshServer) -> Shell:
     return shells.node("127.0.0.1", server.port)
 
 
-def test_machine_is_asked_to_answer_in_english(shell: Shell) -> None:
-    assert shell.run(["language"]).stdout == "C"
+def test_machine_is_asked_to_answer_in_english(shell: Shell, server: SshServer) -> None:
+    shell.run(["env"])
+    french = {"PATH": os.defpath, "LANG": "fr_FR.UTF-8", "LC_MESSAGES": "fr_FR.UTF-8"}
+
+    printed = subprocess.check_output(["/bin/sh", "-c", server.commands[0]], env=french, text=True)
+
+    assert {"LANG=C.UTF-8", "LC_MESSAGES=C"} <= set(printed.splitlines())
 
 
 def test_words_of_a_list_arrive_quoted(shell: Shell) -> None:

@@ -66,6 +66,11 @@ PROHIBITED = 1
 """SSH_OPEN_ADMINISTRATIVELY_PROHIBITED of RFC 4254: the server forbids port forwarding."""
 KILLED = range(129, 193)
 """Exit codes of commands that were killed by a signal: 128 plus its number."""
+IN_ENGLISH = "LANG=C.UTF-8 LC_MESSAGES=C"
+"""Precedes every command, because some messages are recognized by their English wording. sudo passes both on.
+
+The Rust coreutils read only LANG, and sshd lets /etc/default/locale override a LANG that is sent with the session.
+"""
 
 
 class Readable(Protocol):
@@ -345,8 +350,7 @@ class _Run:
     def _start(self, line: str) -> None:
         """Paramiko waits for the server's word that the command has begun without any limit; its event gets one."""
         self._channel.event = _EventBefore(self._deadline)
-        self._channel.set_environment_variable("LC_MESSAGES", "C")  # messages are recognized by their English words
-        self._channel.exec_command(line)
+        self._channel.exec_command(f"{IN_ENGLISH} {line}")
 
     def _end_input(self) -> None:
         """Send end-of-file for standard input.
