@@ -52,6 +52,7 @@ COMMANDS = (*help_texts.PAGES, *WITH_OWN_OPTIONS)
 PLANNED = (UPGRADE, RENEW, BACKUP)
 """Those for which `plan COMMAND` is another name for `COMMAND --dry-run`."""
 VM_NAME = "the VM, by its node, its name or its VMID"
+SKIP_SETUP_SCRIPT = "do not run VM_SETUP_SCRIPT on a new OS"
 STDOUT = Path("/dev/stdout")
 """What `--output -` means."""
 
@@ -101,6 +102,8 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> Options:
         parser.error(f"{FORGET_CLUSTER} is about all nodes: it makes no sense with --node")
     if given.output and given.command != KUBECONFIG:
         parser.error(f"--output is for the command {KUBECONFIG}")
+    if given.skip_setup_script and given.command not in ("", CREATE_CLUSTER):
+        parser.error(f"--skip-setup-script has no effect on {given.command}, which installs no OS")
     if given.output == STDOUT and given.json:
         parser.error("--output - and --json both write to stdout")
     if given.cron and (given.replace or given.force_replace or given.allow_data_loss):
@@ -120,6 +123,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> Options:
             data_loss=tuple(given.allow_data_loss),
             is_confirmed=given.yes,
             output=given.output,
+            skips_setup_script=given.skip_setup_script,
         ),
         command=given.command,
     )
@@ -250,6 +254,7 @@ class _Parser(argparse.ArgumentParser):
         ):
             add(option, action="append", default=[], metavar="NAME", help=text)
         add("--dry-run", action="store_true", help=only("show what would be done and change nothing", RUN))
+        add("--skip-setup-script", action="store_true", help=only(SKIP_SETUP_SCRIPT, RUN, PLAN, CREATE_CLUSTER))
         add("--yes", action="store_true", help=only("do not ask", FORGET_CLUSTER))
         add("--output", type=_output, metavar="FILE", help=only("write only this file; - for stdout", KUBECONFIG))
         add("--json", action="store_true", help="write the result to stdout as JSON")

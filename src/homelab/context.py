@@ -72,7 +72,10 @@ class Context:
 
     def asking(self, request: Request) -> Context:
         """The same for a run that does what `request` asks with the VMs in its `replaced`, and leaves others alone."""
-        request = request._replace(is_unattended=self.config.request.is_unattended, only=request.replaced)
+        own = self.config.request
+        request = request._replace(
+            is_unattended=own.is_unattended, skips_setup_script=own.skips_setup_script, only=request.replaced
+        )
         return replace(self, config=replace(self.config, request=request))
 
 

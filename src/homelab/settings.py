@@ -83,6 +83,15 @@ class ApiToken(NamedTuple):
     secret: Secret
 
 
+@dataclass(frozen=True, slots=True)
+class ScriptSource:
+    """The setup script that a key of `.env` names. During a restore, `backup_copy` replaces a missing file."""
+
+    key: str
+    path: Path
+    backup_copy: bytes | None = field(default=None, repr=False)
+
+
 class NodeConfig(NamedTuple):
     """One configured Proxmox node and the VM wanted on it. Source: the keys numbered n.
 
@@ -115,6 +124,8 @@ class NodeConfig(NamedTuple):
     is_often_off: bool = False
     vm_named_after: str = ""
     """The node's name in `.env`, from which that of the VM follows; empty if VM_NAME_n is set."""
+    setup_scripts: tuple[ScriptSource, ...] = ()
+    """VM_SETUP_SCRIPT and VM_SETUP_SCRIPT_n, in the order in which they run."""
 
     def key(self, name: str) -> str:
         """The `.env` key of this node: key("STORAGE") is STORAGE_2 for node 2."""
@@ -270,6 +281,7 @@ class RequestByName(NamedTuple):
     data_storage: str = ""
     is_confirmed: bool = False
     output: Path | None = None
+    skips_setup_script: bool = False
 
 
 class Request(NamedTuple):
@@ -294,6 +306,7 @@ class Request(NamedTuple):
     is_confirmed: bool = False
     output: Path | None = None
     is_restore: bool = False
+    skips_setup_script: bool = False
 
     def is_worked_on(self, number: int) -> bool:
         return self.only is None or number in self.only

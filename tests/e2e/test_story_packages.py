@@ -5,6 +5,7 @@ from __future__ import annotations
 from e2e.conftest import Homelab
 from e2e.interruptions import killed_at_command
 from e2e.world import NAME, NO_JOIN, ONLY_PVE3, ready_members, uuids
+from pvelab.guest.ubuntu import PACKAGES
 from pvelab.lab import Arrival, Lab
 from support.clock import SteppingClock
 
@@ -14,7 +15,7 @@ FOR_VOLUMES = {"nfs-common", "open-iscsi"}
 def packages(lab: Lab, name: str = NAME) -> set[str]:
     """What apt has installed in a VM."""
     listed = lab.shell(name, "ls /var/lib/dpkg/info 2>/dev/null || true").split()
-    return {file.removesuffix(".list") for file in listed}
+    return {file.removesuffix(".list") for file in listed if file.endswith(".list")} - set(PACKAGES)
 
 
 def logins(lab: Lab, name: str = NAME) -> list[str]:

@@ -66,6 +66,8 @@ OTHER_VALUES = {
     "CLOUD_UPGRADE": "1",
     "CLOUD_PACKAGES": "cifs-utils",
     "CLOUD_PACKAGES_n": "cifs-utils",
+    "VM_SETUP_SCRIPT": "setup.sh",
+    "VM_SETUP_SCRIPT_n": "setup.sh",
     "ISO_URL": "https://example.org/other.img",
     "UBUNTU_IMG_URL": "https://example.org/other.img",
     "ISO_NAME": "other.img",

@@ -4,6 +4,7 @@
     etcd.snapshot or state.db     the cluster's database
     token                         the servers' token, without which k3s cannot decrypt the database
     env.json                      the settings of homelab, without secrets
+    setup-scripts/KEY             the script that VM_SETUP_SCRIPT or VM_SETUP_SCRIPT_n names
     servers/NAME/unit             the systemd unit of k3s on that server
     servers/NAME/files/PATH       its files, with their modes
 
@@ -37,6 +38,7 @@ FORMAT = 1
 """Goes up only if an older homelab would restore the file wrongly: it ignores unknown keys and members."""
 MANIFEST, TOKEN, ENV = "manifest.json", "token", "env.json"
 SNAPSHOT, STATE_DB = "etcd.snapshot", "state.db"
+SETUP_SCRIPTS = "setup-scripts"
 UNIT = re.compile(r"servers/([^/]+)/unit")
 LARGEST_DATABASE_BYTES = 8 * GIB
 """What etcd allows itself at most."""
@@ -66,6 +68,8 @@ def write(path: Path, backup: Backup, database: IO[bytes]) -> None:
         TOKEN: (io.BytesIO(backup.token.reveal().encode()), 0o600),
         ENV: (_json(backup.env), 0o600),
     }
+    for key, script in backup.setup_scripts.items():
+        parts[f"{SETUP_SCRIPTS}/{key}"] = (io.BytesIO(script), 0o600)
     for server in backup.servers:
         parts[f"servers/{server.name}/unit"] = (io.BytesIO(server.unit.reveal().encode()), 0o600)
         for file in server.files:
@@ -193,6 +197,7 @@ def _checked(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _S
         Secret(files[TOKEN].content.decode()),
         tuple(_server(found[1], listed) for name in listed if (found := UNIT.fullmatch(name))),
         _typed(Mapping[str, str], json_text.read(files[ENV].content), ENV),
+        {posixpath.basename(name): listed[name].content for name in listed if posixpath.dirname(name) == SETUP_SCRIPTS},
     )
 
 

@@ -138,9 +138,13 @@ class ServerFiles(NamedTuple):
 
 
 class Backup(NamedTuple):
-    """`servers` lacks those that could not be read, but never `taken_on`. `env` has the keys that are no secrets."""
+    """`servers` lacks those that could not be read, but never `taken_on`. `env` has the keys that are no secrets.
+
+    `setup_scripts` has the content of each setup script by its key in `env`.
+    """
 
     manifest: Manifest
     token: Secret
     servers: tuple[ServerFiles, ...]
     env: Mapping[str, str]
+    setup_scripts: Mapping[str, bytes] = {}

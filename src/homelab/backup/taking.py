@@ -10,6 +10,7 @@ from pathlib import Path
 from homelab.backup import archive, folder, keeping
 from homelab.backup.contents import Backup, Manifest, Member, ServerFiles, Vm, Volume
 from homelab.backup.volumes import volumes_in
+from homelab.config.setup_scripts import UnusableScript, read_script
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import authority, flags, snapshots
@@ -69,7 +70,8 @@ class Taking:
                 )
             ),
         )
-        backup = Backup(manifest, token, (files, *(one for _, _, one in others)), self._context.config.texts)
+        servers = (files, *(one for _, _, one in others))
+        backup = Backup(manifest, token, servers, self._context.config.texts, self._read_setup_scripts())
         path = self._series.path_at(manifest.made_at)
         if not self._context.is_dry_run:
             self._write(path, backup, shell, settings)
@@ -101,6 +103,16 @@ class Taking:
         except archive.BadBackup as error:
             cure = f"run again; if it stays so, check the disks that have {path.parent} and the data of k3s"
             raise NodeFailed("the new backup failed its check, and is not kept", error.why, cure) from error
+
+    def _read_setup_scripts(self) -> dict[str, bytes]:
+        """Return the content of the setup scripts by key. One that cannot be read is added to `gaps`."""
+        scripts = {}
+        for source in dict.fromkeys(source for node in self._context.config.nodes for source in node.setup_scripts):
+            try:
+                scripts[source.key] = read_script(source).content
+            except UnusableScript as error:
+                self.gaps.append(f"{source.key} ({error})")
+        return scripts
 
     # --- the servers -----------------------------------------------------------------------------------------
 

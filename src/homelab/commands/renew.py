@@ -38,7 +38,7 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
         lambda: parse_arguments(argv, prog),
         lambda context, given: _renew(context, given.names),
         clock,
-        lambda given: RequestByName(renewed=tuple(given.names)),
+        lambda given: RequestByName(renewed=tuple(given.names), skips_setup_script=given.skip_setup_script),
     )
 
 
@@ -235,5 +235,6 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab renew") -> 
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{cli.VM_NAME}; default: all")
     parser.add_argument("--dry-run", action="store_true", help="show what each VM would get, and change nothing")
+    parser.add_argument("--skip-setup-script", action="store_true", help=cli.SKIP_SETUP_SCRIPT)
     cli.add_usual_options(parser)
     return parser.parse_args(argv)

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from homelab import context, main
 from homelab.clock import Clock, duration
-from homelab.commands import backup, create_cluster, last_backups, published
+from homelab.commands import backup, create_cluster, last_backups, outdated_scripts, published
 from homelab.commands.last_backups import Saved
+from homelab.commands.outdated_scripts import OutdatedScript
 from homelab.commands.published import Published
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
@@ -63,7 +64,9 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             plan = plan._replace(warnings=(*plan.warnings, f"runs do nothing now: {refusal.why}; {refusal.cure}"))
     rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
     rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}
-    newer = newer_than(plan, answer())
+    outdated, script_warnings = outdated_scripts.find(node.facts for node in plan.nodes)
+    plan = plan._replace(warnings=(*plan.warnings, *script_warnings))
+    newer = newer_than(plan, answer())._replace(setup_scripts=outdated)
     in_order = tuple(rows[number] for number in sorted(rows))
     status = Status(in_order, plan.k3s, plan.warnings, clock.now(), newer, saved, last)
     for warning in status.warnings:
@@ -278,6 +281,7 @@ class Newer(NamedTuple):
 
     k3s: Mapping[str, str] = {}
     images: Mapping[str, int] = {}
+    setup_scripts: Sequence[OutdatedScript] = ()
 
 
 def newer_than(plan: Plan, told: Published) -> Newer:
@@ -298,7 +302,7 @@ def newer_than(plan: Plan, told: Published) -> Newer:
 
 
 def newer_lines(newer: Newer) -> list[str]:
-    """At most one line for k3s, and one for the systems of the VMs."""
+    """Describe newer k3s releases, newer images and changed setup scripts."""
     lines = []
     if newer.k3s:
         first, *others = (f"{release}{{}}: {command(words)}" for release, words in newer.k3s.items())
@@ -307,7 +311,7 @@ def newer_lines(newer: Newer) -> list[str]:
         days = max(newer.images.values())
         age = f"{'up to ' if len(newer.images) > 1 else ''}{days} day{'s' * (days != 1)} older"
         lines.append(f"a newer Ubuntu is there for {', '.join(newer.images)} (image {age}): {command('renew')}")
-    return lines
+    return [*lines, *outdated_scripts.describe(newer.setup_scripts)]
 
 
 # --- all nodes --------------------------------------------------------------------------------------------------------
@@ -343,6 +347,7 @@ def as_json(status: Status) -> dict[str, object]:
         "newer": {
             "k3s": [{"release": release, "command": command(words)} for release, words in status.newer.k3s.items()],
             "images": [{"vm": vm, "days_older": days} for vm, days in status.newer.images.items()],
+            "setup_scripts": [{"vm": one.vm, "has_run": one.has_run} for one in status.newer.setup_scripts],
         },
     }
 

@@ -34,6 +34,7 @@ from homelab.settings import (
     MessageConfig,
     NodeConfig,
     Policy,
+    ScriptSource,
     SigningKey,
     SshConfig,
     Via,
@@ -57,11 +58,13 @@ _LOOKS_SECRET = re.compile(
 class Texts(NamedTuple):
     """The unparsed values by key; the environment's include those of other programs.
 
-    `why_missing` is the reason that messages give for a key that is not set.
+    `why_missing` is the reason that messages give for a key that is not set. Relative paths of setup scripts start at
+    `env_dir`, because a scheduled run has another working directory.
     """
 
     by_key: Mapping[str, str]
     why_missing: str = "neither .env nor the environment has it"
+    env_dir: Path = Path()
 
     def get(self, key: str) -> str:
         """The value without surrounding whitespace; empty if the key is not set.
@@ -197,6 +200,12 @@ def _entry(texts: Texts, number: int, defaults: Mapping[str, Any], name_template
     values, invalid = texts.parsed(NODE_KEYS, defaults, number)
     general_packages, own_packages = (one["CLOUD_PACKAGES_n"] or () for one in (defaults, values))
     values["CLOUD_PACKAGES_n"] = each_package_once([*general_packages, *own_packages])
+    scripts = {"VM_SETUP_SCRIPT": defaults["VM_SETUP_SCRIPT_n"]}
+    if texts.get(f"VM_SETUP_SCRIPT_{number}"):
+        scripts[f"VM_SETUP_SCRIPT_{number}"] = values["VM_SETUP_SCRIPT_n"]
+    values["VM_SETUP_SCRIPT_n"] = tuple(
+        ScriptSource(key, texts.env_dir / path) for key, path in scripts.items() if path
+    )
     address_problem = invalid.pop(f"CLOUD_IP_CONFIG_{number}", None)
     problems = list(invalid.values())
     if not texts.get(f"STORAGE_{number}") and not texts.get(f"IMG_STORAGE_{number}"):

@@ -64,6 +64,7 @@ KEYS = (
     Key("NETWORK_IFACES_n", "node.bridges", parsers.bridges, "vmbr0"),
     Key("CLOUD_IP_CONFIG_n", "node.ip_config", parsers.ip_config),
     Key("CLOUD_PACKAGES_n", "node.packages", parsers.packages),
+    Key("VM_SETUP_SCRIPT_n", "node.setup_scripts", files.file_path),
     Key("VM_NAME_n", "node.vm_name", parsers.dns_label),
     Key("VMID_n", "node.vmid", whole_number(100, 999_999_999)),
     Key("K3S_ROLE_n", "node.role", one_of(Role), "auto"),
@@ -77,6 +78,7 @@ KEYS = (
     Key("VM_DISK_SIZE", "", parsers.disk_size, "200G"),
     Key("VM_CPU_TYPE", "guest.cpu_type", parsers.cpu_type, "host"),
     Key("VM_START_TIMEOUT", "guest.start_timeout_s", parsers.seconds, "180"),
+    Key("VM_SETUP_SCRIPT", "", files.file_path),
     Key("HOST_RESERVE_MIB", "policy.host_reserve_mib", whole_number(0, 16_777_216, "MiB"), "2048"),
     # --- what cloud-init sets up in every VM
     Key("CLOUD_USER", "guest.user", parsers.guest_user, "ubuntu"),

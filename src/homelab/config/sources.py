@@ -33,7 +33,7 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     problems += [*file.problems, *misspelled]
     notes = [*file.unreadable, *maybe_misspelled]
     try:
-        config = build(Texts(texts, _why_missing(path)), via)
+        config = build(Texts(texts, _why_missing(path), path.absolute().parent if path else Path()), via)
     except ConfigError as error:
         if path is None and not any(key.startswith("NODE_") and is_known(key) for key in texts):
             places = ", ".join(map(str, env_file.search_path()))

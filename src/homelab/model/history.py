@@ -64,6 +64,8 @@ class OldSystem(NamedTuple):
     size: str
     replaced_at: float
     image: KnownImage | None = None
+    setup_script: str = ""
+    """See VmRecord.setup_script."""
 
 
 class DataDisk(NamedTuple):
@@ -104,6 +106,8 @@ class Rebuild(NamedTuple):
     host_key: str = ""
     copies_data: bool = False
     copies_folders: bool = False
+    setup_script: str = ""
+    """What becomes VmRecord.setup_script when the rebuild is finished."""
 
     @property
     def reads_old_disk(self) -> bool:

@@ -56,6 +56,8 @@ class VmRecord(NamedTuple):
 
     image: KnownImage | None = None
     """What the present system was made from."""
+    setup_script: str = ""
+    """The combined digest of the setup scripts that ran on the present OS; empty if none did."""
     refused_image: str = ""
     """The first digits of an image whose system failed, or was taken back: the VM is not renewed with it by itself."""
     updated_at: float | None = None
@@ -127,12 +129,14 @@ class VmRecord(NamedTuple):
         """The record once the VM's system is in use: after a rebuild it names the disk of the one before."""
         if (rebuild := self.rebuild) is None:
             return self._replace(claim=None)
-        old, present = rebuild.old_system._replace(image=self.image), self.config.volume(rebuild.drive)
+        old = rebuild.old_system._replace(image=self.image, setup_script=self.setup_script)
+        present = self.config.volume(rebuild.drive)
         noted = next((one.volume for one in self.old_systems if self._name_now(one.volume) == present), present)
         image = rebuild.image or next((one.image for one in self.replaced_systems if one.volume == noted), None)
         data_disk = self.data_disk
         if data_disk and rebuild.boot_id and not self.is_rebuild_over:  # a new member has none of the old k3s data
             data_disk = data_disk._replace(generation=self.config.generation)
+        earlier_script = next((one.setup_script for one in self.replaced_systems if one.volume == noted), "")
         return self._replace(
             claim=None,
             data_disk=data_disk,
@@ -140,6 +144,7 @@ class VmRecord(NamedTuple):
             due=None,
             updated_at=None,
             image=image,
+            setup_script=rebuild.setup_script if rebuild.is_new else earlier_script,
             refused_image=old.image.sha256 if old.image and not rebuild.is_new else "",  # a person went back from it
             replaced_systems=(*self.without_old_systems({present, noted, old.volume}).replaced_systems, old),
         )
@@ -152,6 +157,12 @@ class VmRecord(NamedTuple):
         """
         key = self.noted_key if self.noted_key and self.noted_key.system in (self.config.uuid, self.disk_id) else None
         return self._replace(claim=None, rebuild=None, due=None, is_disk_by_uuid=False, noted_key=key)
+
+    def with_setup_script(self, digest: str) -> VmRecord:
+        """Return the record once these setup scripts have run on the new OS."""
+        if self.rebuild:
+            return self._replace(rebuild=self.rebuild._replace(setup_script=digest))
+        return self._replace(setup_script=digest)
 
     def for_next_vm(self) -> VmRecord:
         """Without who creates the VM, its k3s cluster, its host key and its data disk."""
@@ -186,7 +197,9 @@ class VmRecord(NamedTuple):
         The systems themselves stay, by which system_id tells that there was one.
         """
         olds = self.without_old_systems({NO_DISK}).replaced_systems
-        left = (one._replace(volume=NO_DISK, image=None) if one.volume in volumes else one for one in olds)
+        left = (
+            one._replace(volume=NO_DISK, image=None, setup_script="") if one.volume in volumes else one for one in olds
+        )
         return self._replace(replaced_systems=tuple(left))
 
     def _name_now(self, noted: str) -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from homelab import vm_spec
+from homelab.config.setup_scripts import UnusableScript
 from homelab.context import Context
 from homelab.errors import ChangedIdentity, HomelabError, NodeFailed
 from homelab.image_manager import ImageManager
-from homelab.model import K3sFacts, NodePlan, Plan, Severity, Size
-from homelab.preflight.needs import Asker, examine
+from homelab.model import Action, K3sFacts, NodePlan, Plan, Severity, Size
+from homelab.preflight.needs import Asker, check_setup_scripts, examine
 from homelab.preflight.survey import Survey
 from homelab.proxmox.client import Proxmox
 from homelab.workers import Workers
@@ -51,6 +52,12 @@ class Preflight:
                 refuse_changed_identity(self.pve, node.name)
             except ChangedIdentity as changed:
                 return node.dropped(changed.problem), ()
+        rebuild = node.facts.past.rebuild
+        if node.action is Action.FINISH and (rebuild is None or rebuild.is_new):
+            try:
+                check_setup_scripts(self.context, node)
+            except UnusableScript as error:  # only the VM knows whether the script has run already
+                return node, (f"{node.config.vm_name} may still need its setup script, but {error}",)
         return node, ()
 
     def check_node(self, node: NodePlan, k3s: K3sFacts, asker: Asker = Asker.PLAN) -> Survey:

@@ -8,6 +8,7 @@ from enum import IntEnum
 from functools import partial
 
 from homelab import network_validator, vm_spec
+from homelab.config.setup_scripts import read_scripts
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem
 from homelab.image_manager import ImageManager
@@ -64,6 +65,7 @@ def examine(
         (plan, lambda: hosts.check_login(name, config.guest, _login_keys(at)) if joins else None),
         (plan, lambda: addresses.check_default_route(at.node) if joins else None),
         (plan, lambda: _own_cloud_init_files(at, vm) if vm else None),
+        (plan, lambda: check_setup_scripts(context, node)),
         (plan, lambda: _image(at)),
         (doctor, lambda: _root_over_ssh(at)),
         (doctor, lambda: _image_within_reach(at) if at.has_image else None),
@@ -74,6 +76,12 @@ def examine(
         if first_asker <= asker:
             at.ask(check)
     return at
+
+
+def check_setup_scripts(context: Context, node: NodePlan) -> None:
+    """Raise UnusableScript if a setup script that a new OS of this VM would run cannot be used."""
+    if not context.config.request.skips_setup_script:
+        read_scripts(node.config.setup_scripts)
 
 
 # --- access -----------------------------------------------------------------------------------------------------------

@@ -102,6 +102,8 @@ IMAGE_ON = _line(rf"{IMAGE_WORDS} is on (?P<volume>\S+)")
 ONLY_COPIES = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
 REFUSED_IMAGE = _line(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
 IMAGE = _line(IMAGE_WORDS)
+SETUP_SCRIPT = _line(r"setup script (?P<digest>[0-9a-f+]+)")
+SETUP_SCRIPT_ON = _line(r"setup script (?P<digest>[0-9a-f+]+) ran on (?P<volume>\S+)")
 UPDATED = _line(r"packages updated (?P<when>\S+)")
 DATA_DISK = _line(
     r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
@@ -139,12 +141,16 @@ def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"
         if old.image:
             yield IMAGE_ON, f"{_image_words(old.image)} is on {old.volume}"
+        if old.setup_script:
+            yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
     if record.only_copies:
         yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
     if record.refused_image:
         yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
     if record.image:
         yield IMAGE, _image_words(record.image)
+    if record.setup_script:
+        yield SETUP_SCRIPT, f"setup script {record.setup_script}"
     if record.updated_at is not None:
         yield UPDATED, f"packages updated {stamp(record.updated_at)}"
     yield from _lines_of_data_disk(record)
@@ -205,12 +211,14 @@ def _parsed(text: str) -> VmRecord:
     claim, cluster, key, data, due = map(first, (CLAIM, CLUSTER, HOST_KEY, DATA_DISK, DUE))
     until, used_since, due_since = (read_stamp(line["when"]) for line in (claim, data, due))
     images = {line["volume"]: _read_image(line.groupdict("")) for line in IMAGE_ON.finditer(text)}
+    scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
     record = VmRecord(
         config=VmConfig({"description": text}),
         claim=None if until is None else Claim(claim["owner"], until),
         cluster=cluster["joined"],
         forgotten_cluster=cluster["left"],
         image=_read_image(first(IMAGE)),
+        setup_script=first(SETUP_SCRIPT)["digest"],
         refused_image=first(REFUSED_IMAGE)["sum"],
         updated_at=read_stamp(first(UPDATED)["when"]),
         noted_key=NotedKey(key["system"], key["key"]) if key["key"] else None,
@@ -225,7 +233,8 @@ def _parsed(text: str) -> VmRecord:
         due=None if due_since is None else Due(due_since, _generation(due)),
         rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
         replaced_systems=tuple(
-            OldSystem(line["volume"], line["size"], at, images.get(line["volume"])) for line, at in dated(OLD_SYSTEM)
+            OldSystem(line["volume"], line["size"], at, images.get(line["volume"]), scripts.get(line["volume"], ""))
+            for line, at in dated(OLD_SYSTEM)
         ),
         only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
     )
@@ -265,4 +274,5 @@ def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
         host_key=str(fields.get("host_key", "")),
         copies_data=bool(fields.get("copies_data")),
         copies_folders=bool(fields.get("copies_folders")),
+        setup_script=str(fields.get("setup_script", "")),
     )

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from homelab.config.setup_scripts import combined_digest, read_scripts
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.model import NodePlan, Outcome, VmFacts
 from homelab.remote.files import Sudo, get_text
 from homelab.remote.ssh import Shell
+from homelab.settings import ScriptSource
+from homelab.state import notes
 from homelab.ubuntu.cloud_init import wait_for_cloud_init
 from homelab.ubuntu.defaults import apply_defaults
 from homelab.ubuntu.login import Guests
 from homelab.ubuntu.packages import PackageInstaller, has_new_system
+from homelab.ubuntu.script_runner import ScriptRunner
 
 STATE_DIR = "/var/lib/homelab"
 MARKER = f"{STATE_DIR}/provisioned"
@@ -50,23 +54,49 @@ class Provisioner:
         except Interrupted:
             raise
         except HomelabError as error:
-            if self._context.config.k3s.are_members_wanted:
+            if self._context.config.k3s.are_members_wanted or self._script_sources(plan):
                 raise
             self._packages.skip(plan, vm, error)
             return None
 
     def _provision(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
         name = plan.config.vm_name
-        if _has_marker(shell) or _has_run_k3s(shell):
+        if _has_marker(shell):
             return ()
-        self._progress(f"{name}: waiting for cloud-init to end")
-        problem = wait_for_cloud_init(name, shell, self._context.clock)
+        # During a rebuild, k3s starts by itself if the VM reboots. That OS still needs everything but the marker.
+        has_run_k3s = _has_run_k3s(shell)
+        if has_run_k3s and notes.read(vm.config).rebuild is None:
+            return ()
+        scripts = read_scripts(self._script_sources(plan))
+        problem = None
+        if not has_run_k3s:  # cloud-init's last stage would wait for k3s
+            self._progress(f"{name}: waiting for cloud-init to end")
+            problem = wait_for_cloud_init(name, shell, self._context.clock)
+        runner = ScriptRunner(shell, name, self._context.clock, self._progress)
+        if scripts:
+            runner.wait_for_earlier_script()
+        elif plan.config.setup_scripts:
+            runner.stop()
+            self._context.report.warn(f"{name}: the setup script was skipped")
         apply_defaults(shell)
-        if plan.config.packages:
+        if scripts or plan.config.packages:
             self._packages.install(plan, vm, shell)
-        if _is_recent(shell):
+        for script in scripts:
+            runner.run(script)
+        self._record_scripts(vm, combined_digest(scripts))
+        if not has_run_k3s and _is_recent(shell):
             _write_marker(shell)
         return Outcome.noted(plan.name, problem)
+
+    def _script_sources(self, plan: NodePlan) -> tuple[ScriptSource, ...]:
+        return () if self._context.config.request.skips_setup_script else plan.config.setup_scripts
+
+    def _record_scripts(self, vm: VmFacts, digest: str) -> None:
+        """Write the digest of the scripts that ran into the VM's notes, where `status` reads it."""
+        record = notes.read(vm.config)
+        if record.with_setup_script(digest) != record:
+            pve = self._context.pve
+            notes.save(pve, vm, notes.load(pve, vm).with_setup_script(digest))
 
 
 def _has_marker(shell: Shell) -> bool:

@@ -71,11 +71,16 @@ async def cat(process: Process, _options: Options, name: str) -> None:
 
 
 async def tail(process: Process, options: Options, name: str) -> None:
-    """tail [-n LINES] [NAME...]"""
+    """tail [-n LINES | -c +FIRST_BYTE] [NAME...]"""
+    if not re.fullmatch(r"\+[1-9]\d*", options.get("-c", "+1")):
+        raise Misused("only +NUMBER is known here after -c")
     if not options.get("-n", "10").isdigit():
         raise Misused(f"invalid number of lines: '{options['-n']}'")
     data = b"".join([chunk async for chunk in _pieces(process, name)])
-    process.out += b"".join(data.splitlines(keepends=True)[-int(options.get("-n", "10")) :])
+    if "-c" in options:
+        process.out += data[int(options["-c"]) - 1 :]
+    else:
+        process.out += b"".join(data.splitlines(keepends=True)[-int(options.get("-n", "10")) :])
 
 
 async def checksum(process: Process, _options: Options, name: str) -> None:
@@ -403,6 +408,7 @@ async def _end(code: int, _process: Process) -> int:
 
 COMMANDS: Mapping[str, Command] = MappingProxyType(
     {
+        "bash": sh,
         "cat": _for_each(cat, "{}", reads_input=True),
         "chmod": chmod,
         "cmp": cmp,
@@ -430,7 +436,7 @@ COMMANDS: Mapping[str, Command] = MappingProxyType(
         "stat": _for_each(stat, "cannot statx '{}'", "Lc:"),
         "sudo": sudo,
         "sync": sync,
-        "tail": _for_each(tail, "cannot open '{}' for reading", "n:", reads_input=True),
+        "tail": _for_each(tail, "cannot open '{}' for reading", "c:n:", reads_input=True),
         "tar": tar,
         "tee": tee,
         "timeout": timeout,

@@ -13,7 +13,7 @@ from homelab.backup import archive
 from homelab.backup.contents import Backup
 from homelab.clock import Clock, SystemClock, ended_like_ctrl_c
 from homelab.commands import create_cluster, kubeconfig
-from homelab.commands.restore import from_proxmox, new_proxmox, texts
+from homelab.commands.restore import from_proxmox, new_proxmox, setup_scripts, texts
 from homelab.commands.restore.obstacles import NOT_RESTORED, obstacles
 from homelab.commands.restore.procedure import Procedure, with_vms_to_make
 from homelab.commands.restore.survey import Survey, take_survey
@@ -52,10 +52,21 @@ def main(
         via, backup = Via(given.via), archive.read(given.file)
         with ended_like_ctrl_c():
             settings = new_proxmox.settings_for(backup, given, report, clock)
+            settings = _with_setup_scripts(settings, backup, given, report)
             with context.opened(_for_restore(settings, backup), via, report, clock, is_dry_run=given.dry_run) as opened:
                 return _restore(opened, settings, backup, given, ask)
 
     return exit_code_of(lambda: parse_arguments(argv, prog), work)
+
+
+def _with_setup_scripts(settings: Config, backup: Backup, given: argparse.Namespace, report: Report) -> Config:
+    """Apply --skip-setup-script, or fall back to the backup's copies of missing scripts with a warning."""
+    if given.skip_setup_script:
+        return replace(settings, request=settings.request._replace(skips_setup_script=True))
+    settings, warnings = setup_scripts.with_backup_copies(settings, backup, given.file)
+    for warning in warnings:
+        report.warn(warning)
+    return settings
 
 
 def _for_restore(settings: Config, backup: Backup) -> Config:
@@ -226,5 +237,6 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab restore") -
     parser.add_argument("--yes", action="store_true", help="do not ask")
     off = "this k3s server, which is no VM here, is off and stays so; repeatable"
     parser.add_argument("--off", action="append", default=[], metavar="NAME", help=off)
+    parser.add_argument("--skip-setup-script", action="store_true", help=cli.SKIP_SETUP_SCRIPT)
     cli.add_usual_options(parser)
     return parser.parse_args(argv)
