@@ -273,7 +273,7 @@ class K3sServer(NamedTuple):
     def _check_data_disk(self) -> None:
         """Raise Refused in a VM that has its k3s on a data disk, and does not find that."""
         place = f" {DATA} "
-        fstab, mounted = run_all(self.remote, [["cat", FSTAB], ["cat", "/proc/mounts"]])
+        fstab, mounted = run_all(self.remote, [["sudo", "-n", "cat", FSTAB], ["cat", "/proc/mounts"]])
         if place in fstab.stdout and mounted.exit_code == 0 and place not in mounted.stdout:
             cure = f"this mounts it and starts k3s, or says what is wrong with the disk: {command()}"
             raise Refused(f"k3s on {self.where} does not run", "its data disk is not mounted", cure, status=1)
