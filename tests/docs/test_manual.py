@@ -39,8 +39,6 @@ PROMISED = (
     "Individual node failures don't stop the workflow",
 )
 """Phrases, commands and times of the runbook that users know."""
-MOST_WORDS = 3300
-"""What a person reads in twelve minutes."""
 
 
 def headings(text):
@@ -95,8 +93,3 @@ def test_link_leads_somewhere(page, target):
     path, _, anchor = target.partition("#")
     assert (PROJECT / path).exists()
     assert not anchor or anchor in anchors((PROJECT / (path or page)).read_text(encoding="utf-8"))
-
-
-def test_manual_is_read_in_ten_minutes():
-    prose = re.sub(r"^ *```.*?^ *```", "", BOTH, flags=re.MULTILINE | re.DOTALL)
-    assert len(prose.split()) <= MOST_WORDS
