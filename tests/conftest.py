@@ -13,6 +13,8 @@ from support.cores import spread_over_workers, stay_on_core
 from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 from support.tracing import leave_connections_unwatched, leave_requests_unwatched
 
+pytest_plugins = ["support.tiers"]
+
 settings.register_profile(
     "steady", max_examples=50, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
 )

@@ -55,6 +55,7 @@ def snapshots_taken(lab: Lab) -> int:
 
 
 @over_api_and_ssh
+@pytest.mark.core
 def test_one_private_file_has_the_cluster_and_what_made_its_vms(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     lab.fault("pod-on", node="k3s-vm-pve3", kind="local-path")

@@ -40,6 +40,7 @@ def home(lab, homelab):
     return Home(lab, homelab)
 
 
+@pytest.mark.core
 def test_three_nodes_become_a_cluster_that_every_later_run_knows(lab, home, via):
     founded = home("create-cluster", "--via", via)
 

@@ -46,6 +46,7 @@ def cron(homelab: Homelab, shared_clock: SteppingClock) -> Cron:
 # --- rule 4 ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_vm_that_went_off_is_started_the_first_time_and_replaced_when_it_is_down_again_within_a_day(
     lab: Lab, cron: Cron, via: str
 ) -> None:

@@ -34,6 +34,7 @@ def add_volume(lab: Lab, name: str) -> None:
     lab.shell(name, f"mkdir -p {VOLUME.rpartition('/')[0]}; echo {name} > {VOLUME}")
 
 
+@pytest.mark.core
 def test_new_vm_has_its_k3s_data_on_a_disk_of_its_own(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("fresh")
 
@@ -131,6 +132,7 @@ def test_k3s_that_was_uninstalled_does_not_come_back_with_a_new_system(lab: Lab,
     assert ready_members(lab) == ALL_MEMBERS
 
 
+@pytest.mark.core
 def test_only_server_of_a_home_comes_back_with_its_cluster(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("bare")
     one = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
@@ -289,6 +291,7 @@ def test_plan_for_the_only_server_says_that_k3s_comes_back_with_it(lab: Lab, hom
     assert "; it is the k3s server" in plan.text
 
 
+@pytest.mark.core
 def test_data_disk_that_cannot_be_read_is_named_and_not_formatted(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     add_volume(lab, PVE3)

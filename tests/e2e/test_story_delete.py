@@ -34,6 +34,7 @@ def healthy(lab: Lab) -> None:
 
 
 @over_api_and_ssh
+@pytest.mark.core
 def test_a_person_is_shown_the_vm_and_asked_for_its_name(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
 
@@ -47,6 +48,7 @@ def test_a_person_is_shown_the_vm_and_asked_for_its_name(lab: Lab, homelab: Home
     assert "k3s-vm-pve3.node-password.k3s" not in k3s(lab)["secrets"]
 
 
+@pytest.mark.core
 def test_another_answer_than_the_name_deletes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     before = uuids(lab)
     vmid, _ = vm_on(lab, "pve3")
@@ -59,6 +61,7 @@ def test_another_answer_than_the_name_deletes_nothing(lab: Lab, homelab: Homelab
     assert lab.writes == []
 
 
+@pytest.mark.core
 def test_without_a_terminal_yes_is_needed(lab: Lab, homelab: Homelab, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
 

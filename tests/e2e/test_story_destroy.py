@@ -92,6 +92,7 @@ def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, trial: Trial, via: 
     assert (again.exit_code, again.out) == (0, NOTHING_LEFT), again.text
 
 
+@pytest.mark.core
 def test_same_settings_make_everything_anew_with_a_token_made_by_hand(lab: Lab, trial: Trial) -> None:
     trial(*YES)
     made = lab.shell("pve1", "pveum user token add root@pam homelab --privsep 0 --output-format json")
@@ -150,6 +151,7 @@ def test_trial_that_was_broken_off_leaves_nothing_either(lab: Lab, homelab: Home
     assert state(lab) == seen
 
 
+@pytest.mark.core
 def test_vms_stay_while_nobody_can_say_whether_their_cluster_has_other_members(lab: Lab, trial: Trial) -> None:
     power_off(lab, "pve1", "pve2", "pve3")
 

@@ -29,6 +29,7 @@ def is_told(fault: Fault, finding: dict[str, Any]) -> bool:
 
 
 @pytest.mark.parametrize("seed", ["fresh", "healthy"])
+@pytest.mark.core
 def test_healthy_configuration_has_no_findings_and_nothing_is_written(
     homelab: Homelab, lab: Lab, via: str, seed: str
 ) -> None:

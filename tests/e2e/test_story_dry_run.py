@@ -26,6 +26,7 @@ def test_vms_that_could_not_join_a_silent_cluster_are_named_beforehand(homelab, 
     assert len(failed(before)) == 3
 
 
+@pytest.mark.core
 def test_plan_says_the_same_as_a_dry_run(homelab, lab):
     lab.reset("stopped")
 

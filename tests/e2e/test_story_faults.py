@@ -24,6 +24,7 @@ def test_api_that_cannot_be_used_ends_in_cli_fallback_and_the_same_state(
     assert ready_members(lab) == ALL_MEMBERS
 
 
+@pytest.mark.core
 def test_certificate_of_one_node_concerns_only_that_node(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.fault("bad-certificate", node="pve2")

@@ -79,6 +79,7 @@ def test_cluster_is_forgotten_only_by_a_person_s_word(lab, homelab, other, answe
     assert (lab.snapshot()["vms"] == before) == memory_of(homelab).exists() == bool(exit_code)
 
 
+@pytest.mark.core
 def test_without_a_terminal_the_cluster_is_forgotten_only_with_yes(lab, homelab, other):
     silence(lab)
 

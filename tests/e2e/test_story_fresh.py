@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from e2e.conftest import Homelab, over_api_and_ssh
 from e2e.world import ALL_MEMBERS, ready_members, servers, voters
 from pvelab.lab import Lab
 
 
 @over_api_and_ssh
+@pytest.mark.core
 def test_fresh_cluster_gets_a_joined_vm_on_every_node(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab("--via", via)
 
@@ -51,6 +54,7 @@ def test_nics_follow_network_ifaces_of_the_node(lab: Lab, homelab: Homelab, via:
     assert "net1" not in configs["pve2"]
 
 
+@pytest.mark.core
 def test_second_run_changes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     homelab("--via", via)
     before, writes = lab.snapshot(), len(lab.writes)
@@ -62,6 +66,7 @@ def test_second_run_changes_nothing(lab: Lab, homelab: Homelab, via: str) -> Non
     assert lab.writes[writes:] == []
 
 
+@pytest.mark.core
 def test_dry_run_names_what_would_be_made_and_writes_nothing(lab: Lab, homelab: Homelab, via: str) -> None:
     before = lab.snapshot()
 

@@ -202,6 +202,7 @@ def high_availability(lab: Lab, vmid: int) -> None:
     ],
 )
 @pytest.mark.parametrize("seed", ["stopped-server", "power-cut"])
+@pytest.mark.core
 def test_template_and_ha_managed_vm_are_not_even_started(
     lab: Lab, homelab: Homelab, via: str, guard: Callable[[Lab, int], None], sentence: str, cure: str, seed: str
 ) -> None:
@@ -235,6 +236,7 @@ def test_guarded_vm_that_was_started_is_as_wanted_once_it_is_a_member_again(
     assert "started (VM is stopped, but it has the data disk scsi1 (" in run.out
 
 
+@pytest.mark.core
 def test_vm_that_was_joined_keeps_its_system_where_no_cluster_is_named(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped", disks=1)
     vmid, _ = vm_on(lab, "pve3")

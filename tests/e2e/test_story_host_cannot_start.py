@@ -60,6 +60,7 @@ def test_stopped_vm_has_its_system_back_until_its_host_can_start_vms_again(lab, 
     assert left_over(lab) == {}
 
 
+@pytest.mark.core
 def test_after_a_power_cut_a_vm_whose_host_can_start_none_stays(lab, homelab, via):
     lab.reset("power-cut")
     before = uuids(lab)

@@ -69,6 +69,7 @@ def test_vm_that_never_answers_is_reported_within_bounded_time_and_left_as_it_is
     assert shared_clock.now() - began < 600
 
 
+@pytest.mark.core
 def test_vm_made_earlier_whose_host_key_nobody_vouches_for_is_not_logged_in_to(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:

@@ -28,6 +28,7 @@ from pvelab.lab import Lab
 # --- versions and roles ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_k3s_newer_than_the_cluster_is_refused_before_anything_is_installed(lab: Lab, homelab: Homelab) -> None:
     run = homelab(K3S_VERSION="v1.34.1+k3s1", **ONLY_PVE3)
 

@@ -156,6 +156,7 @@ def test_machine_without_kubectl_is_told_where_to_get_it(lab, homelab, monkeypat
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout"])
+@pytest.mark.core
 def test_kubeconfig_goes_to_stdout_and_into_no_file(homelab, name):
     run = homelab("kubeconfig", "--output", name)
 

@@ -91,6 +91,7 @@ def test_service_learns_the_end_of_each_unattended_run_with_its_report(
     assert receiver.taken() == []
 
 
+@pytest.mark.core
 def test_owner_gets_what_cron_prints_and_once_that_all_is_well_again(
     lab: Lab, homelab: Homelab, receiver: Receiver
 ) -> None:

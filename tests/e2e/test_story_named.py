@@ -26,6 +26,7 @@ from support.clock import SteppingClock
 # --- --node ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_only_the_node_that_is_named_is_worked_on(lab: Lab, homelab: Homelab, via: str) -> None:
     run = homelab("--via", via, "--node", "pve2", **NO_JOIN)
 

@@ -34,6 +34,7 @@ def test_vm_is_made_on_a_node_while_another_one_is_off(
     assert "k3s-vm-pve3" in ready_members(lab)
 
 
+@pytest.mark.core
 def test_stopped_vm_runs_again_while_another_node_is_off(
     lab: Lab, homelab: Homelab, shared_clock: SteppingClock
 ) -> None:

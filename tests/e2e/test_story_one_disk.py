@@ -167,6 +167,7 @@ def test_server_that_was_rolled_back_does_not_go_on_with_its_old_data_but_joins_
     assert (ready_members(lab), k3s(lab)["lost_writes"]) == (ALL_MEMBERS, lost if is_started else [])
 
 
+@pytest.mark.core
 def test_k3s_of_a_server_is_not_stopped_for_the_copy_while_another_server_is_down(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", disks=1)
     lab.shell("pve2", "qm stop 101")

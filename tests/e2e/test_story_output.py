@@ -51,6 +51,7 @@ def test_json_is_all_there_is_on_stdout_and_carries_the_exit_code(
 # --- for cron ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_quiet_says_nothing_when_all_is_well(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
 

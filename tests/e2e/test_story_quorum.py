@@ -45,6 +45,7 @@ def replaced(lab: Lab, before: dict[int, str]) -> list[int]:
 # --- two servers --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_one_of_two_servers_is_started_and_never_deleted(lab: Lab, homelab: Homelab, via: str) -> None:
     """Without it etcd has no quorum, and the cluster cannot even be asked."""
     lab.reset("healthy", without="pve2+pve3", disks=1)
@@ -60,6 +61,7 @@ def test_one_of_two_servers_is_started_and_never_deleted(lab: Lab, homelab: Home
     assert "VM is stopped; it may be a k3s server" in run.text
 
 
+@pytest.mark.core
 def test_one_of_two_servers_is_not_replaced_although_a_person_names_it(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy", without="pve2+pve3", disks=1)
 

@@ -40,6 +40,7 @@ def home(lab, homelab):
     return home
 
 
+@pytest.mark.core
 def test_cluster_comes_back_from_the_file_alone_and_pods_wait_for_their_volumes(lab, home):
     lab.shell(FIRST, f"k3s kubectl label node {AGENT} disk=fast")
     home.save()

@@ -92,6 +92,7 @@ def test_vm_of_a_disabled_node_is_left_alone_whatever_its_state(
 # --- how many ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.core
 def test_where_no_replacement_is_allowed_the_vm_is_started(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     never_joined(lab)
@@ -105,6 +106,7 @@ def test_where_no_replacement_is_allowed_the_vm_is_started(lab: Lab, homelab: Ho
     assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
 
 
+@pytest.mark.core
 def test_two_vms_down_at_once_are_started_not_replaced(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("healthy")
     power_off(lab, "pve2", "pve3")

@@ -26,6 +26,7 @@ def test_command_runs_in_the_vm_and_nothing_is_changed_there_or_here(lab, homela
     assert not (homelab.home / ".ssh").exists()
 
 
+@pytest.mark.core
 def test_options_after_the_name_belong_to_the_command_whose_exit_code_is_passed_on(homelab):
     run = homelab("ssh", "--via", "ssh", "pve1", "ls", "-A", "plan", "renew")
 

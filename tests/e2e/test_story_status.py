@@ -40,6 +40,7 @@ def without_commands(text):
     return re.sub(r"\S+ run python -m homelab\.main --env \S+", "homelab", text)
 
 
+@pytest.mark.core
 def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, via):
     lab.reset("healthy")
     first, second, third = (address_of(lab, node) for node in NODES)

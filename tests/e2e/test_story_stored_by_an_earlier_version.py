@@ -10,6 +10,8 @@ import shutil
 import ssl
 from pathlib import Path
 
+import pytest
+
 from e2e.interruptions import open_writes
 from e2e.two_clusters import OUTSIDE, hash_of
 from e2e.world import ALL_MEMBERS, k3s, ready_members, uuid_of, vm_on
@@ -51,6 +53,7 @@ def put_back(lab, homelab):
     return place
 
 
+@pytest.mark.core
 def test_replacement_and_cordon_of_an_earlier_version_are_ended(lab, homelab, via):
     lab.reset("healthy", datastore=AGENTS, disks=1)
     lab.shell("pve3", "qm stop 102 && sleep 5 && qm destroy 102")

@@ -30,6 +30,7 @@ from pvelab.lab import Lab
 
 @over_api_and_ssh
 @pytest.mark.parametrize("seed", ["stopped", "paused"])
+@pytest.mark.core
 def test_agent_vm_that_is_down_is_replaced_and_is_a_ready_member_again(
     lab: Lab, homelab: Homelab, via: str, seed: str
 ) -> None:
@@ -59,6 +60,7 @@ def test_replaced_vm_keeps_its_mac_address(lab: Lab, homelab: Homelab, via: str)
     assert before["config"]["net0"] == after["config"]["net0"]
 
 
+@pytest.mark.core
 def test_other_vms_are_untouched_by_a_replacement(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     before = {vmid: vm for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] != "pve3"}
@@ -132,6 +134,7 @@ def test_agents_wait_for_their_only_server_however_long_its_new_system_takes(lab
     assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
 
 
+@pytest.mark.core
 def test_server_vm_with_one_disk_that_is_down_while_another_voter_is_down_too_is_started(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
@@ -178,6 +181,7 @@ def test_vm_in_an_unknown_state_is_kept_and_reported(lab: Lab, homelab: Homelab,
     assert lab.writes == []
 
 
+@pytest.mark.core
 def test_locked_vm_that_is_down_is_kept_and_reported(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     vmid, _ = vm_on(lab, "pve3")
@@ -190,6 +194,7 @@ def test_locked_vm_that_is_down_is_kept_and_reported(lab: Lab, homelab: Homelab,
     assert lab.writes == []
 
 
+@pytest.mark.core
 def test_after_a_power_cut_all_vms_are_started_and_none_deleted(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("power-cut")
     before = uuids(lab)

@@ -21,6 +21,7 @@ def test_stuck_vm_is_replaced_while_another_one_is_parked_by_its_tag(lab, homela
     assert "k3s-vm-pve3" in ready_members(lab)
 
 
+@pytest.mark.core
 def test_under_cron_a_vm_that_somebody_switched_off_stays_off_when_another_one_crashes(lab, homelab):
     lab.reset("stopped")
     lab.shell("pve2", "qm stop 101")

@@ -49,6 +49,7 @@ def writes_on(lab: Lab, node: str) -> list[object]:
     return [write for write in lab.writes if getattr(write, "node", "") == node]
 
 
+@pytest.mark.core
 def test_person_vouches_for_each_host_key_once_and_the_nodes_for_their_certificates(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
 

@@ -64,6 +64,7 @@ def test_recreated_vm_has_its_old_system_back_and_goes_forward_again(
     assert "nothing to do" in homelab("status").out
 
 
+@pytest.mark.core
 def test_files_of_the_old_system_are_there_again(lab: Lab, homelab: Homelab) -> None:
     lab.reset("healthy")
     lab.shell(PVE3, "echo photos > /opt/photos")

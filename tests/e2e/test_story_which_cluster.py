@@ -56,6 +56,7 @@ def test_vm_of_our_cluster_is_not_replaced_for_another_one(lab, homelab, other, 
     assert vms_in_the_other(lab) == set()
 
 
+@pytest.mark.core
 def test_vm_with_a_data_disk_goes_on_in_our_cluster_while_another_one_is_named(lab, homelab, other):
     def is_ready():
         return lab.snapshot()["k3s"][0]["nodes"][NAME]["ready"]

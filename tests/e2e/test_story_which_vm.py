@@ -9,6 +9,7 @@ from e2e.world import NO_JOIN, assert_untouched, before, change, never_joined, p
 from pvelab.lab import Lab
 
 
+@pytest.mark.core
 def test_of_two_vms_of_one_name_neither_is_touched(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
     vmid, _ = vm_on(lab, "pve3")

@@ -1,0 +1,77 @@
+"""The quick tier stays small, and scripts/test passes the requested tier to pytest."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PROJECT = Path(__file__).parents[2]
+SCENARIOS = PROJECT / "tests" / "e2e"
+MAX_CORE_SCENARIOS = 80
+LEFT_OUT = "The quick tier left out 2 scenario, emulator and crash tests. To run them: scripts/test --all"
+
+
+def run_pytest(directory, *arguments):
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=True).stdout.splitlines()
+
+
+@pytest.fixture(scope="module")
+def core_scenarios():
+    files = [path for path in SCENARIOS.rglob("test_*.py") if "mark.core" in path.read_text()]
+    return [line for line in run_pytest(PROJECT, "--collect-only", "-m", "core", *files) if "::" in line]
+
+
+def test_number_of_core_scenarios_is_limited(core_scenarios):
+    assert 0 < len(core_scenarios) <= MAX_CORE_SCENARIOS
+
+
+@pytest.mark.parametrize(
+    ("arguments", "passed", "reports_left_out"),
+    [([], 3, True), (["-n1"], 3, True), (["tests/e2e/test_area.py"], 2, False), (["-k", "other"], 1, False)],
+)
+def test_quick_tier_applies_unless_tests_are_selected(tmp_path, arguments, passed, reports_left_out):
+    files = {
+        "pytest.ini": "[pytest]\ntestpaths = tests\npythonpath = tests\nmarkers = core\n",
+        "tests/support/tiers.py": (PROJECT / "tests/support/tiers.py").read_text(),
+        "tests/unit/test_unit.py": "def test_unit(): ...",
+        "tests/lab/test_emulator.py": "def test_emulator(): ...",
+        "tests/e2e/test_promise_one.py": "def test_promise(): ...",
+        "tests/e2e/test_area.py": "import pytest\n@pytest.mark.core\ndef test_main(): ...\ndef test_other(): ...",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "support.tiers"]
+
+    lines = run_pytest(tmp_path, *plugins, "--quick", *arguments)
+
+    assert any(line.startswith(f"{passed} passed") for line in lines), lines
+    assert (lines[-1] == LEFT_OUT) == reports_left_out
+
+
+def run_script(project, *arguments):
+    """Run a copy of scripts/test whose Python only prints its arguments, and return the output."""
+    for name, body in (("scripts/setup", ""), (".venv/bin/python", 'echo "$@"')):
+        (project / name).parent.mkdir(parents=True)
+        (project / name).write_text(f"#!/bin/sh\n{body}\n")
+        (project / name).chmod(0o755)
+    script = shutil.copy(PROJECT / "scripts/test", project / "scripts")
+    return subprocess.run([script, *arguments], capture_output=True, text=True, check=True).stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [(["-n0"], "--quick -n0"), (["-n0", "--all", "-x"], "-n0 -x"), (["--cov", "-n0"], "--cov -n0")],
+)
+def test_script_runs_the_quick_tier_unless_all_tests_or_coverage_are_requested(tmp_path, arguments, expected):
+    assert run_script(tmp_path, *arguments).splitlines()[-1] == f"-m pytest {expected}"
+
+
+def test_help_describes_the_tiers_and_runs_nothing(tmp_path):
+    output = run_script(tmp_path, "--help")
+
+    assert output.startswith("usage: scripts/test [--all]")
+    assert "-m ruff" not in output
