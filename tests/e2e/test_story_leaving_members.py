@@ -117,8 +117,8 @@ def test_member_that_a_killed_run_had_drained_takes_pods_again(lab: Lab, homelab
 @pytest.mark.parametrize(
     ("wire", "disks", "kind", "said", "cure"),
     [
-        ("api", 1, "budget", "a disruption budget keeps default/web-0", "kubectl get pdb -A"),
-        ("ssh", 2, "stuck", "default/web-0 did not end within 300 s", f"--field-selector spec.nodeName={AGENT}; end"),
+        ("api", 1, "budget", "a disruption budget forbids evicting default/web-0", "kubectl get pdb -A"),
+        ("ssh", 2, "stuck", "default/web-0 did not stop within 300 s", f"--field-selector spec.nodeName={AGENT}"),
     ],
 )
 def test_member_whose_pods_do_not_go_in_time_is_kept_and_the_pod_is_named(
@@ -164,7 +164,7 @@ def test_pod_that_nobody_would_start_again_is_not_ended(lab: Lab, homelab: Homel
     run = homelab.delete("pve3", "102", "--yes")
 
     assert run.exit_code == 1, run.text
-    assert f"{AGENT} cannot be drained: nothing would start default/alone elsewhere" in run.err
+    assert f"{AGENT} cannot be drained: no controller would recreate default/alone" in run.err
     assert is_cordoned(lab)
     assert 102 in lab.snapshot()["vms"]
 

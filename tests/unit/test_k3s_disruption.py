@@ -7,8 +7,6 @@ from typing import Any
 import pytest
 
 from homelab.k3s_manager.disruption import (
-    broken_budgets,
-    exhausted_budgets,
     lost_pods,
     ready_pods,
     unsafe_volumes,
@@ -91,48 +89,6 @@ def test_only_workloads_are_counted_and_one_that_a_person_has_deleted_is_not_wai
 
     assert before == {"statefulset default/db": 1, "deployment default/web": 0}
     assert lost_pods(found[1:], before) == ()
-
-
-POD = {"labels": {"app": "web", "tier": "front"}, "namespace": "default"}
-"""The metadata of one on the machine in question."""
-
-
-@pytest.mark.parametrize(
-    ("allowed", "desired", "expected", "is_waited_for"),
-    [(1, 1, 2, False), (0, 1, 2, True), (0, 1, 1, False), (0, 2, 2, False), (0, 3, 2, False)],
-    ids=["one may go", "one is not ready", "the only pod has to run", "none may ever go", "more than there are"],
-)
-def test_budget_is_waited_for_only_if_it_will_let_a_pod_go(
-    allowed: int, desired: int, expected: int, is_waited_for: bool
-) -> None:
-    status = {"disruptionsAllowed": allowed, "desiredHealthy": desired, "expectedPods": expected}
-    budget = item("PodDisruptionBudget", spec={"selector": {"matchLabels": {"app": "web"}}}, status=status)
-
-    reasons = broken_budgets(exhausted_budgets([budget]), [{"metadata": POD}])
-
-    assert reasons == (("the disruption budget default/web allows no pod less",) if is_waited_for else ())
-
-
-@pytest.mark.parametrize(
-    ("selector", "pod", "is_covered"),
-    [
-        ({"matchLabels": {"app": "web"}}, {}, True),
-        ({"matchLabels": {"app": "db"}}, {}, False),
-        ({"matchLabels": {"app": "web"}}, {"namespace": "other"}, False),
-        ({"matchLabels": {"app": "web"}}, {"labels": None}, False),
-        ({"matchLabels": {"app": "web"}}, {"ownerReferences": [{"kind": "DaemonSet"}]}, False),
-        ({"matchExpressions": [{"key": "tier", "operator": "In", "values": ["front"]}]}, {}, True),
-        ({"matchExpressions": [{"key": "tier", "operator": "DoesNotExist"}]}, {}, False),
-        ({}, {}, True),
-        (None, {}, False),
-    ],
-)
-def test_budget_counts_for_the_pods_that_it_selects_and_a_drain_evicts(
-    selector: dict[str, Any] | None, pod: dict[str, Any], is_covered: bool
-) -> None:
-    budget = item("PodDisruptionBudget", spec={"selector": selector})
-
-    assert bool(broken_budgets([budget], [{"metadata": POD | pod}])) == is_covered
 
 
 # --- Longhorn -----------------------------------------------------------------------------------------------------

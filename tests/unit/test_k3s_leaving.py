@@ -252,11 +252,12 @@ def test_a_cluster_that_cannot_be_asked_lets_nobody_go() -> None:
 
 
 DRAIN = "kubectl drain worker --ignore-daemonsets --delete-emptydir-data --timeout=300s"
+NO_PODS: dict[str, Result | Exception] = {"get pods": said('{"items": []}')}
 
 
 @pytest.mark.parametrize("was_cordoned", [False, True])
 def test_a_machine_that_does_not_go_after_all_takes_pods_again_unless_a_person_forbade_it(was_cordoned: bool) -> None:
-    cluster = OneServer([[agent_node("worker", is_cordoned=was_cordoned)]])
+    cluster = OneServer([[agent_node("worker", is_cordoned=was_cordoned)]], Remote(NO_PODS))
 
     with (
         pytest.raises(NodeFailed, match="changed"),
@@ -265,13 +266,14 @@ def test_a_machine_that_does_not_go_after_all_takes_pods_again_unless_a_person_f
         assert needs_recheck
         raise NodeFailed("it has changed")
 
-    assert DRAIN in cluster.remote.ran[0]
+    assert cluster.remote.ran[1].endswith(DRAIN)
     assert any("uncordon worker" in line for line in cluster.remote.ran) is not was_cordoned
 
 
 def test_drain_that_cannot_be_told_to_have_ended_lets_nobody_go() -> None:
     lost = Unreachable("k3s-server", "connection reset")
-    cluster = OneServer([[agent_node("worker")]], Remote({"drain": lost, "uncordon": Refused("no", "", status=1)}))
+    answers = {**NO_PODS, "drain": lost, "uncordon": Refused("no", "", status=1)}
+    cluster = OneServer([[agent_node("worker")]], Remote(answers))
     changes = changes_of(cluster)
 
     with pytest.raises(StillMember, match="worker cannot be drained"), changes.prepared(UUID, is_running=True):

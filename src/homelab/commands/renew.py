@@ -106,6 +106,12 @@ def renew_one_that_is_due(context: Context) -> None:
             continue
         if step.work is Work.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
             continue  # the copy of its k3s data is left to a run by hand
+        if budgets := "; ".join(disruption.budgets_to_wait_for(k3s.servers, step.name)):
+            cure = "find out why these pods are not ready: kubectl get pods -A"
+            context.report.add(
+                [Outcome(step.node.name, Status.SKIPPED, f"{step.name} is not renewed yet", budgets, cure)]
+            )
+            continue
         looked_into = _looked_into(context.report, k3s, step)
         if looked_into.work is not Work.NOTHING:
             _work_on(context, k3s, [looked_into])

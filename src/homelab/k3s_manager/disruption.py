@@ -6,10 +6,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
 from homelab.errors import HomelabError, Interrupted
-from homelab.k3s_manager.bound_data import holds, members_without_node
+from homelab.k3s_manager.bound_data import members_without_node
+from homelab.k3s_manager.budgets import blocking_budgets, may_recover
 from homelab.k3s_manager.cluster import Servers
 from homelab.k3s_manager.objects import Document, EtcdMember, understanding
 from homelab.k3s_manager.server import K3sServer
+from homelab.k3s_manager.workloads import name_of
 from homelab.model import K3sNode
 
 WORKLOADS = "deployments,statefulsets"
@@ -65,45 +67,7 @@ def _workloads(objects: Sequence[Document]) -> Iterator[Document]:
 
 
 def _title(workload: Document) -> str:
-    return f"{workload['kind'].lower()} {_name(workload)}"
-
-
-def _name(item: Document) -> str:
-    return f"{item['metadata']['namespace']}/{item['metadata']['name']}"
-
-
-def exhausted_budgets(objects: Sequence[Document]) -> list[Document]:
-    """The disruption budgets that let no pod go now, but will once all their pods are ready.
-
-    The others never will, as with one pod of which one has to run: waiting does not help there, and the drain says what
-    does. Longhorn's own budgets are of that kind; it removes them itself during a drain.
-    """
-    budgets = [(one, one.get("status", {})) for one in objects if one["kind"] == "PodDisruptionBudget"]
-    return [
-        one
-        for one, status in budgets
-        if not status.get("disruptionsAllowed") and status.get("expectedPods", 0) > status.get("desiredHealthy", 0)
-    ]
-
-
-def broken_budgets(budgets: Sequence[Document], pods: Sequence[Document]) -> tuple[str, ...]:
-    """Those of the budgets that would not let a drain evict these pods."""
-    return tuple(
-        f"the disruption budget {_name(budget)} allows no pod less"
-        for budget in budgets
-        if any(_covers(budget, pod) for pod in pods)
-    )
-
-
-def _covers(budget: Document, pod: Document) -> bool:
-    """Is the pod one of the budget's, and evicted by a drain?"""
-    metadata, selector = pod["metadata"], budget["spec"].get("selector")
-    if selector is None or metadata["namespace"] != budget["metadata"]["namespace"]:
-        return False
-    labels = metadata.get("labels") or {}
-    is_chosen = all(labels.get(key) == value for key, value in (selector.get("matchLabels") or {}).items())
-    is_of_daemons = any(owner["kind"] == "DaemonSet" for owner in metadata.get("ownerReferences", []))
-    return is_chosen and not is_of_daemons and all(holds(one, labels) for one in selector.get("matchExpressions") or [])
+    return f"{workload['kind'].lower()} {name_of(workload)}"
 
 
 # --- Longhorn ---------------------------------------------------------------------------------------------------------
@@ -183,17 +147,32 @@ def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOT
         nodes = servers.nodes()
         reasons += filter(None, [read_missing(servers, nodes, except_name=name)])
         objects = servers.ask(_state)
-        is_drained = any(node.name != name and node.is_ready and not node.is_cordoned for node in nodes)
         with understanding("an object of Kubernetes"):
             reasons += unsafe_volumes(objects, {node.name for node in nodes})
-            if budgets := exhausted_budgets(objects) if is_drained else []:
-                reasons += broken_budgets(budgets, servers.ask(lambda server: _pods_on(server, name)))
+            reasons += _read_blocking_budgets(servers, name, nodes, objects)
             reasons += lost_pods(objects, before)
     except Interrupted:
         raise
     except HomelabError as error:
         reasons.append(f"it is unknown whether the cluster is well: {error}")
     return tuple(reasons)
+
+
+def budgets_to_wait_for(servers: Servers, name: str) -> tuple[str, ...]:
+    """Return those of the reasons_to_wait that are disruption budgets, which block only this node.
+
+    The result is also empty if the cluster cannot be read, so it never replaces a call of reasons_to_wait.
+    """
+    if not servers.config.is_join_wanted:
+        return ()
+    try:
+        budgets = servers.ask(lambda server: server.objects(BUDGETS, "-A"))
+        with understanding("a disruption budget"):
+            return _read_blocking_budgets(servers, name, servers.nodes(), budgets) if budgets else ()
+    except Interrupted:
+        raise
+    except HomelabError:
+        return ()
 
 
 def _state(server: K3sServer) -> list[Document]:
@@ -205,7 +184,16 @@ def _state(server: K3sServer) -> list[Document]:
     return server.objects(",".join([WORKLOADS, BUDGETS, *(LONGHORN if has_longhorn else ())]), "-A")
 
 
-def _pods_on(server: K3sServer, name: str) -> list[Document]:
-    """The pods on a Node that have not done their work."""
-    fields = f"spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed"
-    return server.objects("pods", "-A", "--field-selector", fields)
+def _read_blocking_budgets(
+    servers: Servers, name: str, nodes: Sequence[K3sNode], objects: Sequence[Document]
+) -> tuple[str, ...]:
+    """See blocking_budgets. Reads pods only in the namespaces that have an exhausted budget."""
+    if not any(node.name != name and node.is_ready and not node.is_cordoned for node in nodes):
+        return ()  # a node is not drained if no other can take its pods
+    budgets = [one for one in objects if one["kind"] == "PodDisruptionBudget"]
+    namespaces = sorted({one["metadata"]["namespace"] for one in budgets if may_recover(one)})
+
+    def read_pods(server: K3sServer) -> list[Document]:
+        return [pod for namespace in namespaces for pod in server.objects("pods", "-n", namespace)]
+
+    return blocking_budgets(name, budgets, servers.ask(read_pods)) if namespaces else ()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -12,63 +11,15 @@ from homelab.clock import Clock, Wait, wait_for
 from homelab.errors import HomelabError, NodeFailed, StillMember
 from homelab.k3s_manager.bound_data import members_without_node
 from homelab.k3s_manager.cluster import SERVER_FAILURES, Servers
-from homelab.k3s_manager.disruption import reasons_to_wait
+from homelab.k3s_manager.draining import DRAIN_TIMEOUT_S, drain
 from homelab.k3s_manager.join.readiness import PACE
 from homelab.k3s_manager.marking_members import role_tag
 from homelab.k3s_manager.roles import as_former
-from homelab.k3s_manager.server import K3S, K3sServer, last_line
+from homelab.k3s_manager.server import K3sServer, last_line
 from homelab.k3s_manager.snapshots import SAVE_BY_HAND, save_etcd
 from homelab.model import K3sFacts, K3sNode
 from homelab.settings import Role
 from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, note_leaving
-
-# --- draining ---------------------------------------------------------------------------------------------------------
-
-
-DRAIN_TIMEOUT_S = 300
-COMMAND_MARGIN_S = 30
-EVICTING = re.compile(
-    r'error when (?:evicting|waiting for) pods?[/ ]"(?P<pod>[^"]+)"(?: -n| in namespace) "(?P<space>[^"]+)"'
-)
-NOT_ALLOWED = re.compile(r"cannot delete (?P<kind>[^(]+?) \([^)]*\): (?P<pods>[^\n]+)")
-BUDGET = "disruption budget"
-
-
-def drain(server: K3sServer, name: str) -> str:
-    """Cordon the Node and evict its pods. Returns kubectl's output if that failed, else an empty text."""
-    words = ["drain", name, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={DRAIN_TIMEOUT_S}s"]
-    result = server.attempt([*K3S, "kubectl", *words], timeout_s=DRAIN_TIMEOUT_S + COMMAND_MARGIN_S)
-    return "" if result.exit_code == 0 else result.stdout + result.stderr or "(no message)"
-
-
-def blocking_pods(text: str) -> tuple[str, ...]:
-    """The pods (namespace/name) that `kubectl drain` reports as not evicted."""
-    named = [f"{match['space']}/{match['pod']}" for match in EVICTING.finditer(text)]
-    listed = [pod.strip().rstrip("],") for match in NOT_ALLOWED.finditer(text) for pod in match["pods"].split(",")]
-    whole = [pod for pod in listed if re.fullmatch(r"[^\s/]+/[^\s/]+", pod)]
-    return tuple(dict.fromkeys([*named, *whole]))
-
-
-def drain_error(name: str, text: str) -> StillMember:
-    """The error for a failed `kubectl drain` with this output: which pod blocks it, and the cure."""
-    pods = blocking_pods(text)
-    who = ", ".join(pods)
-    if BUDGET in text:
-        why = f"a disruption budget keeps {who}"
-        cure = f"kubectl get pdb -A; let {who} run elsewhere too, or scale it down; then run again"
-    elif "declare no controller" in text:
-        why = f"nothing would start {who} elsewhere: it has no controller"
-        commands = "; ".join("kubectl delete pod -n {} {}".format(*pod.split("/")) for pod in pods)
-        cure = f"save what is in {who}; {commands}; then run again"
-    elif pods:
-        why = f"{who} did not end within {DRAIN_TIMEOUT_S} s"
-        cure = f"kubectl get pods -A --field-selector spec.nodeName={name}; end {who}, then run again"
-    else:
-        lines = [line.strip() for line in text.splitlines() if line.strip()]
-        why = lines[-1] if lines else "kubectl drain gives no reason"
-        cure = f"try it by hand: kubectl drain {name} --ignore-daemonsets --delete-emptydir-data"
-    return StillMember(f"{name} cannot be drained", why, cure)
-
 
 # --- one server at a time ---------------------------------------------------------------------------------------------
 
@@ -95,6 +46,7 @@ class MembershipChanges:
     journal: Journal
     is_wanted: bool = True
     note_role: Callable[[str, str], None] = lambda _uuid, _role: None
+    warn: Callable[[str], None] = lambda _text: None
     removed: set[str] = field(default_factory=set)
     _turn: threading.Lock = field(default_factory=threading.Lock)
     _last_at: float | None = None
@@ -237,16 +189,20 @@ class MembershipChanges:
             raise
 
     def _drain(self, name: str, *, comes_back: bool) -> None:
-        """Raises StillMember if pods stay, unless their budget never lets them go, and their machine `comes_back`."""
-        try:
-            text = self.servers.ask(lambda server: drain(server, name))
-        except SERVER_FAILURES as error:
-            raise StillMember(f"{name} cannot be drained", str(error), error.cure) from error
-        if comes_back and BUDGET in text and not reasons_to_wait(self.servers, name):
-            pods = ", ".join(blocking_pods(text))
-            self.progress(f"{name}: {pods} will restart there: a disruption budget never lets them go elsewhere")
-        elif text:
-            raise drain_error(name, text)
+        """Drain the node and report the pods that stay on it. Raises StillMember."""
+        drained = drain(self.servers, name, comes_back=comes_back)
+        if drained.held_by_budget:
+            pods = ", ".join(drained.held_by_budget)
+            self.progress(f"{name}: not evicting {pods}: the disruption budget never allows it")
+        for pod in drained.with_local_data:
+            if comes_back:
+                self.warn(
+                    f"{name}: pod {pod} was not evicted, because it has data on this node. If the node stays down "
+                    "for five minutes, Kubernetes will start the pod on another node without that data. To prevent "
+                    f"this, add the nodeSelector kubernetes.io/hostname: {name} to its workload."
+                )
+            else:
+                self.progress(f"{name}: not evicting {pod}, because it has data on this node")
 
     # --- removing Node and etcd member -----------------------------------------------------------------------
 

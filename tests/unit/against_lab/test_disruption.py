@@ -90,7 +90,8 @@ def test_budget_holds_the_machine_with_its_only_ready_pod_until_there_is_another
     assert reasons(manager) == {}  # it will never let that pod go
 
     pod(lab, "web-1")
-    assert reasons(manager) == {FIRST: ("the disruption budget default/web allows no pod less",)}
+    reason = "the disruption budget default/web allows no eviction while these pods are not ready: default/web-1"
+    assert reasons(manager) == {FIRST: (reason,)}
 
     lab.shell("k3s-server", "kubectl delete pod web-1")
     pod(lab, "web-1", SECOND)

@@ -78,6 +78,7 @@ class Joining:
             context.journal,
             context.config.k3s.is_join_wanted,
             assigned.note_role,
+            context.report.warn,
         )
         self.guests = Guests(context, mount_data)
         self.packages = PackageInstaller(context, self.guests)
