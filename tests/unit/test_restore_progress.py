@@ -6,13 +6,16 @@ from pathlib import Path
 
 import pytest
 
+from homelab.model import DAY_S, VmFacts
 from homelab.state.journal import Journal
 from homelab.state.restoring import Hold, Progress, Step
 from support.changes import replace
 from support.clock import SteppingClock
 from unit.builders import vm
 
-DAY_S = 86_400
+
+def running_for(uptime_s: int) -> VmFacts:
+    return replace(vm(), status=replace(vm().status, status="running", qmpstatus="running", uptime_s=uptime_s))
 
 
 @pytest.mark.parametrize(
@@ -34,8 +37,22 @@ def test_step_counts_only_until_the_vm_restarts(
 ) -> None:
     clock = SteppingClock()
     journal = Journal(tmp_path / "journal.jsonl", clock)
-    server = replace(vm(), status=replace(vm().status, status="running", qmpstatus="running", uptime_s=uptime_s))
+    server = running_for(uptime_s)
     Progress(journal, "same").note(step, "server", server.config)
     clock.sleep(age_s)
 
     assert Progress(journal, backup).hold_on("server", server) == hold
+
+
+@pytest.mark.parametrize(("step", "details"), [(Step.TAKEN, {"is_running": True}), (Step.PREPARED, {})])
+def test_restart_soon_after_the_restore_started_the_vm_is_noticed(
+    tmp_path: Path, step: Step, details: dict[str, bool]
+) -> None:
+    clock = SteppingClock()
+    progress = Progress(Journal(tmp_path / "journal.jsonl", clock), "backup")
+    server = running_for(10)
+    progress.note(Step.TAKEN, "server", server.config)
+    progress.note(step, "server", server.config, **details)
+    clock.sleep(30)
+
+    assert progress.hold_on("server", server) is None

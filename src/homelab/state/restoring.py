@@ -11,6 +11,8 @@ from homelab.state.journal import RESTORED, RESTORING, Entry, Journal
 STEP = "restore-step"
 START_S = 120
 """How long Proxmox may take to start a VM after Step.TAKEN was noted."""
+ROUNDING_S = 5
+"""A boot time computed from the uptime is late by the time that reading the VM takes."""
 RECENT_S = 1800
 """A server that the restore started may be reset for this long. After that, it may hold new data."""
 
@@ -87,10 +89,13 @@ class Progress(NamedTuple):
             is_current = changed.get("backup") == self.backup
             may_run_k3s = step is Step.LOADED and (is_current or self._is_recent(changed))
             return Hold(step if is_current else Step.TAKEN, may_run_k3s)
-        taken = self._latest(Step.TAKEN, name=name, disks=_disks(vm.config))
-        if taken and taken["at"] + START_S >= booted_at:
-            return Hold(Step.TAKEN, may_run_k3s=self._is_recent(taken))  # an old VM starts its k3s when it boots
-        return None
+        last = self._latest(Step.TAKEN, Step.PREPARED, Step.LOADED, name=name, disks=_disks(vm.config))
+        if last is None or last["step"] != Step.TAKEN.value:
+            return None
+        booted_by = last["at"] + (ROUNDING_S if last.get("is_running") else START_S)
+        if booted_at > booted_by:
+            return None
+        return Hold(Step.TAKEN, may_run_k3s=self._is_recent(last))  # an old VM starts its k3s when it boots
 
     def _is_recent(self, entry: Entry) -> bool:
         return bool(self.journal.now - entry["at"] < RECENT_S)

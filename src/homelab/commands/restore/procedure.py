@@ -127,7 +127,7 @@ class Procedure:
 
     def _start(self, place: Place, vm: VmFacts) -> VmFacts:
         pve = self._context.pve
-        self._progress.note(Step.TAKEN, place.name, vm.config)
+        self._progress.note(Step.TAKEN, place.name, vm.config, is_running=vm.is_running)
         if vm.is_running:
             return vm
         self._say(f"{place.name}: starting the VM")
@@ -138,6 +138,7 @@ class Procedure:
         if keys := with_keys_of(self._context.config.guest, vm.config):  # it may know only a computer that is lost
             pve.set_vm(vm.node, vm.vmid, {"sshkeys": keys}, digest=vm.config.digest)
         pve.start_vm(vm.node, vm.vmid, timeout_s=self._context.config.guest.start_timeout_s)
+        self._progress.note(Step.TAKEN, place.name, vm.config, is_running=True)
         return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
     def _prepare(self, place: Place, vm: VmFacts) -> None:

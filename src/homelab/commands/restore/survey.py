@@ -90,7 +90,8 @@ class Survey(NamedTuple):
     @property
     def has_old_servers(self) -> bool:
         """Does a server's VM have data that the restore has not set aside, or that may have changed since?"""
-        return any(self.is_old_server(place) for place in self.places)
+        unprepared = (place for place in self.places if place.step in (None, Step.TAKEN) and not place.is_to_be_made)
+        return any(self.is_old_server(place._replace(hold=None)) for place in unprepared)
 
     @property
     def is_cluster_running(self) -> bool:
