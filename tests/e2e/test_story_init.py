@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from e2e.world import ALL_MEMBERS, address_of, before, nodes_with_running_vm, ready_members
+from e2e.world import ALL_MEMBERS, address_of, before, nodes_with_running_vm, ready_members, vm_on
+from pvelab.state import Capacity
 from support.names import without_name_server
 
 SECRETS = ("API_TOKEN",)
@@ -182,6 +183,24 @@ def test_without_a_name_the_file_is_in_the_project_s_own_folder_or_in_the_home(l
     assert f"{path} is written" in made.out
     assert "--env" not in made.out
     assert homelab.without_file(around(lab), "doctor").exit_code == 0
+
+
+def test_vm_proposed_for_a_small_thick_pool_can_be_rebuilt_twice(lab, homelab, init, new_file):
+    lab.shell("pve2", "pvesm set local-zfs --sparse 0")
+    lab.as_admin(shrink_zfs_pool)
+    environment = around(lab, "VM_DISK_SIZE")
+    assert init(lab.network.node(1), "--yes", environment=environment).exit_code == 0
+    assert (settings(new_file)["STORAGE_2"], settings(new_file)["VM_DISK_SIZE_2"]) == ("local-zfs", "70G")
+
+    for words in (("--node", "pve2"), ("--replace", "pve2", "--node", "pve2"), ("--replace", "pve2", "--node", "pve2")):
+        run = homelab.without_file(environment, "--env", str(new_file), *words)
+        assert run.exit_code == 0, run.text
+
+    assert {"unused0", "unused1"} <= vm_on(lab, "pve2")[1]["config"].keys()
+
+
+async def shrink_zfs_pool(admin):
+    admin.site.world.capacities["pve2", "local-zfs"] = Capacity(120 << 30, 0)
 
 
 def test_what_leads_to_the_nodes_is_taken_from_the_environment_and_the_token_there_is_not(lab, init, new_file):
