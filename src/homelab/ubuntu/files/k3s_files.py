@@ -23,6 +23,7 @@ import sys
 import tarfile
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
 from typing import NamedTuple
 
 import yaml
@@ -119,6 +120,7 @@ def unit_settings(text: str) -> Iterator[tuple[str, str]]:
             yield name, value.lstrip("-").strip("\"'")
 
 
+@lru_cache(maxsize=1024)
 def is_generated(path: str) -> bool:
     """Return whether each OS creates this path for itself, so that it must not be copied from another one."""
     return _is_below(path, GENERATED)
@@ -197,6 +199,7 @@ class Disk:
         self.root = root.rstrip("/")
         self.mounts: dict[str, str] = {}
         self.credentials: list[str] = []
+        self._directories: dict[str, os.stat_result] = {}
         for fields in map(str.split, self.text("/etc/fstab").splitlines()):
             if len(fields) < 3 or fields[0].startswith("#"):
                 continue
@@ -216,12 +219,17 @@ class Disk:
 
     def status(self, path: str) -> os.stat_result | None:
         """Return the status of a path without following it, or None if there is no such file."""
+        if path in self._directories:  # most paths have the same few parents
+            return self._directories[path]
         try:
-            return os.lstat(self.locate(path))
+            status = os.lstat(self.locate(path))
         except OSError as error:
             if error.errno == 5:  # EIO: the file may well exist
                 raise
             return None
+        if stat.S_ISDIR(status.st_mode):
+            self._directories[path] = status
+        return status
 
     def trace(self, path: str) -> list[str]:
         """Return the directories and links that lead to a path, and lastly the file itself. Empty if it is missing.
