@@ -43,6 +43,7 @@ def pytest_collection_finish() -> None:
     """Keep everything that exists by now out of the garbage collector's rounds, a tenth of all the time otherwise."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # most objects are freed by reference counting before then
 
 
 def pytest_configure() -> None:

@@ -93,5 +93,6 @@ class NodeDoors:
 def _context(issued: Issued, folder: Path, name: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_ecdh_curve("prime256v1")  # with all groups a handshake of OpenSSL 3.0 takes 5 ms longer
+    context.num_tickets = 0  # no client resumes a session
     context.load_cert_chain(*issued.write(folder, name))
     return context

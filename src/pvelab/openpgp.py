@@ -11,6 +11,7 @@ import base64
 import hashlib
 import struct
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
@@ -114,6 +115,7 @@ def _armored(kind: str, content: bytes) -> str:
     return "\n".join([f"-----BEGIN PGP {kind}-----", "", *lines, check, f"-----END PGP {kind}-----", ""])
 
 
+@lru_cache(maxsize=16)
 def _crc24(content: bytes) -> int:
     crc = 0xB704CE
     for byte in content:

@@ -24,6 +24,7 @@ from support.homes import with_imports
 from support.names import without_name_server
 from support.quiet_ssh import asking_ssh_once
 from support.request_check import request_findings, shell_findings
+from support.reusable_lab import ReusableLab
 from support.terminal import Screen, terminal
 from support.tracing import threads_unwatched
 
@@ -184,7 +185,7 @@ def session_lab(
     pytestconfig: pytest.Config,
 ) -> Iterator[Lab]:
     spec, folder = with_imports(LabSpec()), tmp_path_factory.mktemp("lab")
-    lab = RealLab(spec, folder) if pytestconfig.getoption("--real-guests") else Lab(spec, folder, shared_clock)
+    lab = RealLab(spec, folder) if pytestconfig.getoption("--real-guests") else ReusableLab(spec, folder, shared_clock)
     with threads_unwatched():
         lab.start()
     yield lab
@@ -193,7 +194,11 @@ def session_lab(
 
 @pytest.fixture
 def lab(session_lab: Lab) -> Lab:
-    session_lab.reset()
+    """The emulator at the seed `fresh`."""
+    if isinstance(session_lab, ReusableLab):
+        session_lab.reset_on_first_use()
+    else:
+        session_lab.reset()
     return session_lab
 
 

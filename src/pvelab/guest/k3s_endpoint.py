@@ -170,6 +170,9 @@ class K3sServing:
         client_ca = endpoint.authorities.client.certificate_pem.decode()
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cadata=client_ca)
         context.verify_mode = ssl.CERT_OPTIONAL
+        # One curve and no session tickets make a handshake with OpenSSL 3.0 much cheaper.
+        context.set_ecdh_curve("prime256v1")
+        context.num_tickets = 0
         self.folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix="k3s-", dir=self.folder) as place:
             context.load_cert_chain(*endpoint.certificate.write(Path(place), "serving"))
