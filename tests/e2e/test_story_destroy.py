@@ -46,18 +46,16 @@ def state(lab: Lab) -> dict[str, Any]:
 class Trial:
     """Somebody who tries homelab, with the `.env` that `init` has written."""
 
-    def __init__(self, lab: Lab, homelab: Homelab) -> None:
+    def __init__(self, lab: Lab, homelab: Homelab, **environment: str) -> None:
         self.lab, self.homelab = lab, homelab
         self.env_file = homelab.home / "new.env"
         self.before = state(lab)
-        address = lab.network.node(1)
-        made = homelab.without_file(lab.env_before_init, "--env", str(self.env_file), "init", address, "--yes")
+        words = ("--env", str(self.env_file), "init", lab.network.node(1), "--yes")
+        made = homelab.without_file(lab.env_before_init | environment, *words)
         assert made.exit_code == 0, made.text
         mirrors = [f"{key}={text}\n" for key, text in lab.env.items() if key.endswith("_URL")]
         with self.env_file.open("a") as file:  # for runs that are killed, which get no environment
             file.writelines(mirrors)
-        created = self("create-cluster")
-        assert created.exit_code == 0, created.text
 
     def __call__(self, *words: str) -> Run:
         return self.homelab.with_file(self.env_file, self.lab.env_before_init, *words)
@@ -65,8 +63,19 @@ class Trial:
 
 @pytest.fixture
 def trial(lab: Lab, homelab: Homelab) -> Trial:
+    """A cluster that homelab has really created, for tests that compare Proxmox with its state before."""
     lab.reset("bare")
-    return Trial(lab, homelab)
+    trial = Trial(lab, homelab)
+    created = trial("create-cluster")
+    assert created.exit_code == 0, created.text
+    return trial
+
+
+@pytest.fixture
+def preset(lab: Lab, homelab: Homelab) -> Trial:
+    """The same cluster from a seed, which is faster. Only `init` has run."""
+    lab.reset("self-founded")
+    return Trial(lab, homelab, K3S_EXISTING_NODE_IP=",".join(lab.k3s_servers.values()))
 
 
 # --- from nothing to nothing ------------------------------------------------------------------------------------------
@@ -241,15 +250,15 @@ def test_run_by_hand_asks_before_it_makes_anew_what_has_gone_beside_a_vm_that_st
 
 
 @over_api_and_ssh
-def test_disk_that_a_person_has_added_survives_in_a_vm_of_its_own(lab: Lab, trial: Trial, via: str) -> None:
+def test_disk_that_a_person_has_added_survives_in_a_vm_of_its_own(lab: Lab, preset: Trial, via: str) -> None:
     vmid, _ = vm_on(lab, "pve3")
     lab.shell("pve3", f"qm set {vmid} --scsi1 vmdata:8; qm set {vmid} --scsi2 vmdata:4; qm set {vmid} --delete scsi2")
     config = vm_on(lab, "pve3")[1]["config"]
     added = {config["scsi1"].partition(",")[0], config["unused0"]}
     lab.shell("pve3", f"qm set {vmid} --onboot 1")
 
-    shown = trial("destroy", "--dry-run", "--via", via)
-    run = trial(*YES, "--via", via)
+    shown = preset("destroy", "--dry-run", "--via", via)
+    run = preset(*YES, "--via", via)
 
     assert shown.exit_code == 0, shown.text
     for volume in added:
@@ -261,8 +270,8 @@ def test_disk_that_a_person_has_added_survives_in_a_vm_of_its_own(lab: Lab, tria
     assert left["name"] == "disks-of-k3s-vm-pve3"
     assert {text for key, text in left.items() if key.startswith("unused")} == added
     assert not {"tags", "scsi0", "scsi20", "ide2", "onboot", "sshkeys"} & left.keys()
-    assert tokens(lab) == trial.before["tokens"]
-    assert trial("destroy").out == NOTHING_LEFT
+    assert tokens(lab) == preset.before["tokens"]
+    assert preset("destroy").out == NOTHING_LEFT
 
     lab.shell("pve3", "qm create 500 --name mine --memory 512")
     told = re.search(r"on pve3: (qm disk move .*) --target-vmid VMID (.*)", left["description"])
@@ -271,9 +280,9 @@ def test_disk_that_a_person_has_added_survives_in_a_vm_of_its_own(lab: Lab, tria
     assert "scsi1" in lab.snapshot()["vms"][500]["config"]
 
 
-def test_command_that_deletes_the_added_disks_deletes_no_later_vm_with_the_same_vmid(lab: Lab, trial: Trial) -> None:
+def test_command_that_deletes_the_added_disks_deletes_no_later_vm_with_the_same_vmid(lab: Lab, preset: Trial) -> None:
     lab.shell("pve3", "qm set 102 --scsi1 vmdata:8")
-    told = re.search(r"To delete them, on pve3: (.*)\n", trial(*YES).out)
+    told = re.search(r"To delete them, on pve3: (.*)\n", preset(*YES).out)
     assert told
 
     lab.shell("pve3", told[1])
@@ -297,12 +306,12 @@ def test_added_disk_with_the_name_of_a_deleted_system_disk_survives_too(lab: Lab
     assert list(lab.snapshot()["volumes"]["pve3/vmdata"].items()) == [(old, 8 << 30)]
 
 
-def test_added_disk_that_another_vm_uses_is_not_offered_for_deletion(lab: Lab, trial: Trial) -> None:
+def test_added_disk_that_another_vm_uses_is_not_offered_for_deletion(lab: Lab, preset: Trial) -> None:
     lab.shell("pve3", "qm set 102 --scsi1 vmdata:8")
     disk = vm_on(lab, "pve3")[1]["config"]["scsi1"].partition(",")[0]
     lab.shell("pve3", f"qm create 900 --name nas --memory 512 --scsi0 {disk}")
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 0, run.text
     description = lab.snapshot()["vms"][102]["config"]["description"]
@@ -313,11 +322,11 @@ def test_added_disk_that_another_vm_uses_is_not_offered_for_deletion(lab: Lab, t
     assert disk in lab.snapshot()["volumes"]["pve3/vmdata"]
 
 
-def test_vm_stays_while_another_one_uses_its_system_disk(lab: Lab, trial: Trial) -> None:
+def test_vm_stays_while_another_one_uses_its_system_disk(lab: Lab, preset: Trial) -> None:
     disk = system_disk(vm_on(lab, "pve3")[1])
     lab.shell("pve3", f"qm create 900 --name nas --memory 512 --scsi0 {disk}")
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 3, run.text
     assert re.search(rf"STAYS: VM k3s-vm-pve3 .*: VM nas \(vmid=900\) on pve3 uses its disk {disk}\n", run.out)
@@ -325,7 +334,7 @@ def test_vm_stays_while_another_one_uses_its_system_disk(lab: Lab, trial: Trial)
     assert disk in lab.snapshot()["volumes"]["pve3/vmdata"]
 
 
-def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab, trial: Trial) -> None:
+def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab, preset: Trial) -> None:
     """One has the tag for reasons of its owner, another has the tags and notes of the VM that it was copied from."""
     vm = vm_on(lab, "pve3")[1]
     notes = f"my copy\n\n{vm['config']['description']}"
@@ -334,7 +343,7 @@ def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab
     change(lab, 501, tags=vm["config"]["tags"], description=notes)
     seen = lab.snapshot()
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 0, run.text
     assert "STAYS: VM web (vmid=500) on pve3: its notes do not say that homelab has made it\n" in run.out
@@ -349,15 +358,15 @@ def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab
     assert set(after["volumes"]["pve3/vmdata"]) == {"vmdata:500/vm-500-disk-0.raw", "vmdata:501/vm-501-disk-0.raw"}
 
 
-def test_vm_that_got_its_system_from_homelab_but_was_made_by_a_person_stays(lab: Lab, trial: Trial) -> None:
+def test_vm_that_got_its_system_from_homelab_but_was_made_by_a_person_stays(lab: Lab, preset: Trial) -> None:
     """It has the tag homelab since then, and the disk of its own system as an unused one."""
     change(lab, 102, tags="mine", description="my NAS")
     own = system_disk(vm_on(lab, "pve3")[1])
-    assert trial("--replace", "pve3").exit_code == 0
+    assert preset("--replace", "pve3").exit_code == 0
     config = vm_on(lab, "pve3")[1]["config"]
     assert "homelab" in config["tags"].split(";")
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 0, run.text
     assert f"the system that it had before is on {own}" in run.out
@@ -367,7 +376,7 @@ def test_vm_that_got_its_system_from_homelab_but_was_made_by_a_person_stays(lab:
     assert after["tags"] == "mine"
     assert re.fullmatch(rf"my NAS\n\nThe system that this VM had until \S+ is on {own}\.", after["description"])
     assert own in lab.snapshot()["volumes"]["pve3/vmdata"]
-    assert trial("destroy").out == NOTHING_LEFT
+    assert preset("destroy").out == NOTHING_LEFT
 
 
 def backup_of(lab: Lab, node: str) -> str:
@@ -460,11 +469,11 @@ def test_vm_that_is_to_stay_is_named_and_goes_on_in_its_cluster(
     assert trial.homelab.state_folder().exists()
 
 
-def test_vm_of_a_node_that_is_left_alone_stays_and_is_named(lab: Lab, trial: Trial) -> None:
-    with trial.env_file.open("a") as file:
+def test_vm_of_a_node_that_is_left_alone_stays_and_is_named(lab: Lab, preset: Trial) -> None:
+    with preset.env_file.open("a") as file:
         file.write("NODE_ENABLED_2=0\n")
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 3, run.text
     assert "STAYS: VM k3s-vm-pve2 (vmid=101) on pve2: NODE_ENABLED_2=0\n" in run.out
@@ -475,12 +484,12 @@ def test_vm_of_a_node_that_is_left_alone_stays_and_is_named(lab: Lab, trial: Tri
 # --- a k3s cluster with other members ---------------------------------------------------------------------------------
 
 
-def test_vm_that_homelab_has_only_joined_goes_on_in_its_cluster(lab: Lab, trial: Trial) -> None:
+def test_vm_that_homelab_has_only_joined_goes_on_in_its_cluster(lab: Lab, preset: Trial) -> None:
     """Its owner has made it, so it has not the tag homelab."""
     change(lab, 101, tags="homelab-server;web")
     config = vm_on(lab, "pve2")[1]["config"]
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 0, run.text
     assert list(lab.snapshot()["vms"]) == [101]
@@ -504,11 +513,11 @@ def test_cluster_with_a_server_elsewhere_goes_on_without_the_vms(lab: Lab, homel
     assert "STAYS: the API token root@pam!lab, which init has not made\n" in run.out
 
 
-def test_warns_before_the_question_that_the_cluster_will_survive_no_failure(lab: Lab, trial: Trial) -> None:
+def test_warns_before_the_question_that_the_cluster_will_survive_no_failure(lab: Lab, preset: Trial) -> None:
     for vmid in (100, 101):
         change(lab, vmid, protection="1")
 
-    shown = trial("destroy", "--dry-run")
+    shown = preset("destroy", "--dry-run")
 
     assert "the k3s cluster will have 2 voting servers instead of 3, and stops when one of them fails" in shown.out
 
@@ -658,11 +667,11 @@ def test_node_that_does_not_answer_does_not_stop_the_others(lab: Lab, trial: Tri
     assert state(lab) == trial.before
 
 
-def test_vm_that_runs_on_a_node_that_is_not_reached_is_shown_as_staying(lab: Lab, trial: Trial) -> None:
+def test_vm_that_runs_on_a_node_that_is_not_reached_is_shown_as_staying(lab: Lab, preset: Trial) -> None:
     for way in ("api-down", "ssh-refused"):
         lab.fault(way, node="pve2")
 
-    run = trial(*YES)
+    run = preset(*YES)
 
     assert run.exit_code == 3, run.text
     assert re.search(r"STAYS: VM k3s-vm-pve2 \(vmid=101\) on pve2: .*node.* is not reached", run.out), run.out
