@@ -7,7 +7,6 @@ follow one rule. It needs Python 3.10 and PyYAML, which cloud-init and netplan b
     k3s_files.py select all|credentials  write SELECTION, the part of ARCHIVE that may be extracted on this OS
 """
 
-# ruff: noqa: PTH105, PTH110, PTH112, PTH115, PTH123, PTH208
 # The emulator provides `os` to programs in a guest, but not `pathlib`.
 
 from __future__ import annotations

@@ -1,0 +1,61 @@
+"""What the user has changed on a VM's OS disk."""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import NamedTuple
+
+CONTAINER_STORAGE = ("/var/lib/docker", "/var/lib/containers")
+
+
+class ChangeKind(Enum):
+    """The values are those that the scan writes."""
+
+    PACKAGE = "package"
+    SNAP = "snap"
+    ACCOUNT = "account"
+    ENABLED_UNIT = "enabled unit"
+    DISABLED_UNIT = "disabled unit"
+    MASKED_UNIT = "masked unit"
+    MOUNT = "mount"
+    DELETED_FILE = "deleted file"
+    FILE = "file"
+    """A file that was added or edited, or a directory that contains such files."""
+
+
+class Change(NamedTuple):
+    """Something on the OS disk that a rebuild does not preserve."""
+
+    kind: ChangeKind
+    name: str
+
+    @property
+    def is_customization(self) -> bool:
+        """False for unrecognized files below /var/lib, which are often state that Ubuntu itself generates."""
+        is_state = self.kind is ChangeKind.FILE and self.name.startswith("/var/lib/")
+        return not is_state or "/".join(self.name.split("/")[:4]) in CONTAINER_STORAGE
+
+
+class OsScan(NamedTuple):
+    """The result of a complete scan of an OS disk. Where there is none, the changes are unknown."""
+
+    scanned_at: float
+    """Unix time, by the VM's clock."""
+    changes: tuple[Change, ...] = ()
+    too_large: tuple[str, ...] = ()
+    """The parts of /home that exceed the limits for its copy."""
+    has_home_files: bool = False
+    archived_files: int = 0
+    """How many small files of `changes` are in an archive on the data disk."""
+    is_cached: bool = False
+    """The VM could not be scanned now, so this is an earlier result."""
+
+    @property
+    def is_empty(self) -> bool:
+        """True if a rebuild preserves everything that the user has put on the disk."""
+        return not (self.changes or self.too_large)
+
+    @property
+    def is_customized(self) -> bool:
+        """True if only an explicit request may replace this OS."""
+        return bool(self.too_large) or any(change.is_customization for change in self.changes)

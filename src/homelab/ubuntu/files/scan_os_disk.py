@@ -1,0 +1,631 @@
+"""Reports everything on a VM's OS disk that changed after provisioning and that a new OS would not have.
+
+homelab installs this program in each VM, where it runs as root. It needs only the standard library of Python 3.10.
+
+    scan_os_disk.py mark             Write the marker that ends provisioning, unless it exists.
+    scan_os_disk.py print [OPTIONS]  Print the result as JSON, and write nothing.
+    scan_os_disk.py save [OPTIONS]   Save the result, and an archive of the small changed files, on the data disk.
+
+OPTIONS is a JSON object. `root` is where the disk is mounted, `preserved` lists further directories that the next OS
+gets, `image_time` is the Unix time that counts if there is no marker, and `time` replaces the time of the scan.
+
+There is no list of places to look at, only lists of generated paths to ignore. An entry that is missing adds a line to
+the report, but one that is too broad hides the user's data, so keep them narrow.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import re
+import stat
+import subprocess
+import sys
+import tarfile
+import time
+from collections.abc import Iterable, Iterator
+from typing import IO, Any
+
+MARKER = "/var/lib/homelab/provisioned"
+IMAGE_TIME_FILE = "/var/lib/homelab/image-time"
+DATA_DISK = "/var/lib/homelab/data"
+SYSTEM_FILES_ARCHIVE = f"{DATA_DISK}/system.tar"
+POD_MOUNTS_FILE = f"{DATA_DISK}/belongings/pod-mounts.json"
+LEFT_OUT_FILE = f"{DATA_DISK}/belongings/left-out"
+RESULT_FILE = f"{DATA_DISK}/belongings/scan.json"
+ARCHIVE_FILE = f"{DATA_DISK}/belongings/changes.tar.gz"
+
+IMAGE_BUILD_S = 3600
+"""How long an image takes to build, from creating its file system to writing its last file."""
+MAX_REPORTED_PATHS = 1000
+"""Above this number, parent directories are reported instead."""
+MAX_ARCHIVED_FILE_BYTES = 1 << 20
+MAX_ARCHIVE_BYTES = 20 << 20
+MAX_ARCHIVED_FILES = 2000
+MAX_FILES_VISITED_PER_PATH = 5000
+
+# In these lists, `*` matches within a name, `**` matches across directories, and `{a,b}` matches either. An entry that
+# ends in `@` matches only symbolic links.
+GENERATED = """
+    # The kernel's file systems, temporary files, logs and caches
+    /{dev,proc,run,sys,tmp,lost+found}/**
+    /var/{cache,log}/**
+    /var/tmp/{systemd-private-*,cloud-init,mkinitramfs_*}/**
+    /var/crash/{*.crash,*.upload,*.uploaded,.lock}
+    /root/{.bash_history,.lesshst,.viminfo,.wget-hsts,.python_history,.sudo_as_admin_successful}
+    /root/{.cache,.kube/cache}/**
+    /usr/{lib,share}/**/__pycache__/**
+
+    # dpkg, apt and the scripts of packages
+    /var/lib/{dpkg,apt,ucf,pam,unattended-upgrades,command-not-found,PackageKit,man-db}/**
+    /var/lib/shells.state
+    /var/backups/{dpkg.*,apt.extended_states*,alternatives.tar*}
+    /etc/**.{dpkg-dist,dpkg-new,dpkg-tmp,ucf-dist,ucf-new}
+    /etc/{ld.so.cache,shells,mailcap,ca-certificates.conf,ca-certificates.conf.dpkg-old,.pwd.lock,.updated}
+    /etc/{passwd,group,shadow,gshadow,subuid,subgid}{,-}
+    /etc/{alternatives,rc0.d,rc1.d,rc2.d,rc3.d,rc4.d,rc5.d,rc6.d,rcS.d,ssl/certs}/*@
+    /etc/ssl/certs/ca-certificates.crt
+    /etc/console-setup/cached_*
+    /etc/apt/apt.conf.d/01autoremove-kernels
+    /usr/lib/{locale/locale-archive,udev/hwdb.bin,*/gconv/gconv-modules.cache,*/gio/modules/giomodule.cache}
+    /usr/share/info/dir{,.old}
+    /usr/share/mime/**
+    /var/.updated
+
+    # Kernel updates
+    /{,boot/}{vmlinuz,initrd.img}{,.old}@
+    /boot/initrd.img-*
+    /boot/grub/{grub.cfg,grubenv,unicode.pf2,gfxblacklist.txt}
+    /boot/grub/{fonts,i386-pc,x86_64-efi,locale}/**
+    /usr/lib/modules/*/modules.*
+    /var/lib/{initramfs-tools,grub,shim-signed,os-prober}/**
+
+    # systemd and the services of Ubuntu's cloud image
+    /etc/{machine-id,mtab,adjtime,hosts,hostname}
+    /etc/ssh/ssh_host_*
+    /var/lib/{systemd,private/systemd,dbus,dhcp,dhcpcd,chrony,logrotate,sudo,plymouth,cloud}/**
+    /var/lib/{ubuntu-advantage,ubuntu-release-upgrader,update-manager,update-notifier,landscape,fwupd,apport}/**
+    /var/lib/private/fwupd/**
+
+    # snapd. Snaps are reported by name, and their data in /var/snap is not ignored.
+    /snap/**
+    /var/lib/snapd/{state.json,state.lock,system-key,maintenance.json,errtracker.db,system-params}
+    /var/lib/snapd/{apparmor,assertions,cache,cgroup,cookie,dbus-1,desktop,device,features,inhibit,mount}/**
+    /var/lib/snapd/{seccomp,seed,sequence,snaps,ssl}/**
+    /etc/systemd/{system,user}/{,*.wants/}snap{-*.mount,.*}
+    /etc/udev/rules.d/70-snap.*
+
+    # The packages that homelab installs
+    /etc/iscsi/initiatorname.iscsi
+    /{etc,var/lib}/iscsi/{nodes,send_targets}/**
+    /etc/multipath/{bindings,wwids}
+    /etc/systemd/system/*.wants/{iscsid,qemu-guest-agent}.service@
+    /var/lib/nfs/**
+
+    # k3s and network plugins
+    /usr/local/bin/{k3s,k3s.before,k3s.new,k3s-killall.sh,k3s-uninstall.sh,k3s-agent-uninstall.sh,.k3s.*.part}
+    /usr/local/bin/{kubectl,crictl,ctr}@
+    /etc/systemd/system/{,*.wants/}{k3s,k3s-agent}.service{,.env}
+    /{opt/cni/bin,etc/cni/net.d,var/lib/cni,var/lib/calico}/**
+    /etc/sysctl.d/99-zzz-override_cilium.conf
+
+    # homelab
+    /var/lib/homelab/**
+    /etc/fstab.homelab
+    /etc/cron.d/homelab-belongings
+    /etc/cloud/cloud.cfg.d/99-homelab.cfg
+    /etc/systemd/system/{,*.wants/}homelab-belongings.service
+    /etc/systemd/system/{k3s,k3s-agent}.service.d/homelab-data.conf
+"""
+WRITTEN_BY_CLOUD_INIT = """
+    /etc/netplan/50-cloud-init.yaml
+    /etc/sudoers.d/90-cloud-init-users
+    /etc/ssh/sshd_config.d/50-cloud-init.conf
+    /etc/apt/{sources.list,sources.list.d/ubuntu.sources,apt.conf.d/90cloud-init-*}
+    /etc/{default/locale,locale.conf,locale.gen,timezone,localtime}
+    /etc/udev/rules.d/90-cloud-init-hook-hotplug.rules
+    /{root,home/*}/.ssh/authorized_keys
+"""
+"""These are ignored unless they changed after cloud-init last configured the VM."""
+PRESERVED = ("/home", "/etc/fstab", "/etc/rancher", "/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn")
+"""What is on the data disk, or is copied there."""
+STANDARD_DIRECTORIES = """
+    /{opt,srv,mnt,media,root,var/opt,var/local,var/snap,var/spool/cron,var/spool/cron/crontabs}
+    /usr/{bin,sbin,lib}
+    /usr/local{,/bin,/sbin,/etc,/lib,/share,/src}
+    /etc/{ssh,ssl,default,systemd,systemd/system,netplan}
+"""
+"""No package may own these, but they exist on every OS. What is in them is reported, not the whole directory."""
+SUPPORT_SNAPS = re.compile(r"snapd|bare|core\d*")
+UNIT_DIRECTORY = "/etc/systemd/system"
+FIRST_USER_ID = 1000
+NOBODY_ID = 65534
+
+
+def compile_patterns(text: str) -> re.Pattern[str]:
+    """Turn a list of patterns into one regular expression. Append a NUL to the path of a symbolic link to match it."""
+    tokens = {"**": "[^\0]*", "*": "[^/\0]*", "{": "(?:", ",": "|", "}": ")"}
+    alternatives = []
+    for line in map(str.strip, text.splitlines()):
+        if line and not line.startswith("#"):
+            parts = re.findall(r"\*\*|.", line.removesuffix("@"))
+            end = "\0" if line.endswith("@") else "\0?"
+            alternatives.append("".join(tokens.get(part) or re.escape(part) for part in parts) + end)
+    return re.compile("|".join(alternatives))
+
+
+def parents_of(path: str) -> Iterator[str]:
+    """Yield the directories above a path, except the root."""
+    while path := path.rpartition("/")[0]:
+        yield path
+
+
+class Disk:
+    """Reads the files of an OS that is mounted at `root`, by the paths that they have in that OS."""
+
+    def __init__(self, root: str) -> None:
+        self.root = root.rstrip("/")
+
+    def status(self, path: str) -> os.stat_result | None:
+        """Return the status of a file or link, or None if it does not exist."""
+        try:
+            return os.lstat(self.root + path)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+    def changed_at(self, path: str) -> float:
+        """Return the time of the last change, which no program can set, or 0 if the file does not exist."""
+        status = self.status(path)
+        return status.st_ctime if status else 0
+
+    def names(self, directory: str) -> list[str]:
+        try:
+            return os.listdir(f"{self.root}{directory}/")
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+
+    def lines(self, path: str) -> list[str]:
+        """Return the lines of a text file, or none if it does not exist."""
+        try:
+            with open(self.root + path, "rb") as file:
+                return os.fsdecode(file.read()).split("\n")
+        except FileNotFoundError:
+            return []
+
+    def md5(self, path: str) -> str:
+        digest = hashlib.md5(usedforsecurity=False)
+        with open(self.root + path, "rb") as file:
+            while chunk := file.read(1 << 20):
+                digest.update(chunk)
+        return digest.hexdigest()
+
+    def link_target(self, path: str) -> str:
+        """Return where a symbolic link points, or an empty string for anything else."""
+        status = self.status(path)
+        return os.readlink(self.root + path) if status and stat.S_ISLNK(status.st_mode) else ""
+
+    def creation_times(self, paths: list[str]) -> dict[str, float]:
+        """Return when the paths that exist were created. Python cannot read that itself."""
+        command = ["stat", "-c", "%W %w|%n", *(self.root + path for path in paths)]
+        output = subprocess.run(command, capture_output=True, check=False).stdout
+        times = {}
+        for line in os.fsdecode(output).splitlines():
+            when, _, path = line.partition("|")
+            seconds, _, date = when.partition(" ")
+            if date == "-":
+                raise OSError("the file system does not record when files were created")
+            times[path.removeprefix(self.root)] = float(seconds)
+        return times
+
+    def files_below(self, top: str, skipped: set[str]) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the files and links at or below a path."""
+        pending = [top]
+        while pending:
+            path = pending.pop()
+            status = None if path in skipped else self.status(path)
+            if status and stat.S_ISDIR(status.st_mode):
+                pending += (f"{path}/{name}" for name in self.names(path))
+            elif status and (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):
+                yield path, status
+
+
+class Packages:
+    """What dpkg and ucf know about the installed packages and their files."""
+
+    INFO = "/var/lib/dpkg/info"
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self._merged = tuple(f"/{name}/" for name in ("bin", "sbin", "lib", "lib64") if disk.link_target(f"/{name}"))
+        self._checksums: dict[str, dict[str, str]] = {}
+        self._unpacked_at: dict[str, float] = {}
+        self.owners: dict[str, str] = {}
+        self.config_checksums: dict[str, str] = {}
+        self.installed: list[str] = []
+        self._read_file_lists()
+        self._read_status()
+        if not (self.owners and self.installed):
+            raise OSError("dpkg's database is missing")
+
+    def _real_path(self, path: str) -> str:
+        """Resolve /bin and /lib, which are links into /usr."""
+        return f"/usr{path}" if path.startswith(self._merged) else path
+
+    def _read_file_lists(self) -> None:
+        for name in self._disk.names(self.INFO):
+            if name.endswith(".list"):
+                package = name.removesuffix(".list")
+                self._unpacked_at[package] = self._disk.changed_at(f"{self.INFO}/{name}")
+                paths = map(self._real_path, self._disk.lines(f"{self.INFO}/{name}"))
+                self.owners.update(dict.fromkeys(paths, package))
+        diversions = self._disk.lines("/var/lib/dpkg/diversions")
+        for original, diverted in zip(diversions[0::3], diversions[1::3], strict=False):
+            if owner := self.owners.get(self._real_path(original)):
+                self.owners[self._real_path(diverted)] = owner
+
+    def _read_status(self) -> None:
+        package = ""
+        for line in self._disk.lines("/var/lib/dpkg/status"):
+            if line.startswith("Package: "):
+                package = line.removeprefix("Package: ")
+            elif line.startswith("Status: ") and not line.endswith((" config-files", " not-installed")):
+                self.installed.append(package)
+            elif line.startswith(" /") and (conffile := re.fullmatch(r" (/.*) ([0-9a-f]{32})( [a-z-]+)*", line)):
+                self.config_checksums[conffile[1]] = conffile[2]
+        for line in self._disk.lines("/var/lib/ucf/hashfile"):
+            checksum, _, path = line.partition("  ")
+            self.config_checksums[path] = checksum
+
+    def is_edited(self, path: str, status: os.stat_result) -> bool:
+        """Tell whether a package's file, changed after provisioning, differs from what the package installed."""
+        is_regular = stat.S_ISREG(status.st_mode)
+        if path in self.config_checksums:
+            return not is_regular or self._disk.md5(path) != self.config_checksums[path]
+        package = self.owners[path]
+        if status.st_ctime <= self._unpacked_at[package]:  # dpkg writes the list after the files
+            return False
+        if package not in self._checksums:
+            rows = (line.partition("  ") for line in self._disk.lines(f"{self.INFO}/{package}.md5sums"))
+            self._checksums[package] = {self._real_path(f"/{name}"): checksum for checksum, _, name in rows}
+        if not is_regular:
+            return path in self._checksums[package]
+        return self._disk.md5(path) != self._checksums[package].get(path)
+
+    def added_since(self, since: float) -> list[str]:
+        """Return the packages that were installed on request after that time, without their dependencies.
+
+        Updates leave a package's directory in /usr/share/doc in place, so it is as old as the first installation.
+        """
+        states = "\n".join(self._disk.lines("/var/lib/apt/extended_states"))
+        automatic = set(re.findall(r"^Package: (\S+)\n(?:.+\n)*?Auto-Installed: 1", states, re.MULTILINE))
+        unpacked = {name.partition(":")[0] for name, at in self._unpacked_at.items() if at > since}
+        docs = {f"/usr/share/doc/{name}": name for name in unpacked.intersection(self.installed) - automatic}
+        created_at = self._disk.creation_times(sorted(docs)) if docs else {}
+        return sorted(
+            name
+            for path, name in docs.items()
+            if created_at.get(path, since) >= int(since) and not self._is_shared_documentation(path, since)
+        )
+
+    def _is_shared_documentation(self, path: str, since: float) -> bool:
+        """Tell whether it is a link to the directory of an older package. Every update replaces such a link."""
+        target = self._disk.link_target(path)
+        shared = os.path.normpath(os.path.join(os.path.dirname(path), target))
+        return target != "" and self._disk.creation_times([shared]).get(shared, since) < int(since)
+
+
+class Scan:
+    """One pass over an OS disk."""
+
+    def __init__(self, disk: Disk, options: dict[str, Any]) -> None:
+        self.disk = disk
+        self.packages = Packages(disk)
+        self.since = provisioning_time(disk, options.get("image_time"))
+        self._baseline = read_json(disk.root + MARKER, {})
+        self.skipped = {*PRESERVED, *options.get("preserved", ()), *mount_points(disk)}
+        self._generated = compile_patterns(GENERATED)
+        self._standard = compile_patterns(STANDARD_DIRECTORIES)
+        self._of_cloud_init = compile_patterns(WRITTEN_BY_CLOUD_INIT)
+        self._cloud_init_at = cloud_init_time(disk)
+        self._system_files = archived_system_files()
+        boundaries = (*self.skipped, *self._system_files, *read_json(POD_MOUNTS_FILE, []))
+        self._mixed_directories = {parent for path in boundaries for parent in parents_of(path)}
+
+    def changes(self) -> list[tuple[str, str]]:
+        """Return the kind and the name of every change."""
+        paths = [*self._changed_paths(""), *self._changed_login_keys()]
+        classified = [self._classify(path) for path in condense(paths, MAX_REPORTED_PATHS)]
+        accounts = set(login_accounts(self.disk)).difference(self._baseline.get("accounts", ()))
+        packages = set(self.packages.added_since(self.since)).difference(self._baseline.get("packages", ()))
+        return sorted(
+            {
+                *classified,
+                *self._removed(self._baseline.get("settings", ())),
+                *(("package", name) for name in packages),
+                *(("snap", name) for name in self._added_snaps()),
+                *(("account", name) for name in accounts),
+            }
+        )
+
+    def _changed_paths(self, directory: str) -> Iterator[str]:
+        """Yield the changed files below a directory. A directory that belongs to the user stands for all in it."""
+        for name in self.disk.names(directory):
+            path = f"{directory}/{name}"
+            status = None if path in self.skipped else self.disk.status(path)
+            if status is None:
+                continue
+            if not stat.S_ISDIR(status.st_mode):
+                if status.st_ctime > self.since and self._is_change(path, status):
+                    yield path
+            elif self._generated.fullmatch(f"{path}/"):
+                continue
+            elif path in self.packages.owners or path in self._mixed_directories or self._is_standard(path):
+                yield from self._changed_paths(path)
+            elif any(self._is_change(*file) for file in self.disk.files_below(path, self.skipped)):
+                yield path
+
+    def _is_standard(self, directory: str) -> bool:
+        is_for_links = directory.startswith(f"{UNIT_DIRECTORY}/") and directory.endswith((".wants", ".requires"))
+        return is_for_links or self._standard.fullmatch(directory) is not None
+
+    def _is_change(self, path: str, status: os.stat_result) -> bool:
+        is_link = stat.S_ISLNK(status.st_mode)
+        if status.st_ctime <= self.since or not (is_link or stat.S_ISREG(status.st_mode)):
+            return False
+        if status.st_ctime <= self._cloud_init_at and self._of_cloud_init.fullmatch(path):
+            return False
+        if self._system_files.get(path) == (0 if is_link else status.st_size, int(status.st_mtime)):
+            return False
+        if path in self.packages.owners or path in self.packages.config_checksums:
+            return self.packages.is_edited(path, status) and not self._generated.fullmatch(path)
+        if (is_link and self._is_link_of_package(path)) or self._is_generated_pam_file(path, status):
+            return False
+        return not self._generated.fullmatch(f"{path}\0" if is_link else path)
+
+    def _is_link_of_package(self, path: str) -> bool:
+        """Tell whether update-alternatives or deb-systemd-helper made the link. The latter keeps a file for each."""
+        target = self.disk.link_target(path)
+        unit = re.fullmatch(r"/etc/systemd/(system|user)/(.+)", path)
+        if unit is None:
+            return target.startswith("/etc/alternatives/")
+        helper = "deb-systemd-helper" if unit[1] == "system" else "deb-systemd-user-helper"
+        state = "masked" if target == "/dev/null" else "enabled"
+        return self.disk.status(f"/var/lib/systemd/{helper}-{state}/{unit[2]}") is not None
+
+    def _is_generated_pam_file(self, path: str, status: os.stat_result) -> bool:
+        """Tell whether pam-auth-update wrote the file last. It saves its own state at the same moment."""
+        kind = path.removeprefix("/etc/pam.d/common-")
+        return kind != path and abs(status.st_ctime - self.disk.changed_at(f"/var/lib/pam/{kind}")) < 1
+
+    def _changed_login_keys(self) -> Iterator[str]:
+        """Yield the changed authorized_keys files, which are the only files in /home that are never copied."""
+        for user in [] if "/home" in mount_points(self.disk) else self.disk.names("/home"):
+            directory = f"/home/{user}/.ssh"
+            for name in self.disk.names(directory):
+                status = self.disk.status(f"{directory}/{name}") if name.startswith("authorized_keys") else None
+                if status and self._is_change(f"{directory}/{name}", status):
+                    yield f"{directory}/{name}"
+
+    def _classify(self, path: str) -> tuple[str, str]:
+        target = self.disk.link_target(path) if path.startswith(f"{UNIT_DIRECTORY}/") else ""
+        if target == "/dev/null":
+            return "masked unit", os.path.basename(path)
+        if target and os.path.dirname(path) != UNIT_DIRECTORY:
+            return "enabled unit", os.path.basename(path)
+        return "file", path
+
+    def _removed(self, settings: Iterable[str]) -> Iterator[tuple[str, str]]:
+        """Yield the units that were disabled, and the configuration files that were deleted, since provisioning."""
+        for path in settings:
+            if self.disk.status(path) or self._generated.fullmatch(f"{path}\0"):
+                continue
+            if path in self.packages.config_checksums and path in self.packages.owners:
+                yield "deleted file", path
+            elif path.startswith(f"{UNIT_DIRECTORY}/"):
+                unit = os.path.basename(path)
+                if f"/usr/lib/systemd/system/{unit}" in self.packages.owners:
+                    yield "disabled unit", unit
+
+    def _added_snaps(self) -> set[str]:
+        def snaps_in(directory: str, since: float) -> set[str]:
+            files = (name for name in self.disk.names(directory) if name.endswith(".snap"))
+            return {name.rpartition("_")[0] for name in files if self.disk.changed_at(f"{directory}/{name}") > since}
+
+        known = snaps_in("/var/lib/snapd/seed/snaps", 0).union(self._baseline.get("snaps", ()))
+        added = snaps_in("/var/lib/snapd/snaps", self.since) - known
+        return {name for name in added if not SUPPORT_SNAPS.fullmatch(name)}
+
+    def has_home_files(self) -> bool:
+        """Tell whether a home directory has a file that is not hidden."""
+        tops = (
+            f"/home/{user}/{name}" for user in self.disk.names("/home") for name in self.disk.names(f"/home/{user}")
+        )
+        visible = (path for path in tops if not os.path.basename(path).startswith("."))
+        return any(next(self.disk.files_below(path, self.skipped), None) for path in visible)
+
+
+def provisioning_time(disk: Disk, image_time: float | None) -> float:
+    """Return the time of the marker. An OS that has none counts from the time when its image was built."""
+    marker = disk.status(MARKER)
+    if marker and marker.st_mtime > time.time() + 60:
+        raise OSError("the VM's clock is earlier than the time when the VM was provisioned")
+    if marker:
+        return marker.st_mtime
+    image_time = image_time or read_json(disk.root + IMAGE_TIME_FILE, None)
+    if image_time:
+        return float(image_time)
+    created_at = disk.creation_times(["/"])
+    if not created_at:
+        raise OSError("stat cannot tell when the file system was created")
+    return created_at["/"] + IMAGE_BUILD_S
+
+
+def cloud_init_time(disk: Disk) -> float:
+    """Return when cloud-init last ran a module that runs once for each instance."""
+    directories = (f"/var/lib/cloud/instances/{name}/sem" for name in disk.names("/var/lib/cloud/instances"))
+    return max((disk.changed_at(f"{path}/{name}") for path in directories for name in disk.names(path)), default=0)
+
+
+def mount_points(disk: Disk) -> set[str]:
+    """Return the paths that are not on the OS disk. They are never touched, since a share that is down would hang.
+
+    A directory that has moved to the data disk counts even if it is not mounted: what lies there is an older copy.
+    """
+
+    def rows(lines: list[str]) -> Iterator[list[str]]:
+        for fields in map(str.split, lines):
+            if len(fields) > 1:
+                yield [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field) for field in fields[:2]]
+
+    mounted = (target for _, target in rows(Disk("").lines("/proc/mounts")) if target.startswith(f"{disk.root}/"))
+    moved = (target for source, target in rows(disk.lines("/etc/fstab")) if source == DATA_DISK + target)
+    return {*(target.removeprefix(disk.root) for target in mounted), *moved} - {"/", "/boot"}
+
+
+def login_accounts(disk: Disk) -> list[str]:
+    rows = (line.split(":") for line in disk.lines("/etc/passwd"))
+    return [row[0] for row in rows if len(row) > 2 and row[2].isdigit() and FIRST_USER_ID <= int(row[2]) < NOBODY_ID]
+
+
+def archived_system_files() -> dict[str, tuple[int, int]]:
+    """Return the size and modification time of each file that the next OS gets from the archive of k3s' files."""
+    try:
+        with open(SYSTEM_FILES_ARCHIVE, "rb") as file, tarfile.open(fileobj=file, mode="r:") as archive:
+            return {member.name: (member.size, int(member.mtime)) for member in archive}
+    except (FileNotFoundError, tarfile.TarError):
+        return {}
+
+
+def condense(paths: Iterable[str], limit: int) -> list[str]:
+    """Return at most `limit` paths that cover all the given ones, by replacing the deepest with their directories."""
+    result = set(paths)
+    depth = max((path.count("/") for path in result), default=0)
+    while len(result) > limit:
+        siblings: dict[str, list[str]] = {}
+        for path in result:
+            if path.count("/") >= depth:
+                siblings.setdefault("/".join(path.split("/")[:depth]) or "/", []).append(path)
+        for parent, children in sorted(siblings.items(), key=lambda item: (-len(item[1]), item[0])):
+            if len(result) > limit and len(children) > 1:
+                result.difference_update(children)
+                result.add(parent)
+        depth -= 1
+    return sorted(result)
+
+
+def write_archive(scan: Scan, paths: list[str], file: IO[bytes]) -> int:
+    """Write the small files at or below the paths to a tar archive, settings first. Return how many it holds."""
+    count = 0
+    total_bytes = 0
+    with tarfile.open(fileobj=file, mode="w:gz") as archive:
+        for top in sorted(paths, key=lambda path: (not path.startswith("/etc/"), path.startswith("/var/lib/"))):
+            files = zip(range(MAX_FILES_VISITED_PER_PATH), scan.disk.files_below(top, scan.skipped), strict=False)
+            for _, (path, status) in files:
+                fits = status.st_size <= min(MAX_ARCHIVED_FILE_BYTES, MAX_ARCHIVE_BYTES - total_bytes)
+                if fits and count < MAX_ARCHIVED_FILES and add_to_archive(archive, scan.disk, path, status):
+                    count += 1
+                    total_bytes += status.st_size
+    return count
+
+
+def add_to_archive(archive: tarfile.TarFile, disk: Disk, path: str, status: os.stat_result) -> bool:
+    """Add a file or link. Return False if it has disappeared or changed its size since it was seen."""
+    member = tarfile.TarInfo(path.lstrip("/"))
+    member.mode = stat.S_IMODE(status.st_mode)
+    member.mtime = int(status.st_mtime)
+    member.uid = status.st_uid
+    member.gid = status.st_gid
+    if stat.S_ISLNK(status.st_mode):
+        member.type = tarfile.SYMTYPE
+        member.linkname = disk.link_target(path)
+        archive.addfile(member)
+        return True
+    try:
+        with open(disk.root + path, "rb") as file:
+            content = file.read(status.st_size + 1)
+    except FileNotFoundError:
+        return False
+    member.size = status.st_size
+    if len(content) == member.size:
+        archive.addfile(member, io.BytesIO(content))
+    return len(content) == member.size
+
+
+def save_archive(scan: Scan, paths: list[str]) -> int:
+    """Replace the archive on the data disk and return how many files it holds. A full disk does not stop the scan."""
+    partial = f"{ARCHIVE_FILE}.new"
+    try:
+        with open(partial, "wb") as file:
+            count = write_archive(scan, paths, file)
+    except OSError as error:
+        print(f"cannot write {ARCHIVE_FILE}: {error}", file=sys.stderr)
+        count = 0
+    if count:
+        os.replace(partial, ARCHIVE_FILE)
+    for path in () if count else (partial, ARCHIVE_FILE):
+        if os.path.exists(path):
+            os.remove(path)
+    return count
+
+
+def read_json(path: str, default: Any) -> Any:
+    try:
+        with open(path, "rb") as file:
+            return json.loads(file.read())
+    except (FileNotFoundError, ValueError):
+        return default
+
+
+def write_json(path: str, document: object) -> None:
+    with open(f"{path}.new", "w") as file:
+        file.write(json.dumps(document))
+    os.replace(f"{path}.new", path)
+
+
+def write_marker(disk: Disk) -> None:
+    """Record the end of provisioning, and the things that have no time of their own by which to date them."""
+    if disk.status(MARKER):
+        return
+    units = [path for path, status in disk.files_below(UNIT_DIRECTORY, set()) if stat.S_ISLNK(status.st_mode)]
+    packages = Packages(disk)
+    conffiles = [path for path in packages.config_checksums if path and disk.status(path)]
+    snaps = {name.rpartition("_")[0] for name in disk.names("/var/lib/snapd/snaps") if name.endswith(".snap")}
+    baseline = {
+        "accounts": login_accounts(disk),
+        "packages": packages.installed,
+        "settings": sorted(units + conffiles),
+        "snaps": sorted(snaps),
+    }
+    write_json(disk.root + MARKER, baseline)
+
+
+def main(action: str, options_json: str = "{}") -> None:
+    options = json.loads(options_json)
+    disk = Disk(options.get("root", ""))
+    os.umask(0o077)
+    if action == "mark":
+        write_marker(disk)
+        return
+    started_at = options.get("time") or time.time()
+    scan = Scan(disk, options)
+    changes = scan.changes()
+    result = {
+        "scanned_at": started_at,
+        "changes": [{"kind": kind, "name": name} for kind, name in changes],
+        "has_home_files": scan.has_home_files(),
+    }
+    if action == "save":
+        result["archived_files"] = save_archive(scan, [name for kind, name in changes if kind == "file"])
+        result["too_large"] = list(filter(None, Disk("").lines(LEFT_OUT_FILE)))
+        write_json(RESULT_FILE, result)
+    else:
+        print(json.dumps(result))
+
+
+if __name__ == "__main__":
+    try:
+        main(*sys.argv[1:])
+    except OSError as failure:
+        sys.exit(f"cannot scan the OS disk: {failure}")
