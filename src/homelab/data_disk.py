@@ -16,9 +16,6 @@ SLOTS = tuple(f"scsi{number}" for number in (*range(20, 31), *range(19, 0, -1)))
 """Where to plug it in, the best slot first: people count theirs from 0."""
 FOLDERS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/rancher")
 """What is on the disk, and mounted where k3s looks for it. Never a folder deeper: the scripts of k3s unmount those."""
-HOME_ENTRY_MIB, HOME_MIB = 500, 2048
-"""The limits for the disk's copy of /home: for a file or folder in a home, which is copied whole or not, and in all."""
-HOME_LIMITS = f"{HOME_ENTRY_MIB} MiB for each file or folder in a home, {HOME_MIB // 1024} GiB in all"
 LARGEST_SYSTEM_BYTES = 16 * GIB
 OPTIONS = f"serial={SERIAL},discard=on,iothread=1"
 

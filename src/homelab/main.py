@@ -116,7 +116,7 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
     from homelab.k3s_manager import K3sManager
     from homelab.k3s_manager.completion import Completion
     from homelab.k3s_manager.join.prerequisites import note_obstacles
-    from homelab.vm_manager import old_disks
+    from homelab.vm_manager import old_disks, os_changes
 
     report = context.report
     settle_earlier_runs(context)
@@ -128,6 +128,8 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
 
     plan = note_obstacles(context, k3s, images.note_age(planned(context, health, images, decide)))
     plan = old_disks.with_expired(context, plan)
+    if context.is_dry_run:
+        plan = os_changes.with_previews(context, k3s, plan)
     report.show_plan(plan)
     running: dict[str, VmFacts] = {}
     if context.is_dry_run:
@@ -155,7 +157,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
     """
     from homelab.errors import HomelabError
     from homelab.ubuntu.packages import has_new_system
-    from homelab.vm_manager import belongings, host_paths
+    from homelab.vm_manager import host_paths, user_data
 
     report = vms.context.report
     with k3s.working_on(node):
@@ -174,7 +176,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
         report.add(completion.give_up(node, vm, before, error))
         return None
     try:
-        report.add(belongings.told(vms.context, k3s, node, vm))
+        report.add(user_data.summarize(vms.context, k3s, node, vm))
         if before.is_wanted:
             joined = k3s.keep_member(node, vm, before)  # a healthy VM is not even logged in to
             if not joined:
@@ -186,6 +188,7 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
             report.add(completion.note_member(node, vm))
             report.add(() if was_known else host_paths.folders_left_behind(vms.context, k3s, node, vm))
         report.add(completion.finish(node, vm, before))
+        report.add(user_data.ensure_hourly_job(vms.context, k3s, node, vm))
         report.add(vms.delete_old_disks(node, vm))
     except HomelabError as error:
         report.add(completion.give_up(node, vm, before, error))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from homelab.data_disk import HOME_LIMITS, is_in_use
 from homelab.model import GIB, Action, K3sFacts, NodePlan, Outcome, Plan, Size, Status, Verdict
 from homelab.program import command
 from homelab.state.notes import disk_title
@@ -55,26 +54,13 @@ def _planned_outcomes(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:
     labels = f"{node.config.vm_name} gets the labels {', '.join(node.labels)}"
     return (
         Outcome(node.name, status, what, cure=cure),
-        *_belongings(node),
+        *node.preview,
         *([Outcome(node.name, Status.CHANGED, labels)] if node.labels else []),
         *(
             Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title}: delete {disk_title(old)}")
             for old in node.old_disks
         ),
     )
-
-
-def _belongings(node: NodePlan) -> tuple[Outcome, ...]:
-    vm = node.facts.vm
-    if node.action is not Action.REPLACE or vm is None or not is_in_use(vm.config):
-        return ()
-    copied = ""
-    if not vm.is_running:
-        may_read = node.facts.stakes is not None and node.facts.stakes.may_read_old_disk
-        read = ", and the folders of its pods: what its data disk lacks of these is read from its old disk"
-        copied = read if may_read else ", if its system has made a copy of them"
-    what = f"its mounts and /home come along ({HOME_LIMITS}){copied}; other files and packages stay on the old disk"
-    return (Outcome(node.name, Status.OK, what),)
 
 
 def _join_failure(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:

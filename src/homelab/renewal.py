@@ -113,12 +113,10 @@ def _not_now(node: NodePlan, *, is_named: bool) -> tuple[str, str] | None:
     return None
 
 
-def with_belongings(step: Step, found: Sequence[str]) -> Step:
-    """Only updates for a VM whose system disk has what its owner put there; `found` describes that."""
-    if not found or step.work is not Work.FRESH:
-        return step
-    cure = f"to give it a fresh one all the same: {command(f'renew {step.name}')}"
-    return step._replace(work=Work.UPDATES, why=f"its system disk has {'; '.join(found)}", cure=cure)
+def with_customizations(step: Step, description: str) -> Step:
+    """Return the step for a VM whose OS the user has customized: it gets updates in place of a rebuild."""
+    cure = f"to rebuild it anyway: {command(f'renew {step.name}')}"
+    return step._replace(work=Work.UPDATES, why=f"a rebuild would not keep {description}", cure=cure)
 
 
 def in_order(steps: Sequence[Step], k3s: K3sFacts) -> list[Step]:

@@ -46,52 +46,23 @@ FSTAB_LINES = f"{DATA} ext4 nofail,private,x-systemd.device-timeout=300s 0 2\n" 
 )
 GUEST_FILES = Path(__file__).parents[1] / "homelab" / "ubuntu" / "files"
 """The files that homelab installs in its VMs."""
-DROP_IN = (GUEST_FILES / "homelab-data.conf").read_text()
-COPY = f"{DATA}/belongings"
-SAME_SYSTEM = f"cmp -s {FOLDER}/system-id {DATA}/system-id"
-SAVE = f"flock /run/homelab-belongings.lock sh {FOLDER}/save-belongings.sh"
-SAVE_BELONGINGS = f"""# Written by homelab. Copies /etc/fstab and /home to the data disk, for the next system.
-{SAME_SYSTEM} || exit 1 # the disk is missing, or has the copy of another system
-mkdir -p {COPY} && cd {COPY} || exit 1
-rm -f final
-lsblk -rnpo NAME,UUID >uuids
-cp {FSTAB} fstab.new && sync fstab.new && mv fstab.new fstab || exit 1
-date +%s >saved-at.new
-du -axB1 -d 2 -t 500M /home | grep -o '/home/[^/]*/.*' >left-out
-du -sxB1 -X left-out -t 2048M /home | grep -q . && echo /home >left-out
-df --output=pcent . | grep -qE '([89].|100)%' && echo /home >left-out # k3s needs the room
-rsync -aHAXSx --delete --delete-excluded '--exclude=.ssh/authorized_keys*' --exclude-from=left-out /home ./
-echo $? | grep -qE '^(0|24)$' || echo /home/ >>left-out
-df --output=pcent . | grep -qE '(9.|100)%' && echo /home >left-out
-grep -q '^/home$' left-out && rm -rf home
-sync -f . && mv saved-at.new saved-at
-"""
-BELONGINGS_UNIT = f"""# Written by homelab.
-[Unit]
-Description=Copy /etc/fstab and /home to the data disk at shutdown
-After=var-lib-homelab-data.mount home.mount remote-fs.target
-
-[Service]
-Type=oneshot
-RemainAfterExit=yes
-ExecStart=/bin/sh -c '{SAME_SYSTEM} && rm -f {COPY}/final; true'
-ExecStop=/bin/sh -c '{SAVE} && cp {FOLDER}/system-id {COPY}/final'
-TimeoutStopSec=45
-
-[Install]
-WantedBy=multi-user.target
-"""
+PROGRAMS = (
+    *("before-k3s.sh", "k3s_files.py", "record_pod_mounts.py", "save-belongings.sh", "save-system-files.sh"),
+    *("scan_os_disk.py", "select_home_files.py"),
+)
+INSTALLED_FILES = {
+    **{f"{FOLDER}/{name}": name for name in PROGRAMS},
+    "/etc/cron.d/homelab-belongings": "homelab-belongings.cron",
+    "/etc/multipath/conf.d/homelab-longhorn.conf": "homelab-multipath.conf",
+    "/etc/sysctl.d/10-homelab-inotify.conf": "homelab-inotify.conf",
+    "/etc/systemd/system/homelab-belongings.service": "homelab-belongings.service",
+    "/etc/systemd/system/k3s.service.d/homelab-data.conf": "homelab-data.conf",
+    "/etc/systemd/system/k3s-agent.service.d/homelab-data.conf": "homelab-data.conf",
+}
+"""The names in GUEST_FILES, by their paths in a VM."""
 FILES = {
-    f"{FOLDER}/save-belongings.sh": SAVE_BELONGINGS,
-    "/etc/systemd/system/homelab-belongings.service": BELONGINGS_UNIT,
-    "/etc/cron.d/homelab-belongings": f"# Written by homelab.\n47 * * * * root timeout 1800 {SAVE} >/dev/null 2>&1\n",
+    **{path: (GUEST_FILES / name).read_text("utf-8") for path, name in INSTALLED_FILES.items()},
     "/etc/cloud/cloud.cfg.d/99-homelab.cfg": "ssh_deletekeys: false\n",
-    **{
-        f"{FOLDER}/{name}": (GUEST_FILES / name).read_text()
-        for name in ("before-k3s.sh", "save-system-files.sh", "k3s_files.py")
-    },
-    "/etc/systemd/system/k3s.service.d/homelab-data.conf": DROP_IN,
-    "/etc/systemd/system/k3s-agent.service.d/homelab-data.conf": DROP_IN,
 }
 
 
@@ -144,11 +115,13 @@ class HomelabVms:
         if self.have_data_disk:
             machine = self.site.guests.machine_in(vm)
             await self._use_data_disk(machine)
+            await self._provision(machine)
             key = " ".join(machine.files.read(f"{ubuntu.HOST_KEY}.pub").decode().split()[:2])
             uuid, volume = vm.config["smbios1"].removeprefix("uuid="), vm.config[SLOT].partition(",")[0]
             since = f"in use since {_stamp(self.site.clock.now())}, generation {vm.config['vmgenid']}"
             disk = (f"data disk {volume}, {since}", "data disk mounted by UUID")
-            description = _notes(self._image, f"SSH host key of {uuid}: {key}", *disk)
+            job = f"hourly job 1 installed on {vm.config['scsi0'].partition(',')[0]}"
+            description = _notes(self._image, f"SSH host key of {uuid}: {key}", *disk, job)
         await self._note(vm, tags="homelab", description=description)
 
     async def found(self, vm: Vm) -> None:
@@ -195,7 +168,17 @@ class HomelabVms:
         for place in (FOLDER, DATA):
             files.provide(f"{place}/system-id", system_id)
         await self.admin.shell(machine, f"systemctl daemon-reload && sh {FOLDER}/before-k3s.sh")
-        await self.admin.shell(machine, "systemctl enable --now homelab-belongings")
+
+    async def _provision(self, machine: Machine) -> None:
+        """Apply the defaults, write the marker, and run the hourly job for the first time."""
+        machine.files.provide(f"{FOLDER}/image-time", f"{self.site.image_built_at:.0f}\n".encode())
+        for command in (
+            "sysctl -p /etc/sysctl.d/10-homelab-inotify.conf",
+            f"python3 {FOLDER}/scan_os_disk.py mark",
+            "systemctl enable --now homelab-belongings",
+            f"flock /run/homelab-belongings.lock sh {FOLDER}/save-belongings.sh",
+        ):
+            await self.admin.shell(machine, command)
 
     async def _note(self, vm: Vm, **settings: str) -> None:
         await self.admin.call("PUT", f"/nodes/{vm.node}/qemu/{vm.vmid}/config", **settings)

@@ -11,7 +11,7 @@ OWN = (
     (r"\b[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}\b", "UUID"),
     (r"\bBC(:[0-9A-F]{2}){5}\b", "MAC"),
     (r"\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ", "TIME"),
-    (r"ctime=\d+", "TIME"),
+    (r"ctime=\d+|\b17\d{8}\b(\.\d+)?", "TIME"),
     (r"ssh-ed25519 \S+", "KEY"),
     (r"(?s)-----BEGIN .*-----END", "KEY"),
     (r"K10[0-9a-f]+::\S+", "TOKEN"),
@@ -22,10 +22,19 @@ OWN = (
     (r"disk-0\.(qcow2|raw)", "SYSTEM"),
 )
 """What differs from home to home. Proxmox makes a raw disk of an image that is at a path, as in the ready homes."""
-LEFT_OUT = ("/dev/", "/var/log/", "/var/lib/homelab/data/etc/", "/var/lib/homelab/data/var/")
+LEFT_OUT = (
+    "/dev/",
+    "/run/k3s/",
+    "/var/lib/cloud/",
+    "/var/log/",
+    "/var/lib/homelab/data/etc/",
+    "/var/lib/homelab/data/var/",
+)
 """The last two are seen a second time, where k3s looks for them."""
 OF_K3S = "/var/lib/rancher/|/var/lib/kubelet/|/etc/rancher/k3s/k3s.yaml|/usr/local/bin/|.*/data/(k3s|system.tar)$"
 """Files in which nothing is homelab's."""
+OF_SCAN = ".*/(provisioned|scan.json)$"
+"""Files that differ in homelab's own packages, which the presets install before the marker and homelab after it."""
 
 
 def common(text):
@@ -49,7 +58,9 @@ def files(lab, name):
     paths = [path for path in lab.files(name) if not path.startswith(LEFT_OUT)]
     modes = lab.shell(name, f"stat -c %a {' '.join(paths)}").split()
     return {
-        f"{name}: {mode} {path}": "" if re.match(OF_K3S, path) else common(lab.shell(name, f"cat {path}"))
+        f"{name}: {mode} {path}": ""
+        if re.match(f"{OF_K3S}|{OF_SCAN}", path)
+        else common(lab.shell(name, f"cat {path}"))
         for mode, path in zip(modes, paths, strict=True)
     }
 

@@ -106,7 +106,7 @@ def test_files_of_a_pod_that_waits_for_its_dead_machine_are_not_deleted(lab, hom
 
     run = homelab()
 
-    assert (run.exit_code, "has brought along /srv/media" in run.out) == (0, True), run.text
+    assert (run.exit_code, "kept /srv/media" in run.out) == (0, True), run.text
     assert lab.shell(NAME, "cat /srv/media/a") == "film\n"
 
 

@@ -13,7 +13,7 @@ import pytest
 from e2e.conftest import Homelab
 from e2e.interruptions import killed_at_command
 from e2e.test_story_leaving_members import a_replica
-from e2e.world import NAME, ONLY_PVE3, create, ready_members, system_disk, until_not_ready, vm_on
+from e2e.world import NAME, ONLY_PVE3, change, create, ready_members, system_disk, until_not_ready, vm_on
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 
@@ -69,6 +69,10 @@ def switch_off(lab: Lab, how: str) -> None:
 
 
 def as_made_by_1_1_0(lab: Lab) -> None:
+    """Remove the hourly job, the marker and the defaults, and the line about the job in the VM's notes."""
+    vmid, vm = vm_on(lab, "pve3")
+    change(lab, vmid, description=re.sub(r"\n*homelab: hourly job .*", "", vm["config"]["description"]))
+    lab.shell(NAME, "rm -r /var/lib/homelab/provisioned /etc/multipath /etc/sysctl.d/10-homelab-*")
     lab.shell(NAME, "systemctl disable --now homelab-belongings")
     lab.shell(
         NAME, f"rm -r {CRON_FILE} /etc/systemd/system/homelab-* /var/lib/homelab/save-* /var/lib/homelab/data/bel*"
@@ -89,13 +93,13 @@ def test_home_comes_along_from_a_vm_that_was_shut_down_but_not_who_may_log_in(la
     lab.shell(NAME, f"cp {HOME}/.ssh/id {HOME}/.ssh/authorized_keys2; chmod 777 {HOME}")
     switch_off(lab, "shutdown")
     planned = succeeds(homelab, "plan")
-    assert "/home come along (500 MiB for each" in planned
-    assert "what its data disk lacks of these is read from its old disk" in planned
+    assert "Kept: k3s and its volumes, fstab entries, /home (as of the VM's last hourly copy)" in planned
 
     told = succeeds(homelab)
 
-    assert "has brought along /home" in told
-    assert ("as of" in told, "has left" in told) == (False, False)
+    assert "kept /home" in told
+    assert "as of" not in told
+    assert f": files {HOME}/.ssh/authorized_keys, {HOME}/.ssh/authorized_keys2" in told
     modes = lab.shell(NAME, f"cd {HOME}; stat -c '%n %a %U' . bin bin/greet .ssh/*").splitlines()
     assert modes[:3] == [". 750 ubuntu", "bin 700 root", "bin/greet 750 root"]
     assert modes[3:] == [".ssh/authorized_keys 600 ubuntu", ".ssh/id 600 ubuntu"]
@@ -113,7 +117,7 @@ def test_paused_vm_brings_its_last_copy_and_the_command_in_the_report_fetches_th
 
     told = succeeds(homelab)
 
-    assert re.search(r"has brought along /home as of (\S+Z) .* /home after \1 on its other system disk", told)
+    assert re.search(r"kept /home as of (\S+Z) .* /home after \1;", told)
     assert read(lab, f"{HOME}/notes") == "early"
     new = system_disk(vm_on(lab, "pve3")[1])
     found = re.search(rf"restarts: (.*? --yes) && (.*?) > {NAME}.tar && (.*? --yes)", told)
@@ -157,14 +161,14 @@ def test_mounts_come_along_from_a_vm_of_an_earlier_version_and_the_others_are_na
 
     told = succeeds(homelab, "renew", "pve3")
 
-    assert "a fresh Ubuntu: on the old disk stay the mounts /swap.img, /mnt/a" in told
+    assert "a fresh Ubuntu: not kept: mounts /swap.img, /mnt/a" in told
     fstab = read(lab, "/etc/fstab")
     for line, named in others.items():
         assert f"\n# {line} # homelab: " in fstab
         assert f"does not mount {named}" in told
     assert "\nnas:/media /mnt/media nfs ro,nofail,x-systemd.before=k3s.service," in fstab
     assert "does not mount /mnt/media: the mount has failed" in told  # the lab has no NAS
-    assert f"has brought along {LONGHORN}" in told
+    assert f"kept {LONGHORN}" in told
     assert re.findall(rf"(?m)^(\w*).* {LONGHORN} ", fstab) == ["UUID"]
     assert read(lab, f"{LONGHORN}/replica") == "precious"
 
@@ -176,10 +180,11 @@ def test_mounts_come_along_from_a_vm_of_an_earlier_version_and_the_others_are_na
 def test_vm_of_an_earlier_version_that_is_off_has_made_no_copy(lab: Lab, homelab: Homelab) -> None:
     as_made_by_1_1_0(lab)
     switch_off(lab, "shutdown")
+    lab.shell("pve3", "qm set 102 --hotplug network")  # so that its old disk cannot be read
 
     told = succeeds(homelab)
 
-    assert "has left /etc/fstab and /home on its other system disk: that system had made no copy" in told
+    assert "/etc/fstab and /home, of which the old OS had made no copy; any other change" in told
     assert "--one-file-system /etc/fstab /home'" in told
     assert lab.shell(NAME, "systemctl is-active homelab-belongings") == "active\n"
 
@@ -195,8 +200,8 @@ def test_what_is_too_large_is_named_before_and_after(lab: Lab, homelab: Homelab,
 
     planned, told = succeeds(homelab, "plan", "renew", "pve3"), succeeds(homelab, "renew", "pve3")
 
-    assert f"stay {named} (the limit is 500 MiB for each file or folder in a home, 2 GiB in all)" in planned
-    assert f"has left {named} on its other system disk" in told
+    assert f"not kept: {named} (the limit is 500 MiB for each entry of a home directory and 2 GiB in total)" in planned
+    assert re.search(rf"only on its old OS disk \S+ {named} \(the limit", told)
     assert (fetch in planned, told.count(fetch)) == (True, 2)
     assert lab.shell(NAME, f"ls {HOME}") == ("" if count else "notes\n")
 
@@ -209,7 +214,7 @@ def test_run_that_is_killed_meanwhile_is_finished_by_the_next(lab: Lab, homelab:
     with killed_at_command(words):
         homelab(**ONLY_PVE3)
 
-    assert "has brought along /mnt, /home" in succeeds(homelab)
+    assert "kept /mnt, /home" in succeeds(homelab)
 
     assert (read(lab, f"{HOME}/notes"), read(lab, "/etc/fstab").count(" /mnt ")) == ("mine", 1)
     assert lab.shell(NAME, f"ls {HOME}; systemctl is-active homelab-belongings") == "notes\nactive\n"
@@ -221,7 +226,7 @@ def test_folder_of_a_pod_moves_to_the_data_disk_and_never_comes_back_older(
     lab.shell(NAME, f"mkdir -p {APP}/db; echo first > {APP}/db/state")
     add_pod(lab, f"{APP}/", f"{APP}/db", "/etc/localtime", "/var/log", "/run/dbus")
 
-    assert f"has brought along {APP}" in succeeds(homelab, "renew", "pve3")
+    assert f"kept {APP}" in succeeds(homelab, "renew", "pve3")
     assert read(lab, f"{APP}/db/state") == "first"
     assert lab.shell(NAME, "ls /var/lib/homelab/data/etc /var/lib/homelab/data/var").split()[1::2] == ["rancher", "lib"]
 
@@ -273,7 +278,7 @@ def test_only_server_brings_all_folders_that_are_not_ubuntus_but_no_older_state_
 
     run = homelab("--replace", SERVER)
 
-    assert (run.exit_code, "has left" in run.out) == (0, False), run.text
+    assert (run.exit_code, "did not keep" in run.out) == (0, False), run.text
     assert lab.shell(SERVER, f"cat {APP}/state /opt/zigbee/a /srv/www/a") == "second\na\na\n"
 
 
@@ -299,7 +304,7 @@ def test_vm_that_is_off_has_such_a_folder_and_its_latest_home_read_from_its_old_
 
     told = succeeds(homelab)
 
-    assert (f"has brought along {APP}, /home" in told, "has left" in told) == (True, False), told
+    assert (f"kept {APP}, /home" in told, "did not keep" in told) == (True, False), told
     assert (read(lab, f"{APP}/state"), read(lab, f"{HOME}/notes")) == ("first", "mine")
     lab.shell(NAME, f"echo second > {APP}/state")
     succeeds(homelab, "undo", NAME, "--yes")
@@ -418,5 +423,5 @@ def test_stuck_vm_with_one_disk_brings_all_of_that_along(lab: Lab, homelab: Home
 
     told = succeeds(homelab)
 
-    assert (f"has brought along /mnt, {APP}, /home" in told, "has left" in told) == (True, False), told
+    assert (f"kept /mnt, {APP}, /home" in told, "did not keep" in told) == (True, False), told
     assert (read(lab, f"{APP}/state"), read(lab, "/mnt/notes")) == ("first", "mine")

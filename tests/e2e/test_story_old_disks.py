@@ -68,7 +68,7 @@ def test_disk_with_files_that_were_too_large_to_come_along_stays(
     assert homelab().exit_code == 0
     lab.fault("pod-data", machine=f"k3s-vm-{IN_FILES}", gib=0.6)
     lab.shell(f"k3s-vm-{IN_FILES}", "cp /var/lib/rancher/k3s/storage/*/data /home/ubuntu/film")
-    assert "has left /home/ubuntu/film" in homelab("--replace", IN_FILES).out
+    assert ": /home/ubuntu/film (the limit" in homelab("--replace", IN_FILES).out
     with_film = kept(lab, IN_FILES)
     assert homelab("--replace", IN_FILES).exit_code == 0
     shared_clock.advance(MONTH_S)

@@ -233,8 +233,8 @@ def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
     run = homelab("renew", NODE_ENABLED_2="0")
 
     assert run.exit_code == 0, run.text
-    assert "k3s-vm-pve3: updates of its packages: its system disk has packages jq" in run.out
-    assert "k3s-vm-pve1: updates of its packages: its system disk has files in /srv" in run.out
+    assert "k3s-vm-pve3: updates of its packages: a rebuild would not keep package jq" in run.out
+    assert "k3s-vm-pve1: updates of its packages: a rebuild would not keep file /srv/photos" in run.out
     assert (systems(lab), ready_members(lab)) == (old_home, ALL_MEMBERS)
     assert homelab("renew", "pve3").exit_code == 0
     assert systems(lab)["pve3"] != old_home["pve3"]

@@ -114,7 +114,7 @@ ROOMS: dict[str, frozenset[str]] = {
         "ubuntu",
         "unfinished",
     }
-    | {"vm_spec"},
+    | {"remote", "vm_spec"},
     "backup": EVERYWHERE
     | {
         "clock",
@@ -199,7 +199,6 @@ MAY_CALL_FILES = frozenset(
         "config.saving",
         "config.sources",
         "image_manager.signature",
-        "k3s_manager.member_data.system_files",
     }
 )
 

@@ -13,9 +13,17 @@ NOW = 1_800_000_000.0
 OLD, DATA = "local-lvm:vm-100-disk-0", "local-lvm:vm-100-disk-1"
 
 
-def notes(*, replaced_days_ago: float = 31, data_since_days_ago: float = 90, made_by: str = DESCRIPTION) -> str:
+def notes(
+    *,
+    replaced_days_ago: float = 31,
+    data_since_days_ago: float = 90,
+    made_by: str = DESCRIPTION,
+    scanned_days_ago: float | None = None,
+) -> str:
+    scanned_days_ago = replaced_days_ago if scanned_days_ago is None else scanned_days_ago
     old = f"{made_by}\n\nhomelab: old system disk {OLD} (16G), replaced {stamp(NOW - replaced_days_ago * DAY_S)}"
-    return noted(old, data_disk=DataDisk(DATA, NOW - data_since_days_ago * DAY_S, "one"))
+    redundant = frozenset({(OLD, int(NOW - scanned_days_ago * DAY_S))} if scanned_days_ago else ())
+    return noted(old, data_disk=DataDisk(DATA, NOW - data_since_days_ago * DAY_S, "one"), redundant_disks=redundant)
 
 
 def found(text: str, keep_days: int | None = 30, **settings: str) -> list[str]:
@@ -41,6 +49,9 @@ def test_goes_after_its_time() -> None:
     ("text", "keep_days", "settings"),
     [
         pytest.param(notes(replaced_days_ago=29), 30, {}, id="too-new"),
+        pytest.param(notes(scanned_days_ago=0), 30, {}, id="never-scanned"),
+        pytest.param(notes(scanned_days_ago=40), 30, {}, id="ran-again-after-the-scan"),
+        pytest.param(noted(notes(), only_copies=frozenset({OLD})), 30, {}, id="has-data-of-pods"),
         pytest.param(notes(), 32, {}, id="kept-longer"),
         pytest.param(notes(), None, {}, id="kept-forever"),
         pytest.param(notes(data_since_days_ago=32), 30, {}, id="vm-that-once-had-one-disk"),

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, VmConfig
+from homelab.model.record import HourlyJob
 from homelab.state import notes
 from unit.recorded import noted, record_in
 
@@ -27,6 +28,8 @@ LINES = [
     ("is_disk_by_uuid", True, "data disk mounted by UUID"),
     ("host_paths", frozenset({"/srv", "/data"}), "data disk also has /data /srv"),
     ("host_paths", frozenset({"/my app", "/é%20"}), "data disk also has, percent-encoded: /%C3%A9%2520 /my%20app"),
+    ("hourly_job", HourlyJob(1, "a:b"), "hourly job 1 installed on a:b"),
+    ("redundant_disks", frozenset({("a:b", int(AT))}), f"nothing exists only on a:b, replaced {WHEN}"),
     ("due", Due(AT, ""), f"due for a new system since {WHEN}, generation none"),
     ("only_copies", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
     (

@@ -5,7 +5,7 @@ import pytest
 from homelab.config.parsers import BadValue, window
 from homelab.errors import Problem
 from homelab.model import DAY_S, Action, Guard, KnownImage, Verdict
-from homelab.renewal import Work, in_order, is_due, plan_updates, step_for, with_belongings
+from homelab.renewal import Work, in_order, is_due, plan_updates, step_for, with_customizations
 from unit.builders import agent_node, k3s_cluster, k3s_node, node_facts, node_plan, past, vm
 
 OLD, NEW = KnownImage("a" * 64, 1000.0 * DAY_S), KnownImage("b" * 64, 1030.0 * DAY_S)
@@ -93,11 +93,10 @@ def test_without_a_known_newest_image_only_packages_are_updated():
 
 
 def test_what_the_owner_has_on_the_system_disk_is_named_and_stays():
-    step = with_belongings(work(planned()), ("packages htop", "cron jobs of root"))
+    step = with_customizations(work(planned()), "package htop")
 
-    assert (step.work, step.why) == (Work.UPDATES, "its system disk has packages htop; cron jobs of root")
+    assert (step.work, step.why) == (Work.UPDATES, "a rebuild would not keep package htop")
     assert "renew k3s-vm-pve1" in step.cure
-    assert with_belongings(work(planned()), ()).work is Work.FRESH
 
 
 def test_agents_come_first_and_the_server_that_answers_last():

@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -27,6 +28,8 @@ from homelab.redact import redacted
 from homelab.settings import Request
 from homelab.state.known import ClusterMemory
 from homelab.state.notes import stamp
+from homelab.vm_manager import os_changes
+from homelab.workers import Workers
 
 if TYPE_CHECKING:
     from homelab.backup.contents import Backup, Volume
@@ -48,11 +51,10 @@ class Made(NamedTuple):
     vms: Sequence[VmFacts]
 
 
-def make(context: Context) -> Made:
+def make(context: Context, k3s: K3sManager) -> Made:
     """Take a backup, then delete old ones; a dry run only reads. Raises HomelabError."""
     from homelab.backup.taking import Taking  # most scheduled runs take none
 
-    k3s = K3sManager(context)
     facts = VMHealthChecker(context, k3s).observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
@@ -75,19 +77,31 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
 
 
 def _make_and_tell(context: Context) -> int:
-    report, made = context.report, make(context)
+    report = context.report
+    k3s = K3sManager(context)
+    made = make(context, k3s)
+    local_files = _describe_local_files(context, k3s, made.vms)
     saved = last_backups.read(context, made.vms)
     if_open = files.warning_if_shared(str(made.path), made.path)  # as on a share without owners
     for warning in (*if_open, *warnings_of_place(context, made.path.parent, made.vms)):
         report.warn(warning)
     if report.is_json:
-        report.say_json(_as_json(context, made, saved))
+        report.say_json({**_as_json(context, made, saved), "os_changes": local_files})
         return ExitCode.OK
     for line in _lines(made, is_dry_run=context.is_dry_run):
         report.say(line)
+    for name, description in local_files.items():
+        report.say(f"Not in it: your changes on the OS disk of {name}: {description}")
     if saved:
         report.say(f"Proxmox last saved the VMs, with their volumes: {last_backups.ages(saved, context.clock.now())}")
     return ExitCode.OK
+
+
+def _describe_local_files(context: Context, k3s: K3sManager, vms: Sequence[VmFacts]) -> dict[str, str]:
+    """Return a description for each VM that has, or may have, files of the user on its OS disk."""
+    with Workers() as pool:
+        descriptions = list(pool.map(partial(os_changes.describe_local_files, context, k3s), vms))
+    return {vm.config.name: text for vm, text in zip(vms, descriptions, strict=True) if text}
 
 
 def _lines(made: Made, *, is_dry_run: bool) -> Iterator[str]:
@@ -182,7 +196,7 @@ def _make_unless_failed(context: Context) -> None:
     if failed and 0 <= context.clock.now() - failed["at"] < AGAIN_AFTER_S:
         raise HomelabError(*(str(failed.get(key, "")) for key in Problem._fields))
     try:
-        make(context)
+        make(context, K3sManager(context))
     except Interrupted:
         raise
     except HomelabError as error:

@@ -20,6 +20,7 @@ from homelab.settings import NodeConfig, RequestByName, is_address
 from homelab.stakes import StakesReader
 from homelab.state import notes
 from homelab.state.notes import stamp
+from homelab.vm_manager import os_changes
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.delete_member import Membership, delete_member, read_membership
 from homelab.vm_ownership import misspelled_node_problem
@@ -57,6 +58,8 @@ def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
     seen = check_guards()
     if data := seen.risks.data:
         report.say(f"  data of k3s that exists only there: {len(data)} ({'; '.join(data[: guards.MAX_NAMED])})")
+    if local_files := os_changes.describe_local_files(context, k3s, vm):
+        report.say(f"  your changes on its OS disk: {local_files}")
     if not given.yes:
         if not _is_confirmed(vm, ask):
             report.say("nothing was deleted")

@@ -17,18 +17,25 @@ from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager, disruption
-from homelab.k3s_manager.member_data.belongings_restore import staying_behind
 from homelab.model import Outcome, Plan, Status, without_name
 from homelab.one_at_a_time import Turn, take_turns
 from homelab.program import command
 from homelab.proxmox.busy import has_backup
-from homelab.renewal import Step, Work, in_order, is_due, plan_updates, step_for, with_belongings, without_fresh_system
-from homelab.report import Report
+from homelab.renewal import (
+    Step,
+    Work,
+    in_order,
+    is_due,
+    plan_updates,
+    step_for,
+    with_customizations,
+    without_fresh_system,
+)
 from homelab.settings import Request, RequestByName
-from homelab.ubuntu.apt import AGENT
-from homelab.ubuntu.belongings import on_system_disk
-from homelab.ubuntu.packages import FOR_VOLUMES
+from homelab.ubuntu import os_scan
+from homelab.vm_manager import os_changes
 from homelab.vm_manager.adding_data_disk import check_room_with_new_system
+from homelab.vm_manager.user_data import fetch_command
 from homelab.workers import Workers
 
 
@@ -50,8 +57,8 @@ def _renew(context: Context, names: Sequence[str]) -> int:
     plan, steps = _find(context, k3s)
     if plan.k3s.problem and not any(step.is_begun for step in steps):  # the VM of one may be the only server
         raise HomelabError(*plan.k3s.problem)
-    with report.at_work(text="looking at what is on the system disks"), Workers() as pool:
-        steps = list(pool.map(lambda step: _looked_into(report, k3s, step), steps))
+    with report.at_work(text="scanning the OS disks"), Workers() as pool:
+        steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
         steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
     for step in steps:
         report.say(step.description)
@@ -112,11 +119,11 @@ def renew_one_that_is_due(context: Context) -> None:
                 [Outcome(step.node.name, Status.SKIPPED, f"{step.name} is not renewed yet", budgets, cure)]
             )
             continue
-        looked_into = _looked_into(context.report, k3s, step)
-        if looked_into.work is not Work.NOTHING:
-            _work_on(context, k3s, [looked_into])
+        scanned = _with_scan(context, k3s, step)
+        if scanned.work is not Work.NOTHING:
+            _work_on(context, k3s, [scanned])
             return
-        context.report.note(f"{step.name} is not renewed: {looked_into.why}")
+        context.report.note(f"{step.name} is not renewed: {scanned.why}")
 
 
 # --- what is to be done -----------------------------------------------------------------------------------------------
@@ -137,35 +144,24 @@ def _renewing(context: Context, numbers: frozenset[int]) -> Context:
     return context.asking(Request(replaced=numbers, unnamed=numbers - context.config.request.replaced))
 
 
-def _looked_into(report: Report, k3s: K3sManager, step: Step) -> Step:
-    """Only updates for a VM whose system disk has what its owner put there; nothing if that cannot be seen."""
+def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
+    """Add what a rebuild would not keep. A customized OS gets updates instead, unless its VM was named."""
     if step.work is not Work.FRESH or step.is_begun:
         return step
-    if step.is_named:
-        return _with_what_stays(report, k3s, step)
     try:
-        own = (*FOR_VOLUMES, AGENT, *(package.partition("=")[0] for package in step.node.config.packages))
-        with report.at_work(step.node.name):
-            found = on_system_disk(
-                k3s.guests.login(step.node.config, step.node.facts.found), step.node.facts.past.image, own
-            )
-        return with_belongings(step, found)
+        with context.report.at_work(step.node.name):
+            scan = os_changes.scan_now(context, k3s, step.node.config, step.node.facts.found)
     except Interrupted:
         raise
     except HomelabError as error:
-        return step._replace(work=Work.NOTHING, why=f"what is on its system disk cannot be seen: {error}")
-
-
-def _with_what_stays(report: Report, k3s: K3sManager, step: Step) -> Step:
-    """Name the mounts and files in /home that will not come along. The VM is renewed also if that cannot be seen."""
-    try:
-        with report.at_work(step.node.name):
-            found, cure = staying_behind(k3s.guests.login(step.node.config, step.node.facts.found), step.name)
-    except Interrupted:
-        raise
-    except HomelabError:
-        return step._replace(why="what stays on the old disk cannot be seen")
-    return step._replace(why=f"on the old disk stay {found}", cure=cure) if found else step
+        why = f"the changes on its OS disk are unknown: {error}"
+        return step._replace(work=Work.FRESH if step.is_named else Work.NOTHING, why=why)
+    if scan.is_customized and not step.is_named:
+        return with_customizations(step, os_scan.describe(scan))
+    if scan.is_empty:
+        return step
+    cure = f"to fetch that first: {fetch_command(step.name, scan.too_large)}" if scan.too_large else ""
+    return step._replace(why=f"not kept: {os_scan.describe(scan)}", cure=cure)
 
 
 def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:

@@ -135,6 +135,8 @@ class KeptDisk(NamedTuple):
     replaced_at: float
     is_next: bool
     digest: str
+    is_redundant: bool
+    """A scan has shown that nothing exists only on this disk."""
 
 
 def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
@@ -143,7 +145,16 @@ def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
     places = {drive.volume: drive.key for drive in vm.config.unused_drives}
     olds, back_to = () if record.rebuild else record.old_systems, record.previous_system
     return tuple(
-        KeptDisk(vm.node, places[old.volume], old.volume, old.size, old.replaced_at, old == back_to, vm.config.digest)
+        KeptDisk(
+            vm.node,
+            places[old.volume],
+            old.volume,
+            old.size,
+            old.replaced_at,
+            old == back_to,
+            vm.config.digest,
+            record.is_redundant(old),
+        )
         for old in olds
         if old.volume in places
     )
@@ -412,7 +423,8 @@ def old_system_lines(row: Row, now: float) -> list[str]:
         use = f"{command(f'undo {row.vm}')} uses it again; " if disk.is_next else ""
         delete = f"to delete it, on {disk.node}: qm set {row.vmid} --delete {disk.drive} --digest {disk.digest}"
         age = duration(now - disk.replaced_at)
-        lines.append(f"{row.vm} keeps its system disk of {age} ago ({disk.volume}, {disk.size}): {use}{delete}")
+        unique = "" if disk.is_redundant else "it may have the only copy of some files, so it never expires; "
+        lines.append(f"{row.vm} keeps its system disk of {age} ago ({disk.volume}, {disk.size}): {unique}{use}{delete}")
     return lines
 
 

@@ -19,6 +19,7 @@ from homelab.model import Action, NodePlan
 from homelab.settings import RequestByName
 from homelab.state import notes
 from homelab.state.notes import stamp
+from homelab.vm_manager import os_changes
 
 
 def main(
@@ -39,11 +40,14 @@ def main(
 
 def _is_wanted(context: Context, ask: Ask | None) -> bool:
     """Say what goes back in time, and ask. True without a question if there is nothing to be changed."""
-    plan = run.planned(context, VMHealthChecker(context, K3sManager(context)), ImageManager(context))
+    k3s = K3sManager(context)
+    plan = run.planned(context, VMHealthChecker(context, k3s), ImageManager(context))
     node = next((node for node in plan.nodes if node.action is Action.UNDO), None)
     if node is None:
         return True  # the run reports why
     context.report.say(_description(node))
+    for line in os_changes.preview(context, k3s, node):
+        context.report.say(f"  {line}")
     return agrees("Go on?", ask)
 
 

@@ -1,6 +1,6 @@
 """Knows the systems that earlier versions gave a data disk: they mount it by a name that Proxmox VE 9 changes.
 
-Any login has a system mount the disk by UUID and copy its /home there, and notes that in the VM.
+Any login has a system mount the disk by UUID, and notes that in the VM.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from homelab.model import VmRecord
 
 
 def may_mount_by_name(record: VmRecord) -> bool:
-    """True until a login has noted otherwise. Such a system may not have copied /home and its mounts to the disk."""
+    """True until a login has noted otherwise."""
     return not record.is_disk_by_uuid
 
 

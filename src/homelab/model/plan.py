@@ -10,7 +10,7 @@ from homelab.model.history import CarriedOver, KnownImage, OldSystem
 from homelab.model.k3s import K3sFacts
 from homelab.model.observation import NodeFacts, Verdict
 from homelab.model.proxmox import MEMBER_TAGS
-from homelab.model.results import without_name
+from homelab.model.results import Outcome, without_name
 from homelab.settings import NodeConfig
 
 
@@ -81,6 +81,8 @@ class NodePlan(NamedTuple):
     more: tuple[Problem, ...] = ()
     labels: tuple[str, ...] = ()
     old_disks: tuple[OldSystem, ...] = ()
+    preview: tuple[Outcome, ...] = ()
+    """What a rebuild or undo would and would not preserve. Only a dry run finds that out in advance."""
 
     @property
     def problems(self) -> tuple[Problem, ...]:

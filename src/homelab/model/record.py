@@ -13,6 +13,8 @@ CLAIMED_S = 1800
 """How long other runs leave a VM alone that is being created; longer than that takes."""
 NO_DISK = "none"
 """The volume of an old system whose disk is gone."""
+HOURLY_JOB_VERSION = 1
+"""The version of the job that saves user data in each VM. A run installs the job where an older one is recorded."""
 DISK_NUMBER = re.compile(r"vm-\d+-disk-\d+")
 
 
@@ -35,6 +37,13 @@ class Due(NamedTuple):
 
     since: float
     generation: str
+
+
+class HourlyJob(NamedTuple):
+    """The version of the hourly job that is installed in the OS on this volume."""
+
+    version: int
+    volume: str
 
 
 class VmRecord(NamedTuple):
@@ -75,6 +84,7 @@ class VmRecord(NamedTuple):
     """The system is known to find the data disk by UUID, not by a name that Proxmox VE 9 changes."""
     host_paths: frozenset[str] = frozenset()
     """The folders of pods that are on the data disk too. Their names have no blanks."""
+    hourly_job: HourlyJob | None = None
 
     replaced_at: float | None = None
     due: Due | None = None
@@ -84,6 +94,8 @@ class VmRecord(NamedTuple):
     """Those that finished rebuilds have replaced. See `old_systems`."""
     only_copies: frozenset[str] = frozenset()
     """The disks of old systems with files that the next one did not get: they are never deleted by age."""
+    redundant_disks: frozenset[tuple[str, int]] = frozenset()
+    """The old OS disks on which a final scan found nothing unique, each with the time when its OS was replaced."""
 
     # --- the present system ----------------------------------------------------------------------------------
 
@@ -105,6 +117,19 @@ class VmRecord(NamedTuple):
     def host_key(self) -> str:
         """Empty if none is noted, or if it is another system's, as in the notes of a clone."""
         return self.noted_key.key if self.noted_key and self.noted_key.system == self.system_id else ""
+
+    @property
+    def has_hourly_job(self) -> bool:
+        """True if the present OS copies /home and scans its disk every hour."""
+        job = self.hourly_job
+        drive = self.config.system_drive
+        return (
+            job is not None and drive is not None and job.volume == drive.volume and job.version >= HOURLY_JOB_VERSION
+        )
+
+    def with_hourly_job(self) -> VmRecord:
+        drive = self.config.system_drive
+        return self._replace(hourly_job=drive and HourlyJob(HOURLY_JOB_VERSION, drive.volume))
 
     def refuses(self, image: KnownImage) -> bool:
         return self.refused_image != "" and image.sha256.startswith(self.refused_image)
@@ -167,6 +192,7 @@ class VmRecord(NamedTuple):
     def for_next_vm(self) -> VmRecord:
         """Without who creates the VM, its k3s cluster, its host key and its data disk."""
         left = self._replace(claim=None, cluster="", forgotten_cluster="", noted_key=None, is_key_unseen=False)
+        left = left._replace(hourly_job=None, redundant_disks=frozenset())
         return left._replace(data_disk=None, is_data_disk_new=False, is_disk_by_uuid=False, host_paths=frozenset())
 
     # --- old systems -----------------------------------------------------------------------------------------
@@ -188,6 +214,14 @@ class VmRecord(NamedTuple):
         olds = (old for old in renamed if old.volume in unused)
         return next((old for old in olds if data is None or old.replaced_at >= data.since), None)
 
+    def is_redundant(self, old: OldSystem) -> bool:
+        """Tell whether nothing exists only on the disk of this OS. An OS that has run again has a later time."""
+        return (old.volume, int(old.replaced_at)) in self.redundant_disks and old.volume not in self.only_copies
+
+    def with_redundant_disk(self, old: OldSystem) -> VmRecord:
+        disks = (*filter(self.is_redundant, self.old_systems), old)
+        return self._replace(redundant_disks=frozenset((disk.volume, int(disk.replaced_at)) for disk in disks))
+
     def without_old_systems(self, volumes: Collection[str]) -> VmRecord:
         return self._replace(replaced_systems=tuple(one for one in self.replaced_systems if one.volume not in volumes))
 
@@ -200,7 +234,8 @@ class VmRecord(NamedTuple):
         left = (
             one._replace(volume=NO_DISK, image=None, setup_script="") if one.volume in volumes else one for one in olds
         )
-        return self._replace(replaced_systems=tuple(left))
+        redundant = frozenset(disk for disk in self.redundant_disks if disk[0] not in volumes)
+        return self._replace(replaced_systems=tuple(left), redundant_disks=redundant)
 
     def _name_now(self, noted: str) -> str:
         """What a noted disk is called once the VM has left its storage, which was renamed, or by a migration.

@@ -125,9 +125,11 @@ def put_short_files(root: Root, files: Mapping[str, str]) -> None:
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as packed:
         for path, text in files.items():
+            content = text.encode(errors="surrogateescape")  # it may hold file names that are not UTF-8
             file = tarfile.TarInfo(path)
-            file.size, file.mode = len(text.encode()), 0o644
-            packed.addfile(file, io.BytesIO(text.encode()))
+            file.size = len(content)
+            file.mode = 0o644
+            packed.addfile(file, io.BytesIO(content))
     what = f"{root.where}: {', '.join(files)} cannot be written"
     _output(root, ["tar", "-xPf", "-"], what, stdin=archive.getvalue())
 

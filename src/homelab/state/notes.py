@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote
 from homelab import json_text
 from homelab.earlier_versions.records import completed
 from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, Rebuild, VmConfig, VmFacts, VmRecord
+from homelab.model.record import HourlyJob
 
 # --- times ------------------------------------------------------------------------------------------------------------
 
@@ -100,6 +101,8 @@ REPLACED = _line(r"replaced (?P<when>\S+)")
 OLD_SYSTEM = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
 IMAGE_ON = _line(rf"{IMAGE_WORDS} is on (?P<volume>\S+)")
 ONLY_COPIES = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
+REDUNDANT_DISK = _line(r"nothing exists only on (?P<volume>\S+), replaced (?P<when>\S+)")
+HOURLY_JOB = _line(r"hourly job (?P<version>[0-9]{1,9}) installed on (?P<volume>\S+)")
 REFUSED_IMAGE = _line(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
 IMAGE = _line(IMAGE_WORDS)
 SETUP_SCRIPT = _line(r"setup script (?P<digest>[0-9a-f+]+)")
@@ -145,6 +148,8 @@ def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
             yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
     if record.only_copies:
         yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
+    for volume, replaced_at in sorted(record.redundant_disks):
+        yield REDUNDANT_DISK, f"nothing exists only on {volume}, replaced {stamp(replaced_at)}"
     if record.refused_image:
         yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
     if record.image:
@@ -154,6 +159,8 @@ def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if record.updated_at is not None:
         yield UPDATED, f"packages updated {stamp(record.updated_at)}"
     yield from _lines_of_data_disk(record)
+    if job := record.hourly_job:
+        yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
     yield from _lines_of_identity(record)
     if due := record.due:
         yield DUE, f"due for a new system since {stamp(due.since)}, generation {due.generation or 'none'}"
@@ -212,6 +219,7 @@ def _parsed(text: str) -> VmRecord:
     until, used_since, due_since = (read_stamp(line["when"]) for line in (claim, data, due))
     images = {line["volume"]: _read_image(line.groupdict("")) for line in IMAGE_ON.finditer(text)}
     scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
+    job = first(HOURLY_JOB)
     record = VmRecord(
         config=VmConfig({"description": text}),
         claim=None if until is None else Claim(claim["owner"], until),
@@ -237,6 +245,8 @@ def _parsed(text: str) -> VmRecord:
             for line, at in dated(OLD_SYSTEM)
         ),
         only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
+        redundant_disks=frozenset((line["volume"], int(at)) for line, at in dated(REDUNDANT_DISK)),
+        hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
     )
     return completed(record)
 

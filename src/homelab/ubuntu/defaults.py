@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
-from importlib import resources
 
 from homelab.remote.files import Sudo, put_short_files
 from homelab.remote.ssh import Shell
+from homelab.ubuntu.files import read_file
 
 logger = logging.getLogger(__name__)
 
@@ -19,10 +19,10 @@ SYSCTL_LINE = re.compile(r"^(?P<key>[\w.]+) = (?P<value>\d+)\n", re.MULTILINE)
 def apply_defaults(shell: Shell) -> None:
     """Write the default settings and make them effective without a reboot. Raises HomelabError if a write fails."""
     root = Sudo(shell)
-    minimums = _read_packaged("homelab-inotify.conf")
+    minimums = read_file("homelab-inotify.conf")
     current = root.run(["sysctl", *_sysctl_values(minimums)]).stdout
     files = {
-        MULTIPATH_FILE: _read_packaged("homelab-multipath.conf"),
+        MULTIPATH_FILE: read_file("homelab-multipath.conf"),
         INOTIFY_FILE: drop_exceeded_limits(minimums, current),
     }
     put_short_files(root, files)
@@ -43,7 +43,3 @@ def drop_exceeded_limits(minimums: str, current: str) -> str:
 
 def _sysctl_values(text: str) -> dict[str, int]:
     return {line["key"]: int(line["value"]) for line in SYSCTL_LINE.finditer(text)}
-
-
-def _read_packaged(name: str) -> str:
-    return (resources.files("homelab.ubuntu") / "files" / name).read_text(encoding="utf-8")

@@ -10,15 +10,15 @@ from homelab.remote.files import Sudo, get_text
 from homelab.remote.ssh import Shell
 from homelab.settings import ScriptSource
 from homelab.state import notes
+from homelab.ubuntu import os_scan
 from homelab.ubuntu.cloud_init import wait_for_cloud_init
 from homelab.ubuntu.defaults import apply_defaults
+from homelab.ubuntu.files.scan_os_disk import MARKER
 from homelab.ubuntu.login import Guests
 from homelab.ubuntu.packages import PackageInstaller, has_new_system
 from homelab.ubuntu.script_runner import ScriptRunner
 
 STATE_DIR = "/var/lib/homelab"
-MARKER = f"{STATE_DIR}/provisioned"
-"""Whatever changed on the OS disk after this file's modification time counts as user data. It is never rewritten."""
 MAX_OS_AGE_S = 2 * 3600
 """An OS that first booted longer ago gets no marker, because the user may have stored data on it in the meantime."""
 MACHINE_ID = "/etc/machine-id"
@@ -120,8 +120,7 @@ def _write_marker(shell: Shell) -> None:
     """Create the marker unless it exists. The first sync keeps it from surviving a power cut that loses the rest."""
     _run(shell, "mkdir", "-p", STATE_DIR)
     _run(shell, "sync", "-f", STATE_DIR)
-    if not _has_marker(shell):
-        _run(shell, "touch", MARKER)
+    os_scan.write_marker(shell)
     _run(shell, "sync", "-f", MARKER)
 
 

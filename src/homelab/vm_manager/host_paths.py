@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from homelab.context import Context
 from homelab.data_disk import FOLDERS, is_in_use
-from homelab.earlier_versions import named_disks
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.guards import consent_to_replace
 from homelab.k3s_manager import K3sManager
@@ -25,14 +24,14 @@ from homelab.ubuntu.agent import does_agent_answer
 def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old_disk: bool) -> bool:
     """Have the old system move the folders of pods to the data disk. Returns whether the new one has to read its disk.
 
-    It has to if the old one does not answer and has such folders, or has never copied /home; and if the cluster cannot
-    tell which folders its pods use. Raises NodeFailed.
+    It has to if the old one does not answer and has such folders, or has no hourly job that scans it; and if the
+    cluster cannot tell which folders its pods use. Raises NodeFailed.
     """
     vm, is_untold = plan.facts.found, k3s.last_facts.problem is not None
     if not may_read_old_disk or (vm.is_running and is_answering(context, k3s, vm)):
         _move_host_paths(context, k3s, plan)
         return may_read_old_disk and is_untold
-    return is_untold or named_disks.may_mount_by_name(notes.read(vm.config)) or bool(unmoved_folders(k3s, vm))
+    return is_untold or not notes.read(vm.config).has_hourly_job or bool(unmoved_folders(k3s, vm))
 
 
 def unmoved_folders(k3s: K3sManager, vm: VmFacts) -> list[str]:

@@ -41,8 +41,8 @@ EXTENT_MIB = 4
 def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tuple[OldSystem, ...]:
     """The old systems of which the VM's own config says that they may go. `keep_days` is None if all are kept.
 
-    Never one with files that were too large to come along; nor one of a VM that somebody else made, or that once had
-    one disk, since it may have volumes of that time. A snapshot may need any of them.
+    A disk goes only if a scan made after its OS last ran found nothing that exists only there. Never one of a VM
+    that somebody else made, or that once had one disk, since it may have volumes of that time. A snapshot may need any.
     """
     record = notes.read(config)
     data, unused = record.data_disk, {drive.volume for drive in config.unused_drives}
@@ -51,7 +51,7 @@ def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tup
     is_held = had_one_disk or DESCRIPTION not in config.notes or config.is_protected or "parent" in config.values
     if keep_days is None or data is None or is_held or not is_as_left:
         return ()
-    olds = (old for old in record.old_systems if old.volume in unused - record.only_copies)
+    olds = (old for old in record.old_systems if old.volume in unused and record.is_redundant(old))
     return tuple(old for old in olds if now - old.replaced_at >= keep_days * DAY_S)
 
 

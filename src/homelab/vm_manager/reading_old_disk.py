@@ -60,7 +60,7 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     check_unattended(context, node, found.size_bytes)
     vm = with_data_disk(context, node, found.size_bytes)
     k3s.guests.login(node.config, vm, to_copy=True)  # which formats and mounts it
-    old_disk.copy(shell, Mover(shell, vm.title, context.clock, say), found, context.clock.now())
+    old_disk.copy(shell, Mover(shell, vm.title, context.clock, say), found, context.clock.now(), node.facts.past.image)
     old_disk.unmount(shell)
     _unplug(pve, vm, rebuild)
     vm = _note_use(context, vm, found)
@@ -95,7 +95,7 @@ def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Reb
         if needed and (why := next(lacking_room(shell, seen.size_bytes), "")):
             raise NodeFailed("they cannot move to its data disk", why, "make room there")
         mover = Mover(shell, vm.title, context.clock, context.report.progress)
-        old_disk.copy(shell, mover, seen, context.clock.now())
+        old_disk.copy(shell, mover, seen, context.clock.now(), node.facts.past.image)
         found = seen
         k3s.risks.dismiss(vm, [path for path in host_paths or () if not is_below(path, seen.host_paths)])
     except (NodeFailed, Refused, TaskFailed) as error:

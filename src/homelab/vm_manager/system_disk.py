@@ -28,7 +28,7 @@ from homelab.proxmox.client import Proxmox
 from homelab.settings import GuestConfig
 from homelab.state import notes
 from homelab.state.journal import note_taken_out, taken_out
-from homelab.vm_manager import belongings, host_paths, power
+from homelab.vm_manager import host_paths, power, user_data
 from homelab.vm_manager.new_vm import note_new_disk, prepare_first_start
 from homelab.vm_spec import settings_of_new_system
 
@@ -198,7 +198,7 @@ class Rebuilder:
         """In order, since the old system may be wanted again; a paused one cannot do that."""
         vm = node.facts.found
         if vm.is_running:
-            belongings.save(self._context, self._k3s, node)
+            user_data.save_before_shutdown(self._context, self._k3s, node)
             power.stop_k3s(self._context, self._k3s, node)
             self._say(f"{vm.node}: shutting VM {vm.config.name} down")
             self._pve.shut_down_vm(vm.node, vm.vmid)

@@ -109,6 +109,7 @@ def begin(guest: GuestMachine, seed: Seed) -> bool:
     ubuntu.add_account(disk, str(seed.config.get("user", "ubuntu")), keys, sudo=True)
     if not disk.files.is_file(ubuntu.HOST_KEY) or deletes_host_keys(disk):
         ubuntu.keep_host_key(disk)
+    disk.files.provide(f"/var/lib/cloud/instances/{seed.instance_id}/sem/config_ssh")
     if "user" in seed.config:
         state.recovered("DEPRECATED", _DEPRECATED_USER)
     return True

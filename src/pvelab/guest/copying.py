@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import posixpath
+import re
 from collections.abc import Callable
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
@@ -22,7 +24,7 @@ BYTES_PER_S = 100e6
 _NOTICED_S = 0.1
 """Shorter copies are put together before time passes for them."""
 _RSYNC_OPTIONS = (
-    *("numeric-ids", "delete", "delete-excluded", "exclude=", "exclude-from=", "include="),
+    *("numeric-ids", "delete", "delete-excluded", "exclude=", "exclude-from=", "from0", "include="),
     *("existing", "update", "backup", "suffix="),
 )
 _PARTIAL = "some files/attrs were not transferred (see previous errors)"
@@ -130,11 +132,14 @@ def _filter(process: Process, options: dict[str, str]) -> Callable[..., bool]:
     """Tells whether a path, which begins with a slash at the top of what is copied, is excluded. Raises Misused."""
     excluded = options.get("--exclude", "").splitlines()
     if "--exclude-from" in options:
-        excluded += process.machine.files.read(process.path(options["--exclude-from"])).decode().splitlines()
+        text = os.fsdecode(process.machine.files.read(process.path(options["--exclude-from"])))
+        excluded += filter(None, text.split("\0" if "--from0" in options else "\n"))
     if excluded and "--delete" in options and "--delete-excluded" not in options:
         raise Misused("--exclude with --delete is known here only with --delete-excluded")
 
     def matches(pattern: str, path: str, *, is_folder: bool) -> bool:
+        if re.search(r"[*?\[]", pattern):  # only then is a backslash an escape character
+            pattern = re.sub(r"\\(.)", r"[\1]", pattern)
         return (is_folder or not pattern.endswith("/")) and PurePosixPath(path).match(pattern)
 
     def is_excluded(path: str, *, is_folder: bool) -> bool:

@@ -75,6 +75,18 @@ class Usage:
         return max(0, self.total_bytes - self.used_bytes)
 
 
+class Timestamps:
+    """The times of changes to files. Each change takes a moment, so they keep their order while the clock stands."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._clock = now
+        self._last = 0.0
+
+    def __call__(self) -> float:
+        self._last = max(self._clock(), self._last + 1e-6)
+        return self._last
+
+
 class Writer:
     """An open file: what is written shows at once when it is closed, or up to where space ended."""
 
@@ -103,7 +115,7 @@ class FileSystem:
     """
 
     def __init__(self, now: Callable[[], float], root_bytes: int = 94 << 30) -> None:
-        self._now = now
+        self._now = now if isinstance(now, Timestamps) else Timestamps(now)
         self.entries = {"/": Entry("root", 0o755, now(), changed=now(), born=now())}
         self.shared: dict[str, FileSystem] = {}
         self.mounts: list[Mount] = []

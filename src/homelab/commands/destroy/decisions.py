@@ -46,6 +46,8 @@ class OwnVm(NamedTuple):
     data: tuple[str, ...] | None = ()
     backup: str | None = ""
     extra_voters: tuple[str, ...] | None = ()
+    local_files: str = ""
+    """A description of what the user has on its OS disk."""
 
 
 # --- whose VM it is ---------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from homelab.settings import is_address
 from homelab.stakes import StakesReader
 from homelab.state.journal import vms_of_ending_cluster
 from homelab.state.known import ClusterMemory
+from homelab.vm_manager import os_changes
 from homelab.vm_manager.delete_member import with_machines_off
 from homelab.workers import Workers
 
@@ -196,7 +197,8 @@ def _examined(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[
         found.append(Guard(f"it is a member of another k3s cluster ({member.ca_hash or 'unknown'})", cure))
     data = risks.data if facts.is_known or not member.is_member else None
     reasons = (*found, *decisions.shared_disks(vm, vms))
-    return OwnVm(vm, reasons, data, storages.newest_backup(context, vm), risks.nodeless_members)
+    local_files = "" if reasons else os_changes.describe_local_files(context, k3s, vm)
+    return OwnVm(vm, reasons, data, storages.newest_backup(context, vm), risks.nodeless_members, local_files)
 
 
 def with_known_servers(context: Context) -> Context:

@@ -69,6 +69,8 @@ def _of_vm(own: OwnVm) -> Iterator[str]:
         yield f"  volumes of k3s that exist only there: {'; '.join(own.data)}"
     elif own.data is None:
         yield "  volumes of k3s that exist only there: they cannot be read"
+    if own.local_files:
+        yield f"  your changes on its OS disk: {own.local_files}"
     for drive in of_pods:
         yield f"  STAYS: {_of_disk(drive)}, a volume of k3s, where it is"
     for drive in added:

@@ -1,105 +1,61 @@
-"""Has a VM keep a copy of its /etc/fstab and /home on its data disk, for its next system.
+"""Installs and runs a VM's hourly job, which saves the user's data on the data disk and scans the OS disk.
 
-The VM does that by itself, each hour and when it shuts down: a run may find it off or paused, and cannot read it then.
+The VM runs the job on its own, every hour and at shutdown, because homelab cannot read a VM that is off or paused.
 """
 
 from __future__ import annotations
 
-import logging
-import re
-import shlex
-
-from homelab.data_disk import HOME_ENTRY_MIB, HOME_MIB
 from homelab.errors import Refused
-from homelab.k3s_manager.member_data.fstab import DATA, DATA_ID, FSTAB, SYSTEM_ID
-from homelab.remote.files import Sudo, put_short_files
+from homelab.k3s_manager.member_data import system_files
+from homelab.k3s_manager.member_data.fstab import DATA
+from homelab.model import KnownImage
+from homelab.model.os_changes import OsScan
+from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
-
-logger = logging.getLogger(__name__)
+from homelab.ubuntu import os_scan
+from homelab.ubuntu.files import read_file
+from homelab.ubuntu.files.scan_os_disk import IMAGE_TIME_FILE, RESULT_FILE
 
 COPY = f"{DATA}/belongings"
-LARGE = ("du", "-axB1", "-d", "2", "-t", f"{HOME_ENTRY_MIB}M")
-RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=.ssh/authorized_keys*")
-IN_A_HOME = "/home/[^/]*/.*"
+RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=.ssh/authorized_keys*", "--from0")
 SCRIPT_FILE = "/var/lib/homelab/save-belongings.sh"
-SCRIPT = f"""# Written by homelab. Copies /etc/fstab and /home to the data disk, for the next system.
-cmp -s {SYSTEM_ID} {DATA_ID} || exit 1 # the disk is missing, or has the copy of another system
-mkdir -p {COPY} && cd {COPY} || exit 1
-rm -f final
-lsblk -rnpo NAME,UUID >uuids
-cp {FSTAB} fstab.new && sync fstab.new && mv fstab.new fstab || exit 1
-date +%s >saved-at.new
-{" ".join(LARGE)} /home | grep -o '{IN_A_HOME}' >left-out
-du -sxB1 -X left-out -t {HOME_MIB}M /home | grep -q . && echo /home >left-out
-df --output=pcent . | grep -qE '([89].|100)%' && echo /home >left-out # k3s needs the room
-{shlex.join(RSYNC)} --exclude-from=left-out /home ./
-echo $? | grep -qE '^(0|24)$' || echo /home/ >>left-out
-df --output=pcent . | grep -qE '(9.|100)%' && echo /home >left-out
-grep -q '^/home$' left-out && rm -rf home
-sync -f . && mv saved-at.new saved-at
-"""
-"""`left-out` names what is not in the copy; `/home/` stands for files that could not be read.
-
-rsync ends with 24 if files went away meanwhile.
-"""
 SAVE = ("flock", "/run/homelab-belongings.lock", "sh", SCRIPT_FILE)
 SAVE_TIMEOUT_S = 1800
 UNIT = "homelab-belongings.service"
-FILES = {
-    SCRIPT_FILE: SCRIPT,
-    "/etc/cron.d/homelab-belongings": (
-        f"# Written by homelab.\n47 * * * * root timeout {SAVE_TIMEOUT_S} {' '.join(SAVE)} >/dev/null 2>&1\n"
-    ),
-    f"/etc/systemd/system/{UNIT}": f"""# Written by homelab.
-[Unit]
-Description=Copy /etc/fstab and /home to the data disk at shutdown
-After=var-lib-homelab-data.mount home.mount remote-fs.target
-
-[Service]
-Type=oneshot
-RemainAfterExit=yes
-ExecStart=/bin/sh -c 'cmp -s {SYSTEM_ID} {DATA_ID} && rm -f {COPY}/final; true'
-ExecStop=/bin/sh -c '{" ".join(SAVE)} && cp {SYSTEM_ID} {COPY}/final'
-TimeoutStopSec=45
-
-[Install]
-WantedBy=multi-user.target
-""",
+SOURCES = {
+    SCRIPT_FILE: "save-belongings.sh",
+    "/var/lib/homelab/record_pod_mounts.py": "record_pod_mounts.py",
+    "/var/lib/homelab/scan_os_disk.py": "scan_os_disk.py",
+    "/var/lib/homelab/select_home_files.py": "select_home_files.py",
+    "/etc/cron.d/homelab-belongings": "homelab-belongings.cron",
+    f"/etc/systemd/system/{UNIT}": UNIT,
 }
-"""`final` says that the system with this ID has not run since the copy was made. `qm shutdown` waits for 60 s.
-
-The unit comes before no other one: it waits for the data disk, and while that is missing, a login has to be possible.
-"""
+"""The job's files in ubuntu/files, by their paths in the VM. After a change, raise HOURLY_JOB_VERSION."""
 
 
-def set_up(shell: Shell) -> None:
-    """Have the VM make its copies from now on, unless it does. If it refuses, k3s is not held up for that."""
+def save(shell: Shell, image: KnownImage | None = None) -> None:
+    """Install the current version of the job and run it. Raises HomelabError.
+
+    `image` is the one that the OS was made from. Its date matters only to an OS that has no provisioning marker.
+    """
     root = Sudo(shell)
-    if root.run(["cat", *FILES]).stdout == "".join(FILES.values()) and _is_enabled(root):
-        return
-    try:
-        put_short_files(root, FILES)
-    except Refused as error:
-        logger.warning("%s", error)
-        return
-    root.run(["sync", "-f", SCRIPT_FILE])
-    root.run(["systemctl", "enable", "--now", UNIT])
+    files = {path: read_file(name) for path, name in SOURCES.items()} | system_files.SCRIPTS
+    if image and image.published_at:
+        files[IMAGE_TIME_FILE] = f"{image.published_at:.0f}\n"
+    put_short_files(root, files)
+    for step in (
+        ["sync", "-f", SCRIPT_FILE],
+        ["systemctl", "daemon-reload"],
+        ["systemctl", "enable", "--now", UNIT],
+        SAVE,
+    ):
+        result = root.run(step, timeout_s=SAVE_TIMEOUT_S)
+        if result.exit_code:
+            why = result.stderr.strip()[-300:] or f"{step[0]} exited with code {result.exit_code}"
+            cure = f"to see why, run: {shell.login} sudo sh -x {SCRIPT_FILE}"
+            raise Refused("the hourly job failed", why, cure, status=result.exit_code)
 
 
-def _is_enabled(root: Sudo) -> bool:
-    return root.run(["systemctl", "is-enabled", UNIT]).exit_code == 0
-
-
-def save(shell: Shell) -> None:
-    """Bring the copy up to date; the first one may take longer than a shutdown waits. Raises HomelabError."""
-    set_up(shell)
-    Sudo(shell).run(SAVE, timeout_s=SAVE_TIMEOUT_S)
-
-
-def too_large(root: Sudo, below: str = "") -> list[str]:
-    """The paths that a copy would leave out now for their size; of another system if it is mounted `below` a folder."""
-    listed = root.run([*LARGE, f"{below}/home"], timeout_s=SAVE_TIMEOUT_S)
-    rows = (row.partition("\t") for row in listed.stdout.splitlines())
-    sizes = {path.removeprefix(below): int(size) for size, _, path in rows if size.isdigit()}
-    large = sorted(path for path in sizes if re.fullmatch(IN_A_HOME, path))
-    return ["/home"] if sizes.get("/home", 0) - sum(sizes[path] for path in large) >= HOME_MIB << 20 else large
+def read_scan(shell: Shell) -> OsScan | None:
+    """Return the last scan that was saved on the data disk, or None if there is none. Raises HomelabError."""
+    return os_scan.parse(get_text(shell, RESULT_FILE) or "")

@@ -1,16 +1,15 @@
-"""Gives a VM's system the mounts and the files in /home that its last one had, and tells what stays behind."""
+"""Restores the mounts and the files in /home that a VM's previous OS saved, and records what came of it."""
 
 from __future__ import annotations
 
 import json
-import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 from homelab import json_text
-from homelab.data_disk import FOLDERS, HOME_LIMITS
+from homelab.data_disk import FOLDERS
 from homelab.k3s_manager.member_data import owner_mounts
-from homelab.k3s_manager.member_data.belongings_copy import COPY, SAVE_TIMEOUT_S, too_large
+from homelab.k3s_manager.member_data.belongings_copy import COPY, SAVE_TIMEOUT_S, read_scan
 from homelab.k3s_manager.member_data.fstab import (
     DATA,
     DATA_ID,
@@ -28,15 +27,17 @@ from homelab.k3s_manager.member_data.mount_table import (
     write_fstab,
 )
 from homelab.k3s_manager.paths import is_below
-from homelab.model import NodePlan, Outcome, Status
-from homelab.program import command
+from homelab.model.os_changes import OsScan
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
 from homelab.state.notes import stamp
+from homelab.ubuntu import os_scan
+from homelab.ubuntu.files.scan_os_disk import ARCHIVE_FILE
 from homelab.ubuntu.login import InstallPackage
 
 RESULT_FILE = "/var/lib/homelab/belongings.json"
 """Holds a Restored, since the run that reports it may be a later one."""
+KEPT_ARCHIVES = f"{DATA}/os-changes"
 MOUNT_TIMEOUT_S = 100
 """More than systemd's own 90 s for a share that does not answer."""
 UNREADABLE = "/home/"
@@ -46,33 +47,58 @@ ROOM_TO_SPARE = 2
 
 
 class Restored(NamedTuple):
-    """What a system has got of the one before it.
-
-    `saved_at` is the Unix time of the copy, None without one; `is_final`: that system has not run since. `came` are
-    mounts and /home. `not_mounted` has the reasons by place. `left_out` are paths. `beside` are files of the copy that
-    have got another name.
-    """
+    """What an OS has received from the previous one."""
 
     saved_at: float | None = None
+    """The Unix time of the copy, or None if there was none."""
     is_final: bool = False
+    """The previous OS has not run since the copy."""
     came: tuple[str, ...] = ()
+    """The mount points and directories that were restored."""
     not_mounted: Mapping[str, str] = {}
+    """The reason for each mount point that was not restored."""
     left_out: tuple[str, ...] = ()
+    """The parts of /home that were not copied."""
     beside: tuple[str, ...] = ()
+    """Files from the copy that were given another name, because this OS has a different file of that name."""
+    scan: OsScan | None = None
+    """The last scan of the previous OS disk, or None if it is unknown what changed there."""
+    archive: str = ""
+    """The path of the archive with the small files that the scan found, if there is one."""
+
+    @property
+    def is_scan_final(self) -> bool:
+        """True if the previous OS has not run since the scan."""
+        return self.is_final and self.scan is not None and self.scan.scanned_at >= (self.saved_at or 0)
+
+    @property
+    def is_old_disk_redundant(self) -> bool:
+        """True if it is certain that nothing exists only on the previous OS disk."""
+        return self.is_scan_final and self.scan is not None and not (self.scan.changes or self.left_out)
 
 
 def restore_belongings(shell: Shell, install: InstallPackage) -> None:
-    """Put in place what the copy on the data disk has. Can be repeated until that is used in this system.
+    """Restore what the data disk has from the previous OS. This can be repeated until the OS takes over the disk.
 
-    What cannot be restored is only noted. Raises HomelabError if the VM does not answer, or its disk takes nothing.
+    What cannot be restored is only recorded. Raises HomelabError if the VM does not answer or its disk is full.
     """
-    root, result = Sudo(shell), Restored()
+    root = Sudo(shell)
+    result = Restored()
     saved_at = (get_text(shell, f"{COPY}/saved-at") or "").strip()
     if saved_at.isdigit():
         is_final = root.run(["cmp", "-s", f"{COPY}/final", DATA_ID]).exit_code == 0
         result = _restore_home(shell, Restored(float(saved_at), is_final))  # first: it may have a share's credentials
     result = _restore_mounts(shell, install, result)
-    put_short_files(root, {RESULT_FILE: json.dumps(result._asdict())})
+    scan = read_scan(shell)
+    result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
+    put_short_files(root, {RESULT_FILE: json.dumps(_to_json(result))})
+
+
+def _keep_archive(root: Sudo, scan: OsScan) -> str:
+    """Copy the scan's archive to where this OS will not overwrite it. Return its path, or "" if there is none."""
+    path = f"{KEPT_ARCHIVES}/{stamp(scan.scanned_at).replace(':', '')}.tar.gz"
+    commands = (["mkdir", "-p", KEPT_ARCHIVES], ["cp", "-p", ARCHIVE_FILE, path])
+    return path if scan.archived_files and all(root.run(command).exit_code == 0 for command in commands) else ""
 
 
 # --- /home ------------------------------------------------------------------------------------------------------------
@@ -159,9 +185,35 @@ def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> 
 def restored_in(shell: Shell) -> Restored:
     """Nothing if the system has no data disk or is the first on it, or if the file is damaged. Raises HomelabError."""
     try:
-        return Restored(**json_text.read(get_text(shell, RESULT_FILE) or ""))
-    except (ValueError, TypeError):
+        return _from_json(json_text.read(get_text(shell, RESULT_FILE) or ""))
+    except (ValueError, TypeError, KeyError):
         return Restored()
+
+
+def _to_json(result: Restored) -> dict[str, object]:
+    return {
+        "saved_at": result.saved_at,
+        "is_final": result.is_final,
+        "came": result.came,
+        "not_mounted": result.not_mounted,
+        "left_out": result.left_out,
+        "beside": result.beside,
+        "scan": result.scan and os_scan.to_json(result.scan),
+        "archive": result.archive,
+    }
+
+
+def _from_json(document: Any) -> Restored:
+    return Restored(
+        saved_at=document["saved_at"],
+        is_final=bool(document["is_final"]),
+        came=tuple(document["came"]),
+        not_mounted=dict(document["not_mounted"]),
+        left_out=tuple(document["left_out"]),
+        beside=tuple(document["beside"]),
+        scan=os_scan.from_json(document.get("scan")),
+        archive=str(document.get("archive", "")),
+    )
 
 
 def missing_mounts(shell: Shell, folders: Collection[str]) -> dict[str, str]:
@@ -175,65 +227,3 @@ def missing_mounts(shell: Shell, folders: Collection[str]) -> dict[str, str]:
     needed = [place for place in left if place not in on_data_disk and is_needed(place)]
     devices = mounted_devices(shell) if needed else {}  # the owner may have mounted it since
     return {place: left[place] for place in needed if devices.get(place) in (None, devices.get(DATA))}
-
-
-def outcomes(node: NodePlan, result: Restored, *, has_old_disk: bool) -> Iterator[Outcome]:
-    """What has come along, and what has not, with the command that fetches it from the other system."""
-    name, title = node.config.vm_name, node.facts.vm_title
-    as_of = "" if result.is_final or result.saved_at is None else f" as of {stamp(result.saved_at)}"
-    beside = f"settings that differ from its own are in {', '.join(result.beside)}" if result.beside else ""
-    if result.came or result.beside:
-        what = f"{title} has brought along {', '.join(result.came) or '/home'}{as_of}"
-        yield Outcome(node.name, Status.OK, what, beside)
-    for place, why in result.not_mounted.items():
-        cure = f"put that right in the VM, and its line in {FSTAB}; then: {command('ssh', name, 'sudo mount -a')}"
-        yield Outcome(node.name, Status.SKIPPED, f"{title} does not mount {place}", why, cure)
-    left = list(_left_behind(result))
-    if left and has_old_disk:
-        what, why = (" and ".join(texts) for texts in zip(*(one[:2] for one in left), strict=True))
-        undo = command("undo", name, "--yes")
-        cure = f"to fetch that, with two restarts: {undo} && {_fetching(name, left[-1].paths)} && {undo}"
-        yield Outcome(node.name, Status.SKIPPED, f"{title} has left {what} on its other system disk", why, cure)
-
-
-def left_on_unused_disk(node: NodePlan, result: Restored, volume: str) -> Iterator[Outcome]:
-    """What has stayed on the disk of a system that cannot be booted again."""
-    vm = node.facts.found
-    for left in _left_behind(result):
-        cure = f"to read that in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
-        yield Outcome(node.name, Status.SKIPPED, f"{vm.title} has left {left.what} on {volume}", left.why, cure)
-
-
-class _Left(NamedTuple):
-    what: str
-    why: str
-    paths: Sequence[str]
-
-
-def _left_behind(result: Restored) -> Iterator[_Left]:
-    """The paths of the last one include those before it."""
-    if UNREADABLE in result.left_out:
-        yield _Left("files in /home", "rsync could not copy all", ["/home"])
-    elif result.left_out:
-        yield _Left(", ".join(result.left_out), f"the limit is {HOME_LIMITS}, if both disks have room", result.left_out)
-    if result.saved_at is None:
-        yield _Left(f"{FSTAB} and /home", "that system had made no copy of them yet", [FSTAB, "/home"])
-    elif not result.is_final:
-        what = f"any change to {FSTAB} and /home after {stamp(result.saved_at)}"
-        yield _Left(what, "that system made no copy when it ended", [FSTAB, "/home"])
-
-
-def staying_behind(shell: Shell, name: str) -> tuple[str, str]:
-    """What is known to stay on the system that runs if the VM gets a new one, and the cure. Raises HomelabError."""
-    root = Sudo(shell)
-    mounts = owner_mounts.known_to_stay(get_text(shell, FSTAB) or "")
-    paths = too_large(root)
-    found = [f"{', '.join(paths)} (the limit is {HOME_LIMITS})"] if paths else []
-    found += [f"the mounts {', '.join(mounts)}"] if mounts else []
-    return "; ".join(found), f"to fetch that first: {_fetching(name, paths)}" if paths else ""
-
-
-def _fetching(name: str, paths: Sequence[str]) -> str:
-    """The command that packs these paths of the VM into a file on this machine."""
-    packing = shlex.join(["sudo", "tar", "-cPf", "-", "--one-file-system", *paths])
-    return f"{command('ssh', name, shlex.quote(packing))} > {name}.tar"

@@ -9,7 +9,6 @@ from homelab.data_disk import FOLDERS, SERIAL, Use
 from homelab.errors import BeingMoved, UnusableDisk
 from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.k3s_manager.join.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
-from homelab.k3s_manager.member_data import belongings_copy
 from homelab.k3s_manager.member_data.belongings_restore import restore_belongings
 from homelab.k3s_manager.member_data.fstab import (
     DATA,
@@ -69,7 +68,6 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild |
         if not has_disk_by_uuid(fstab):
             _put_uuid_into_fstab(shell, title, mounted_devices(shell)[DATA])
             _do(root, title, ["systemctl", "daemon-reload"])
-        belongings_copy.set_up(shell)
         return Use.IN_USE
     if root.run(["systemctl", "is-active", SWITCH]).stdout.strip() in ("active", "activating"):
         raise BeingMoved(f"{title}: k3s is stopped while its data gets a disk of its own", "", "run again later")
@@ -95,7 +93,6 @@ def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild |
         _restore_system_files(root, title)
     put_short_files(root, {**K3S_FILES, SYSTEM_ID: uuid4().hex})
     _do(root, title, *USE_IN_THIS_SYSTEM, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
-    belongings_copy.set_up(shell)
     return Use.NEW_SYSTEM if is_in_use else Use.IN_USE
 
 

@@ -5,6 +5,7 @@ The data disk is then as if the old system had used it. Nothing of that system i
 
 from __future__ import annotations
 
+import logging
 import posixpath
 import shlex
 from collections.abc import Collection, Iterator, Sequence
@@ -13,7 +14,7 @@ from uuid import uuid4
 
 from homelab import json_text
 from homelab.data_disk import FOLDERS
-from homelab.errors import NodeFailed
+from homelab.errors import NodeFailed, Refused
 from homelab.k3s_manager.flags import DATA_FOLDER
 from homelab.k3s_manager.host_path_rules import can_move, canonical, outermost
 from homelab.k3s_manager.member_data import belongings_copy, system_files
@@ -34,9 +35,15 @@ from homelab.k3s_manager.member_data.moving import Mover, used_bytes
 from homelab.k3s_manager.member_data.path_inspection import Finding, inspect_paths
 from homelab.k3s_manager.paths import is_below, with_parents
 from homelab.k3s_manager.versions.downloads import BINARY
+from homelab.model import KnownImage
 from homelab.remote.files import Sudo, get_text, put_short_files
 from homelab.remote.ssh import Shell
+from homelab.ubuntu import os_scan
+from homelab.ubuntu.files.record_pod_mounts import POD_MOUNTS_FILE
+from homelab.ubuntu.files.select_home_files import to_lines, to_rsync_patterns
 from homelab.ubuntu.login import HOST_KEY
+
+logger = logging.getLogger(__name__)
 
 SERIAL = "homelab-old"
 """By this alone the disk is found: its labels and UUIDs may be those of the new system's disk."""
@@ -46,8 +53,6 @@ LOOKS = 30
 """How often its partitions are looked for, a second apart; they take about three."""
 PLACES_OF_APPS = ("/var/lib/rook", "/var/openebs", "/var/www")
 """Folders of pods that lie among those of Ubuntu."""
-POD_MOUNTS = f"{COPY}/pod-mounts.json"
-"""The host paths that pods had mounted writable when the VM's hourly job last ran."""
 NEW_ID = f"{COPY}/final"
 """Becomes the data disk's DATA_ID, which also says that the old system has not run since the copy."""
 
@@ -121,10 +126,10 @@ def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
 
     `host_paths` are the folders of pods. None: the cluster cannot tell, so that all count that are not Ubuntu's own.
     """
-    root, fstab = Sudo(shell), get_text(shell, f"{OLD}{FSTAB}") or ""
+    fstab = get_text(shell, f"{OLD}{FSTAB}") or ""
     if mounted := [line.place for line in lines_in(fstab) if line.place in FOLDERS and line.place != LONGHORN]:
         raise _unreadable(f"{' and '.join(mounted)} is mounted from another disk there")
-    large = belongings_copy.too_large(root, OLD)
+    large = os_scan.find_too_large_in_home(shell, OLD)
     return _found(shell, fstab, FOLDERS, _presumed_folders(shell, large) if host_paths is None else host_paths, large)
 
 
@@ -133,13 +138,13 @@ def contents_beside_data_disk(shell: Shell, host_paths: Collection[str] | None, 
 
     What the old disk has beneath those is an older state, and never copied.
     """
-    root, fstab = Sudo(shell), get_text(shell, f"{OLD}{FSTAB}") or ""
+    fstab = get_text(shell, f"{OLD}{FSTAB}") or ""
     if all(line.place != DATA for line in lines_in(fstab)):
         raise _unreadable(f"its {FSTAB} does not name the data disk")
     moved = {*noted, *host_paths_in(fstab)}
     wanted = _presumed_folders(shell, (), moved) if host_paths is None else host_paths
     wanted = [one for one in wanted if not is_below(one, moved)]
-    found = _found(shell, fstab, (), wanted, belongings_copy.too_large(root, OLD))
+    found = _found(shell, fstab, (), wanted, os_scan.find_too_large_in_home(shell, OLD))
     if around := [one for one in found.host_paths if any(is_below(path, [one]) for path in moved)]:
         raise _unreadable(f"a part of {around[0]} is on the data disk already")
     return found
@@ -195,9 +200,9 @@ def _presumed_folders(shell: Shell, large: Collection[str], moved: Collection[st
 
 
 def _saved_pod_mounts(shell: Shell) -> list[str]:
-    """Return the paths in POD_MOUNTS. VMs of earlier versions have no such file, and a crash can damage it."""
+    """Return the paths in POD_MOUNTS_FILE. VMs of earlier versions have no such file, and a crash can damage it."""
     try:
-        paths = json_text.read(get_text(shell, POD_MOUNTS) or "[]")
+        paths = json_text.read(get_text(shell, POD_MOUNTS_FILE) or "[]")
     except ValueError:
         return []
     if not isinstance(paths, list):
@@ -221,22 +226,27 @@ def _read(root: Sudo, words: Sequence[str]) -> str:
     return result.stdout
 
 
-def copy(shell: Shell, mover: Mover, found: Contents, now: float) -> None:
+def copy(shell: Shell, mover: Mover, found: Contents, now: float, image: KnownImage | None) -> None:
     """Copy to the data disk, which does not count until `complete`. Can be repeated. Raises HomelabError.
 
     The records that name what is there are written last: without them, a system ignores the folders of pods.
+    The disk is also scanned for what is not copied. `image` is the one that its OS was made from.
     """
     root, on_disk = Sudo(shell), {*found.host_paths, *host_paths_in(found.fstab)}
-    not_copied = "".join(f"{path}\n" for path in found.left_out)
+    not_copied = to_rsync_patterns(found.left_out)
     put_short_files(root, {f"{COPY}/not-copied": not_copied, **system_files.SCRIPTS})
     mover.run_all(list(_commands(found)), found.size_bytes)
     write_fstab(shell, with_host_paths(found.fstab, found.host_paths), f"{COPY}/fstab", like=f"{OLD}{FSTAB}")
     records = {
-        f"{COPY}/left-out": "".join(f"{path}\n" for path in found.left_out if path not in on_disk),
-        f"{COPY}/saved-at": f"{now:.0f}\n",
+        f"{COPY}/left-out": to_lines(path for path in found.left_out if path not in on_disk),
+        f"{COPY}/saved-at": f"{int(now)}\n",
         NEW_ID: uuid4().hex,
     }
     put_short_files(root, records)
+    try:
+        os_scan.scan_mounted_os(shell, OLD, image, on_disk, now)
+    except Refused as error:  # the result of the rebuild then says that the changes are unknown
+        logger.warning("%s: %s", shell.where, error)
 
 
 def _commands(found: Contents) -> Iterator[str]:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from importlib.resources import files
-
+from homelab.ubuntu.files import read_file
 from homelab.ubuntu.files.k3s_files import SELECTION
 
 PROGRAM = "/var/lib/homelab/k3s_files.py"
@@ -16,7 +15,7 @@ _SOURCES = {
     "/etc/systemd/system/k3s.service.d/homelab-data.conf": "homelab-data.conf",
     "/etc/systemd/system/k3s-agent.service.d/homelab-data.conf": "homelab-data.conf",
 }
-K3S_FILES = {path: (files("homelab.ubuntu") / "files" / name).read_text("utf-8") for path, name in _SOURCES.items()}
+K3S_FILES = {path: read_file(name) for path, name in _SOURCES.items()}
 """The text of each file that an OS needs to run k3s from the data disk, by its path in the VM."""
 SCRIPTS = {path: K3S_FILES[path] for path in (PROGRAM, SAVE_SCRIPT, BEFORE_K3S)}
 """The part of K3S_FILES that is safe to install or update at any time."""

@@ -1,0 +1,45 @@
+"""Caches the latest scan of each VM's OS disk on this machine, because a VM that is down cannot be asked for it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from homelab import json_text, private_files
+from homelab.errors import HomelabError
+from homelab.state.folder import replace_file
+
+logger = logging.getLogger(__name__)
+
+
+class CachedScan(NamedTuple):
+    """`result` is the scan as a JSON document, or None if the VM had none to give at the Unix time `fetched_at`."""
+
+    fetched_at: float
+    result: Any
+
+
+class ScanCache(NamedTuple):
+    """A directory with one file for each OS. Losing it only makes a plan less detailed, so errors are ignored."""
+
+    directory: Path
+
+    def load(self, os_id: str) -> CachedScan | None:
+        try:
+            document = json_text.read(self._path(os_id).read_text(encoding="utf-8"))
+            return CachedScan(float(document["fetched_at"]), document["result"])
+        except (OSError, ValueError, KeyError, TypeError):
+            return None
+
+    def save(self, os_id: str, scan: CachedScan) -> None:
+        try:
+            private_files.make_folder(self.directory)
+            replace_file(self._path(os_id), json.dumps({"fetched_at": scan.fetched_at, "result": scan.result}))
+        except (OSError, HomelabError) as error:
+            logger.info("cannot cache the scan of an OS disk: %s", error)
+
+    def _path(self, os_id: str) -> Path:
+        return self.directory / f"{hashlib.sha256(os_id.encode()).hexdigest()[:16]}.json"

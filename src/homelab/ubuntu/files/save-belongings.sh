@@ -1,0 +1,20 @@
+# Written by homelab. Saves what the next OS needs on the data disk, and a report of what it would not get.
+cmp -s /var/lib/homelab/system-id /var/lib/homelab/data/system-id || exit 1 # the disk is missing, or another OS uses it
+mkdir -p /var/lib/homelab/data/belongings && cd /var/lib/homelab/data/belongings || exit 1
+rm -f final
+lsblk -rnpo NAME,UUID >uuids
+cp -p /etc/fstab fstab.new && sync fstab.new && mv fstab.new fstab || exit 1
+date +%s >saved-at.new
+sh /var/lib/homelab/save-system-files.sh
+python3 -I /var/lib/homelab/record_pod_mounts.py
+
+# left-out lists what is missing from the copy of /home. In it, /home/ stands for files that could not be read.
+python3 -I /var/lib/homelab/select_home_files.py save && rsync -aHAXSx --delete --delete-excluded '--exclude=.ssh/authorized_keys*' --from0 --exclude-from=excluded /home ./
+echo $? | grep -qE '^(0|24)$' || echo /home/ >>left-out # rsync exits with 24 if files vanished during the copy
+df --output=pcent . | grep -qE '(9.|100)%' && echo /home >left-out # k3s needs the space
+grep -q '^/home$' left-out && rm -rf home
+sync -f . && mv saved-at.new saved-at || exit 1
+
+# A scan that fails leaves the previous result, which is then older than saved-at.
+timeout 300 python3 -I /var/lib/homelab/scan_os_disk.py save
+sync -f .
