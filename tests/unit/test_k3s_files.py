@@ -182,3 +182,15 @@ def test_files_for_guests_know_the_layout_of_the_data_disk() -> None:
     assert k3s_files.DATA == DATA
     assert set(FOLDERS) <= set(k3s_files.PRESERVED_ELSEWHERE)
     assert f"RequiresMountsFor={DATA} {' '.join(FOLDERS)}\n" in K3S_FILES[f"{UNIT}.d/homelab-data.conf"]
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+def test_full_disk_keeps_the_old_archive_and_no_partial_one(tmp_path: Path) -> None:
+    archive = tmp_path / "system.tar"
+    archive.write_bytes(b"old")
+    (tmp_path / "system.tar.new").symlink_to("/dev/full")
+
+    with pytest.raises(OSError, match="No space"):
+        k3s_files.write_archive(str(archive), {})
+
+    assert (list(tmp_path.iterdir()), archive.read_bytes()) == ([archive], b"old")

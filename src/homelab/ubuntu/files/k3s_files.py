@@ -419,8 +419,13 @@ def write_archive(path: str, members: Members) -> None:
             archive.addfile(info, io.BytesIO(content))
     if os.path.exists(path) and _read(path) == packed.getvalue():
         return
-    with open(f"{path}.new", "wb") as stream:
-        stream.write(packed.getvalue())
+    try:
+        with open(f"{path}.new", "wb") as stream:
+            stream.write(packed.getvalue())
+    except OSError:
+        if os.path.exists(f"{path}.new"):  # a partial file would stay on a disk that is already full
+            os.remove(f"{path}.new")
+        raise
     os.replace(f"{path}.new", path)
 
 
