@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
 from pvelab.lab import Lab
 from pvelab.site import Site
+
+T = TypeVar("T")
 
 
 class ReusableLab(Lab):
@@ -29,3 +34,9 @@ class ReusableLab(Lab):
     @_site.setter
     def _site(self, site: Site) -> None:
         self._current_site = site
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Do any deferred reset first. On the emulator's own thread, it would wait for itself."""
+        if self._needs_reset:
+            self.reset()
+        return super()._run(work)
