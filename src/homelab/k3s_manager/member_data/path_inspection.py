@@ -134,14 +134,18 @@ def _entries(shell: Shell, paths: Sequence[str], root: str) -> dict[str, _Entry]
 
 
 def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]:
-    """Return the directories that a package owns or has files in. dpkg may list /usr/lib/x as /lib/x."""
+    """Return the directories that a package owns or has files in. dpkg may list /usr/lib/x as /lib/x.
+
+    For an old disk, the packages of the running OS count too: a mount would hide their files, and the old disk's
+    package database may be incomplete.
+    """
     if not directories:
         return set()
     patterns = []
     for path in sorted(directories):
         unmerged = path.removeprefix("/usr")
         patterns += ["-e", unmerged if is_below(unmerged, MERGED_INTO_USR) else path]
-    command = ["grep", "-rahF", "--include=*.list", *patterns, f"{root}{PACKAGE_LISTS}"]
+    command = ["grep", "-rahF", "--include=*.list", *patterns, *sorted({PACKAGE_LISTS, f"{root}{PACKAGE_LISTS}"})]
     result = Sudo(shell).run(command, timeout_s=TIMEOUT_S)
     if result.exit_code not in (0, 1):
         raise _failure(shell, result.stderr or f"grep ended with exit code {result.exit_code}")
