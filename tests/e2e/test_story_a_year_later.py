@@ -216,7 +216,7 @@ def test_disk_that_holds_volumes_of_the_clusters_own_storage_is_not_deleted(lab,
     run = homelab()
 
     assert (run.exit_code, uuids(lab)) == (0, before), run.text
-    assert "host path /var/lib/longhorn/" in run.out
+    assert "host path /var/lib/longhorn (pod " in run.out
 
 
 def test_agents_follow_the_only_server_to_its_new_address(lab, homelab, shared_clock):
