@@ -161,7 +161,7 @@ def test_mounts_come_along_from_a_vm_of_an_earlier_version_and_the_others_are_na
 
     told = succeeds(homelab, "renew", "pve3")
 
-    assert "a fresh Ubuntu: not kept: mounts /swap.img, /mnt/a" in told
+    assert re.search(r"a fresh Ubuntu: not kept: mounts? /swap.img(?!, /mnt/a)", told)
     fstab = read(lab, "/etc/fstab")
     for line, named in others.items():
         assert f"\n# {line} # homelab: " in fstab

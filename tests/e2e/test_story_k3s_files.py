@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
 import pytest
@@ -44,16 +45,18 @@ def test_join_copies_a_registry_ca_with_a_space_in_its_name(lab: Lab, homelab: H
     assert lab.shell("k3s-vm-pve3", f"cat '{CA}'") == "a certificate\n", run.text
 
 
-@pytest.mark.parametrize("disks", [1, 2], ids=["from-the-old-disk", "from-the-data-disk"])
-def test_stopped_vm_keeps_referenced_files_and_fstab_credentials(lab: Lab, homelab: Homelab, disks: int) -> None:
-    lab.reset("healthy", disks=disks)
+@pytest.mark.parametrize("origin", ["current", "earlier-with-one-disk", "earlier-with-two-disks"])
+def test_stopped_vm_keeps_referenced_files_and_fstab_credentials(lab: Lab, homelab: Homelab, origin: str) -> None:
+    lab.reset("healthy", disks=1 if origin == "earlier-with-one-disk" else 2)
     add_registry(lab, NAME)
     write(lab, CREDENTIALS, "password=canary")
     share = f"//nas/media /mnt/media cifs credentials={CREDENTIALS},noauto 0 0"
     lab.shell(NAME, f"chmod 600 {CREDENTIALS}; echo '{share}' >> /etc/fstab")
-    if disks == 2:
-        lab.shell(NAME, "sh /var/lib/homelab/save-system-files.sh")
     vmid, vm = vm_on(lab, "pve1")
+    if origin == "earlier-with-two-disks":
+        lab.shell(NAME, "rm /var/lib/homelab/k3s_files.py /var/lib/homelab/save-system-files.sh")
+        notes = re.sub(r"\n*homelab: hourly job .*", "", vm["config"]["description"])
+        lab.shell("pve1", f"qm set {vmid} --description {shlex.quote(notes)}")
     lab.shell("pve1", f"qm shutdown {vmid}")
 
     run = homelab("--node", "pve1")

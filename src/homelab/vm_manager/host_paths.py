@@ -105,7 +105,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
             "pods would start without their files",
             "; ".join(f"{place} is not mounted: {why}" for place, why in missing.items()),
             "see that the disk or share is there, that CLOUD_PACKAGES has what mounts it (such as cifs-utils), and "
-            f"that its credentials lie below /home; then run again; or, to do without it: {consent}",
+            f"that its credentials file exists; then run again; or, to do without it: {consent}",
         )
 
 
