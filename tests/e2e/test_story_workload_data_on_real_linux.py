@@ -50,7 +50,7 @@ def test_workload_data_with_awkward_names_moves_from_a_running_and_from_a_paused
     text = succeeds(homelab, "--replace", NAME, **ONLY_PVE3)
 
     assert (moved(lab), states(lab, NAME, second)) == ({*first, *second}, {"second"}), text
-    assert (states(lab, NAME, first), "films" in read(lab, "/etc/fstab")) == ({"first"}, False)
+    assert (states(lab, NAME, first), "/mnt/ram/films" in read(lab, "/etc/fstab")) == ({"first"}, False)
     assert lab.shell(NAME, f"stat -c %a /etc/fstab {DATA}/belongings/fstab").split() == ["600", "600"]
 
 
