@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 
@@ -36,13 +37,18 @@ def make_k3s_depend_on_this_os(lab: Lab) -> None:
     lab.shell(NAME, "systemctl daemon-reload; sh /var/lib/homelab/save-system-files.sh")
 
 
-def test_join_copies_a_registry_ca_with_a_space_in_its_name(lab: Lab, homelab: Homelab) -> None:
+def test_join_copies_a_registry_ca_but_no_files_of_the_os(lab: Lab, homelab: Homelab) -> None:
     lab.reset("unjoined")
-    add_registry(lab, "k3s-server")
+    os_files = ("/etc/ssl/certs/ca-certificates.crt", "/etc/cron.d/e2scrub_all")
+    for path in (CA, *os_files):
+        write(lab, path, "a certificate", "k3s-server")
+    configs = {f"nas{number}": {"tls": {"ca_file": path}} for number, path in enumerate((CA, *os_files))}
+    write(lab, "/etc/rancher/k3s/registries.yaml", json.dumps({"configs": configs}), "k3s-server")
 
     run = homelab("--node", "pve3")
 
     assert lab.shell("k3s-vm-pve3", f"cat '{CA}'") == "a certificate\n", run.text
+    assert "a certificate" not in lab.shell("k3s-vm-pve3", f"cat {' '.join(os_files)} || true")
 
 
 @pytest.mark.parametrize("origin", ["current", "earlier-with-one-disk", "earlier-with-two-disks"])
@@ -92,3 +98,15 @@ def test_new_os_that_cannot_run_k3s_is_kept_on_request(lab: Lab, homelab: Homela
 
     assert run.exit_code == 3, run.text
     assert system_disk(vm_on(lab, "pve1")[1]) != old
+
+
+def test_server_that_waits_for_quorum_keeps_its_new_os(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    old = system_disk(vm_on(lab, "pve1")[1])
+    for node in ("pve1", "pve2", "pve3"):
+        lab.shell(node, f"qm shutdown {vm_on(lab, node)[0]}")
+
+    run = homelab("--node", "pve1", "--replace", "pve1")
+
+    assert "checking that k3s starts" in run.text
+    assert system_disk(vm_on(lab, "pve1")[1]) != old, run.text
