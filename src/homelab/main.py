@@ -185,10 +185,11 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
                 with k3s.joining.packages.installing(node, vm, shell):  # beside the join, which saves minutes
                     joined = k3s.joining.join(node, vm, shell)
             report.add(joined)
+        report.add(user_data.ensure_hourly_job(vms.context, k3s, node, vm))
+        if before.is_wanted:
             report.add(completion.note_member(node, vm))
             report.add(() if was_known else host_paths.folders_left_behind(vms.context, k3s, node, vm))
         report.add(completion.finish(node, vm, before))
-        report.add(user_data.ensure_hourly_job(vms.context, k3s, node, vm))
         report.add(vms.delete_old_disks(node, vm))
     except HomelabError as error:
         report.add(completion.give_up(node, vm, before, error))

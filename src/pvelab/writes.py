@@ -106,10 +106,17 @@ def _find_writes(words: list[str]) -> bool:
     return "-delete" in words
 
 
+def _python_writes(words: list[str]) -> bool:
+    """homelab's programs for guests only read when their action is `print`."""
+    return words[:3] != ["-I", "-", "print"]
+
+
 _SPECIAL: dict[str, Callable[[list[str]], bool]] = {
     "curl": _curl_writes,
     "dd": _dd_writes,
     "find": _find_writes,
     "k3s": _k3s_writes,
+    "python3": _python_writes,
     "qm": _qm_writes,
+    "timeout": lambda words: _writes(_plain(words[1:])),
 }

@@ -13,7 +13,7 @@ import pytest
 
 from homelab.model.os_changes import Change, ChangeKind, OsScan
 from homelab.ubuntu import os_scan
-from homelab.ubuntu.files import scan_os_disk, select_home_files
+from homelab.ubuntu.files import record_pod_mounts, scan_os_disk, select_home_files
 from homelab.ubuntu.files.scan_os_disk import MARKER, Disk, Scan, condense
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the scan runs in Linux VMs")
@@ -355,3 +355,15 @@ def test_all_of_home_is_left_out_if_its_small_entries_exceed_the_total(image):
         image.write(f"/home/ubuntu/{number}", "x" * 30_000)
 
     assert select_home_files.find_too_large(str(image.root), entry_bytes=50_000, all_bytes=90_000) == ["/home"]
+
+
+def test_mount_that_the_kubelet_made_is_traced_to_its_directory_on_the_os_disk():
+    mountinfo = (
+        "29 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n"
+        "61 29 8:16 /var/lib/kubelet /var/lib/kubelet rw,relatime - ext4 /dev/sdb rw\n"
+        "90 61 8:1 /srv/my\\040app/db /var/lib/kubelet/pods/1/volume-subpaths/a/b/0 rw shared:1 - ext4 /dev/sda1 rw\n"
+    )
+
+    assert record_pod_mounts.bind_mount_sources(mountinfo) == {
+        "/var/lib/kubelet/pods/1/volume-subpaths/a/b/0": "/srv/my app/db"
+    }

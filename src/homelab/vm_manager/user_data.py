@@ -73,7 +73,7 @@ def _install_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: V
     if not is_in_use(record.config):
         return
     context.report.progress(f"{vm.config.name}: copying /home and scanning the OS disk")
-    belongings_copy.save(shell, record.image)
+    belongings_copy.save(shell, record.finished().image)
     os_changes.cache_scan(context, vm, belongings_copy.read_scan(shell))
     notes.save(context.pve, vm, notes.load(context.pve, vm).with_hourly_job())
 

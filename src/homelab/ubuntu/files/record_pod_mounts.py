@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from typing import Any
 
 CONTAINERS = "/run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io"
@@ -25,15 +26,38 @@ def read_json(path: str, default: Any) -> Any:
         return default
 
 
+def bind_mount_sources(mountinfo: str) -> dict[str, str]:
+    """Return, for each mount of a directory on the OS disk, the path of that directory.
+
+    The kubelet mounts a `local` volume or a `subPath` below its own directory, and gives the container that mount.
+    """
+    rows = [line.split(" ") for line in mountinfo.splitlines()]
+    os_devices = {row[2] for row in rows if row[4] == "/"}
+    return {unescape(row[4]): unescape(row[3]) for row in rows if row[2] in os_devices and row[4] != "/"}
+
+
+def unescape(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field)
+
+
+def read_mountinfo() -> str:
+    try:
+        with open("/proc/self/mountinfo", "rb") as file:
+            return os.fsdecode(file.read())
+    except FileNotFoundError:
+        return ""
+
+
 def main() -> None:
     paths = set(read_json(POD_MOUNTS_FILE, []))
+    sources = bind_mount_sources(read_mountinfo())
     for container in os.listdir(CONTAINERS) if os.path.isdir(CONTAINERS) else ():
         for mount in read_json(f"{CONTAINERS}/{container}/config.json", {}).get("mounts", ()):
-            is_writable = mount.get("type") == "bind" and "ro" not in mount.get("options", ())
-            if is_writable and not mount["source"].startswith(OF_KUBERNETES):
-                paths.add(mount["source"])
+            if mount.get("type") == "bind" and "ro" not in mount.get("options", ()):
+                paths.add(sources.get(mount["source"], mount["source"]))
+    host_paths = (path for path in paths if not path.startswith(OF_KUBERNETES) and os.path.exists(path))
     with open(f"{POD_MOUNTS_FILE}.new", "w") as file:
-        file.write(json.dumps(sorted(filter(os.path.exists, paths))))
+        file.write(json.dumps(sorted(host_paths)))
     os.replace(f"{POD_MOUNTS_FILE}.new", POD_MOUNTS_FILE)
 
 
