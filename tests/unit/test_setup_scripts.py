@@ -32,7 +32,7 @@ def test_script_is_the_same_however_it_was_saved(data: bytes) -> None:
     assert normalize(data) == SCRIPT.encode()
 
 
-@pytest.mark.parametrize("data", [b"", b"\n  echo no shebang", b"tr -d '\r'\n", b"echo \xe9\n"])
+@pytest.mark.parametrize("data", [b"\n  echo no shebang", b"tr -d '\r'\n", b"echo \xe9\n"])
 def test_other_bytes_are_not_changed(data: bytes) -> None:
     assert normalize(data) == data
 
@@ -45,9 +45,10 @@ def test_other_bytes_are_not_changed(data: bytes) -> None:
         (SCRIPT.encode("utf-32"), "UTF-32"),
         (b"\xff\xfea\0\0\x01", "binary"),
         (b"#cloud-config\npackages: [htop]\n", "cloud-init"),
+        (b" \r\n", "empty"),
         (b"#" * (MAX_BYTES + 1), "larger than 1 MiB"),
     ],
-    ids=["binary", "utf-16-without-bom", "utf-32", "bom-and-binary", "cloud-config", "large"],
+    ids=["binary", "utf-16-without-bom", "utf-32", "bom-and-binary", "cloud-config", "empty", "large"],
 )
 def test_file_that_is_no_script_is_rejected_with_the_reason(data: bytes, reason: str, tmp_path: Path) -> None:
     (tmp_path / "setup.sh").write_bytes(data)

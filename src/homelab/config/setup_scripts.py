@@ -73,6 +73,8 @@ def normalize(data: bytes) -> bytes:
         data = data.removeprefix(codecs.BOM_UTF8)
     data = re.sub(rb"\r+\n", b"\n", data) if b"\n" in data else data.replace(b"\r", b"\n")
     start = data.lstrip()
+    if not start:
+        raise ValueError("the file is empty")
     if start.startswith(b"#cloud-config"):
         raise ValueError("the file is cloud-init configuration; write its steps as a shell script")
     return start if start.startswith(b"#!") else data
