@@ -16,7 +16,7 @@ from textwrap import wrap
 
 from homelab import cron_news, plan_text, redact
 from homelab.errors import GO_ON, ConfigError, ExitCode, HomelabError, Problem
-from homelab.model import Action, NodePlan, Notice, Outcome, Plan, Status, without_name
+from homelab.model import Action, NodePlan, Notice, Outcome, Plan, Size, Status, without_name
 from homelab.output import Output, styled
 from homelab.redact import printable
 from homelab.settings import Config, Secret
@@ -531,7 +531,6 @@ class Report:
         return {*self._running, *(facts.name for facts in untouched if facts.vm and facts.vm.is_running)}
 
     def _as_json(self) -> dict[str, object]:
-        outcomes = [{**outcome._asdict(), "status": outcome.status.value} for outcome in self._outcomes]
         return {
             "exit_code": int(self.exit_code),
             "dry_run": self.is_dry_run,
@@ -542,13 +541,13 @@ class Report:
                     "action": node.action.value,
                     "reason": node.reason,
                     "rule": node.rule.value if node.rule else None,
-                    "size": node.size._asdict() if node.size else None,
+                    "size": size_to_json(node.size) if node.size else None,
                     "vmid": self._vmid(node),
                     "running": node.name in self._running_now,
                 }
                 for node in self._planned
             ],
-            "outcomes": outcomes,
+            "outcomes": [outcome_to_json(outcome) for outcome in self._outcomes],
             "warnings": list(self.warnings),
             **(_broken_off(self._broken_off_by) if self._broken_off_by else {}),
         }
@@ -562,8 +561,26 @@ class Report:
         return printable(redact.redacted(text, self.secrets))
 
 
+def problem_to_json(problem: Problem) -> dict[str, object]:
+    return {"what": problem.what, "why": problem.why, "cure": problem.cure}
+
+
+def outcome_to_json(outcome: Outcome) -> dict[str, object]:
+    return {
+        "node": outcome.node,
+        "status": outcome.status.value,
+        "what": outcome.what,
+        "why": outcome.why,
+        "cure": outcome.cure,
+    }
+
+
+def size_to_json(size: Size) -> dict[str, object]:
+    return {"cores": size.cores, "memory_mib": size.memory_mib, "disk_bytes": size.disk_bytes}
+
+
 def _broken_off(problems: Sequence[Problem]) -> dict[str, object]:
-    return {"problems": [problem._asdict() for problem in problems]}
+    return {"problems": [problem_to_json(problem) for problem in problems]}
 
 
 def _terminal_text(outcome: Outcome) -> str:

@@ -1,6 +1,6 @@
 """Writes, checks and reads a backup: one .tar.gz with these members.
 
-    manifest.json                 `format`, the fields of Manifest, and `sha256` of every other member
+    manifest.json                 `format`, the keys of manifest_to_json, and `sha256` of every other member
     etcd.snapshot or state.db     the cluster's database
     token                         the servers' token, without which k3s cannot decrypt the database
     env.json                      the settings of homelab, without secrets
@@ -24,11 +24,10 @@ import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from types import UnionType
-from typing import IO, Any, NamedTuple, get_args, get_origin, get_type_hints
+from typing import IO, NamedTuple
 
 from homelab import json_text, private_files
-from homelab.backup.contents import Backup, Manifest, ServerFiles
+from homelab.backup.contents import Backup, Manifest, ServerFiles, manifest_from_json, manifest_to_json, string_map
 from homelab.errors import CannotBegin, Misunderstood
 from homelab.k3s_manager.join.inherited_settings import CopiedFile
 from homelab.model import GIB, MIB
@@ -75,7 +74,7 @@ def write(path: Path, backup: Backup, database: IO[bytes]) -> None:
         for file in server.files:
             parts[f"servers/{server.name}/files{file.path}"] = (io.BytesIO(file.content), int(file.mode, 8))
     hashes = {name: _scan(_rewound(content)).sha256 for name, (content, _) in parts.items()}
-    parts = {MANIFEST: (_json({"format": FORMAT, **_plain(manifest), "sha256": hashes}), 0o600), **parts}
+    parts = {MANIFEST: (_json({"format": FORMAT, **manifest_to_json(manifest), "sha256": hashes}), 0o600), **parts}
     part = path.with_name(f"{path.name}.part")
     with (
         private_files.replacing(path, part, check=read) as out,
@@ -94,14 +93,6 @@ def _rewound(content: IO[bytes]) -> IO[bytes]:
 
 def _json(document: Mapping[str, object]) -> IO[bytes]:
     return io.BytesIO(f"{json.dumps(dict(document), indent=2)}\n".encode())
-
-
-def _plain(value: Any) -> Any:
-    """As JSON has it: a NamedTuple becomes an object."""
-    if hasattr(value, "_asdict") or isinstance(value, Mapping):
-        items = value.items() if isinstance(value, Mapping) else value._asdict().items()
-        return {key: _plain(one) for key, one in items}
-    return [_plain(one) for one in value] if isinstance(value, tuple) else value
 
 
 def _database_name(manifest: Manifest) -> str:
@@ -183,8 +174,8 @@ def _checked(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _S
     if document["format"] > FORMAT:
         why = f"it has format {document['format']}, and this homelab reads format {FORMAT}"
         raise BadBackup(f"{path} was made by a newer homelab", why, "upgrade homelab")
-    manifest: Manifest = _typed(Manifest, document, MANIFEST)
-    hashes: Mapping[str, str] = _typed(Mapping[str, str], document.get("sha256"), "sha256")
+    manifest = manifest_from_json(document)
+    hashes = string_map(document.get("sha256"), "sha256")
     for name in (_database_name(manifest), TOKEN, ENV, f"servers/{manifest.taken_on}/unit", *hashes):
         if name not in scans:
             raise ValueError(f"{name!r} is missing")
@@ -196,7 +187,7 @@ def _checked(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _S
         manifest,
         Secret(files[TOKEN].content.decode()),
         tuple(_server(found[1], listed) for name in listed if (found := UNIT.fullmatch(name))),
-        _typed(Mapping[str, str], json_text.read(files[ENV].content), ENV),
+        string_map(json_text.read(files[ENV].content), ENV),
         {posixpath.basename(name): listed[name].content for name in listed if posixpath.dirname(name) == SETUP_SCRIPTS},
     )
 
@@ -214,25 +205,6 @@ def _server(name: str, files: Mapping[str, CopiedFile]) -> ServerFiles:
     if unnamed := server.unnamed():
         raise ValueError(f"it has the file {unnamed[0]!r}, which no setting of k3s on {name} names")
     return server
-
-
-def _typed(kind: Any, value: Any, name: str) -> Any:
-    """The JSON value as this type, of those that Manifest uses. Raises ValueError."""
-    origin, inner = get_origin(kind), get_args(kind)
-    if origin is UnionType:
-        return None if value is None else _typed(inner[0], value, name)
-    if origin is tuple and isinstance(value, list):
-        return tuple(_typed(inner[0], one, name) for one in value)
-    if origin is Mapping and isinstance(value, dict):
-        return {key: _typed(inner[1], one, name) for key, one in value.items()}
-    if hasattr(kind, "_fields") and isinstance(value, dict):
-        given = {
-            key: hint for key, hint in get_type_hints(kind).items() if key in value or key not in kind._field_defaults
-        }
-        return kind(**{key: _typed(hint, value.get(key), key) for key, hint in given.items()})
-    if type(value) is not kind:
-        raise ValueError(f"{name} is missing or has the wrong type")
-    return value
 
 
 def _damaged(path: Path, why: str) -> BadBackup:

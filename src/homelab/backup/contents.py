@@ -1,10 +1,10 @@
-"""What a backup holds besides the cluster's database. The fields of `Manifest` are the keys of manifest.json."""
+"""What a backup holds besides the cluster's database. Also defines the keys of manifest.json."""
 
 from __future__ import annotations
 
 import posixpath
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from homelab.k3s_manager import flags
 from homelab.k3s_manager.join.inherited_settings import MANIFESTS, PRIVATE, SKIP, CopiedFile, paths_named_by
@@ -12,6 +12,8 @@ from homelab.model import VmConfig
 from homelab.settings import Secret
 
 OF_POD = "hostPath of a pod"
+
+Value = TypeVar("Value")
 
 
 class Vm(NamedTuple):
@@ -63,7 +65,7 @@ class Volume(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """Describes the cluster. A new field needs a default, so that older files are still read.
+    """Describes the cluster. A new key needs a default in manifest_from_json, so that older files are still read.
 
     `made_at` is in Unix seconds. `taken_on` is the Node of the server whose database this is, and `k3s_release` is what
     ran there. `etcd_version` is such as 3.5.21, and empty for SQLite. `authorities` and `cluster_uid` are as in
@@ -148,3 +150,113 @@ class Backup(NamedTuple):
     servers: tuple[ServerFiles, ...]
     env: Mapping[str, str]
     setup_scripts: Mapping[str, bytes] = {}
+
+
+# --- manifest.json ----------------------------------------------------------------------------------------------------
+
+
+def manifest_to_json(manifest: Manifest) -> dict[str, object]:
+    return {
+        "made_at": manifest.made_at,
+        "taken_on": manifest.taken_on,
+        "k3s_release": manifest.k3s_release,
+        "etcd_version": manifest.etcd_version,
+        "authorities": list(manifest.authorities),
+        "cluster_uid": manifest.cluster_uid,
+        "members": [_member_to_json(member) for member in manifest.members],
+        "volumes": [volume_to_json(volume) for volume in manifest.volumes],
+    }
+
+
+def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
+    """Ignore unknown keys. Raise ValueError if a required key is missing or a value has the wrong type."""
+    return Manifest(
+        made_at=_value(document, "made_at", int),
+        taken_on=_value(document, "taken_on", str),
+        k3s_release=_value(document, "k3s_release", str),
+        etcd_version=_value(document, "etcd_version", str),
+        authorities=_items(document, "authorities", str),
+        cluster_uid=_value(document, "cluster_uid", str),
+        members=tuple(map(_member_from_json, _items(document, "members", dict))),
+        volumes=tuple(map(_volume_from_json, _items(document, "volumes", dict))),
+    )
+
+
+def _member_to_json(member: Member) -> dict[str, object]:
+    return {
+        "name": member.name,
+        "is_server": member.is_server,
+        "addresses": list(member.addresses),
+        "system_uuid": member.system_uuid,
+        "vm": _vm_to_json(member.vm) if member.vm else None,
+    }
+
+
+def _member_from_json(document: Mapping[str, Any]) -> Member:
+    return Member(
+        name=_value(document, "name", str),
+        is_server=_value(document, "is_server", bool),
+        addresses=_items(document, "addresses", str),
+        system_uuid=_value(document, "system_uuid", str),
+        vm=None if document.get("vm") is None else _vm_from_json(_value(document, "vm", dict)),
+    )
+
+
+def _vm_to_json(vm: Vm) -> dict[str, object]:
+    return {"number": vm.number, "node": vm.node, "vmid": vm.vmid, "values": dict(vm.values), "pool": vm.pool}
+
+
+def _vm_from_json(document: Mapping[str, Any]) -> Vm:
+    return Vm(
+        number=_value(document, "number", int),
+        node=_value(document, "node", str),
+        vmid=_value(document, "vmid", int),
+        values=string_map(document.get("values"), "values"),
+        pool=_value(document, "pool", str, default=""),
+    )
+
+
+def volume_to_json(volume: Volume) -> dict[str, object]:
+    """Return the volume as both manifest.json and `backup --json` list it."""
+    return {
+        "name": volume.name,
+        "claim": volume.claim,
+        "kind": volume.kind,
+        "node": volume.node,
+        "path": volume.path,
+        "size": volume.size,
+        "used_bytes": volume.used_bytes,
+        "may_move": volume.may_move,
+    }
+
+
+def _volume_from_json(document: Mapping[str, Any]) -> Volume:
+    return Volume(
+        name=_value(document, "name", str),
+        claim=_value(document, "claim", str),
+        kind=_value(document, "kind", str),
+        node=_value(document, "node", str),
+        path=_value(document, "path", str),
+        size=_value(document, "size", str),
+        used_bytes=None if document.get("used_bytes") is None else _value(document, "used_bytes", int),
+        may_move=_value(document, "may_move", bool, default=False),
+    )
+
+
+def string_map(value: object, name: str) -> dict[str, str]:
+    """Return a JSON object whose values are all strings. Raise ValueError for anything else."""
+    return {key: _checked(item, name, str) for key, item in _checked(value, name, dict).items()}
+
+
+def _value(document: Mapping[str, Any], key: str, kind: type[Value], default: Value | None = None) -> Value:
+    return _checked(document.get(key, default), key, kind)
+
+
+def _items(document: Mapping[str, Any], key: str, kind: type[Value]) -> tuple[Value, ...]:
+    return tuple(_checked(item, key, kind) for item in _value(document, key, list))
+
+
+def _checked(value: object, name: str, kind: type[Value]) -> Value:
+    if type(value) is not kind:
+        raise ValueError(f"{name} is missing or has the wrong type")
+    return value

@@ -8,17 +8,18 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from homelab import cli
 from homelab.backup import folder, keeping
+from homelab.backup.contents import Backup, Volume, volume_to_json
 from homelab.clock import Clock, duration
 from homelab.commands import last_backups
 from homelab.commands.starting import exit_code_with_vms
 from homelab.config import files
 from homelab.context import Context
 from homelab.data_disk import is_restored
-from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed, Problem
+from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager, flags
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
@@ -30,9 +31,6 @@ from homelab.state.known import ClusterMemory
 from homelab.state.notes import stamp
 from homelab.vm_manager import os_changes
 from homelab.workers import Workers
-
-if TYPE_CHECKING:
-    from homelab.backup.contents import Backup, Volume
 
 FAILED = "backup-failed"
 """An event in the journal."""
@@ -145,7 +143,7 @@ def _as_json(context: Context, made: Made, saved: Sequence[last_backups.Saved]) 
         "k3s_release": manifest.k3s_release,
         "servers": [server.name for server in made.backup.servers],
         "gaps": list(made.gaps),
-        "volumes": [one._asdict() for one in manifest.volumes],
+        "volumes": [volume_to_json(volume) for volume in manifest.volumes],
         "vms": [{"vm": vm.config.name, "vmid": vm.vmid, "backup": by_vmid[vm.vmid]} for vm in made.vms],
         "deleted": [str(path) for path in made.deleted],
         "warnings": list(context.report.warnings),
@@ -194,14 +192,14 @@ def _make_unless_failed(context: Context) -> None:
     """After a failure, the runs of the next hours raise it again, and spare the cluster another snapshot."""
     failed = context.journal.latest((FAILED,))
     if failed and 0 <= context.clock.now() - failed["at"] < AGAIN_AFTER_S:
-        raise HomelabError(*(str(failed.get(key, "")) for key in Problem._fields))
+        raise HomelabError(str(failed.get("what", "")), str(failed.get("why", "")), str(failed.get("cure", "")))
     try:
         make(context, K3sManager(context))
     except Interrupted:
         raise
     except HomelabError as error:
-        texts = {key: redacted(text, context.report.secrets) for key, text in error.problem._asdict().items()}
-        context.journal.note(FAILED, **texts)
+        redact = partial(redacted, secrets=context.report.secrets)
+        context.journal.note(FAILED, what=redact(error.what), why=redact(error.why), cure=redact(error.cure))
         raise
 
 

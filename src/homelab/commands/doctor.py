@@ -18,7 +18,7 @@ from homelab.plan_text import NOT_WANTED, way_to_cluster, way_to_new_cluster
 from homelab.preflight.checks import Preflight
 from homelab.preflight.needs import Asker
 from homelab.proxmox.nodes import with_node_keys
-from homelab.report import ALL_NODES, Report
+from homelab.report import ALL_NODES, Report, problem_to_json
 from homelab.settings import Config, Via
 from homelab.workers import Workers
 
@@ -114,7 +114,7 @@ def show(report: Report, nodes: Sequence[str], findings: Sequence[Finding]) -> i
     code = ExitCode.FAILED if shared else ExitCode.OK
     if report.is_json:
         told = [
-            {"nodes": affected, "severity": one.severity.value, **one.problem._asdict()}
+            {"nodes": affected, "severity": one.severity.value, **problem_to_json(one.problem)}
             for one, affected in shared.items()
         ]
         report.say_json({"exit_code": int(code), "nodes": list(nodes), "findings": told})

@@ -58,9 +58,10 @@ def ask(config: Config, clock: Clock) -> Callable[[], Published]:
     def answer() -> Published:
         ended.wait(PATIENCE_S)
         answers = dict(found)
-        told, is_whole = known._replace(**answers), answers.keys() == questions.keys()
-        stored = {"until": clock.now() + (DAY_S if is_whole else AFTER_FAILURE_S), **told._asdict()}
-        cache.keep_text(name, json.dumps(stored))
+        told = Published(releases=answers.get("releases", known.releases), image=answers.get("image", known.image))
+        is_whole = answers.keys() == questions.keys()
+        until = clock.now() + (DAY_S if is_whole else AFTER_FAILURE_S)
+        cache.keep_text(name, json.dumps(to_json(told, until)))
         return told
 
     return answer
@@ -96,12 +97,24 @@ def _releases(url: str, clock: Clock) -> Mapping[str, str]:
 def _read(text: str) -> tuple[Published, float]:
     """The last answer, and until when it counts. Nothing, and 0, if it is not as it was written."""
     try:
-        stored = json_text.read(text)
-        releases = {str(line): str(release) for line, release in stored["releases"].items()}
-        for release in releases.values():
-            parse_version(release)
-        sha256, published_at = stored["image"] or ("", None)
-        image = KnownImage(str(sha256), published_at and float(published_at)) if sha256 else None
-        return Published(releases, image), float(stored["until"])
+        return from_json(json_text.read(text))
     except (HomelabError, ValueError, KeyError, TypeError, AttributeError):
         return Published(), 0.0
+
+
+def to_json(published: Published, until: float) -> dict[str, object]:
+    image = published.image
+    return {
+        "until": until,
+        "releases": dict(published.releases),
+        "image": [image.sha256, image.published_at] if image else None,
+    }
+
+
+def from_json(stored: Any) -> tuple[Published, float]:
+    releases = {str(line): str(release) for line, release in stored["releases"].items()}
+    for release in releases.values():
+        parse_version(release)
+    sha256, published_at = stored["image"] or ("", None)
+    image = KnownImage(str(sha256), published_at and float(published_at)) if sha256 else None
+    return Published(releases, image), float(stored["until"])

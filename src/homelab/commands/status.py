@@ -38,7 +38,7 @@ from homelab.model import (
 from homelab.plan_text import NOT_WANTED, way_to_cluster
 from homelab.program import command
 from homelab.proxmox.client import Proxmox
-from homelab.report import Report
+from homelab.report import Report, problem_to_json
 from homelab.settings import Config, DroppedNode, Role, Via, is_address
 from homelab.state import notes
 from homelab.state.notes import disk_title, stamp
@@ -352,7 +352,7 @@ def as_json(status: Status) -> dict[str, object]:
         "exit_code": int(status.exit_code),
         "time": stamp(status.now),
         "nodes": [{**_row_as_json(row), "backup": backups.get(row.vmid or 0)} for row in status.rows],
-        "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem._asdict() if problem else None},
+        "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem_to_json(problem) if problem else None},
         "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
         "warnings": list(status.warnings),
         "newer": {
@@ -364,16 +364,44 @@ def as_json(status: Status) -> dict[str, object]:
 
 
 def _row_as_json(row: Row) -> dict[str, object]:
-    times = {key: getattr(row, key) for key in ("not_ready_since", "image_published_at", "vm_created_at")}
     return {
-        **row._asdict(),
+        "node": row.node,
+        "state": row.state,
+        "next_run": row.next_run,
+        "is_as_wanted": row.is_as_wanted,
+        "problems": [problem_to_json(problem) for problem in row.problems],
         "verdict": row.verdict.value if row.verdict else None,
         "action": row.action.value,
+        "vm": row.vm,
+        "vmid": row.vmid,
+        "address": row.address,
+        "cores": row.cores,
+        "memory_mib": row.memory_mib,
         "role": row.role.value if row.role else None,
-        "problems": [problem._asdict() for problem in row.problems],
-        "old_systems": [{**one._asdict(), "replaced_at": stamp(one.replaced_at)} for one in row.old_systems],
-        **{key: None if at is None else stamp(at) for key, at in times.items()},
+        "k3s_version": row.k3s_version,
+        "is_ready": row.is_ready,
+        "not_ready_since": _stamp_or_none(row.not_ready_since),
+        "image_published_at": _stamp_or_none(row.image_published_at),
+        "vm_created_at": _stamp_or_none(row.vm_created_at),
+        "old_systems": [_disk_as_json(disk) for disk in row.old_systems],
     }
+
+
+def _disk_as_json(disk: KeptDisk) -> dict[str, object]:
+    return {
+        "node": disk.node,
+        "drive": disk.drive,
+        "volume": disk.volume,
+        "size": disk.size,
+        "replaced_at": stamp(disk.replaced_at),
+        "is_next": disk.is_next,
+        "digest": disk.digest,
+        "is_redundant": disk.is_redundant,
+    }
+
+
+def _stamp_or_none(at: float | None) -> str | None:
+    return None if at is None else stamp(at)
 
 
 # --- the table --------------------------------------------------------------------------------------------------------

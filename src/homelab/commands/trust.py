@@ -21,7 +21,7 @@ from homelab.proxmox.probing import Probes
 from homelab.proxmox.tls import is_node_certificate
 from homelab.remote.host_keys import RevokedHostKey
 from homelab.remote.ssh import CheckedKey, Shell, Shells
-from homelab.report import Report
+from homelab.report import Report, problem_to_json
 from homelab.settings import Config, NodeConfig, Via
 from homelab.state.known import TrustStore
 
@@ -158,6 +158,14 @@ class Row(NamedTuple):
     fingerprint: str
     standing: str
     is_trusted: bool
+
+    def to_json(self) -> dict[str, object]:
+        return {
+            "where": self.where,
+            "fingerprint": self.fingerprint,
+            "standing": self.standing,
+            "is_trusted": self.is_trusted,
+        }
 
 
 @dataclass(slots=True)
@@ -312,6 +320,6 @@ class Review:
     def _as_json(self, code: ExitCode) -> dict[str, object]:
         return {
             "exit_code": int(code),
-            "shown": [row._asdict() for row in self._rows],
-            "problems": [problem._asdict() for problem in self._problems],
+            "shown": [row.to_json() for row in self._rows],
+            "problems": [problem_to_json(problem) for problem in self._problems],
         }

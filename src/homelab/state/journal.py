@@ -12,7 +12,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from homelab import json_text
+from homelab import errors, json_text
 from homelab.clock import Clock, Interruption
 from homelab.earlier_versions.journal_entries import translated
 from homelab.errors import HomelabError, Misunderstood, TimedOut, Undecided
@@ -46,6 +46,23 @@ START_OF: Mapping[str, str] = MappingProxyType(
     }
 )
 """For each event that ends a piece of work, the event that started it."""
+ERROR_NAMES: Mapping[type, str] = MappingProxyType(
+    {
+        errors.HomelabError: "HomelabError",
+        errors.Unreachable: "Unreachable",
+        errors.Silent: "Silent",
+        errors.NoNodeReached: "NoNodeReached",
+        errors.ChangedIdentity: "ChangedIdentity",
+        errors.Refused: "Refused",
+        errors.NotThere: "NotThere",
+        errors.TaskFailed: "TaskFailed",
+        errors.NodeFailed: "NodeFailed",
+        errors.InUse: "InUse",
+        errors.Locked: "Locked",
+        errors.Interrupted: "Interrupted",
+    }
+)
+"""How a failed write is recorded. An error that is not listed is recorded as its nearest base class."""
 
 Entry = Mapping[str, Any]
 
@@ -114,7 +131,7 @@ class Journal:
         except (Undecided, Misunderstood, TimedOut):
             raise
         except HomelabError as error:
-            self.end(number, type(error).__name__)
+            self.end(number, next(ERROR_NAMES[kind] for kind in type(error).__mro__ if kind in ERROR_NAMES))
             raise
         self.end(number, "done")
 
@@ -277,13 +294,12 @@ def _is_about(entry: Entry, config: VmConfig | None) -> bool:
 
 def note_deleting(journal: Journal, vm: str, node: str, carried: CarriedOver) -> None:
     """Note what the next VM takes over from one that is deleted. Call before that: nobody could tell any more."""
-    fields = {**carried._asdict(), "tags": sorted(carried.tags), "role": ""}  # the format has a role, always empty
-    journal.note(REPLACING, vm=vm, node=node, carried=fields)
+    journal.note(REPLACING, vm=vm, node=node, carried=_carried_to_json(carried))
 
 
 def _begun_replacement(journal: Journal, vm: str) -> CarriedOver | None:
     entry = journal.latest((REPLACING, REPLACED, GIVEN_UP), vm=vm)
-    return _carried(entry) if entry and entry["event"] == REPLACING else None
+    return _carried_from_json(entry.get("carried")) if entry and entry["event"] == REPLACING else None
 
 
 def end_replacement(journal: Journal, vm: str, running: VmConfig) -> None:
@@ -299,7 +315,7 @@ def has_replaced(journal: Journal, uuid: str) -> bool:
     """Was the VM with this UUID replaced, or made in place of another?"""
 
     def is_about(entry: Entry) -> bool:
-        old = _carried(entry)
+        old = _carried_from_json(entry.get("carried"))
         return uuid in (entry.get("uuids") or ()) or (old is not None and old.uuid == uuid)
 
     return journal.latest((REPLACING, REPLACED, GIVEN_UP), is_about) is not None
@@ -317,7 +333,7 @@ def note_start_failed(journal: Journal, vm: str, config: VmConfig) -> None:
 
 def note_creating(journal: Journal, creation: Creation) -> None:
     """Note a VM's storage, and the volumes with its VMID that exist already. Call before the VM is created."""
-    journal.note(CREATING, **creation._asdict())
+    journal.note(CREATING, node=creation.node, vmid=creation.vmid, storage=creation.storage, found=creation.found)
 
 
 def creation_of(journal: Journal, node: str, vmid: int) -> Creation | None:
@@ -340,9 +356,22 @@ def taken_out(journal: Journal, node: str, vmid: int, since: float) -> str:
     return str(entry.get("volume", "")) if entry else ""
 
 
-def _carried(entry: Entry) -> CarriedOver | None:
-    """None if the entry has another format than this version's."""
-    fields: Any = entry.get("carried")
+def _carried_to_json(carried: CarriedOver) -> dict[str, object]:
+    return {
+        "vmid": carried.vmid,
+        "uuid": carried.uuid,
+        "macs": dict(carried.macs),
+        "kept": dict(carried.kept),
+        "tags": sorted(carried.tags),
+        "pool": carried.pool,
+        "volumes": list(carried.volumes),
+        "is_unfinished": carried.is_unfinished,
+        "role": "",  # Earlier versions require this key.
+    }
+
+
+def _carried_from_json(fields: Any) -> CarriedOver | None:
+    """Return None if the document has an unknown format."""
     try:
         return CarriedOver(
             vmid=int(fields["vmid"]),
@@ -363,7 +392,7 @@ def _carried(entry: Entry) -> CarriedOver | None:
 
 def note_leaving(journal: Journal, uuid: str, node: FormerNode) -> None:
     """Note what the VM's Node was. Call before it is removed from the cluster: nobody could tell any more."""
-    journal.note(LEFT, uuid=uuid, **node._asdict())
+    journal.note(LEFT, uuid=uuid, role=node.role, labels=node.labels, taints=node.taints)
 
 
 def former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNode | None:

@@ -165,8 +165,7 @@ def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if due := record.due:
         yield DUE, f"due for a new system since {stamp(due.since)}, generation {due.generation or 'none'}"
     if rebuild := record.rebuild:
-        fields = {**rebuild._asdict(), "at": stamp(rebuild.at), "image": rebuild.image and list(rebuild.image)}
-        yield REBUILD, f"rebuilding {json.dumps(fields)}"
+        yield REBUILD, f"rebuilding {json.dumps(_rebuild_to_json(rebuild))}"
     if record.claim:
         yield CLAIM, f"being made by {record.claim.owner} until {stamp(record.claim.until)}"
 
@@ -261,12 +260,39 @@ def _read_image(line: Mapping[str, str]) -> KnownImage | None:
 
 def _rebuild_or_none(fields: str) -> Rebuild | None:
     try:
-        return _read_rebuild(json_text.read(fields))
+        return _rebuild_from_json(json_text.read(fields))
     except (ValueError, KeyError, TypeError, AttributeError):
         return None
 
 
-def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
+def _image_to_json(image: KnownImage) -> list[object]:
+    return [image.sha256, image.published_at]
+
+
+def _image_from_json(pair: Sequence[Any]) -> KnownImage:
+    return KnownImage(sha256=str(pair[0]), published_at=None if pair[1] is None else float(pair[1]))
+
+
+def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
+    return {
+        "at": stamp(rebuild.at),
+        "drive": rebuild.drive,
+        "disk": rebuild.disk,
+        "was_running": rebuild.was_running,
+        "is_new": rebuild.is_new,
+        "boot_id": rebuild.boot_id,
+        "settings": dict(rebuild.settings),
+        "image": _image_to_json(rebuild.image) if rebuild.image else None,
+        "is_lost": rebuild.is_lost,
+        "generation": rebuild.generation,
+        "host_key": rebuild.host_key,
+        "copies_data": rebuild.copies_data,
+        "copies_folders": rebuild.copies_folders,
+        "setup_script": rebuild.setup_script,
+    }
+
+
+def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
     at, image = read_stamp(fields["at"]), fields["image"]
     if at is None:
         raise ValueError("it has no time")
@@ -278,7 +304,7 @@ def _read_rebuild(fields: Mapping[str, Any]) -> Rebuild:
         is_new=bool(fields["is_new"]),
         boot_id=str(fields["boot_id"]),
         settings={str(key): None if text is None else str(text) for key, text in fields["settings"].items()},
-        image=KnownImage(str(image[0]), None if image[1] is None else float(image[1])) if image else None,
+        image=_image_from_json(image) if image else None,
         is_lost=bool(fields["is_lost"]),
         generation=str(fields.get("generation", "")),
         host_key=str(fields.get("host_key", "")),

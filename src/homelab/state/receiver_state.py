@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from homelab import json_text
 from homelab.earlier_versions.receiver_files import take_over
@@ -32,16 +32,39 @@ def read(folder: Path, receiver: Secret, env_id: str = "") -> ReceiverState:
     own = _file(folder, receiver, env_id)
     take_over(_file(folder, receiver), own)
     try:
-        state = ReceiverState(**json_text.read(own.read_bytes()))
-        is_as_written = all(type(value) is type(default) for value, default in zip(state, ReceiverState(), strict=True))
-        return state if is_as_written else ReceiverState()
+        return _from_json(json_text.read(own.read_bytes()))
     except (OSError, ValueError, TypeError):
         return ReceiverState()
 
 
 def write(folder: Path, receiver: Secret, state: ReceiverState, env_id: str = "") -> None:
     """Raises HomelabError."""
-    replace_file(_file(folder, receiver, env_id), json.dumps(state._asdict()))
+    replace_file(_file(folder, receiver, env_id), json.dumps(_to_json(state)))
+
+
+def _to_json(state: ReceiverState) -> dict[str, object]:
+    return {
+        "last": state.last,
+        "told_at": state.told_at,
+        "unsent": state.unsent,
+        "is_in_trouble": state.is_in_trouble,
+        "warned_at": state.warned_at,
+    }
+
+
+def _from_json(document: Any) -> ReceiverState:
+    """Use defaults for missing keys. Raise TypeError or ValueError for an unknown key or a value of the wrong type."""
+    defaults = _to_json(ReceiverState())
+    fields = {**defaults, **document}
+    if any(key not in defaults or type(value) is not type(defaults[key]) for key, value in fields.items()):
+        raise ValueError("unknown format")
+    return ReceiverState(
+        last=fields["last"],
+        told_at=fields["told_at"],
+        unsent=fields["unsent"],
+        is_in_trouble=fields["is_in_trouble"],
+        warned_at=fields["warned_at"],
+    )
 
 
 def _file(folder: Path, receiver: Secret, env_id: str = "") -> Path:

@@ -1,0 +1,370 @@
+"""Stored and printed formats do not depend on Python names.
+
+Each OLD_ document was written by homelab 1.4.2 from the matching sample value. Never edit one to make a test pass.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.backup.contents import Manifest, Member, Vm, Volume, manifest_from_json, manifest_to_json
+from homelab.commands import backup, doctor, published, status, trust
+from homelab.errors import HomelabError, Problem, TaskFailed
+from homelab.model import (
+    Action,
+    CarriedOver,
+    Creation,
+    Finding,
+    FormerNode,
+    K3sFacts,
+    KnownImage,
+    Outcome,
+    Rebuild,
+    Size,
+    Status,
+    Verdict,
+    VmConfig,
+)
+from homelab.report import Report, outcome_to_json, size_to_json
+from homelab.settings import Role, Secret
+from homelab.state import journal, notes, receiver_state
+
+SOURCE = Path(__file__).parents[2] / "src" / "homelab"
+NOW = 1_800_000_000.0
+PROBLEM = Problem("no VM", "storage is full", "free some space")
+IMAGE = KnownImage("ab12cd34ef56", NOW - 86_400)
+REBUILD = Rebuild(
+    NOW,
+    "scsi0",
+    "local:vm-100-disk-0,size=32G",
+    True,
+    False,
+    "boot-1",
+    {"cores": "2", "agent": None},
+    IMAGE,
+    True,
+    "gen-1",
+    "ssh-ed25519 AAAA",
+    True,
+    False,
+)
+CARRIED = CarriedOver(
+    100,
+    "uuid-1",
+    {"net0": "BC:24:11:00:00:01"},
+    {"onboot": "1"},
+    frozenset({"b", "a"}),
+    "pool-1",
+    ("local:vm-100-disk-0",),
+    True,
+)
+CREATION = Creation("pve1", 100, "local", ("local:vm-100-disk-1",))
+FORMER_NODE = FormerNode("k3s-server", ("zone=a",), ("gpu=1:NoSchedule",))
+RECEIVER = Secret("https://ntfy.example/topic")
+RECEIVER_STATE = receiver_state.ReceiverState("failed", NOW, "recovered", True, NOW + 1)
+MANIFEST = Manifest(
+    int(NOW),
+    "vm1",
+    "v1.33.5+k3s1",
+    "3.5.21",
+    ("ca-1",),
+    "uid-1",
+    (
+        Member("vm1", True, ("192.0.2.1",), "uuid-1", Vm(1, "pve1", 100, {"cores": "2"}, "pool-1")),
+        Member("pi", False, (), "uuid-2"),
+    ),
+    (Volume("pv-1", "default/data", "local", "vm1", "/srv/data", "2Gi", 4096, True),),
+)
+PUBLISHED = published.Published({"v1.33": "v1.33.5+k3s1"}, IMAGE)
+OUTCOME = Outcome("pve1", Status.FAILED, *PROBLEM)
+SIZE = Size(2, 4096, 1 << 35)
+TRUST_ROW = trust.Row("pve1:22", "SHA256:abc", "trusted", True)
+CLOCK: Any = SimpleNamespace(now=lambda: NOW)
+
+
+def write_journal(path: Path) -> None:
+    log = journal.Journal(path, CLOCK)
+    journal.note_deleting(log, "vm1", "pve1", CARRIED)
+    journal.note_creating(log, CREATION)
+    journal.note_leaving(log, "uuid-1", FORMER_NODE)
+    with suppress(TaskFailed), log.write("start", "pve1", 100):
+        raise TaskFailed("start")
+
+
+def status_of(disk: status.KeptDisk) -> status.Status:
+    row = status.Row(
+        "pve1",
+        "stopped",
+        "start it",
+        False,
+        (PROBLEM,),
+        Verdict.STOPPED,
+        Action.START,
+        "vm1",
+        100,
+        "192.0.2.1",
+        2,
+        4096,
+        Role.SERVER,
+        "v1.33.5+k3s1",
+        True,
+        NOW - 1,
+        NOW - 2,
+        NOW - 3,
+        (disk,),
+    )
+    return status.Status((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
+
+
+def failing_backup(path: Path) -> Any:
+    """Return as much of a context as a scheduled backup needs to record a failure."""
+    return SimpleNamespace(journal=journal.Journal(path, CLOCK), clock=CLOCK, report=Report())
+
+
+OLD_NOTES = (
+    'homelab: rebuilding {"at": "2027-01-15T08:00:00Z", "drive": "scsi0", "disk": '
+    '"local:vm-100-disk-0,size=32G", "was_running": true, "is_new": false, "boot_id": "boot-1", "settings": '
+    '{"cores": "2", "agent": null}, "image": ["ab12cd34ef56", 1799913600.0], "is_lost": true, "generation": '
+    '"gen-1", "host_key": "ssh-ed25519 AAAA", "copies_data": true, "copies_folders": false}'
+)
+OLD_JOURNAL: Any = [
+    {
+        "at": 1800000000.0,
+        "event": "replacing",
+        "vm": "vm1",
+        "node": "pve1",
+        "carried": {
+            "vmid": 100,
+            "uuid": "uuid-1",
+            "macs": {"net0": "BC:24:11:00:00:01"},
+            "kept": {"onboot": "1"},
+            "tags": ["a", "b"],
+            "pool": "pool-1",
+            "volumes": ["local:vm-100-disk-0"],
+            "is_unfinished": True,
+            "role": "",
+        },
+    },
+    {
+        "at": 1800000000.0,
+        "event": "creating",
+        "node": "pve1",
+        "vmid": 100,
+        "storage": "local",
+        "found": ["local:vm-100-disk-1"],
+    },
+    {
+        "at": 1800000000.0,
+        "event": "left-k3s",
+        "uuid": "uuid-1",
+        "role": "k3s-server",
+        "labels": ["zone=a"],
+        "taints": ["gpu=1:NoSchedule"],
+    },
+    {"at": 1800000000.0, "event": "intended", "number": 1, "what": "start", "node": "pve1", "vmid": 100},
+    {"at": 1800000000.0, "event": "ended", "number": 1, "how": "TaskFailed"},
+]
+OLD_BACKUP_FAILURE: Any = {
+    "at": 1800000000.0,
+    "event": "backup-failed",
+    "what": "no VM",
+    "why": "storage is full",
+    "cure": "free some space",
+}
+OLD_RECEIVER_FILE = "0c46fb23dd7ac442.json"
+OLD_RECEIVER_STATE: Any = {
+    "last": "failed",
+    "told_at": 1800000000.0,
+    "unsent": "recovered",
+    "is_in_trouble": True,
+    "warned_at": 1800000001.0,
+}
+OLD_MANIFEST: Any = {
+    "made_at": 1800000000,
+    "taken_on": "vm1",
+    "k3s_release": "v1.33.5+k3s1",
+    "etcd_version": "3.5.21",
+    "authorities": ["ca-1"],
+    "cluster_uid": "uid-1",
+    "members": [
+        {
+            "name": "vm1",
+            "is_server": True,
+            "addresses": ["192.0.2.1"],
+            "system_uuid": "uuid-1",
+            "vm": {"number": 1, "node": "pve1", "vmid": 100, "values": {"cores": "2"}, "pool": "pool-1"},
+        },
+        {"name": "pi", "is_server": False, "addresses": [], "system_uuid": "uuid-2", "vm": None},
+    ],
+    "volumes": [
+        {
+            "name": "pv-1",
+            "claim": "default/data",
+            "kind": "local",
+            "node": "vm1",
+            "path": "/srv/data",
+            "size": "2Gi",
+            "used_bytes": 4096,
+            "may_move": True,
+        }
+    ],
+}
+OLD_PUBLISHED: Any = {
+    "until": 1800086400.0,
+    "releases": {"v1.33": "v1.33.5+k3s1"},
+    "image": ["ab12cd34ef56", 1799913600.0],
+}
+OLD_STATUS: Any = {
+    "exit_code": 1,
+    "time": "2027-01-15T08:00:00Z",
+    "nodes": [
+        {
+            "node": "pve1",
+            "state": "stopped",
+            "next_run": "start it",
+            "is_as_wanted": False,
+            "problems": [{"what": "no VM", "why": "storage is full", "cure": "free some space"}],
+            "verdict": "stopped",
+            "action": "start",
+            "vm": "vm1",
+            "vmid": 100,
+            "address": "192.0.2.1",
+            "cores": 2,
+            "memory_mib": 4096,
+            "role": "server",
+            "k3s_version": "v1.33.5+k3s1",
+            "is_ready": True,
+            "not_ready_since": "2027-01-15T07:59:59Z",
+            "image_published_at": "2027-01-15T07:59:58Z",
+            "vm_created_at": "2027-01-15T07:59:57Z",
+            "old_systems": [
+                {
+                    "node": "pve1",
+                    "drive": "unused0",
+                    "volume": "local:vm-100-disk-0",
+                    "size": "32G",
+                    "replaced_at": "2027-01-15T07:59:56Z",
+                    "is_next": True,
+                    "digest": "digest-1",
+                }
+            ],
+            "backup": None,
+        }
+    ],
+    "k3s": {"is_wanted": True, "problem": {"what": "no VM", "why": "storage is full", "cure": "free some space"}},
+    "backup": None,
+    "warnings": ["a warning"],
+    "newer": {"k3s": [], "images": []},
+}
+OLD_OUTCOME: Any = {
+    "node": "pve1",
+    "status": "failed",
+    "what": "no VM",
+    "why": "storage is full",
+    "cure": "free some space",
+}
+OLD_SIZE: Any = {"cores": 2, "memory_mib": 4096, "disk_bytes": 34359738368}
+OLD_TRUST_ROW: Any = {"where": "pve1:22", "fingerprint": "SHA256:abc", "standing": "trusted", "is_trusted": True}
+OLD_DOCTOR: Any = {
+    "exit_code": 1,
+    "nodes": ["pve1"],
+    "findings": [
+        {"nodes": ["pve1"], "severity": "error", "what": "no VM", "why": "storage is full", "cure": "free some space"}
+    ],
+}
+
+
+def entries_in(path: Path) -> list[object]:
+    return [json.loads(line) for line in path.read_text().splitlines() if line]
+
+
+def test_rebuild_in_vm_notes_is_read_and_written_with_one_more_key() -> None:
+    assert notes.read(VmConfig({"description": OLD_NOTES})).rebuild == REBUILD
+    written = notes.text_of(notes.read(VmConfig({}))._replace(rebuild=REBUILD))
+    assert written == OLD_NOTES.removesuffix("}") + ', "setup_script": ""}'
+
+
+def test_journal_is_written_as_before(tmp_path: Path) -> None:
+    write_journal(tmp_path / "journal")
+    assert entries_in(tmp_path / "journal") == OLD_JOURNAL
+
+
+def test_old_journal_is_read(tmp_path: Path) -> None:
+    (tmp_path / "journal").write_text("\n".join(map(json.dumps, OLD_JOURNAL)))
+    log = journal.Journal(tmp_path / "journal", CLOCK)
+    assert journal.past_of(log, "vm1").replacing == CARRIED
+    assert journal.creation_of(log, "pve1", 100) == CREATION
+    assert journal.former_node(log, "vm1", VmConfig({"smbios1": "uuid=uuid-1"})) == FORMER_NODE
+    assert log.unfinished() == ()
+
+
+def test_failed_backup_is_recorded_and_read_as_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make = Mock(side_effect=HomelabError(*PROBLEM))
+    monkeypatch.setattr(backup, "make", make)
+    monkeypatch.setattr(backup, "K3sManager", Mock())
+    for _ in range(2):
+        with pytest.raises(HomelabError) as raised:
+            backup._make_unless_failed(failing_backup(tmp_path / "journal"))
+        assert raised.value.problem == PROBLEM
+    assert make.call_count == 1
+    assert entries_in(tmp_path / "journal") == [OLD_BACKUP_FAILURE]
+
+
+def test_notification_state_is_written_and_read_as_before(tmp_path: Path) -> None:
+    receiver_state.write(tmp_path, RECEIVER, RECEIVER_STATE)
+    assert json.loads((tmp_path / OLD_RECEIVER_FILE).read_text()) == OLD_RECEIVER_STATE
+    assert receiver_state.read(tmp_path, RECEIVER) == RECEIVER_STATE
+
+
+def test_backup_manifest_is_written_and_read_as_before() -> None:
+    assert json.dumps(manifest_to_json(MANIFEST)) == json.dumps(OLD_MANIFEST)
+    assert manifest_from_json(OLD_MANIFEST) == MANIFEST
+
+
+def test_cache_of_latest_releases_is_written_and_read_as_before() -> None:
+    assert published.to_json(PUBLISHED, NOW + 86_400) == OLD_PUBLISHED
+    assert published.from_json(OLD_PUBLISHED) == (PUBLISHED, NOW + 86_400)
+
+
+def test_status_prints_the_same_json_with_two_more_keys() -> None:
+    disk = status.KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "32G", NOW - 4, True, "digest-1", False)
+    printed: Any = status.as_json(status_of(disk))
+    assert printed["newer"].pop("setup_scripts") == []
+    assert printed["nodes"][0]["old_systems"][0].pop("is_redundant") is False
+    assert json.dumps(printed) == json.dumps(OLD_STATUS)
+
+
+def test_run_prints_outcomes_and_sizes_as_before() -> None:
+    assert outcome_to_json(OUTCOME) == OLD_OUTCOME
+    assert size_to_json(SIZE) == OLD_SIZE
+
+
+def test_trust_prints_rows_as_before() -> None:
+    assert TRUST_ROW.to_json() == OLD_TRUST_ROW
+
+
+def test_doctor_prints_findings_as_before(capsys: pytest.CaptureFixture[str]) -> None:
+    doctor.show(Report(is_json=True), ["pve1"], [Finding("pve1", PROBLEM)])
+    assert json.loads(capsys.readouterr().out) == OLD_DOCTOR
+
+
+def test_no_module_turns_field_names_into_keys() -> None:
+    attributes = {"_asdict", "_fields", "_field_defaults", "asdict"}
+    functions = {"asdict", "vars", "get_type_hints"}
+    uses = [
+        f"{path.relative_to(SOURCE)}:{node.lineno}"
+        for path in SOURCE.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if (isinstance(node, ast.Attribute) and node.attr in attributes)
+        or (isinstance(node, ast.Name) and node.id in functions)
+    ]
+    assert (SOURCE / "main.py").is_file()
+    assert uses == []
