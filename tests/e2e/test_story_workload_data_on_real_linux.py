@@ -1,4 +1,9 @@
-"""Moves of workload data with the real systemd, mount and rsync. Only scripts/real-guests runs these."""
+"""Moves of workload data with the real systemd, mount and rsync.
+
+They take minutes, so CI runs only their counterparts in test_story_workload_data.py. To run them:
+
+    scripts/real-guests stories tests/e2e/test_story_workload_data_on_real_linux.py
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from e2e.world import NAME, ONLY_PVE3, until_not_ready, vm_on
 from homelab.k3s_manager.member_data.fstab import DATA, host_path_line
 from pvelab.lab import Lab
 
-pytestmark = [pytest.mark.real_guests, pytest.mark.skipif("not config.getoption('--real-guests')")]
+pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")
 
 
 def add_pod(lab: Lab, *paths: str) -> None:
