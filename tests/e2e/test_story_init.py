@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 
 from e2e.world import ALL_MEMBERS, address_of, before, nodes_with_running_vm, ready_members, vm_on
-from pvelab.state import Capacity
 from support.names import without_name_server
 
 SECRETS = ("API_TOKEN",)
@@ -200,7 +199,7 @@ def test_vm_proposed_for_a_small_thick_pool_can_be_rebuilt_twice(lab, homelab, i
 
 
 async def shrink_zfs_pool(admin):
-    admin.site.world.capacities["pve2", "local-zfs"] = Capacity(120 << 30, 0)
+    admin.site.world.capacities["pve2", "local-zfs"].total_bytes = 120 << 30
 
 
 def test_what_leads_to_the_nodes_is_taken_from_the_environment_and_the_token_there_is_not(lab, init, new_file):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from shlex import quote
 
 import pytest
@@ -11,10 +12,10 @@ from e2e.conftest import Homelab
 from e2e.test_story_belongings import SERVER, add_pod, read, succeeds, switch_off
 from e2e.test_story_leaving_members import a_replica
 from e2e.world import NAME, ONLY_PVE3, create, ready_members, system_disk, vm_on
-from homelab.k3s_manager.member_data.fstab import DATA, host_path_line, host_paths_in
 from pvelab.lab import Lab
 
 AWKWARD = ("/etc/pihole", "/médias/.my films", '/var/lib/it\'s "[2020]" 100%')
+DATA = "/var/lib/homelab/data"
 NOT_DATA = ("/opt/vendor", "/usr/lib/vendor", "/srv/vendor-link", "/srv/settings.yaml")
 
 
@@ -42,7 +43,15 @@ def create_paths_that_are_not_data(lab: Lab, vm: str) -> None:
 
 
 def moved(lab: Lab, vm: str = NAME) -> set[str]:
-    return set(host_paths_in(lab.shell(vm, "cat /etc/fstab")))
+    targets = re.findall(rf"(?m)^{DATA}(\S+) \1 .*required-by=k3s", lab.shell(vm, "cat /etc/fstab"))
+    return {re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), target) for target in targets}
+
+
+def host_path_line(path: str) -> str:
+    """Return the fstab entry that version 1.4.2 wrote for a directory on the data disk."""
+    units = ("k3s.service", "k3s-agent.service")
+    options = ",".join(f"x-systemd.{relation}={unit}" for relation in ("before", "required-by") for unit in units)
+    return f"{DATA}{path} {path} none bind,nofail,{options} 0 0"
 
 
 @pytest.mark.parametrize("is_stopped", [False, True], ids=["running", "stopped"])

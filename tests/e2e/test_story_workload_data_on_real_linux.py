@@ -15,9 +15,8 @@ import pytest
 from e2e.conftest import Homelab
 from e2e.test_story_belongings import read
 from e2e.test_story_on_real_linux import succeeds
-from e2e.test_story_workload_data import AWKWARD, moved, states, write_state
+from e2e.test_story_workload_data import AWKWARD, DATA, host_path_line, moved, states, write_state
 from e2e.world import NAME, ONLY_PVE3, until_not_ready, vm_on
-from homelab.k3s_manager.member_data.fstab import DATA, host_path_line
 from pvelab.lab import Lab
 
 pytestmark = pytest.mark.skipif("not config.getoption('--real-guests')")

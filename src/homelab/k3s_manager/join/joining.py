@@ -167,10 +167,10 @@ class Joining:
         if not facts.is_known:
             node = self._once_judged(node)
         stale_boot_id = _stale_boot_id(plan, facts)
-        if is_member(node, vm) and node.boot_id != stale_boot_id:
-            return self._members.keep(plan, node)
-        self._progress(f"{node.name}: waiting until its Node is Ready again")
         ready = (Outcome(plan.name, Status.CHANGED, f"{node.name} is Ready again"),)
+        if is_member(node, vm) and node.boot_id != stale_boot_id:
+            return ready if plan.action in (Action.REPLACE, Action.UNDO) else self._members.keep(plan, node)
+        self._progress(f"{node.name}: waiting until its Node is Ready again")
         timeout_s = BACK_TIMEOUT_S
         if not plan.was_running or node.is_ready:
             with suppress(NotReady):
