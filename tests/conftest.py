@@ -13,6 +13,7 @@ from support.cores import spread_over_workers, stay_on_core
 from support.quiet_ssh import leave_empty_packets_unsent, leave_packets_unlogged
 from support.tracing import leave_connections_unwatched, leave_requests_unwatched
 
+pytest.register_assert_rewrite("support.scenarios")
 pytest_plugins = ["support.tiers"]
 
 settings.register_profile(

@@ -1,6 +1,6 @@
 """VMs as homelab leaves them: today's version gives each a disk for the data of k3s, earlier ones gave it none.
 
-tests/e2e/test_ready_homes.py compares them with those that homelab makes.
+tests/e2e/invariants/test_ready_homes.py compares them with those that homelab makes.
 """
 
 from __future__ import annotations

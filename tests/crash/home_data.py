@@ -7,8 +7,8 @@ import shlex
 from contextlib import suppress
 from posixpath import dirname
 
-from e2e.test_story_leaving_members import a_replica
 from pvelab.lab import Lab
+from support.scenarios.leaving_members import a_replica
 
 FOLDER = "/opt/app"
 FILES = (f"{FOLDER}/db", "/home/ubuntu/notes", "/var/lib/rancher/k3s/storage/photos/one")

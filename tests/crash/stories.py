@@ -9,7 +9,7 @@ from typing import Any
 from crash import home_data
 from crash.arena import LED_ELSEWHERE, Arena
 from crash.processes import Ended
-from e2e.saved_home import save_vms
+from support.scenarios.saved_home import save_vms
 
 WIRES = ("api", "ssh")
 AGENT_NODE, AGENT_VMID, AGENT = "pve3", "102", "k3s-vm-pve3"

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 import pytest
 
 import homelab.context
-from e2e.world import vm_on
 from homelab import config, image_manager, network_validator
 from homelab.assembly import connect
 from homelab.health_checker import VMHealthChecker
@@ -16,6 +15,7 @@ from homelab.report import Report
 from homelab.runtime import SystemClock
 from homelab.settings import Via
 from homelab.vm_manager import delete_vm
+from support.scenarios.world import vm_on
 
 PVE, FOUND, OTHER = object(), object(), object()
 """Arguments that 394877c took and this version has no use for."""

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from e2e.conftest import over_api_and_ssh
-from e2e.interruptions import open_writes
-from e2e.test_story_stored_by_an_earlier_version import identity_of_proxmox
-from e2e.test_story_trust import certificate
-from e2e.world import NAME, ONLY_PVE3, ready_members, uuid_of, vm_on
+from support.scenarios.harness import over_api_and_ssh
+from support.scenarios.interruptions import open_writes
+from support.scenarios.stored_by_an_earlier_version import identity_of_proxmox
+from support.scenarios.trust import certificate
+from support.scenarios.world import NAME, ONLY_PVE3, ready_members, uuid_of, vm_on
 
-JOURNAL = Path(__file__).parent / "state_of_making" / "journal.jsonl"
+JOURNAL = Path(__file__).parents[1] / "data" / "state_of_making" / "journal.jsonl"
 OWNER = "vm-9a3c8431"
 IMAGE = "noble-server-cloudimg-amd64-fd572cc57749.img"
 SNIPPET = "/var/lib/vz/snippets/homelab-vendor-113e0290b116.yaml"

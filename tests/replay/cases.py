@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-DEFAULT_FOLDER = Path(__file__).parents[1] / "recordings"
+DEFAULT_FOLDER = Path(__file__).parents[1] / "data" / "recordings"
 NOT_YET = Path(__file__).parents[1] / "lab" / "not_yet.txt"
 BASE_UPID_TOKEN = "<UPID:"
 OF_K3S = "k3s.jsonl"

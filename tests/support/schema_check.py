@@ -15,7 +15,7 @@ from support import schema_formats
 from support.schema_formats import Property
 
 RELEASES = ("9.2", "8.4")
-FOLDER = Path(__file__).parents[1] / "schema"
+FOLDER = Path(__file__).parents[1] / "data" / "schema"
 BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/cluster/replication"): frozenset(),
     ("GET", "/access/acl"): frozenset(),
@@ -26,8 +26,8 @@ BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("DELETE", "/access/users/root@pam/token/homelab"): frozenset(),
     ("PUT", "/access/acl"): frozenset({"path", "roles", "users", "tokens", "groups", "propagate", "delete"}),
 }
-"""Methods with their parameters that Proxmox VE has and the extract in tests/schema leaves out: it keeps of /cluster
-and /access only what its README names. Their source is the API viewer of Proxmox VE."""
+"""Methods with their parameters that Proxmox VE has and the extract in tests/data/schema leaves out: it keeps of
+/cluster and /access only what its README names. Their source is the API viewer of Proxmox VE."""
 HIGHEST_NUMBER = {
     "hostpci": 15, "ide": 3, "ipconfig": 31, "net": 31, "numa": 7, "parallel": 2, "sata": 5, "scsi": 30, "serial": 3,
     "unused": 255, "usb": 13, "virtio": 15, "virtiofs": 9,
@@ -75,7 +75,7 @@ class Published:
 
 @functools.cache
 def published(release: str) -> Published:
-    """The description as it lies in tests/schema."""
+    """The description as it lies in tests/data/schema."""
     packed = (FOLDER / f"pve-{release}.json.gz").read_bytes()
     root = _Branch()
     for path, methods in json.loads(gzip.decompress(packed))["paths"].items():

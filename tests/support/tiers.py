@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 TESTS = Path(__file__).parents[1]
-QUICK_DIRECTORIES = ("unit", "docs")
+QUICK_DIRECTORIES = ("unit", "integration", "docs")
 LEFT_OUT = pytest.StashKey[int]()
 
 

@@ -12,6 +12,7 @@ PROJECT = Path(__file__).parents[2]
 DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.commands.delete_vm"}
 ALLOWED = {
     "tests/e2e": DOORS,
+    "tests/support/scenarios": DOORS,
     "tests/crash": DOORS,
     "scripts": DOORS | {"homelab.process"},
     "src/pvelab/demo": {f"pvelab.{name}" for name in ("lab", "account", "installation", "demo.stage", "demo.stories")},

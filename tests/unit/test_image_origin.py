@@ -19,7 +19,7 @@ from support.changes import replace
 from support.clock import SteppingClock
 from unit.builders import CONFIG
 
-UBUNTU = Path(__file__).parent / "ubuntu-cloud-image"
+UBUNTU = Path(__file__).parents[1] / "data" / "ubuntu-cloud-image"
 FOLDER = "https://cloud-images.ubuntu.com/noble/current"
 DEFAULT = replace(CONFIG.image, url=f"{FOLDER}/noble-server-cloudimg-amd64.img")
 NOBLE = "6a81c37564db9b1ee84e141922625e1d7c5b389b99bb3c572e0243607d5bb4d2"

@@ -11,12 +11,12 @@ from homelab.image_manager.signature import BadSignature, check, ubuntu_key
 from homelab.settings import SigningKey
 from support.changes import replace
 
-HERE = Path(__file__).parent
-UBUNTU = HERE / "ubuntu-cloud-image"
+DATA = Path(__file__).parents[1] / "data"
+UBUNTU = DATA / "ubuntu-cloud-image"
 SUMS, SUMS_SIGNATURE = (UBUNTU / "SHA256SUMS").read_bytes(), (UBUNTU / "SHA256SUMS.gpg").read_bytes()
 SIGNED_AT = 1_790_446_992
 """2026-09-26 18:23:12 UTC"""
-OPENPGP = HERE / "openpgp"
+OPENPGP = DATA / "openpgp"
 CONTENT = (OPENPGP / "content").read_bytes()
 IN_2020, MADE_AT, DAY_S = 1_578_182_400.0, 1_577_923_200, 86_400
 FINGERPRINTS = {

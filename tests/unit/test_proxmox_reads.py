@@ -29,7 +29,7 @@ from support.clock import SteppingClock
 from support.fake_shell import done
 from support.fake_transport import Answers, FakeTransport
 
-RECORDINGS = Path(__file__).parents[1] / "recordings"
+RECORDINGS = Path(__file__).parents[1] / "data" / "recordings"
 DOWN = Unreachable("API", "connection refused", "look")
 NOT_IMPLEMENTED = Refused("GET", "not implemented", status=501)
 

@@ -20,7 +20,7 @@ from homelab.proxmox.over_ssh import READS_AT_ONCE, Ssh
 from homelab.remote.ssh import Result
 from support.fake_shell import FakeShell, FileShell, Respond, done
 
-RECORDINGS = Path(__file__).parents[1] / "recordings"
+RECORDINGS = Path(__file__).parents[1] / "data" / "recordings"
 
 
 def transport(respond: Respond, *, user: str = "root", node: str = "pve1") -> tuple[Ssh, FakeShell]:

@@ -28,6 +28,14 @@ def test_number_of_core_scenarios_is_limited(core_scenarios):
     assert 0 < len(core_scenarios) <= MAX_CORE_SCENARIOS
 
 
+def test_every_scenario_directory_has_a_core_scenario(core_scenarios):
+    directories = {path.parent.name for path in SCENARIOS.glob("*/test_*.py")}
+    with_core = {Path(scenario.partition("::")[0]).parent.name for scenario in core_scenarios}
+
+    assert directories
+    assert directories - with_core == set()
+
+
 @pytest.mark.parametrize(
     ("arguments", "passed", "reports_left_out"),
     [([], 3, True), (["-n1"], 3, True), (["tests/e2e/test_area.py"], 2, False), (["-k", "other"], 1, False)],

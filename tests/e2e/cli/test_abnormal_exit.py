@@ -1,0 +1,146 @@
+"""Runs that end in another way than planned: whoever started them gets the report, the exit code and one sentence."""
+
+import json
+import signal
+import sys
+
+import pytest
+
+from pvelab.lab import Action
+from support.scenarios.shell import Shell
+from support.scenarios.world import before
+
+HEALTHY = "3 nodes, 3 with their VM running; 0 changed, 0 failed"
+LOST = "warning: standard output cannot be written (No space left on device); the rest stands here"
+SOON_S = 15.0
+"""Real seconds on a busy machine; a node that hangs is given up after 30 s and more."""
+
+
+@pytest.fixture
+def shell(lab, tmp_path):
+    lab.reset("healthy")
+    return Shell(lab, tmp_path)
+
+
+def through_sh(shell, line, *words):
+    """Run the command where `"$@"` stands in a line of bash."""
+    return shell("bash", "-c", line, "bash", *shell.main, *words)
+
+
+# --- nobody reads it ---------------------------------------------------------------------------------------------
+
+
+def test_report_that_a_full_disk_does_not_take_stands_on_standard_error(shell):
+    run = through_sh(shell, '"$@" > /dev/full')
+    as_json = through_sh(shell, '"$@" > /dev/full', "--json")
+
+    assert (run.exit_code, as_json.exit_code) == (0, 0)
+    first, *report = run.err.splitlines()
+    assert first == LOST
+    assert report[-1] == HEALTHY
+    assert json.loads(as_json.err.removeprefix(LOST))["exit_code"] == 0
+
+
+@pytest.mark.parametrize(
+    "line", ['"$@" >&-', '"$@" >&- 2>&-', '"$@" > /dev/full 2> /dev/full', '"$@" | true; exit ${PIPESTATUS[0]}']
+)
+def test_run_whose_report_nobody_wants_does_its_work_and_says_nothing(shell, line):
+    run = through_sh(shell, line)
+
+    assert (run.exit_code, run.text) == (0, "")
+
+
+def test_current_folder_that_is_gone_is_not_needed(shell):
+    (shell.home / ".config" / "homelab").mkdir(parents=True)
+    (shell.home / "lab.env").rename(shell.home / ".config" / "homelab" / ".env")
+    gone = 'mkdir gone && cd gone && rmdir ../gone && exec "$@"'
+
+    run = shell("sh", "-c", gone, "sh", sys.executable, "-m", "homelab.main")
+
+    assert (run.exit_code, run.err) == (0, "")
+    assert run.out.endswith(f"{HEALTHY}\n")
+
+
+# --- nothing can be stored ---------------------------------------------------------------------------------------
+
+
+def test_run_that_cannot_store_what_it_saw_of_the_cluster_reports_all_the_same(lab, homelab):
+    lab.reset("healthy")
+    assert homelab().exit_code == 0
+    (homelab.state_folder() / "k3s.json").unlink()
+    (homelab.state_folder() / ".k3s.json.new").mkdir()
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert HEALTHY in run.out
+    assert run.err.count("warning: ") == 1
+    assert "the addresses of the k3s servers could not be saved: the state directory cannot be used" in run.err
+
+
+# --- Ctrl-C ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("loaded", ["argparse", "homelab.report"])
+def test_ctrl_c_while_the_program_is_loaded_ends_it_with_a_sentence(shell, loaded):
+    python, *words = shell.main
+    process = shell.start([python, "-X", "importtime", *words])
+    seen = ""
+    while not seen.endswith(f" {loaded}\n"):
+        seen = process.stderr.readline()
+        assert seen, "it has ended before"
+
+    process.send_signal(signal.SIGINT)
+
+    out, err = process.communicate(timeout=SOON_S)
+    said = [line for line in err.splitlines() if not line.startswith("import time:")]
+    assert (process.returncode, out, said) == (130, "", ["warning: interrupted; run again to go on from here"])
+
+
+def test_ctrl_c_while_a_node_hangs_that_is_looked_at_ends_at_once(lab, shell):
+    running = []
+
+    def hang(arrival):
+        if arrival.machine == "pve2":
+            running[0].send_signal(signal.SIGINT)
+            return Action("hang")
+        return None
+
+    lab.on_request(hang)
+    running.append(process := shell.start([*shell.main, "--json"]))
+
+    out, err = process.communicate(timeout=SOON_S)
+    assert process.returncode == json.loads(out)["exit_code"] == 130
+    assert err == "warning: interrupted; run again to go on from here\n"
+
+
+def test_second_ctrl_c_while_a_node_hangs_ends_the_run_with_its_report(lab, tmp_path):
+    lab.reset("fresh")
+    shell = Shell(lab, tmp_path)
+    running = []
+    lab.on_request(lambda arrival: Action("hang") if "download-url" in arrival.path else None)
+    before(lab, r"POST .*/download-url", lambda: running[0].send_signal(signal.SIGINT))
+    running.append(process := shell.start([*shell.main, "--node", "pve3"]))
+    while "press Ctrl-C again to end at once" not in (line := process.stderr.readline()):
+        assert line, "it has ended before"
+    process.send_signal(signal.SIGINT)
+
+    out, err = process.communicate(timeout=SOON_S)
+
+    assert process.returncode == 130
+    assert err.splitlines() == [
+        "error: pve3: not finished: the run was ended while it was worked on",
+        "  try: run again to go on from here",
+    ]
+    assert out.splitlines() == [
+        "pve3  FAILED   not finished: the run was ended while it was worked on",
+        "1 node, 0 with their VM running; 0 changed, 1 failed",
+    ]
+
+
+def test_run_that_ended_by_itself_counts_as_no_interrupted_one(lab, homelab):
+    lab.fault("join-fails", how="k3s-crash")
+    first, second = homelab("--node", "pve3"), homelab("--node", "pve3")
+
+    assert (first.exit_code, second.exit_code) == (3, 3)
+    assert "interrupted" not in second.text

@@ -1,0 +1,63 @@
+"""--dry-run says what the run would say, and ends with its exit code."""
+
+import json
+
+import pytest
+
+from support.scenarios.world import ready_members, when
+
+
+def failed(run):
+    """Each failure as it stands in the table."""
+    outcomes = json.loads(run.out)["outcomes"]
+    return {f"{one['what']}: {one['why']}" for one in outcomes if one["status"] == "failed"}
+
+
+@pytest.mark.parametrize("seed", ["fresh", "healthy"])
+def test_vms_that_could_not_join_a_silent_cluster_are_named_beforehand(homelab, lab, via, seed):
+    lab.reset(seed)
+    lab.fault("server-off", machine="k3s-server")
+
+    before = homelab("--dry-run", "--json", "--via", via)
+    run = homelab("--json", "--via", via)
+
+    assert (before.exit_code, run.exit_code) == (3, 3), before.text
+    assert failed(before) == failed(run)
+    assert len(failed(before)) == 3
+
+
+@pytest.mark.core
+def test_plan_says_the_same_as_a_dry_run(homelab, lab):
+    lab.reset("stopped")
+
+    planned = homelab("plan", "--node", "pve3", "--json")
+
+    assert planned == homelab("--dry-run", "--node", "pve3", "--json")
+    assert [node["action"] for node in json.loads(planned.out)["nodes"]] == ["replace"]
+    assert lab.writes == []
+
+
+CANNOT_JOIN = "warning: new VMs cannot join k3s: the k3s join token"
+
+
+def test_that_new_vms_cannot_join_is_said_beforehand_and_they_are_made_all_the_same(homelab, lab):
+    lab.fault("server-token", how="missing")
+
+    planned = homelab("plan", "--node", "pve3")
+    run = homelab("--node", "pve3")
+
+    assert [one.err.count(CANNOT_JOIN) for one in (planned, run)] == [1, 1], run.text
+    assert run.err.index(CANNOT_JOIN) < run.err.index("pve3: create: ")
+    assert [vm["node"] for vm in lab.snapshot()["vms"].values()] == ["pve3"]
+    assert run.exit_code == 3
+
+
+def test_new_vm_joins_if_the_reason_against_it_is_gone_by_then(homelab, lab):
+    lab.fault("server-token", how="missing")
+    when(lab, lambda: lab.snapshot()["vms"], lab.clear_faults)
+
+    run = homelab("--node", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert CANNOT_JOIN in run.err
+    assert ready_members(lab) == {"k3s-server", "k3s-vm-pve3"}

@@ -1,0 +1,88 @@
+"""Stories of people who paste the commands that homelab prints by itself, and have files in their VMs."""
+
+import re
+
+from support.scenarios.interruptions import killed, left_over
+from support.scenarios.world import address_of, ready_members, system_disk, uuids, vm_on, voters
+
+FILE, WORDS = "/home/ubuntu/thesis.txt", "chapter one\n"
+ALL = {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
+
+
+def one_server_and_two_agents(lab):
+    """In VMs of an earlier version, which have one disk."""
+    lab.reset("self-founded", servers=1, disks=1)
+    lab.shell("k3s-vm-pve2", f"echo {WORDS.strip()} > {FILE}")
+
+
+def test_agent_that_became_the_second_server_has_its_files_back_by_the_command_that_is_told(lab, homelab):
+    one_server_and_two_agents(lab)
+    old = system_disk(vm_on(lab, "pve2")[1])
+    made = homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="server")
+    assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
+    assert "undo k3s-vm-pve2" in made.out
+    assert f"if your ssh refuses it: ssh-keygen -R '[{address_of(lab, 'pve2')}]:2222'" in made.out
+
+    shown = homelab.at_terminal("no\n", "delete-vm", "pve2", "101", "--force")
+    assert f"unused0={old} (its system until 20" in shown.text
+    back = homelab("undo", "k3s-vm-pve2", "--yes")
+
+    assert back.exit_code == 0, back.text
+    assert lab.shell("k3s-vm-pve2", f"cat {FILE}") == WORDS
+    assert (voters(lab), ready_members(lab)) == (["k3s-vm-pve1"], ALL)
+
+
+def test_one_of_two_servers_is_made_an_agent_by_the_command_that_is_told(lab, homelab):
+    lab.reset("self-founded", servers=2, disks=1)
+    refused = homelab("--force-replace", "k3s-vm-pve2")
+    assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
+    assert "delete-vm" not in refused.err
+    assert re.search("without a third node, set K3S_ROLE_n=agent for it: .* --replace k3s-vm-pve2", refused.err)
+
+    run = homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="agent")
+
+    assert run.exit_code == 0, run.text
+    assert (voters(lab), ready_members(lab)) == (["k3s-vm-pve1"], ALL)
+
+
+def test_server_that_has_left_and_whose_new_system_does_not_boot_joins_again_with_its_old_one(lab, homelab):
+    lab.reset("self-founded", servers=2)
+    there = uuids(lab)
+    lab.fault("stuck-first-boot")
+
+    run = homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="agent")
+
+    assert "has its old system back" in run.err
+    assert (uuids(lab), ready_members(lab)) == (there, ALL)
+
+
+def test_run_that_was_killed_after_a_server_had_left_is_ended_by_the_next_one(lab, homelab):
+    lab.reset("self-founded", servers=2)
+    with killed("POST", "/nodes/pve2/qemu/101/status/shutdown"):
+        homelab("--replace", "k3s-vm-pve2", K3S_ROLE_2="agent")
+    assert voters(lab) == ["k3s-vm-pve1"]
+
+    run = homelab(K3S_ROLE_2="agent")
+
+    assert (voters(lab), ready_members(lab)) == (["k3s-vm-pve1"], ALL), run.text
+    assert left_over(lab) == {}
+
+
+def test_command_that_makes_two_agents_servers_touches_neither_if_one_has_no_room(lab, homelab):
+    one_server_and_two_agents(lab)
+    lab.fault("storage-full", node="pve3", storage="vmdata")
+    there = uuids(lab)
+    (told,) = re.findall("stay on the old disk: (K3S_ROLE_2=server K3S_ROLE_3=server) .* --replace", homelab().err)
+    both = ["--replace", "k3s-vm-pve2", "--replace", "k3s-vm-pve3"]
+    roles = dict(role.split("=") for role in told.split())
+
+    planned = homelab("plan", *both, **roles)
+    run = homelab(*both, **roles)
+
+    assert "k3s-vm-pve2 (vmid=101) is not replaced: it would be one of only two voting servers" in planned.err
+    assert "fix pve3 first" in run.err
+    assert "--replace" not in run.err.replace("[--replace]", "")
+    assert (uuids(lab), voters(lab)) == (there, ["k3s-vm-pve1"])
+    lab.clear_faults()
+    assert homelab(*both, **roles).exit_code == 0
+    assert voters(lab) == sorted(ALL)

@@ -1,0 +1,36 @@
+"""A home whose `.env` has lost the line of its k3s cluster."""
+
+import re
+
+from support.scenarios.world import ready_members, uuids
+
+LINE = "K3S_EXISTING_NODE_IP"
+
+
+def test_line_of_the_cluster_that_is_missing_is_told_by_every_command_and_brings_it_back(lab, homelab):
+    lab.reset("self-founded")
+    assert homelab().exit_code == 0
+    there = uuids(lab)
+
+    told = {
+        words: homelab(*words.split(), **{LINE: None}).text for words in ("", "plan", "status", "doctor", "kubeconfig")
+    }
+
+    lines = {words: re.findall(rf"{LINE}=(\S+)$", text, re.MULTILINE) for words, text in told.items()}
+    servers = ",".join(lab.k3s_servers.values())
+    assert lines == {words: [servers] for words in told}
+    assert [words for words, text in told.items() if f"{LINE} not set, skipping k3s join" not in text] == ["kubeconfig"]
+    assert "create-cluster" not in "".join(told.values())
+    back = homelab(**{LINE: lines[""][0]})
+    assert (back.exit_code, uuids(lab)) == (0, there)
+    assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
+
+
+def test_second_cluster_is_not_created_and_no_command_that_removes_k3s_is_told(lab, homelab):
+    """Also on a machine that remembers nothing."""
+    lab.reset("self-founded")
+
+    run = homelab("create-cluster", **{LINE: None})
+
+    assert run.exit_code == 1, run.text
+    assert "k3s-uninstall" not in run.text

@@ -1,0 +1,52 @@
+"""Lines of `.env` as people paste them: from the runbook, and from the browser's address bar."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+RUNBOOK = (Path(__file__).parents[3] / "RUNBOOK.md").read_text(encoding="utf-8")
+NEW_NODE = re.findall(r"^\w+_N=.*\n", RUNBOOK, re.MULTILINE)
+
+
+@pytest.fixture
+def with_lines(lab, homelab):
+    """A plan with these lines at the end of the lab's `.env`."""
+
+    def plan(*lines):
+        file = lab.write_env(homelab.home / "pasted.env")
+        file.write_text(file.read_text() + "".join(lines))
+        return homelab.with_file(file, {}, "plan")
+
+    return plan
+
+
+@pytest.mark.parametrize("letter", ["N", "n"])
+def test_new_node_pasted_from_the_runbook_stops_the_run_and_gets_its_number_told(lab, with_lines, letter):
+    run = with_lines(*(line.replace("_N=", f"_{letter}=") for line in NEW_NODE))
+
+    assert run.exit_code == 2
+    assert f"pasted.env: NODE_{letter}, STORAGE_{letter}, " in run.err
+    assert "try: write the next free number: NODE_4, STORAGE_4, CPU_RATIO_4, MEMORY_RATIO_4\n1 problem;" in run.err
+    assert lab.requests == []
+
+
+def test_one_key_that_has_kept_its_letter_is_not_left_out_silently(with_lines):
+    run = with_lines("VM_DISK_SIZE_N=50G\n")
+
+    assert run.exit_code == 2
+    assert "VM_DISK_SIZE_N is not read: the last letter stands for a node's number" in run.err
+
+
+@pytest.mark.parametrize("lines", ["NODE_N=pve3\nSTORAGE_N=local\n", "NODE_N=\n", "LOCALE_N=1\n"])
+def test_lines_by_which_no_node_is_lost_stop_nothing(with_lines, lines):
+    assert with_lines(lines).exit_code == 0
+
+
+@pytest.mark.parametrize("form", ["https://{}", "https://{}/#v1:0:18:4:::::::", "HTTP://{}/"])
+def test_node_s_address_may_be_pasted_from_the_browser(lab, homelab, form):
+    host = form.format(f"{lab.network.node(1)}:8006")
+
+    run = homelab("plan", "pve1", "--via", "api", NODE_HOST_1=host, PVE_IPS=None, PROXMOX_PORT="1")
+
+    assert run.exit_code == 0, run.text

@@ -1,0 +1,89 @@
+"""Stories of somebody who waits for a run: what it is at, and for how long, can be seen at any time."""
+
+import re
+
+import pytest
+
+from support.scenarios.world import NO_JOIN, ONLY_PVE3, ready_members
+
+NAMED = {"TERM": "xterm-256color"}
+WAITING = "waiting for the VM to answer over SSH"
+STUCK = {**ONLY_PVE3, "VM_START_TIMEOUT": "200"}
+"""A VM is waited for, in vain, for more than three minutes."""
+
+
+def lines_of(node, frame):
+    """The lines that are drawn in place begin with a name; those that stay have a colon after it."""
+    return [line for line in frame if line.startswith(f"{node} ")]
+
+
+# --- on a terminal -----------------------------------------------------------------------------------------------
+
+
+def test_each_node_has_one_line_with_its_step_which_is_gone_in_the_end(lab, homelab):
+    run, screen = homelab.watched(environment=NAMED)
+
+    assert run.exit_code == 0, run.text
+    assert len(ready_members(lab)) == 4
+    frames = screen.frames
+    assert {len(lines_of(node, frame)) for node in ("pve1", "pve2", "pve3") for frame in frames} == {0, 1}
+    steps = {re.sub(r" +\d+:\d\d ", "", line) for frame in frames for line in lines_of("pve3", frame)}
+    assert {f"pve3 {step}" for step in ("creating VM k3s-vm-pve3", WAITING, "waiting until its Node is Ready")} <= steps
+    assert all(re.match(r"pve\d: create: ", line) for line in frames[-1] if line)
+
+
+def test_time_that_a_step_takes_is_shown(lab, homelab):
+    lab.fault("stuck-boot")
+
+    _, screen = homelab.watched(environment=NAMED, **STUCK)
+
+    times = {line.split()[1] for frame in screen.frames for line in lines_of("pve3", frame) if WAITING in line}
+    assert {time.partition(":")[0] for time in times} == {"0", "1", "2", "3"}
+
+
+def test_lines_are_as_long_as_the_terminal_is_wide(lab, homelab):
+    lab.fault("stuck-boot")
+
+    _, screen = homelab.watched(environment=NAMED, columns=30, **STUCK)
+
+    lines = [line for frame in screen.frames for line in lines_of("pve3", frame)]
+    assert max(map(len, lines)) == 29
+    assert any(line.endswith("...") for line in lines)
+
+
+def test_colours_alone_go_with_no_color(homelab):
+    run, screen = homelab.watched(environment={**NAMED, "NO_COLOR": "1"}, **ONLY_PVE3, **NO_JOIN)
+
+    assert any(lines_of("pve3", frame) for frame in screen.frames)
+    assert not re.search(r"\x1b\[[\d;]*m", run.text)
+
+
+@pytest.mark.parametrize("environment", [{}, {"TERM": "dumb"}])
+def test_terminal_that_cannot_go_back_gets_a_line_for_each_step(homelab, environment):
+    run, _ = homelab.watched(environment=environment, **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert "\x1b" not in run.err
+    assert f"pve3: {WAITING}\n" in run.err
+
+
+# --- in a pipe or a log ------------------------------------------------------------------------------------------
+
+
+def test_in_a_log_each_step_has_a_line_and_each_minute_of_waiting_another(lab, homelab):
+    lab.fault("stuck-boot")
+
+    run = homelab(**STUCK)
+
+    waited = [line for line in run.err.splitlines() if WAITING in line]
+    assert waited == [f"pve3: {WAITING}", *(f"pve3: {WAITING}, {minutes} min so far" for minutes in (1, 2, 3))]
+
+
+@pytest.mark.parametrize("words", [("--cron",), ("--quiet",), ("--json",)])
+def test_no_program_is_told_of_minutes(lab, homelab, words):
+    lab.fault("stuck-boot")
+
+    run = homelab(*words, **STUCK)
+
+    assert run.exit_code == 3, run.text
+    assert "so far" not in run.text

@@ -1,0 +1,60 @@
+"""RUNBOOK's commands for a machine without `.env` or key, typed as they stand: it takes over a home that is there."""
+
+import re
+import shlex
+import subprocess
+import time
+from pathlib import Path
+
+from pvelab.account import make_account
+from support.scenarios.world import NAME, ready_members, uuids
+
+RUNBOOK = (Path(__file__).parents[3] / "RUNBOOK.md").read_text(encoding="utf-8")
+BLOCK = re.compile(r"^### [^\n]*[Mm]y computer is a laptop.*?^```bash\n(.*?)^```", re.MULTILINE | re.DOTALL)
+OF_THE_OLD_MACHINE = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH", "SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE", "PVE_IPS")
+VMIDS = {"pve1": 100, "pve2": 101, "pve3": 102}
+
+
+def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, homelab):
+    lab.reset("self-founded")
+    members, systems = ready_members(lab), uuids(lab)
+    environment = {key: text for key, text in lab.env_before_init.items() if key not in OF_THE_OLD_MACHINE}
+    environment |= make_account(homelab.home) | {"HOMELAB_ENV": str(homelab.home / "new.env")}
+    keys = Path(environment["HOME"], ".ssh")
+    (keys / "config").write_text(f"Port {lab.env['SSH_PORT']}\nBatchMode yes\n")
+
+    def in_shell(line):
+        process = subprocess.Popen(["bash", "-c", line], env=environment, stdin=subprocess.DEVNULL)
+        lab.wait_until(lambda: process.poll() is not None or time.sleep(0.05), timeout_s=600)
+        assert process.returncode == 0, line
+
+    def at_terminal(*words, typed=""):
+        run = homelab.without_file(environment, *words, typed=typed)
+        assert run.exit_code == 0, run.text
+        return run
+
+    said = {}
+    for line in re.findall(r"^\w.*", BLOCK.search(RUNBOOK)[1], re.MULTILINE):
+        program, *words = shlex.split(line.replace("192.168.4.11", lab.network.node(1)), comments=True)
+        if program == "ssh-copy-id":  # it asks for a password, and the lab has none
+            (keys / "known_hosts").write_text(Path(lab.env["SSH_KNOWN_HOSTS"]).read_text())
+            for node in VMIDS:
+                key = (keys / "id_ed25519.pub").read_text().strip()
+                lab.shell(node, f"mkdir -p -m 700 /root/.ssh; echo {key} > /root/.ssh/authorized_keys")
+        elif program == "ssh":  # for each VM
+            for number, vmid in enumerate(VMIDS.values(), start=1):
+                in_shell(line.replace("192.168.4.11", lab.network.node(number)).replace(" 100 ", f" {vmid} "))
+        elif program == "homelab":
+            said[words[0]] = at_terminal(*words, typed="\n\n" if words[0] == "init" else "").text
+        else:
+            in_shell(line)
+
+    assert "shows a host key" not in "".join(said.values()), "those of the VMs are in their notes"
+    assert "qm guest exec 100 --pass-stdin 1" in said["init"]
+    assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
+    assert "~/.kube/config leads there too" in said["kubeconfig"]
+    assert " --cron # homelab schedule" in (homelab.home / "crontab").read_text()
+    well = homelab.without_file(environment, "--cron")
+    assert (well.exit_code, well.text, uuids(lab)) == (0, "", systems)
+    renewed = at_terminal("--replace", NAME)
+    assert (f"VM {NAME} (vmid=102) recreated" in renewed.text, ready_members(lab)) == (True, members), renewed.text

@@ -1,0 +1,417 @@
+"""A home with Proxmox machines and no k3s cluster gets one by a command, and only by that command."""
+
+import errno
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from support.scenarios.interruptions import Ending, killed, killed_at_command
+from support.scenarios.world import (
+    NO_JOIN,
+    address_of,
+    before,
+    power_off,
+    ready_members,
+    servers,
+    uuids,
+    voters,
+    work_on,
+)
+
+MEMBERS = {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
+KEY = "K3S_EXISTING_NODE_IP"
+
+
+class Home:
+    """Its `.env` stays from command to command, as a person's does."""
+
+    def __init__(self, lab, homelab):
+        self.lab, self.homelab = lab, homelab
+        self.env_file = lab.write_env(homelab.home / ".env", KUBECONFIG=None)
+
+    def __call__(self, *words, **environment):
+        return self.homelab.with_file(self.env_file, environment, *words)
+
+    def servers_in_env(self):
+        lines = [line for line in self.env_file.read_text().splitlines() if line.startswith(KEY)]
+        return lines[-1].partition("=")[2].split(",") if lines else []
+
+
+@pytest.fixture
+def home(lab, homelab):
+    lab.reset("bare")
+    return Home(lab, homelab)
+
+
+@pytest.mark.core
+def test_three_nodes_become_a_cluster_that_every_later_run_knows(lab, home, via):
+    founded = home("create-cluster", "--via", via)
+
+    assert founded.exit_code == 0, founded.text
+    assert ready_members(lab) == servers(lab) == MEMBERS
+    assert voters(lab) == sorted(MEMBERS)
+    assert founded.out.splitlines()[-1] == "kubectl get nodes"
+    assert sorted(home.servers_in_env()) == sorted(address_of(lab, node) for node in ("pve1", "pve2", "pve3"))
+
+    written = len(work_on(lab))
+    again = home("--via", via)
+
+    assert again.exit_code == 0, again.text
+    assert again.text.count("already in cluster, skipping") == 3
+    assert "warning" not in again.text
+    assert len(work_on(lab)) == written
+
+
+def test_why_no_node_is_reached_is_said(lab, home):
+    lab.fault("bad-certificate")
+
+    refused = home("create-cluster", "--via", "api")
+
+    assert refused.exit_code == 1
+    assert len(re.findall("is not reached: .*certificate verify failed", refused.err)) == 3, refused.text
+
+
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
+def test_last_line_is_the_command_that_shows_the_nodes(home):
+    founded = home("create-cluster")
+
+    environment = {"HOME": str(home.homelab.home), "PATH": os.environ["PATH"]}
+    shown = subprocess.run(
+        ["sh", "-c", founded.out.splitlines()[-1]], env=environment, capture_output=True, text=True, check=True
+    )
+    assert [line.split()[:2] for line in shown.stdout.splitlines()[1:]] == [[name, "Ready"] for name in sorted(MEMBERS)]
+
+
+def test_first_server_is_replaced_by_a_plain_run_like_any_other(lab, home):
+    home("create-cluster")
+    before = uuids(lab)
+    power_off(lab, "pve1")
+    lab.wait_until(lambda: ready_members(lab) == MEMBERS - {"k3s-vm-pve1"})
+
+    run = home()
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == servers(lab) == MEMBERS
+    assert len(set(before.values()) & set(uuids(lab).values())) == 2
+    assert "already in cluster, skipping" in home().text
+
+
+def test_addresses_that_dhcp_gave_are_named_with_the_mac_to_reserve(lab, home):
+    founded = home("create-cluster")
+
+    for vm in lab.snapshot()["vms"].values():
+        mac = vm["config"]["net0"].partition("=")[2].partition(",")[0]
+        assert f"reserve {address_of(lab, vm['node'])} for {mac}" in founded.out
+
+
+def test_two_nodes_become_one_server_and_one_agent(lab, home):
+    founded = home("create-cluster", NODE_ENABLED_3="0")
+
+    assert founded.exit_code == 0, founded.text
+    assert ready_members(lab) == MEMBERS - {"k3s-vm-pve3"}
+    assert servers(lab) == {"k3s-vm-pve1"}
+
+
+def test_node_that_fails_does_not_stop_the_founding(lab, home):
+    lab.fault("node-down", node="pve2")
+
+    founded = home("create-cluster")
+
+    assert founded.exit_code == 3, founded.text
+    assert ready_members(lab) == MEMBERS - {"k3s-vm-pve2"}
+
+
+def test_same_command_brings_in_the_nodes_that_had_failed(lab, home):
+    lab.fault("node-down", node="pve2")
+    assert home("create-cluster").exit_code == 3
+    lab.clear_faults()
+    founded = uuids(lab)
+
+    again = home("create-cluster")
+
+    assert again.exit_code == 0, again.text
+    assert ready_members(lab) == MEMBERS
+    assert founded.items() <= uuids(lab).items()
+
+
+def test_first_node_that_fails_keeps_any_cluster_from_being_founded_elsewhere(lab, home):
+    lab.fault("node-down", node="pve1")
+
+    founded = home("create-cluster")
+
+    assert founded.exit_code == 3, founded.text
+    assert lab.snapshot()["k3s"] == []
+    assert "NODE_ENABLED_1=0" in founded.err
+
+    assert home("create-cluster", NODE_ENABLED_1="0").exit_code == 0
+    assert ready_members(lab) == MEMBERS - {"k3s-vm-pve1"}
+
+
+@pytest.mark.parametrize(
+    "interruption",
+    [
+        killed("POST", "/nodes/pve1/qemu", after=True),
+        killed_at_command("sh /var/lib/homelab/install-k3s.sh"),
+        killed_at_command("systemctl restart --no-block k3s"),
+        killed_at_command("k3s kubectl get nodes"),
+        killed_at_command("k3s.yaml"),
+    ],
+    ids=["vm-made", "before-install", "before-start", "started", "before-kubeconfig"],
+)
+def test_killed_founding_is_gone_on_with_by_the_same_command(lab, home, interruption):
+    with interruption:
+        home("create-cluster")
+
+    again = home("create-cluster")
+
+    assert again.exit_code == 0, again.text
+    assert ready_members(lab) == servers(lab) == MEMBERS
+    assert len(lab.snapshot()["vms"]) == 3
+    assert len(home.servers_in_env()) == 3
+
+
+@pytest.mark.parametrize(
+    "moment",
+    [
+        r"POST /nodes/pve1/qemu",
+        lambda one: "install-k3s.sh" in one.command_line,
+        lambda one: "pve1" not in one.machine and "install-k3s.sh" in one.command_line,
+    ],
+    ids=["making-vms", "creating-cluster", "joining-others"],
+)
+def test_after_ctrl_c_every_command_names_the_one_that_goes_on(lab, home, moment):
+    before(lab, moment, Ending(signal.SIGINT).give)
+
+    interrupted = home("create-cluster")
+
+    assert interrupted.exit_code == 130
+    assert "error: the new k3s cluster is not finished: interrupted\n  try: " in interrupted.err
+    assert interrupted.err.endswith(" create-cluster\n")
+    for run in (interrupted, home("status"), home("plan"), home("plan", "--json"), home("doctor"), home("kubeconfig")):
+        assert f" --env {home.env_file} create-cluster" in run.text
+        assert "run again" not in run.text
+
+    again = home("create-cluster")
+    assert again.exit_code == 0, again.text
+    assert ready_members(lab) == MEMBERS
+    assert len(home.servers_in_env()) == 3
+
+
+def test_cluster_that_is_not_finished_is_told_in_json_too(lab, home):
+    before(lab, lambda one: "install-k3s.sh" in one.command_line, Ending(signal.SIGINT).give)
+
+    problems = {one["what"]: one["cure"] for one in json.loads(home("create-cluster", "--json").out)["outcomes"]}
+
+    goes_on = problems["the new k3s cluster is not finished"]
+    assert goes_on.endswith(" create-cluster")
+    assert json.loads(home("doctor", "--json").out)["findings"][0]["cure"] == goes_on
+    assert goes_on in json.loads(home("status", "--json").out)["warnings"][0]
+
+
+# --- where there is a cluster, or was one -----------------------------------------------------------------------------
+
+
+def commands_in(run):
+    """Those that the messages give."""
+    return [
+        line.partition("to give that one up: ")[2] for line in run.err.splitlines() if "to give that one up" in line
+    ]
+
+
+def test_server_that_became_ready_after_its_founding_was_broken_off_is_never_deleted(lab, home):
+    before(
+        lab,
+        lambda arrival: "restart --no-block k3s" in arrival.command_line,
+        lambda: lab.later(2.0, lambda: lab.fault("guest-ssh", machine="k3s-vm-pve1")),
+    )
+    assert home("create-cluster").exit_code != 0
+    lab.clear_faults()
+    lab.wait_until(lambda: "k3s-vm-pve1" in ready_members(lab))
+    founded = uuids(lab)
+    power_off(lab, "pve1")
+
+    run = home()
+
+    assert uuids(lab) == founded, run.text
+
+
+def test_founding_is_given_up_with_its_vm(lab, home, homelab):
+    with killed_at_command("restart --no-block k3s"):
+        home("create-cluster")
+    vmid = next(vmid for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] == "pve1")
+
+    assert homelab.delete("pve1", str(vmid), "--yes", K3S_EXISTING_NODE_IP=None).exit_code == 1
+    deleted = homelab.delete("pve1", str(vmid), "--yes", "--force", K3S_EXISTING_NODE_IP=None)
+
+    assert deleted.exit_code == 0, deleted.text
+    other = {"K3S_EXISTING_NODE_IP": "192.0.2.7"}
+    assert "no second k3s cluster is created" in home("create-cluster", **other).err
+
+
+@pytest.mark.parametrize("line", [KEY, f"export {KEY} "])
+def test_cluster_that_env_names_is_given_up_by_the_command_that_is_shown(lab, homelab, line):
+    home = Home(lab, homelab)
+    home.env_file.write_text(home.env_file.read_text().replace(KEY, line))
+
+    refused = home("create-cluster")
+
+    assert refused.exit_code == 1
+    assert work_on(lab) == []
+    (command,) = commands_in(refused)
+    subprocess.run(["sh", "-c", command], check=True)
+    assert home.servers_in_env() == [""]
+
+
+def test_create_cluster_in_a_home_that_has_one_tells_how_to_use_it_and_removes_no_k3s(lab, homelab):
+    lab.reset("healthy")
+
+    refused = homelab("create-cluster")
+
+    assert refused.exit_code == 1
+    assert refused.err.count("error: ") == 1
+    assert "to have the VMs join that cluster: " in refused.err
+    assert "uninstall" not in refused.err
+
+
+def test_members_of_an_old_cluster_are_given_up_by_the_commands_that_are_shown(lab, homelab):
+    lab.reset("self-founded")
+    homelab(**NO_JOIN)
+    home = Home(lab, homelab)
+    home.env_file.write_text(re.sub(f"(?m)^{KEY}=.*", f"{KEY}=", home.env_file.read_text()))
+
+    refused = home("create-cluster")
+
+    assert refused.exit_code == 1
+    assert work_on(lab) == []
+    assert "k3s-uninstall.sh" not in refused.err
+    assert (
+        f"set K3S_EXISTING_NODE_IP={','.join(address_of(lab, node) for node in ('pve1', 'pve2', 'pve3'))} "
+        in refused.err
+    )
+    (forget,) = commands_in(refused)
+    assert "forget-cluster" in forget
+    living = home("forget-cluster", "--yes")
+    assert living.exit_code == 1
+    (stop,) = re.findall("sudo systemctl disable --now k3s", living.err)
+    for name in MEMBERS:
+        lab.shell(name, stop)
+    assert home("forget-cluster", "--yes").exit_code == 0
+    for _ in range(2):
+        founded = home("create-cluster")
+        assert founded.exit_code == 3, founded.text
+        for command in (*commands_in(founded), *re.findall("to join this one: (.+?), then run again", founded.err)):
+            type_on_its_vm(lab, command)
+
+    founded = home("create-cluster")
+
+    assert founded.exit_code == 0, founded.text
+    assert founded.out.count("joined cluster as") == 2
+
+
+def type_on_its_vm(lab, command):
+    """`ssh ubuntu@ADDRESS COMMAND`, with the command in quotes or not."""
+    address, _, line = command.partition("@")[2].partition(" ")
+    name = next(vm["config"]["name"] for vm in lab.snapshot()["vms"].values() if address_of(lab, vm["node"]) == address)
+    lab.shell(name, line.strip("'"))
+
+
+# --- where the servers are noted --------------------------------------------------------------------------------------
+
+
+def test_env_that_cannot_be_written_or_does_not_count_gets_no_line_and_the_line_is_shown(lab, home):
+    before = home.env_file.read_bytes()
+
+    founded = home("create-cluster", K3S_EXISTING_NODE_IP="")
+
+    assert founded.exit_code == 0, founded.text
+    assert home.env_file.read_bytes() == before
+    line = founded.out.splitlines()[-2]
+    assert line.rpartition(f"{KEY}=")[2].split(",") == [address_of(lab, node) for node in ("pve1", "pve2", "pve3")]
+
+
+def test_env_on_a_full_disk_is_a_failure_that_names_the_line_and_leaves_no_empty_copy(home, monkeypatch):
+    before, write_to_disk = home.env_file.read_bytes(), os.fsync
+
+    def full(file):
+        if Path(f"/proc/self/fd/{file}").readlink().name.startswith(".env"):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        write_to_disk(file)
+
+    monkeypatch.setattr(os, "fsync", full)
+
+    founded = home("create-cluster")
+
+    assert founded.exit_code == 3, founded.text
+    assert f"{home.env_file} cannot be written: No space left on device" in founded.err
+    assert f"so that later runs find the cluster: {KEY}=" in founded.err
+    assert [file.read_bytes() for file in home.homelab.home.glob(".env*")] == [before]
+
+
+# --- the kubeconfig ---------------------------------------------------------------------------------------------------
+
+
+def test_kubeconfig_goes_into_a_file_that_has_others_already(lab, homelab):
+    path = homelab.home / "mine.yaml"
+    path.write_text(lab.kubeconfig("foreign").read_text())
+
+    fetched = homelab("kubeconfig", "--output", str(path))
+
+    assert fetched.exit_code == 0, fetched.text
+    document = yaml.safe_load(path.read_text())
+    assert [one["name"] for one in document["contexts"]] == ["default", "homelab"]
+    assert document["current-context"] == "default"
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert fetched.out == "kubectl --kubeconfig ~/mine.yaml --context homelab get nodes\n"
+
+
+def used_by_kubectl(*files):
+    """The CA of the cluster that kubectl talks to when KUBECONFIG names these files: of each name the first counts."""
+    documents = [yaml.safe_load(file.read_text()) for file in files]
+
+    def first(kind, name):
+        found = [one for document in documents for one in document.get(f"{kind}s") or [] if one["name"] == name]
+        return found[0][kind]
+
+    current = next(name for document in documents if (name := document.get("current-context")))
+    return first("cluster", first("context", current)["cluster"])["certificate-authority-data"]
+
+
+@pytest.mark.parametrize("is_same_file", [True, False])
+def test_kubectl_goes_on_talking_to_the_owner_s_other_cluster_of_that_name(lab, homelab, is_same_file):
+    lab.reset("healthy")
+    theirs, path = homelab.home / "work.yaml", homelab.home / "mine.yaml"
+    theirs.write_text(lab.kubeconfig("foreign").read_text().replace("default", "homelab"))
+    files, before = (path, theirs), used_by_kubectl(theirs)
+    if is_same_file:
+        files = (theirs.rename(path),)
+
+    for _ in range(2):
+        told = homelab("kubeconfig", "--output", str(path), KUBECONFIG=":".join(map(str, files)))
+
+    assert told.exit_code == 0, told.text
+    assert used_by_kubectl(*files) == before
+    assert told.out == "kubectl --kubeconfig ~/mine.yaml --context homelab-2 get nodes\n"
+    names = [one["name"] for one in yaml.safe_load(path.read_text())["contexts"]]
+    assert names == (["homelab", "homelab-2"] if is_same_file else ["homelab-2"])
+
+
+def test_file_that_is_no_kubeconfig_is_left_alone(homelab):
+    path = homelab.home / "notes.txt"
+    path.write_text("- what I wanted to remember\n")
+
+    fetched = homelab("kubeconfig", "--output", str(path))
+
+    assert fetched.exit_code == 1
+    assert str(path) in fetched.err
+    assert path.read_text() == "- what I wanted to remember\n"
+
+
+def test_kubeconfig_without_a_cluster_says_how_to_get_one(homelab):
+    assert "create-cluster" in homelab("kubeconfig", **NO_JOIN).err

@@ -1,0 +1,768 @@
+"""After a trial, homelab is to go again: `homelab destroy` leaves Proxmox as it was."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, Run, over_api_and_ssh
+from support.scenarios.interruptions import Ending, killed, killed_at_command
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    before,
+    change,
+    create,
+    k3s,
+    power_off,
+    ready_members,
+    system_disk,
+    until_not_ready,
+    vm_on,
+    voters,
+)
+
+WORD = "pve1"
+YES = ("destroy", "--yes", WORD)
+NOTHING_LEFT = "Nothing that homelab has made is left in Proxmox.\n"
+
+
+def tokens(lab: Lab) -> set[str]:
+    listed = json.loads(lab.shell("pve1", "pveum user token list root@pam --output-format json"))
+    return {token["tokenid"] for token in listed}
+
+
+def state(lab: Lab) -> dict[str, Any]:
+    return {**lab.snapshot(), "tokens": tokens(lab)}
+
+
+class Trial:
+    """Somebody who tries homelab, with the `.env` that `init` has written."""
+
+    def __init__(self, lab: Lab, homelab: Homelab, **environment: str) -> None:
+        self.lab, self.homelab = lab, homelab
+        self.env_file = homelab.home / "new.env"
+        self.before = state(lab)
+        words = ("--env", str(self.env_file), "init", lab.network.node(1), "--yes")
+        made = homelab.without_file(lab.env_before_init | environment, *words)
+        assert made.exit_code == 0, made.text
+        mirrors = [f"{key}={text}\n" for key, text in lab.env.items() if key.endswith("_URL")]
+        with self.env_file.open("a") as file:  # for runs that are killed, which get no environment
+            file.writelines(mirrors)
+
+    def __call__(self, *words: str) -> Run:
+        return self.homelab.with_file(self.env_file, self.lab.env_before_init, *words)
+
+
+@pytest.fixture
+def trial(lab: Lab, homelab: Homelab) -> Trial:
+    """A cluster that homelab has really created, for tests that compare Proxmox with its state before."""
+    lab.reset("bare")
+    trial = Trial(lab, homelab)
+    created = trial("create-cluster")
+    assert created.exit_code == 0, created.text
+    return trial
+
+
+@pytest.fixture
+def preset(lab: Lab, homelab: Homelab) -> Trial:
+    """The same cluster from a seed, which is faster. Only `init` has run."""
+    lab.reset("self-founded")
+    return Trial(lab, homelab, K3S_EXISTING_NODE_IP=",".join(lab.k3s_servers.values()))
+
+
+# --- from nothing to nothing ------------------------------------------------------------------------------------------
+
+
+@over_api_and_ssh
+def test_after_a_trial_proxmox_is_as_it_was_before(lab: Lab, trial: Trial, via: str) -> None:
+    run = trial(*YES, "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert state(lab) == trial.before
+    home = trial.homelab.home
+    assert {path.name for path in (home / "state" / "homelab").iterdir()} == {
+        "trust",
+        trial.homelab.state_folder().name,
+    }
+    assert {path.name for path in trial.homelab.state_folder().iterdir()} == {"cluster.json", "destroyed"}
+    assert not (home / ".cache" / "homelab").exists()
+    assert re.search(r"rm ~/new\.env( ~/new\.env\.\S+)+\n", run.out)
+    assert "rm ~/kubeconfig\n" in run.out
+    assert "rm -r ~/state/homelab\n" in run.out
+    again = trial("destroy")
+    assert (again.exit_code, again.out) == (0, NOTHING_LEFT), again.text
+
+
+@pytest.mark.core
+def test_same_settings_make_everything_anew_with_a_token_made_by_hand(lab: Lab, trial: Trial) -> None:
+    trial(*YES)
+    made = lab.shell("pve1", "pveum user token add root@pam homelab --privsep 0 --output-format json")
+    text = re.sub(
+        "(?m)^API_TOKEN=.*", f"API_TOKEN=root@pam!homelab={json.loads(made)['value']}", trial.env_file.read_text()
+    )
+    trial.env_file.write_text(text)
+
+    run = trial("create-cluster")
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS - {"k3s-server"}
+    assert trial(*YES).exit_code == 0
+    assert state(lab) == trial.before
+
+
+def test_command_that_deletes_the_settings_leaves_no_copy_and_init_begins_anew(lab: Lab, trial: Trial) -> None:
+    told = re.search(r"write new ones: rm (.*)", trial(*YES).out)
+    assert told
+    for path in told[1].split():
+        (trial.homelab.home / path.removeprefix("~/")).unlink()
+    assert not list(trial.homelab.home.glob("new.env*"))
+
+    words = ("--env", str(trial.env_file), "init", lab.network.node(1), "--yes")
+    run = trial.homelab.without_file(lab.env_before_init, *words)
+
+    assert run.exit_code == 0, run.text
+    assert trial("plan").exit_code == 0
+
+
+def test_token_of_an_earlier_init_is_named_with_the_command_that_removes_it(lab: Lab, trial: Trial) -> None:
+    address, second = lab.network.node(1), str(trial.homelab.home / "second.env")
+    assert trial.homelab.without_file(lab.env_before_init, "--env", second, "init", address, "--yes").exit_code == 0
+    assert tokens(lab) - trial.before["tokens"] == {"homelab", "homelab-2"}
+
+    run = trial(*YES)
+
+    told = re.search(r"STAYS: the API token root@pam!homelab-2, .* on a node: (.*)\n", run.out)
+    assert (run.exit_code, told is not None) == (0, True), run.text
+    assert told
+    lab.shell("pve1", told[1])
+    assert state(lab) == trial.before
+
+
+def test_trial_that_was_broken_off_leaves_nothing_either(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("bare")
+    seen = state(lab)
+    env_file = lab.write_env(homelab.home / ".env", KUBECONFIG=None)
+    with killed("POST", "/nodes/pve2/qemu", after=True):
+        homelab.with_file(env_file, {}, "create-cluster")
+    assert state(lab) != seen
+
+    run = homelab.with_file(env_file, {}, *YES)
+
+    assert run.exit_code == 0, run.text
+    assert state(lab) == seen
+
+
+@pytest.mark.core
+def test_vms_stay_while_nobody_can_say_whether_their_cluster_has_other_members(lab: Lab, trial: Trial) -> None:
+    power_off(lab, "pve1", "pve2", "pve3")
+
+    run = trial(*YES)
+
+    assert run.exit_code == 1, run.text
+    assert "STAYS: VM k3s-vm-pve1 (vmid=100) on pve1: it is a member of k3s, which cannot be asked" in run.out
+    assert run.out.count("to have them deleted too: ") == 1
+    told = re.search(r"start its servers: (.*?); then run again", run.out)
+    assert told
+    assert len(lab.snapshot()["vms"]) == 3
+    for command in told[1].split("; "):
+        node, words = command.removeprefix("on ").split(": ")
+        lab.shell(node, words)
+    assert trial("--quiet").exit_code == 0  # waits until they are up
+    assert trial(*YES).exit_code == 0
+    assert state(lab) == trial.before
+
+
+def test_vms_of_a_cluster_that_is_lost_go_once_it_is_forgotten(lab: Lab, trial: Trial) -> None:
+    power_off(lab, "pve1", "pve2", "pve3")
+    assert re.search("if its servers are lost for good: .*forget-cluster; then run again", trial(*YES).out)
+
+    word = trial("forget-cluster").out.partition(" with the CA ")[2].partition(";")[0]
+    words = ("--env", str(trial.env_file), "forget-cluster")
+    forgotten = trial.homelab.without_file(lab.env_before_init, *words, typed=f"{word}\n")
+    run = trial(*YES)
+
+    assert forgotten.exit_code == 0, forgotten.text
+    assert run.exit_code == 0, run.text
+    assert state(lab) == trial.before
+
+
+# --- afterwards -------------------------------------------------------------------------------------------------------
+
+
+DESTROYED = "nothing was done: homelab destroy has deleted the VMs of this home"
+
+
+def test_runs_make_nothing_although_root_could_by_ssh_until_init_has_made_a_new_token(lab: Lab, trial: Trial) -> None:
+    assert re.search(r"To begin anew, with a new API token: .* init\n", trial(*YES).out)
+    assert re.search("try: if destroy has deleted it, .* init makes it again", trial("--via", "api").err)
+    strict = trial.env_file.read_text()  # with a CA of its own, root does not stand in for a token
+    trial.env_file.write_text(re.sub("(?m)^PROXMOX_CA_BUNDLE=.*", "", strict))
+    environment = {key: text for key, text in lab.env_before_init.items() if key != "PROXMOX_CA_BUNDLE"}
+    by_root = partial(trial.homelab.with_file, trial.env_file, environment)
+
+    for words in (("--cron",), (), ("plan",), ("renew",), ("--replace", "pve3")):
+        run = by_root(*words)
+        assert (run.exit_code, DESTROYED in run.err) == (1, True), run.text
+    assert by_root("--cron").text == ""  # it has said so today
+    assert "runs do nothing now: homelab destroy has deleted" in by_root("status").err
+    trial.env_file.write_text(strict)
+    unasked = trial("init")
+    assert (unasked.exit_code, "init --yes" in unasked.err) == (1, True), unasked.text
+    assert state(lab) == trial.before
+
+    init = trial("init", "--yes")
+    plan = trial("plan", "--via", "api")
+
+    assert (init.exit_code, "401" in init.text, init.out.split()[-1]) == (0, False, "create-cluster"), init.text
+    assert trial.env_file.read_text().partition("API_TOKEN=root@pam!homelab=")[2].split()[0] not in init.text
+    assert (plan.exit_code, "3 to change" in plan.out) == (0, True), plan.text
+    assert trial(*YES).exit_code == 0
+    assert state(lab) == trial.before
+
+
+def test_run_by_hand_asks_before_it_makes_anew_what_has_gone_beside_a_vm_that_stayed(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy")
+    change(lab, 100, protection="1")
+    assert homelab(*YES).exit_code == 3
+
+    declined = homelab.at_terminal("\n")
+    assert (declined.exit_code, DESTROYED in declined.err) == (1, True), declined.text
+    assert list(lab.snapshot()["vms"]) == [100]
+
+    run = homelab.at_terminal("y\n", "--node", "pve3")
+
+    assert (run.exit_code, "Make them anew? [y/N]" in run.err) == (0, True), run.text
+    assert "k3s-vm-pve3" in ready_members(lab)
+    assert homelab("plan").exit_code == 0
+
+
+# --- what people have added -------------------------------------------------------------------------------------------
+
+
+@over_api_and_ssh
+def test_disk_that_a_person_has_added_survives_in_a_vm_of_its_own(lab: Lab, preset: Trial, via: str) -> None:
+    vmid, _ = vm_on(lab, "pve3")
+    lab.shell("pve3", f"qm set {vmid} --scsi1 vmdata:8; qm set {vmid} --scsi2 vmdata:4; qm set {vmid} --delete scsi2")
+    config = vm_on(lab, "pve3")[1]["config"]
+    added = {config["scsi1"].partition(",")[0], config["unused0"]}
+    lab.shell("pve3", f"qm set {vmid} --onboot 1")
+
+    shown = preset("destroy", "--dry-run", "--via", via)
+    run = preset(*YES, "--via", via)
+
+    assert shown.exit_code == 0, shown.text
+    for volume in added:
+        assert re.search(rf"STAYS: \w+ {volume}\b.* in VM {vmid}, which is then called disks-of-k3s-vm-pve3", shown.out)
+    assert run.exit_code == 0, run.text
+    assert set(lab.snapshot()["volumes"]["pve3/vmdata"]) == added
+    assert list(lab.snapshot()["vms"]) == [vmid]
+    left = vm_on(lab, "pve3")[1]["config"]
+    assert left["name"] == "disks-of-k3s-vm-pve3"
+    assert {text for key, text in left.items() if key.startswith("unused")} == added
+    assert not {"tags", "scsi0", "scsi20", "ide2", "onboot", "sshkeys"} & left.keys()
+    assert tokens(lab) == preset.before["tokens"]
+    assert preset("destroy").out == NOTHING_LEFT
+
+    lab.shell("pve3", "qm create 500 --name mine --memory 512")
+    told = re.search(r"on pve3: (qm disk move .*) --target-vmid VMID (.*)", left["description"])
+    assert told
+    lab.shell("pve3", f"{told[1]} --target-vmid 500 {told[2]}")
+    assert "scsi1" in lab.snapshot()["vms"][500]["config"]
+
+
+def test_command_that_deletes_the_added_disks_deletes_no_later_vm_with_the_same_vmid(lab: Lab, preset: Trial) -> None:
+    lab.shell("pve3", "qm set 102 --scsi1 vmdata:8")
+    told = re.search(r"To delete them, on pve3: (.*)\n", preset(*YES).out)
+    assert told
+
+    lab.shell("pve3", told[1])
+    assert lab.snapshot()["vms"] == {}
+
+    lab.shell("pve3", f"qm create 102 --name mine --memory 512; {told[1]} || echo refused")
+    assert list(lab.snapshot()["vms"]) == [102]
+
+
+def test_added_disk_with_the_name_of_a_deleted_system_disk_survives_too(lab: Lab, trial: Trial) -> None:
+    """Proxmox gives names again, and the VM's notes go on to name the disk that was deleted."""
+    assert trial("--replace", "pve3").exit_code == 0
+    old = vm_on(lab, "pve3")[1]["config"]["unused0"]
+    lab.shell("pve3", "qm set 102 --delete unused0; qm set 102 --scsi1 vmdata:8,format=qcow2")
+    assert vm_on(lab, "pve3")[1]["config"]["scsi1"].startswith(old)
+    assert f"old system disk {old}" in vm_on(lab, "pve3")[1]["config"]["description"]
+
+    run = trial(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert list(lab.snapshot()["volumes"]["pve3/vmdata"].items()) == [(old, 8 << 30)]
+
+
+def test_added_disk_that_another_vm_uses_is_not_offered_for_deletion(lab: Lab, preset: Trial) -> None:
+    lab.shell("pve3", "qm set 102 --scsi1 vmdata:8")
+    disk = vm_on(lab, "pve3")[1]["config"]["scsi1"].partition(",")[0]
+    lab.shell("pve3", f"qm create 900 --name nas --memory 512 --scsi0 {disk}")
+
+    run = preset(*YES)
+
+    assert run.exit_code == 0, run.text
+    description = lab.snapshot()["vms"][102]["config"]["description"]
+    for told in (run.out, description):
+        assert f"Do not delete VM 102: VM nas (vmid=900) on pve3 uses {disk}" in told
+        assert "qm destroy" not in told
+        assert "qm disk move" not in told
+    assert disk in lab.snapshot()["volumes"]["pve3/vmdata"]
+
+
+def test_vm_stays_while_another_one_uses_its_system_disk(lab: Lab, preset: Trial) -> None:
+    disk = system_disk(vm_on(lab, "pve3")[1])
+    lab.shell("pve3", f"qm create 900 --name nas --memory 512 --scsi0 {disk}")
+
+    run = preset(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert re.search(rf"STAYS: VM k3s-vm-pve3 .*: VM nas \(vmid=900\) on pve3 uses its disk {disk}\n", run.out)
+    assert lab.snapshot()["vms"].keys() == {102, 900}
+    assert disk in lab.snapshot()["volumes"]["pve3/vmdata"]
+
+
+def test_vms_of_other_people_lose_nothing_but_tags_and_notes_of_homelab(lab: Lab, preset: Trial) -> None:
+    """One has the tag for reasons of its owner, another has the tags and notes of the VM that it was copied from."""
+    vm = vm_on(lab, "pve3")[1]
+    notes = f"my copy\n\n{vm['config']['description']}"
+    lab.shell("pve3", "qm create 500 --name web --memory 512 --tags homelab --scsi0 vmdata:4")
+    lab.shell("pve3", "qm create 501 --name copy --memory 512 --scsi0 vmdata:4")
+    change(lab, 501, tags=vm["config"]["tags"], description=notes)
+    seen = lab.snapshot()
+
+    run = preset(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert "STAYS: VM web (vmid=500) on pve3: its notes do not say that homelab has made it\n" in run.out
+    assert re.search(
+        r"STAYS: VM copy .*: somebody else may have made it; what homelab has added .* is removed\n", run.out
+    )
+    after = lab.snapshot()
+    assert after["vms"].keys() == {500, 501}
+    assert after["vms"][500] == seen["vms"][500]
+    copy = after["vms"][501]["config"]
+    assert (copy["tags"], copy["description"]) == ("homelab", "my copy")
+    assert set(after["volumes"]["pve3/vmdata"]) == {"vmdata:500/vm-500-disk-0.raw", "vmdata:501/vm-501-disk-0.raw"}
+
+
+def test_vm_that_got_its_system_from_homelab_but_was_made_by_a_person_stays(lab: Lab, preset: Trial) -> None:
+    """It has the tag homelab since then, and the disk of its own system as an unused one."""
+    change(lab, 102, tags="mine", description="my NAS")
+    own = system_disk(vm_on(lab, "pve3")[1])
+    assert preset("--replace", "pve3").exit_code == 0
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert "homelab" in config["tags"].split(";")
+
+    run = preset(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert f"the system that it had before is on {own}" in run.out
+    after = vm_on(lab, "pve3")[1]["config"]
+    assert list(lab.snapshot()["vms"]) == [102]
+    assert {key for key, text in config.items() if after.get(key) != text} == {"tags", "description"}
+    assert after["tags"] == "mine"
+    assert re.fullmatch(rf"my NAS\n\nThe system that this VM had until \S+ is on {own}\.", after["description"])
+    assert own in lab.snapshot()["volumes"]["pve3/vmdata"]
+    assert preset("destroy").out == NOTHING_LEFT
+
+
+def backup_of(lab: Lab, node: str) -> str:
+    """The name of a new backup of the node's VM."""
+    lab.shell(node, f"vzdump {vm_on(lab, node)[0]} --storage local --mode snapshot")
+    return lab.shell(node, "pvesm list local --content backup").splitlines()[-1].split()[0]
+
+
+def restore_copy(lab: Lab, node: str) -> dict[str, Any]:
+    """A person restores a backup of the node's VM as VM 200, to get data out of it."""
+    lab.shell(node, f"qmrestore {backup_of(lab, node)} 200")
+    return dict(lab.snapshot()["vms"][200])
+
+
+def test_backup_that_a_person_has_restored_to_another_vmid_stays(lab: Lab, trial: Trial) -> None:
+    copy = restore_copy(lab, "pve3")
+    with killed("DELETE", "/nodes/pve3/qemu/102", after=True):
+        trial(*YES)
+
+    run = trial(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert "STAYS: VM k3s-vm-pve3 (vmid=200) on pve3: somebody has restored it from a backup of another VM\n" in run.out
+    assert lab.snapshot()["vms"] == {200: copy}
+    assert tokens(lab) == trial.before["tokens"]
+    assert trial("destroy").out == NOTHING_LEFT
+
+
+def test_restored_copy_of_a_server_is_not_taken_for_the_server(lab: Lab, homelab: Homelab) -> None:
+    """It is off, and has the name and the UUID of the other one, which etcd needs for its quorum."""
+    lab.reset("healthy")
+    copy = restore_copy(lab, "pve2")
+
+    run = homelab(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert lab.snapshot()["vms"] == {200: copy}
+
+
+def test_vm_that_was_restored_to_its_own_vmid_goes(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    backup = backup_of(lab, "pve3")
+    lab.shell("pve3", f"qm stop 102 && qm destroy 102 && qmrestore {backup} 102 --start 1 && sleep 90")
+
+    run = homelab(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert lab.snapshot()["vms"] == {}
+
+
+@pytest.mark.parametrize("notes", ["", "rack 2"], ids=["as-made", "rewritten-by-a-person"])
+def test_vm_that_was_recreated_is_judged_as_it_was_before(lab: Lab, homelab: Homelab, notes: str) -> None:
+    lab.reset("self-founded")
+    if notes:
+        change(lab, 102, description=notes)
+
+    def stays() -> bool:
+        shown = homelab("destroy", "--dry-run").out
+        assert "VM k3s-vm-pve3 (vmid=102)" in shown
+        return "STAYS: VM k3s-vm-pve3" in shown
+
+    before_it = stays()
+    assert homelab("--replace", "pve3").exit_code == 0
+
+    assert (before_it, stays()) == (bool(notes),) * 2
+
+
+@pytest.mark.parametrize(
+    ("command", "told"),
+    [
+        ("qm set {} --tags 'homelab;homelab-keep;homelab-server'", "it is tagged homelab-keep"),
+        ("qm set {} --protection 1", "its protection is on"),
+        ("qm snapshot {} before", "it has snapshots"),
+    ],
+    ids=["keep", "protection", "snapshot"],
+)
+def test_vm_that_is_to_stay_is_named_and_goes_on_in_its_cluster(
+    lab: Lab, trial: Trial, command: str, told: str
+) -> None:
+    vmid, _ = vm_on(lab, "pve2")
+    lab.shell("pve2", command.format(vmid))
+
+    run = trial(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert re.search(rf"STAYS: VM k3s-vm-pve2 .*{told}", run.out)
+    assert list(lab.snapshot()["vms"]) == [vmid]
+    assert (ready_members(lab), voters(lab)) == ({"k3s-vm-pve2"}, ["k3s-vm-pve2"])
+    assert "homelab" in tokens(lab)
+    assert trial.homelab.state_folder().exists()
+
+
+def test_vm_of_a_node_that_is_left_alone_stays_and_is_named(lab: Lab, preset: Trial) -> None:
+    with preset.env_file.open("a") as file:
+        file.write("NODE_ENABLED_2=0\n")
+
+    run = preset(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert "STAYS: VM k3s-vm-pve2 (vmid=101) on pve2: NODE_ENABLED_2=0\n" in run.out
+    assert list(lab.snapshot()["vms"]) == [101]
+    assert (ready_members(lab), voters(lab)) == ({"k3s-vm-pve2"}, ["k3s-vm-pve2"])
+
+
+# --- a k3s cluster with other members ---------------------------------------------------------------------------------
+
+
+def test_vm_that_homelab_has_only_joined_goes_on_in_its_cluster(lab: Lab, preset: Trial) -> None:
+    """Its owner has made it, so it has not the tag homelab."""
+    change(lab, 101, tags="homelab-server;web")
+    config = vm_on(lab, "pve2")[1]["config"]
+
+    run = preset(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert list(lab.snapshot()["vms"]) == [101]
+    assert (set(k3s(lab)["nodes"]), ready_members(lab), voters(lab)) == ({"k3s-vm-pve2"},) * 2 + (["k3s-vm-pve2"],)
+    now = vm_on(lab, "pve2")[1]["config"]
+    assert now == {key: text for key, text in config.items() if key != "description"} | {"tags": "web"}
+
+
+def test_cluster_with_a_server_elsewhere_goes_on_without_the_vms(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    assert ready_members(lab) == ALL_MEMBERS
+
+    run = homelab(*YES, "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert lab.snapshot()["vms"] == {}
+    assert (set(k3s(lab)["nodes"]), ready_members(lab), voters(lab)) == ({"k3s-server"},) * 2 + (["k3s-server"],)
+    deleted = re.findall(r"^VM (\S+) .* is deleted$", run.out, re.MULTILINE)
+    assert deleted == ["k3s-vm-pve3", "k3s-vm-pve1", "k3s-vm-pve2"]
+    assert "lab" in tokens(lab)
+    assert "STAYS: the API token root@pam!lab, which init has not made\n" in run.out
+
+
+def test_warns_before_the_question_that_the_cluster_will_survive_no_failure(lab: Lab, preset: Trial) -> None:
+    for vmid in (100, 101):
+        change(lab, vmid, protection="1")
+
+    shown = preset("destroy", "--dry-run")
+
+    assert "the k3s cluster will have 2 voting servers instead of 3, and stops when one of them fails" in shown.out
+
+
+def test_server_without_which_etcd_has_no_quorum_stays_just_after_a_node_has_failed(lab: Lab, homelab: Homelab) -> None:
+    """The failed node's server is Ready for k3s up to a minute longer."""
+    lab.reset("healthy")
+    lab.fault("node-down", node="pve2")
+    assert "k3s-vm-pve2" in ready_members(lab)
+
+    shown = homelab("destroy", "--dry-run")
+    run = homelab(*YES)
+
+    for told in (shown.out, run.out):
+        assert re.search(r"STAYS: VM k3s-vm-pve1 .*: etcd would lose its quorum", told), told
+        assert "STAYS: VM k3s-vm-pve2 (vmid=101) on pve2: that node is not reached" in told
+    assert run.exit_code == 3, run.text
+    assert lab.snapshot()["vms"].keys() == {100, 101}
+    until_not_ready(lab, "k3s-vm-pve2")
+    assert ready_members(lab) == {"k3s-server", "k3s-vm-pve1"}
+    assert "SchedulingDisabled" not in lab.shell("k3s-server", "kubectl get nodes")
+
+
+def test_server_stays_just_after_another_one_was_switched_off(lab: Lab, homelab: Homelab) -> None:
+    """Proxmox' list of all VMs is some seconds old, and k3s notices it later still."""
+    lab.reset("healthy")
+    lab.shell("pve2", "qm set 101 --protection 1 && qm stop 101")
+
+    run = homelab(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert re.search(r"STAYS: VM k3s-vm-pve1 .*: etcd would lose its quorum", run.out)
+    assert lab.snapshot()["vms"].keys() == {100, 101}
+
+
+def test_server_that_has_to_stay_after_all_takes_pods_again(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    before(lab, "POST /nodes/pve1/qemu/100/status/stop", lambda: power_off(lab, "pve2"))
+
+    run = homelab(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert 100 in lab.snapshot()["vms"], run.text
+    assert ready_members(lab) >= {"k3s-server", "k3s-vm-pve1"}
+    assert "SchedulingDisabled" not in lab.shell("k3s-server", "kubectl get nodes")
+
+
+# --- broken off -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "killing",
+    [
+        lambda: killed("POST", "/nodes/pve2/qemu/101/status/stop", after=True),
+        lambda: killed("DELETE", "/nodes/pve2/qemu/101", after=True),
+        lambda: killed_at_command("pvesm free"),
+        lambda: killed("DELETE", "/access/users/root@pam/token/homelab", after=True),
+    ],
+    ids=["stop", "deletion", "image", "token"],
+)
+def test_same_command_goes_on_where_it_was_killed(lab: Lab, trial: Trial, killing: Callable[[], Any]) -> None:
+    with killing():
+        trial(*YES)
+
+    run = trial(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert state(lab) == trial.before
+
+
+def test_run_makes_nothing_anew_after_a_destroy_that_was_broken_off(lab: Lab, trial: Trial) -> None:
+    with killed("DELETE", "/nodes/pve1/qemu/100", after=True):
+        trial(*YES)
+    left = lab.snapshot()["vms"].keys()
+
+    for words in ((), ("--cron",), ("plan",), ("create-cluster",)):
+        run = trial(*words)
+        assert run.exit_code == 1, run.text
+        assert "an earlier homelab destroy was broken off" in run.text
+    assert lab.snapshot()["vms"].keys() == left
+
+    kept = trial("destroy", "--keep-rest")
+    until_not_ready(lab, "k3s-vm-pve1")
+    run = trial()
+
+    assert kept.exit_code == 0, kept.text
+    assert run.exit_code == 0, run.text
+    assert lab.snapshot()["vms"].keys() == {100, 101, 102}
+    assert len(ready_members(lab)) == 3
+
+
+def test_what_is_left_of_a_cluster_without_quorum_is_kept_once_its_last_server_goes_on_alone(
+    lab: Lab, trial: Trial
+) -> None:
+    with killed("DELETE", "/nodes/pve2/qemu/101", after=True):
+        trial(*YES)
+
+    refused = trial("destroy", "--keep-rest")
+    told = re.search(r"on one of its servers that is left: (.*?); then the same command again", refused.err)
+    assert (refused.exit_code, told is not None) == (1, True), refused.text
+    assert told
+    lab.shell("k3s-vm-pve3", f"{told[1]} && sleep 60")
+
+    assert trial("destroy", "--keep-rest").exit_code == 0
+    run = trial()
+    assert run.exit_code == 0, run.text
+    assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"]
+
+
+def test_added_disk_survives_wherever_the_command_is_killed(lab: Lab, trial: Trial) -> None:
+    lab.shell("pve3", "qm set 102 --scsi1 vmdata:8")
+    changes = 5  # of the VM's configuration, until only that disk is left
+    for _ in range(changes):
+        with killed("PUT", "/nodes/pve3/qemu/102/config", after=True):
+            trial(*YES)
+
+    run = trial(*YES)
+
+    assert run.exit_code == 0, run.text
+    assert vm_on(lab, "pve3")[1]["config"]["name"] == "disks-of-k3s-vm-pve3"
+    assert list(lab.snapshot()["volumes"]["pve3/vmdata"].values()) == [8 << 30]
+    assert (lab.snapshot()["pools"], tokens(lab)) == ({}, trial.before["tokens"])
+
+
+def test_after_ctrl_c_the_vm_that_was_begun_is_finished_and_no_other_is_touched(lab: Lab, trial: Trial) -> None:
+    before(lab, "POST /nodes/pve1/qemu/100/status/stop", Ending(signal.SIGINT).give)
+
+    run = trial(*YES)
+
+    assert run.exit_code == 130, run.text
+    assert lab.snapshot()["vms"].keys() >= {101, 102}
+    assert "homelab" in tokens(lab)
+    assert trial(*YES).exit_code == 0
+    assert state(lab) == trial.before
+
+
+def test_node_that_does_not_answer_does_not_stop_the_others(lab: Lab, trial: Trial) -> None:
+    lab.fault("node-down", node="pve3")
+
+    run = trial(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert list(lab.snapshot()["vms"]) == [102], run.text
+    assert "homelab" in tokens(lab)
+    lab.clear_faults()
+    assert trial(*YES).exit_code == 0
+    assert state(lab) == trial.before
+
+
+def test_vm_that_runs_on_a_node_that_is_not_reached_is_shown_as_staying(lab: Lab, preset: Trial) -> None:
+    for way in ("api-down", "ssh-refused"):
+        lab.fault(way, node="pve2")
+
+    run = preset(*YES)
+
+    assert run.exit_code == 3, run.text
+    assert re.search(r"STAYS: VM k3s-vm-pve2 \(vmid=101\) on pve2: .*node.* is not reached", run.out), run.out
+    assert list(lab.snapshot()["vms"]) == [101]
+
+
+# --- the question -----------------------------------------------------------------------------------------------------
+
+
+def test_person_sees_what_would_be_lost_and_types_a_word(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    fits = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["k3s-vm-pve3"]}]}
+    spec = {
+        "storageClassName": "local-path",
+        "claimRef": {"namespace": "media", "name": "photos"},
+        "hostPath": {"path": "/var/lib/rancher/k3s/storage/pvc-4711"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [fits]}},
+    }
+    volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "pvc-4711"}, "spec": spec}
+    create(lab, {**volume, "status": {"phase": "Bound"}})
+    lab.shell("pve3", "vzdump 102 --storage local --mode snapshot")
+    lab.requests.clear()
+    written = len(lab.writes)
+
+    refused = homelab.at_terminal("yes\n", "destroy")
+
+    assert (refused.exit_code, "nothing was deleted" in refused.out) == (1, True), refused.text
+    assert re.search(r"VM k3s-vm-pve3 .*; newest backup: \d{4}-\d\d-\d\d \d\d:\d\d on local\n", refused.out)
+    assert "volumes of k3s that exist only there: media/photos" in refused.out
+    assert "VM k3s-vm-pve1 (vmid=100) on pve1, running; no backup\n" in refused.out
+    unasked = homelab("destroy")
+    assert (unasked.exit_code, "destroy --yes pve1" in unasked.err) == (2, True), unasked.text
+    assert homelab("destroy", "--yes", "pve2").exit_code == 2
+    shown = homelab("destroy", "--dry-run")
+    assert (shown.exit_code, "media/photos" in shown.out) == (0, True), shown.text
+    assert len(lab.writes) == written
+
+    run = homelab.at_terminal(f"{WORD}\n", "destroy")
+
+    assert run.exit_code == 0, run.text
+    assert lab.snapshot()["vms"] == {}
+
+
+# --- scheduled runs ---------------------------------------------------------------------------------------------------
+
+
+CRONTAB = """\
+#!/bin/sh
+[ "$1" = - ] && exec cat > "$HOME/crontab"
+[ -e "$HOME/crontab" ] && exec cat "$HOME/crontab"
+echo 'no crontab for me' >&2; exit 1
+"""
+
+
+@pytest.fixture
+def crontab(homelab: Homelab) -> Path:
+    """The user's crontab, on a machine without systemd."""
+    programs = homelab.home / "bin"
+    programs.mkdir()
+    for name, text in (("crontab", CRONTAB), ("systemctl", "#!/bin/sh\nexit 1\n")):
+        (programs / name).write_text(text)
+        (programs / name).chmod(0o755)
+    return homelab.home / "crontab"
+
+
+def test_own_schedule_ends_first_and_that_of_other_settings_goes_on(lab: Lab, homelab: Homelab, crontab: Path) -> None:
+    lab.reset("healthy")
+    environment = {"PATH": f"{homelab.home}/bin:/usr/bin:/bin"}
+    env_file, others = (lab.write_env(homelab.home / name) for name in ("lab.env", "other.env"))
+    assert homelab.with_file(others, environment, "schedule").exit_code == 0
+    other_line = crontab.read_text()
+
+    assert homelab.with_file(env_file, environment, *YES).exit_code == 0
+    assert crontab.read_text() == other_line
+
+    lab.reset("healthy")
+    assert homelab.with_file(env_file, environment, "schedule").exit_code == 0
+    run = homelab.with_file(env_file, environment, *YES)
+    assert (run.exit_code, crontab.read_text()) == (0, other_line), run.text
+    assert run.out.index("homelab is no longer scheduled") < run.out.index("is deleted")
+
+
+def test_nothing_is_deleted_while_a_line_of_the_user_s_own_would_make_it_anew(
+    lab: Lab, homelab: Homelab, crontab: Path
+) -> None:
+    lab.reset("healthy")
+    crontab.write_text("@hourly homelab --cron\n")
+    env_file = lab.write_env(homelab.home / "lab.env")
+
+    run = homelab.with_file(env_file, {"PATH": f"{homelab.home}/bin:/usr/bin:/bin"}, *YES)
+
+    assert run.exit_code == 1, run.text
+    assert "@hourly homelab --cron" in run.err
+    assert ready_members(lab) == ALL_MEMBERS

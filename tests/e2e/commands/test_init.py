@@ -1,0 +1,526 @@
+"""init: somebody with a few Proxmox machines and nothing else gets a first .env, with which everything begins."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import re
+import select
+import shutil
+import signal
+import stat
+import subprocess
+import sys
+import termios
+import time
+from pathlib import Path
+
+import pytest
+
+from support.names import without_name_server
+from support.scenarios.world import ALL_MEMBERS, address_of, before, nodes_with_running_vm, ready_members, vm_on
+
+SECRETS = ("API_TOKEN",)
+OF_A_CLUSTER = ("K3S_EXISTING_NODE_IP", "PVE_IPS")
+TRUST = ("SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE")
+NODES = ["pve1", "pve2", "pve3"]
+
+
+def around(lab, *without, **more):
+    """What the environment says of the lab: ports, keys and downloads, and nothing of its nodes."""
+    left_out = {*SECRETS, *OF_A_CLUSTER, *without}
+    found = {key: value for key, value in lab.env.items() if key not in left_out and not re.search(r"_\d+$", key)}
+    return found | more
+
+
+@pytest.fixture
+def new_file(homelab):
+    return homelab.home / "new.env"
+
+
+@pytest.fixture
+def init(lab, homelab, new_file):
+    """`init --env new.env ARGUMENTS`; answers are typed at a terminal, a line for each."""
+
+    def run(*arguments, answers=None, environment=None):
+        typed = None if answers is None else "".join(f"{answer}\n" for answer in answers)
+        words = ("--env", str(new_file), "init", *arguments)
+        return homelab.without_file(around(lab) if environment is None else environment, *words, typed=typed)
+
+    return run
+
+
+def settings(path):
+    lines = [line for line in path.read_text().splitlines() if line and not line.startswith("#")]
+    return dict(line.split("=", 1) for line in lines)
+
+
+def tokens(lab):
+    listed = json.loads(lab.shell("pve1", "pveum user token list root@pam --output-format json"))
+    return {token["tokenid"] for token in listed} - {"lab"}
+
+
+def last(lab, number):
+    """An address near the end of the lab's network."""
+    return f"{lab.network.gateway.rsplit('.', 2)[0]}.255.{number}"
+
+
+def assert_nothing_left(lab, new_file):
+    assert not new_file.exists()
+    assert tokens(lab) == set()
+
+
+# --- what it is for -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.core
+def test_with_the_defaults_a_run_makes_a_vm_with_its_own_address_on_every_node(lab, homelab, init, new_file):
+    lab.reset("bare")
+
+    made = init(lab.network.node(1), "--yes")
+
+    assert made.exit_code == 0, made.text
+    assert "a run has all that it needs" in made.out
+    assert f"homelab.main --env {new_file} create-cluster" in made.out
+    assert stat.S_IMODE(new_file.stat().st_mode) == 0o600
+    assert tokens(lab) == {"homelab"}
+    secret = settings(new_file)["API_TOKEN"].removeprefix("root@pam!homelab=")
+    assert secret
+    assert secret not in made.text
+
+    run = homelab.with_file(new_file, around(lab))
+
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == NODES
+    addresses = [last(lab, number) for number in (252, 253, 254)]
+    assert [address_of(lab, node) for node in NODES] == addresses
+
+    founded = homelab.with_file(new_file, around(lab), "create-cluster")
+
+    assert founded.exit_code == 0, founded.text
+    assert ready_members(lab) == {f"k3s-vm-{node}" for node in NODES}
+    assert settings(new_file)["K3S_EXISTING_NODE_IP"].split(",") == addresses
+
+
+def test_answers_lead_to_a_cluster_that_is_there_and_a_run_joins_it(lab, homelab, init, new_file):
+    server = lab.env["K3S_EXISTING_NODE_IP"]
+
+    made = init(answers=[lab.network.node(2), "", server, ""])
+
+    assert made.exit_code == 0, made.text
+    assert settings(new_file)["K3S_EXISTING_NODE_IP"] == server
+    assert made.out.rstrip().endswith(f"homelab.main --env {new_file}")
+    run = homelab.with_file(new_file, around(lab))
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_cluster_that_the_environment_names_is_joined_by_default(lab, homelab, init, new_file):
+    lab.reset("old-env")
+    environment = around(lab, K3S_EXISTING_NODE_IP=lab.env["K3S_EXISTING_NODE_IP"])
+
+    made = init(lab.network.node(1), "--yes", environment=environment)
+
+    assert made.exit_code == 0, made.text
+    assert [settings(new_file)[f"NODE_{number}"] for number in (1, 2)] == ["fun-bedbug", "pve"]
+    run = homelab.with_file(new_file, around(lab))
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {"k3s-server", "k3s-vm-pve", "k3s-vm-fun-bedbug"}
+
+
+def test_run_without_any_settings_leads_to_init(homelab, lab):
+    run = homelab.without_file({})
+
+    assert run.exit_code == 2, run.text
+    assert run.err.startswith("error: there is no .env: looked for ")
+    assert "\n  try: poetry run python -m homelab.main init\n" in run.err
+    assert lab.requests == []
+
+
+def test_file_as_notepad_saves_it_is_found(homelab):
+    named = homelab.home / ".env.txt"
+    named.write_text("NODE_1=pve1\n")
+
+    run = homelab.without_file({})
+
+    assert run.exit_code == 2, run.text
+    assert f"try: rename {named}, as Notepad has named it, to .env" in run.err
+
+
+# --- the file -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("named_by", ["option", "environment", "search"])
+def test_file_that_is_there_is_named_at_once_and_stays_as_it_is(lab, homelab, init, new_file, named_by):
+    path = homelab.home / ".env" if named_by == "search" else new_file
+    path.write_text("THEIRS=1\n")
+    environment = around(lab) | ({"HOMELAB_ENV": str(path)} if named_by == "environment" else {})
+
+    if named_by == "option":
+        run = init(lab.network.node(1), "--yes")
+    else:
+        run = homelab.without_file(environment, "init", lab.network.node(1), "--yes")
+
+    assert run.exit_code == 2, run.text
+    assert f"error: {path} is there already" in run.err
+    assert "--env FILE init" in run.err
+    assert path.read_text() == "THEIRS=1\n"
+    assert lab.requests == []
+
+
+@pytest.mark.parametrize("is_checkout", [True, False])
+def test_without_a_name_the_file_is_in_the_project_s_own_folder_or_in_the_home(lab, homelab, monkeypatch, is_checkout):
+    project = homelab.home / "project"
+    project.mkdir()
+    monkeypatch.setattr("homelab.program.IS_CHECKOUT", is_checkout)
+    monkeypatch.setattr("homelab.program.PROJECT", project)
+
+    made = homelab.without_file(around(lab), "init", lab.network.node(1), "--yes")
+
+    path = project / ".env" if is_checkout else homelab.home / ".config" / "homelab" / ".env"
+    assert made.exit_code == 0, made.text
+    assert f"{path} is written" in made.out
+    assert "--env" not in made.out
+    assert homelab.without_file(around(lab), "doctor").exit_code == 0
+
+
+def test_vm_proposed_for_a_small_thick_pool_can_be_rebuilt_twice(lab, homelab, init, new_file):
+    lab.shell("pve2", "pvesm set local-zfs --sparse 0")
+    lab.as_admin(shrink_zfs_pool)
+    environment = around(lab, "VM_DISK_SIZE")
+    assert init(lab.network.node(1), "--yes", environment=environment).exit_code == 0
+    assert (settings(new_file)["STORAGE_2"], settings(new_file)["VM_DISK_SIZE_2"]) == ("local-zfs", "70G")
+
+    for words in (("--node", "pve2"), ("--replace", "pve2", "--node", "pve2"), ("--replace", "pve2", "--node", "pve2")):
+        run = homelab.without_file(environment, "--env", str(new_file), *words)
+        assert run.exit_code == 0, run.text
+
+    assert {"unused0", "unused1"} <= vm_on(lab, "pve2")[1]["config"].keys()
+
+
+async def shrink_zfs_pool(admin):
+    admin.site.world.capacities["pve2", "local-zfs"].total_bytes = 120 << 30
+
+
+def test_what_leads_to_the_nodes_is_taken_from_the_environment_and_the_token_there_is_not(lab, init, new_file):
+    made = init(lab.network.node(1), "--yes", environment=around(lab, API_TOKEN=lab.env["API_TOKEN"]))
+
+    assert made.exit_code == 0, made.text
+    written = settings(new_file)
+    assert written["SSH_PORT"] == lab.env["SSH_PORT"]
+    assert not written.keys() & {"API_TOKEN", "ISO_URL", "VM_DISK_SIZE"}
+    assert "since it is set in your environment: API_TOKEN" in made.err
+    assert tokens(lab) == set()
+
+
+def test_name_of_the_token_is_another_one_where_the_usual_one_is_taken(lab, init, new_file):
+    lab.shell("pve1", "pveum user token add root@pam homelab")
+
+    assert init(lab.network.node(1), "--yes").exit_code == 0
+
+    assert settings(new_file)["API_TOKEN"].startswith("root@pam!homelab-2=")
+    assert tokens(lab) == {"homelab", "homelab-2"}
+
+
+def test_node_that_is_off_is_left_out(lab, init, new_file):
+    lab.fault("node-down", node="pve2")
+
+    made = init(lab.network.node(1), "--yes")
+
+    assert made.exit_code == 0, made.text
+    assert "pve2 is off and left out" in made.err
+    assert [settings(new_file).get(f"NODE_{number}") for number in (1, 2, 3)] == ["pve1", "pve3", None]
+
+
+# --- nothing is left of what came to nothing ----------------------------------------------------------------------
+
+
+def test_token_is_removed_where_the_file_cannot_be_written(lab, init, new_file):
+    before(lab, r".*pveum user token add.*", lambda: new_file.write_text("THEIRS=1\n"))
+
+    run = init(lab.network.node(1), "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert f"{new_file} cannot be written: File exists" in run.err
+    assert new_file.read_text() == "THEIRS=1\n"
+    assert tokens(lab) == set()
+
+
+def press_ctrl_c():
+    """It is heard before the request goes on."""
+    os.kill(os.getpid(), signal.SIGINT)
+    time.sleep(0.5)
+
+
+def test_ctrl_c_while_the_token_is_made_leaves_nothing(lab, init, new_file):
+    before(lab, r".*pveum user token add.*", press_ctrl_c)
+
+    run = init(lab.network.node(1), "--yes")
+
+    assert run.exit_code == 130, run.text
+    assert_nothing_left(lab, new_file)
+
+
+def test_ctrl_c_while_doctor_looks_leaves_the_file_that_was_agreed_to(lab, homelab, init, new_file):
+    before(lab, "GET /nodes/pve1/status", press_ctrl_c)
+
+    run = init(lab.network.node(1), "--yes")
+
+    assert run.exit_code == 130, run.text
+    assert "nothing was written" not in run.err
+    assert homelab.with_file(new_file, around(lab), "doctor").exit_code == 0
+
+
+def shown_until(terminal, text, shown=b""):
+    while text not in shown:
+        assert select.select([terminal], [], [], 60)[0], shown
+        shown += os.read(terminal, 1 << 16)
+    return shown
+
+
+def test_secret_is_not_shown_while_it_is_typed_and_ctrl_c_ends_the_question(lab, homelab, new_file):
+    """In a process of its own, whose terminal shows what is typed and makes signals of keys."""
+    lab.fault("ssh-refused")
+    command = [sys.executable, "-m", "homelab.main", "--env", str(new_file), "init", lab.network.node(1)]
+    environment = around(lab) | {"HOME": str(homelab.home), "PYTHONPATH": os.pathsep.join(sys.path)}
+    terminal, its_end = pty.openpty()
+
+    with subprocess.Popen(
+        ["/usr/bin/setsid", "--ctty", "--wait", *command],
+        stdin=its_end,
+        stdout=its_end,
+        stderr=its_end,
+        env=environment,
+    ) as process:
+        shown = shown_until(terminal, b"[again]: ")
+        os.write(terminal, b"token\n")
+        shown += shown_until(terminal, b"not shown here: ")
+        os.write(terminal, b"correct-horse\x03")
+        shown += shown_until(terminal, b"nothing was written")
+        assert process.wait(60) == 130
+
+    assert b"token" in shown
+    assert b"correct-horse" not in shown
+    assert termios.tcgetattr(its_end)[3] & termios.ECHO
+    os.close(its_end)
+    os.close(terminal)
+    assert not new_file.exists()
+
+
+@pytest.mark.parametrize("count", range(4))
+def test_end_at_any_question_leaves_nothing(lab, init, new_file, count):
+    run = init(answers=[lab.network.node(1), "", "", ""][:count])
+
+    assert run.exit_code == 130, run.text
+    assert "interrupted: nothing was written" in run.err
+    assert_nothing_left(lab, new_file)
+
+
+def test_file_that_is_not_wanted_is_not_written(lab, init, new_file):
+    run = init(lab.network.node(1), answers=["", "", "perhaps", "no"])
+
+    assert run.exit_code == 1, run.text
+    assert "it is neither yes nor no" in run.err
+    assert_nothing_left(lab, new_file)
+
+
+# --- who is asked, and whom is believed ---------------------------------------------------------------------------
+
+
+def test_without_a_terminal_it_says_at_once_how_to_go_on(lab, init, new_file):
+    run = init(lab.network.node(1))
+
+    assert run.exit_code == 2, run.text
+    assert f"homelab.main --env {new_file} init {lab.network.node(1)} --yes" in run.err
+    assert lab.requests == []
+    assert_nothing_left(lab, new_file)
+
+
+def test_which_node_has_to_be_said_where_no_usual_name_is_known(lab, init):
+    run = init("--yes")
+
+    assert run.exit_code == 2, run.text
+    assert "none of pve, pve.local, proxmox, proxmox.local is known here" in run.err
+    assert lab.requests == []
+
+
+@pytest.mark.parametrize("is_machine", [True, False])
+def test_address_of_no_proxmox_node_is_said_to_be_one(lab, init, new_file, is_machine):
+    """Nobody is asked to let this machine in there as root."""
+    given = lab.network.outside(1) if is_machine else lab.network.outside(77)
+
+    run = init(given, "--yes")
+
+    assert run.exit_code == 1, run.text
+    what = f"{given} seems to be no Proxmox node" if is_machine else f"no Proxmox node answers at {given}"
+    assert run.err.startswith(f"error: {what}: port {lab.env['PROXMOX_PORT']}: ")
+    assert "ssh-copy-id" not in run.err
+    assert not new_file.exists()
+
+
+def test_node_with_a_usual_name_is_the_default(lab, init, new_file, monkeypatch):
+    without_name_server(monkeypatch, {"pve.local": lab.network.node(3)})
+    environment = around(lab, "SSH_KNOWN_HOSTS")
+
+    made = init(answers=["", "y", "y", "y", "", "", ""], environment=environment)
+
+    assert made.exit_code == 0, made.text
+    assert "[pve.local]" in made.err
+    assert settings(new_file)["NODE_HOST_3"] == "pve.local"
+
+
+def test_each_host_key_is_asked_about_once(lab, homelab, init, new_file):
+    environment = around(lab, *TRUST)
+
+    made = init(lab.network.node(1), answers=["y", "y", "y", "", "", ""], environment=environment)
+
+    assert made.exit_code == 0, made.text
+    assert made.err.count("Trust it from now on?") == 3
+    assert homelab.with_file(new_file, environment, "doctor").exit_code == 0
+
+
+@pytest.mark.parametrize("arguments", [{}, {"answers": ["n"]}])
+def test_host_key_that_nobody_vouches_for_ends_it(lab, init, new_file, arguments):
+    run = init(lab.network.node(1), *([] if arguments else ["--yes"]), environment=around(lab, *TRUST), **arguments)
+
+    assert run.exit_code == 1, run.text
+    login = f"ssh -i {lab.env['SSH_KEY_PATH']} -p {lab.env['SSH_PORT']} root@{lab.network.node(1)}"
+    assert f"log in once by hand, and compare the key that it shows: {login}" in run.err
+    assert_nothing_left(lab, new_file)
+
+
+def test_node_that_was_installed_anew_is_believed_once_a_person_has_compared(lab, homelab, init):
+    known = homelab.home / "known_hosts"
+    lines = (line.split() for line in Path(lab.env["SSH_KNOWN_HOSTS"]).read_text().splitlines())
+    keys = {name: (kind, key) for name, kind, key, *_ in lines}
+    (first, (kind, _)), (_, (_, other)) = list(keys.items())[:2]
+    known.write_text(f"{first} {kind} {other}\n")
+    node = re.sub(r"\[|\]:.*", "", first)
+
+    made = init(node, answers=["y", "y", "y", "", "", ""], environment=around(lab, *TRUST, SSH_KNOWN_HOSTS=str(known)))
+
+    assert made.exit_code == 0, made.text
+    assert "that has changed:" in made.err
+
+
+# --- without root over SSH ----------------------------------------------------------------------------------------
+
+
+def token_made_by_hand(lab):
+    printed = lab.shell("pve1", "pveum user token add root@pam homelab --privsep 0 --output-format json")
+    return re.search(r'"value": ?"([^"]+)"', printed)[1]
+
+
+def test_with_a_token_made_by_hand_the_api_is_enough(lab, homelab, init, new_file):
+    lab.fault("ssh-refused")
+    secret = token_made_by_hand(lab)
+
+    made = init(lab.network.node(1), answers=["token", "wrong", secret, "", "", ""])
+
+    assert made.exit_code == 0, made.text
+    assert "Proxmox does not know root@pam!homelab with that secret" in made.err
+    assert secret not in made.text
+    assert settings(new_file)["API_TOKEN"] == f"root@pam!homelab={secret}"
+    run = homelab.with_file(new_file, around(lab), "--via", "api")
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == NODES
+
+
+def test_this_machine_s_key_is_let_in_meanwhile(lab, homelab, init, new_file):
+    environment = around(lab, "SSH_KEY_PATH", "SSH_PUBKEY_PATH")
+    folder = homelab.home / ".ssh"
+    folder.mkdir(mode=0o700)
+    refused = init(lab.network.node(1), "--yes", environment=environment)
+    assert refused.exit_code == 1, refused.text
+    assert "ssh-copy-id" in refused.err
+
+    asked = init(lab.network.node(1), answers=["again"], environment=environment)
+    assert f"ssh-copy-id -p {lab.env['SSH_PORT']} root@{lab.network.node(1)}" in asked.err
+    assert_nothing_left(lab, new_file)
+
+    shutil.copy(lab.env["SSH_KEY_PATH"], folder / "id_ed25519")
+    shutil.copy(lab.env["SSH_PUBKEY_PATH"], folder / "id_ed25519.pub")
+    made = init(lab.network.node(1), "--yes", environment=environment)
+    assert made.exit_code == 0, made.text
+
+
+# --- addresses ----------------------------------------------------------------------------------------------------
+
+
+def test_addresses_of_guests_that_are_off_and_of_other_machines_are_not_proposed(lab, init, new_file):
+    lab.shell("pve2", f"qm create 300 --name nas --ipconfig0 ip={last(lab, 254)}/16")
+    lab.fault("neighbour", address=last(lab, 253), mac="02:00:00:00:00:07", state="REACHABLE")
+    lab.fault("neighbour", address=last(lab, 252), mac="02:00:00:00:00:08", state="STALE")
+
+    assert init(lab.network.node(1), "--yes").exit_code == 0
+
+    found = [settings(new_file)[f"CLOUD_IP_CONFIG_{number}"] for number in (1, 2, 3)]
+    assert found == [f"ip={last(lab, number)}/16,gw={lab.network.gateway}" for number in (249, 250, 251)]
+
+
+def test_address_of_a_node_whose_vm_is_there_already_is_not_proposed(lab, init, new_file):
+    lab.reset("bare")
+    lab.shell("pve2", "qm create 300 --name k3s-vm-pve2")
+    lab.wait_until(lambda: "k3s-vm-pve2" in lab.shell("pve1", "pvesh get /cluster/resources --type vm"))
+    lab.fault("ssh-refused")  # so that no node answers there
+    first = f"{lab.network.node(1).rpartition('.')[0]}.0"
+
+    made = init(lab.network.node(1), answers=[first, "", ""], environment=around(lab, API_TOKEN=lab.env["API_TOKEN"]))
+
+    assert made.exit_code == 0, made.text
+    found = {key: value.split("/")[0] for key, value in settings(new_file).items() if key.startswith("CLOUD_IP")}
+    assert found == {"CLOUD_IP_CONFIG_1": f"ip={first}", "CLOUD_IP_CONFIG_3": f"ip={lab.network.node(4)}"}
+
+
+def test_other_addresses_can_be_wanted_if_nobody_has_them(lab, init, new_file):
+    lab.shell("pve2", f"qm create 300 --name nas --ipconfig0 ip={lab.network.guest(60)}/16")
+    answers = ["10.1.2.3", "here", lab.network.node(2), lab.network.guest(60), lab.network.guest(59), "", ""]
+
+    made = init(lab.network.node(1), answers=answers)
+
+    assert made.exit_code == 0, made.text
+    assert made.err.count("it is no address in the network of your nodes") == 2
+    assert "VM nas (vmid=300) on pve2 has that address" in made.err
+    found = [settings(new_file)[f"CLOUD_IP_CONFIG_{number}"].split("/")[0] for number in (1, 2, 3)]
+    assert found == [f"ip={lab.network.guest(number)}" for number in (59, 61, 62)]
+
+
+def test_with_dhcp_it_is_said_how_the_addresses_are_kept(lab, init, new_file):
+    made = init(lab.network.node(1), answers=["dhcp", "", ""])
+
+    assert made.exit_code == 0, made.text
+    assert "the MAC addresses to reserve in your router" in made.err
+    assert "CLOUD_IP_CONFIG" not in new_file.read_text()
+
+
+def test_proxmox_node_is_not_taken_for_a_k3s_server_and_a_silent_one_only_if_it_is_meant(lab, init, new_file):
+    silent = lab.network.outside(77)
+
+    made = init(lab.network.node(1), answers=["", lab.network.node(2), silent, silent, ""])
+
+    assert made.exit_code == 0, made.text
+    assert "that is the Proxmox node pve2" in made.err
+    assert "To use that address anyway, enter it again." in made.err
+    assert settings(new_file)["K3S_EXISTING_NODE_IP"] == silent
+
+
+def test_new_laptop_finds_the_vms_and_their_cluster_as_they_are(lab, homelab, init, new_file):
+    lab.reset("bare")
+    init(lab.network.node(1), "--yes")
+    assert homelab.with_file(new_file, around(lab), "create-cluster").exit_code == 0
+    first = settings(new_file)
+    new_file.unlink()
+    shutil.rmtree(homelab.home / "state")
+
+    made = init(lab.network.node(1), "--yes")
+
+    again = settings(new_file)
+    assert made.exit_code == 0, made.text
+    assert "The VMs of pve1, pve2, pve3 are there already and keep theirs." in made.text
+    assert {key: again.get(key) for key in first if key != "API_TOKEN"} == {
+        key: first[key] for key in first if key != "API_TOKEN"
+    }
+    run = homelab.without_file(around(lab), "--env", str(new_file), typed="y\n" * 3)
+    assert run.exit_code == 0, run.text
+    assert "3 nodes, 3 with their VM running; 0 changed, 0 failed" in run.out

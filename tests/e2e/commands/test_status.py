@@ -1,0 +1,350 @@
+"""status shows every node on one screen, says what a run would do, and changes nothing."""
+
+import json
+import os
+import pty
+import re
+import socket
+import sys
+import time
+from datetime import datetime
+
+import pytest
+
+from support.scenarios.planting import broken, nothing, typed
+from support.scenarios.world import NAME, NO_JOIN, address_of
+
+NODES = ("pve1", "pve2", "pve3")
+WIDTH = 100
+END = "(end)"
+
+
+def row(run, node):
+    """The node's line of the table."""
+    return next(line for line in run.out.splitlines() if line.startswith(f"{node} "))
+
+
+def below(run):
+    """What stands below the table, each sentence in one line."""
+    return " ".join(run.out.partition("\n\n")[2].split())
+
+
+def nodes(run):
+    told = json.loads(run.out)
+    assert told["exit_code"] == run.exit_code, run.text
+    return {node["node"]: node for node in told["nodes"]}
+
+
+def without_commands(text):
+    """What a person reads: how this program is started here is long."""
+    return re.sub(r"\S+ run python -m homelab\.main --env \S+", "homelab", text)
+
+
+@pytest.mark.core
+def test_healthy_home_is_a_line_for_each_node_and_nothing_to_do(homelab, lab, via):
+    lab.reset("healthy")
+    first, second, third = (address_of(lab, node) for node in NODES)
+
+    run = homelab("status", "--via", via)
+
+    assert (run.exit_code, run.err) == (0, "")
+    assert without_commands(run.out).splitlines() == [
+        f"node  VM           {'address':<{len(first)}}  CPU  memory  k3s                  image  state",
+        f"pve1  k3s-vm-pve1  {first}    2   8 GiB  server v1.33.5+k3s1  40d    Ready",
+        f"pve2  k3s-vm-pve2  {second}    4  16 GiB  server v1.33.5+k3s1  40d    Ready",
+        f"pve3  k3s-vm-pve3  {third}    1   4 GiB  agent v1.33.5+k3s1   40d    Ready",
+        "",
+        "pve1, pve2, pve3: nothing to do",
+        "backup: the last one: k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3 none",
+        "backup: no job saves k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3",
+        "        try: on a node: pvesh create /cluster/backup --vmid 100,101,102 --storage local --schedule 01:00 "
+        "--mode snapshot --compress zstd --prune-backups keep-last=3",
+        "backup: the cluster: none in ~/.local/share/homelab/backups",
+        "        try: homelab backup",
+        "k3s v1.33.13+k3s1 is there: homelab upgrade; v1.34.9+k3s1: homelab upgrade --to v1.34",
+    ]
+    assert lab.writes == []
+    assert not (homelab.home / "state").exists()
+    assert homelab("status", "--quiet").text == ""
+
+
+@pytest.mark.parametrize("settings", [{}, NO_JOIN], ids=["with-k3s", "without"])
+def test_but_for_backups_no_more_is_read_than_by_a_run_with_nothing_to_do(homelab, lab, settings):
+    def at_home():
+        return sum(request.via != "http" for request in lab.requests)
+
+    lab.reset("healthy")
+    homelab(**settings)
+    before = at_home()
+    homelab(**settings)
+    by_run = at_home() - before
+
+    homelab("status", **settings)
+
+    assert at_home() - before - by_run <= by_run + 3 * len(NODES) + 1
+
+
+def cordoned(lab):
+    lab.shell("k3s-server", f"kubectl cordon {NAME}")
+
+
+def k3s_stopped(minutes):
+    def plant(lab):
+        lab.shell(NAME, "systemctl stop k3s-agent")
+        pass_minutes(lab, minutes)
+
+    return plant
+
+
+def node_away(lab):
+    lab.fault("node-down", node="pve3")
+    pass_minutes(lab, 7)
+
+
+def pass_minutes(lab, count):
+    for _ in range(count):
+        lab.shell("k3s-server", "sleep 60")
+
+
+SITUATIONS = {
+    "stopped": (
+        *("stopped", nothing, {}, 1),
+        *("stopped, not Ready 2d", "pve1, pve2: nothing to do pve3: a run would replace the VM: VM is stopped"),
+    ),
+    "stopped-by-choice": (
+        *("stopped", nothing, {"STOPPED_VM": "keep"}, 0),
+        *("stopped, not Ready 2d", "pve3: nothing to do: VM is stopped; STOPPED_VM=keep"),
+    ),
+    "io-error": (
+        *("unknown", nothing, {}, 1),
+        *("io-error, not Ready 2d", "could not write to its disk try: free space on vmdata"),
+    ),
+    "not-ready": (
+        *("healthy", k3s_stopped(minutes=7), {}, 1),
+        *(
+            "  not Ready 6min",
+            f"a run would start k3s in the VM if it is stopped: running; its Node {NAME} is not Ready",
+        ),
+    ),
+    "just-not-ready": (
+        *("healthy", k3s_stopped(minutes=1), {}, 1),
+        *("not Ready ", f"its Node {NAME} is not Ready"),
+    ),
+    "not-joined": (
+        *("unjoined", nothing, {}, 1),
+        *("running, not in k3s", "pve1, pve2: a run would create the VM pve3: a run would join the VM to k3s: running"),
+    ),
+    "cordoned": ("healthy", cordoned, {}, 0, "Ready, cordoned", "pve1, pve2, pve3: nothing to do"),
+    "moved": (
+        *("healthy", lambda lab: lab.move_vm(102, "pve2"), {}, 0),
+        *("Ready on pve2", "pve1, pve2, pve3: nothing to do"),
+    ),
+    "renamed": (
+        *("healthy", typed("pve3", "qm set 102 --name other"), {}, 1),
+        *(f"Ready as {NAME}", f"qm set 102 --name {NAME}"),
+    ),
+    "locked": (
+        *("stopped", typed("pve3", "qm set 102 --lock backup"), {}, 1),
+        *("stopped, not Ready 2d", "it is locked (backup) try: wait for the backup to end"),
+    ),
+    "node-away": (
+        *("healthy", node_away, {}, 1),
+        *("not reached, not Ready 6min", "the cluster says that it is offline try: switch the node on"),
+    ),
+    "node-just-gone": (
+        *("healthy", broken("node-down", node="pve3"), {}, 1),
+        *("not reached, but Ready", "pve3: nothing done: node pve3 is not reached"),
+    ),
+    "no-quorum": (
+        *("fresh", broken("no-quorum"), {}, 1),
+        *("unknown", "the Proxmox cluster has no quorum"),
+    ),
+    "switched-off-in-env": (
+        *("healthy", nothing, {"NODE_ENABLED_3": "0"}, 0),
+        *("Ready", "pve3: nothing to do: running; NODE_ENABLED_3=0"),
+    ),
+    "wrong-key": (
+        *("healthy", nothing, {"CPU_RATIO_3": "half"}, 1),
+        *("left out", "pve3: CPU_RATIO_3='half' cannot be used: it is not a plain number try: set CPU_RATIO_3"),
+    ),
+    "no-cluster": (
+        *("healthy", broken("server-off", machine="k3s-server"), {}, 1),
+        *("running", "nothing to do until k3s can be asked k3s: cannot be asked: SSH to ubuntu@"),
+    ),
+    "no-k3s-wanted": (
+        *("healthy", nothing, NO_JOIN, 0),
+        *("running", "pve3: nothing to do k3s: K3S_EXISTING_NODE_IP not set, skipping k3s join"),
+    ),
+    "bare": (
+        *("bare", nothing, {}, 1),
+        *("no VM", "pve3: a run would create the VM k3s: K3S_EXISTING_NODE_IP not set, skipping k3s join"),
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("seed", "plant", "settings", "exit_code", "state", "told"), SITUATIONS.values(), ids=SITUATIONS
+)
+def test_situation_is_seen_at_a_glance_and_contradicts_no_run(
+    homelab, lab, seed, plant, settings, exit_code, state, told
+):
+    lab.reset(seed)
+    plant(lab)
+    planted = len(lab.writes)
+
+    run = homelab("status", **settings)
+
+    assert run.exit_code == exit_code, run.text
+    assert state in row(run, "pve3")
+    assert told in below(run)
+    lines = without_commands(run.out).splitlines()
+    assert [line for line in lines if len(line) > WIDTH and "try: " not in line] == []
+    assert lab.writes[planted:] == []
+    planned = json.loads(homelab("plan", "--json", **settings).out)
+    is_calm = {one["status"] for one in planned["outcomes"]} <= {"ok", "skipped"}
+    assert is_calm == (exit_code == 0)
+    seen = nodes(homelab("status", "--json", **settings))
+    assert {node["node"]: node["action"] for node in planned["nodes"]}.items() <= {
+        name: node["action"] for name, node in seen.items()
+    }.items()
+
+
+def test_address_is_that_of_the_guest_agent_where_k3s_does_not_tell_it(homelab, lab):
+    lab.reset("healthy")
+    lab.fault("agent-missing", vm="k3s-vm-pve2")
+
+    run = homelab("status", **NO_JOIN)
+
+    assert f" {address_of(lab, 'pve3')} " in row(run, "pve3")
+    assert row(run, "pve2").split()[2] == "?"
+
+
+def test_json_has_numbers_and_times(homelab, lab):
+    lab.reset("stopped")
+    lab.shell("pve3", "qm set 102 --description 'homelab: image fd572cc57749 of 2025-09-01T00:00:00Z'")
+
+    node = nodes(homelab("status", "--json", "--node", "pve3"))["pve3"]
+
+    assert (node["vm"], node["vmid"], node["cores"], node["memory_mib"]) == (NAME, 102, 1, 4096)
+    assert (node["role"], node["k3s_version"], node["is_ready"]) == ("agent", "v1.33.5+k3s1", False)
+    assert node["image_published_at"] == "2025-09-01T00:00:00Z"
+    created, down = (datetime.fromisoformat(node[key]) for key in ("vm_created_at", "not_ready_since"))
+    assert created < down
+    assert re.search(r"v1\.33\.5\+k3s1 +[0-9]+d  ", row(homelab("status"), "pve3"))
+
+
+def test_only_the_node_that_is_named_is_shown(homelab, lab):
+    lab.reset("stopped")
+
+    run = homelab("status", "--node", "pve1")
+
+    assert (run.exit_code, below(run).partition(" backup: ")[0]) == (0, "pve1: nothing to do")
+    assert "pve2" not in run.out
+    assert len(run.out.partition("backup: ")[0].splitlines()) == 4
+
+
+def test_warnings_of_a_run_are_told_too(homelab, lab):
+    lab.reset("healthy")
+
+    run = homelab("status", "--json", STORAGE_9="local")
+
+    (warning,) = json.loads(run.out)["warnings"]
+    assert "STORAGE_9" in warning
+    assert run.err == f"warning: {warning}\n"
+
+
+def test_token_that_is_refused_ends_as_a_run_does(homelab, lab):
+    wrong = lab.env["API_TOKEN"].rpartition("=")[0] + "=00000000-0000-0000-0000-000000000000"
+
+    assert homelab("status", "--json", API_TOKEN=wrong) == homelab("plan", "--json", API_TOKEN=wrong)
+
+
+def test_terminal_gets_the_same_lines_in_colour(homelab, lab, monkeypatch):
+    lab.reset("stopped")
+    plain = homelab("status").out
+    ours, theirs = pty.openpty()
+
+    with os.fdopen(theirs, "w") as terminal, monkeypatch.context() as patched:
+        patched.setattr(sys, "stdout", terminal)
+        homelab.with_file(homelab.home / "lab.env", {"TERM": "xterm"}, "status")
+        terminal.write(END)
+        terminal.flush()
+        screen = ""
+        while END not in screen:
+            screen += os.read(ours, 65536).decode()
+    os.close(ours)
+
+    lines = re.sub(r"\x1b\[[\d;]*m", "", screen.removesuffix(END)).splitlines()
+    assert [line.rstrip() for line in lines] == plain.splitlines()
+    assert "\x1b[32mReady\x1b[0m" in screen
+    assert "\x1b[33mstopped, not Ready 2d\x1b[0m" in screen
+
+
+@pytest.mark.parametrize(("columns", "left_out"), [(90, set()), (70, {"image"}), (62, {"image", "CPU", "memory"})])
+def test_healthy_node_has_one_line_also_where_that_is_short(homelab, lab, monkeypatch, columns, left_out):
+    lab.reset("healthy")
+    monkeypatch.setattr("homelab.report.DEFAULT_COLUMNS", columns)
+
+    lines = homelab("status").out.splitlines()
+
+    assert {"image", "CPU", "memory", "state"} - {*lines[0].split()} == left_out
+    assert [line.split()[-1] for line in lines[:4]] == ["state", *["Ready"] * 3]
+    assert max(map(len, lines[:4])) <= columns
+
+
+# --- what is newer --------------------------------------------------------------------------------------------------
+
+
+def downloads(lab):
+    return [request.path for request in lab.requests if request.via == "http"]
+
+
+def test_newer_image_and_releases_are_told_and_asked_for_once_a_day(homelab, lab):
+    lab.reset("healthy")
+    for node, vmid in (("pve2", 101), ("pve3", 102)):
+        lab.shell(node, f"qm set {vmid} --description 'homelab: image 0123456789ab of 2025-07-01T00:00:00Z'")
+
+    run = homelab("status")
+
+    told = without_commands(run.out)
+    assert run.exit_code == 0, run.text
+    assert re.search(
+        r"^a newer Ubuntu is there for k3s-vm-pve2, k3s-vm-pve3 \(image up to \d+ days older\): homelab renew$",
+        told,
+        re.MULTILINE,
+    )
+    newer = json.loads(homelab("status", "--json").out)["newer"]
+    assert [one["release"] for one in newer["k3s"]] == ["v1.33.13+k3s1", "v1.34.9+k3s1"]
+    assert {one["vm"] for one in newer["images"]} == {"k3s-vm-pve2", "k3s-vm-pve3"}
+    assert len(downloads(lab)) == 3
+    lab.shell("k3s-server", f"sleep {25 * 3600}")
+    assert " is there: " in homelab("status").out
+    assert len(downloads(lab)) == 6
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"K3S_VERSION": "v1.33.5+k3s1"}, {"K3S_CHANNEL_URL": None}, NO_JOIN],
+    ids=["chosen", "mirror-without-a-list", "no-cluster"],
+)
+def test_home_that_does_not_follow_the_channels_is_told_of_no_release(homelab, lab, settings):
+    lab.reset("healthy")
+
+    run = homelab("status", "--json", **settings)
+
+    assert json.loads(run.out)["newer"]["k3s"] == []
+    assert "/k3s/channels" not in downloads(lab)
+
+
+def test_internet_that_does_not_answer_neither_fails_nor_holds_up_the_status(homelab, lab):
+    lab.reset("healthy")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        settings = {"K3S_CHANNEL_URL": f"http://127.0.0.1:{silent.getsockname()[1]}/channels"}
+        began = time.monotonic()
+        first = homelab("status", **settings)
+        took_s = time.monotonic() - began
+        second = homelab("status", **settings)
+
+    assert (first.exit_code, first.err, " is there: " in first.out) == (0, "", False), first.text
+    assert took_s < 20  # its connection would be waited for twice as long
+    assert second == first

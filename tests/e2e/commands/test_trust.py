@@ -1,0 +1,245 @@
+"""trust: a person at the terminal vouches for host keys, and for certificates where SSH is not to be had."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.trust import certificate
+from support.scenarios.world import nodes_with_running_vm, ready_members
+
+COMMAND = "lab.env trust"
+STRANGE: dict[str, str | None] = {"PROXMOX_CA_BUNDLE": None, "SSH_KNOWN_HOSTS": None}
+"""A lab of which nothing is known beforehand."""
+VMS_ONLY = {**STRANGE, "K3S_EXISTING_NODE_IP": None}
+QUESTION = "[y/N]"
+NODES = ("pve1", "pve2", "pve3")
+
+
+def folder(homelab: Homelab) -> Path:
+    return homelab.home / "state" / "homelab" / "trust"
+
+
+def trusted(homelab: Homelab) -> None:
+    """All is trusted: the host keys of the nodes and of the k3s server; the nodes name their certificates."""
+    assert homelab.at_terminal("y\n" * 4, "trust", **STRANGE).exit_code == 0
+
+
+def tamper(homelab: Homelab, address: str) -> None:
+    """Another host key was trusted at an address than the one that is shown there."""
+    path = folder(homelab) / "known_hosts"
+    lines = path.read_text().splitlines()
+    other = next(line.split()[2] for line in lines if address not in line)
+    changed = [f"{line.rpartition(' ')[0]} {other}" if address in line else line for line in lines]
+    path.write_text("\n".join([*changed, ""]))
+
+
+def writes_on(lab: Lab, node: str) -> list[object]:
+    return [write for write in lab.writes if getattr(write, "node", "") == node]
+
+
+@pytest.mark.core
+def test_person_vouches_for_each_host_key_once_and_the_nodes_for_their_certificates(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+
+    first = homelab.at_terminal("y\n" * 4, "trust", **STRANGE)
+
+    assert first.exit_code == 0, first.text
+    assert first.err.count(QUESTION) == 4
+    assert "ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub" in first.err
+    assert first.out.count("trusted: by your answer") == 4
+    assert first.out.count("trusted: the node's own, as it says over SSH") == 3
+    assert certificate(lab, 1) in first.out
+    assert lab.env["API_TOKEN"].rpartition("=")[2] not in first.text
+    assert {path.stat().st_mode & 0o777 for path in folder(homelab).iterdir()} == {0o600}
+    assert lab.writes == []
+
+    run = homelab.at_terminal("", **STRANGE)
+
+    assert run.exit_code == 0, run.text
+    assert QUESTION not in run.err
+    assert "CLI fallback" not in run.err
+    assert run.out.count("is healthy, skipping") == 3
+    assert homelab("trust", **STRANGE).out.count("trusted: known") == 7
+
+
+def test_nobody_is_asked_where_nobody_watches(lab: Lab, homelab: Homelab) -> None:
+    at_terminal = [homelab.at_terminal("y\n" * 9, option, **STRANGE) for option in ("--cron", "--quiet", "--json")]
+
+    for run in (homelab(**STRANGE), *at_terminal):
+        assert run.exit_code == 1, run.text
+        assert QUESTION not in run.text
+        assert COMMAND in run.text
+    assert not folder(homelab).exists()
+    assert lab.writes == []
+
+
+def test_trust_without_a_terminal_shows_everything_and_trusts_nothing(homelab: Homelab, lab: Lab) -> None:
+    text, told = homelab("trust", **STRANGE), homelab.at_terminal("y\n" * 9, "trust", "--json", **STRANGE)
+
+    assert (text.exit_code, told.exit_code) == (1, 1)
+    assert f"{COMMAND} on a terminal" in text.err
+    assert text.out.count("NOT TRUSTED") == 7
+    shown = json.loads(told.out)["shown"]
+    assert [one["is_trusted"] for one in shown] == [False] * 7
+    assert certificate(lab, 3) in shown[5]["fingerprint"]
+    assert not folder(homelab).exists()
+
+
+def test_certificate_that_is_not_the_node_s_own_is_not_even_asked_about(lab: Lab, homelab: Homelab) -> None:
+    lab.fault("bad-certificate", node="pve2")
+
+    run = homelab.at_terminal("y\n" * 9, "trust", **STRANGE)
+
+    assert run.exit_code == 1, run.text
+    assert run.err.count(QUESTION) == 4
+    assert run.out.count("NOT TRUSTED: it is not the node's own") == 1
+
+
+def test_without_ssh_a_person_vouches_for_certificates(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.fault("ssh-refused")
+
+    shown = homelab.at_terminal("y\n" * 9, "trust", **STRANGE)
+    run = homelab("--via", "api", **STRANGE)
+
+    assert (shown.exit_code, run.exit_code) == (0, 0), shown.text + run.text
+    assert shown.err.count(QUESTION) == 4
+    assert "openssl x509 -in /etc/pve/local/pve-ssl.pem -noout -fingerprint -sha256" in shown.err
+
+
+def test_ssh_alone_suffices(homelab: Homelab) -> None:
+    run = homelab.at_terminal("y\n" * 4, "trust", "--via", "ssh", **STRANGE)
+
+    assert run.exit_code == 0, run.text
+    assert "API" not in run.out
+
+
+def test_what_is_not_reached_or_contradicts_env_is_told_without_a_question(lab: Lab, homelab: Homelab) -> None:
+    lab.fault("api-down", node="pve3")
+    lab.fault("ssh-refused", node="pve1")
+    node = {f"NODE_HOST_{number}": lab.network.node(number) for number in (1, 2, 3)}
+    pins = {"PROXMOX_FINGERPRINT_1": certificate(lab, 1), "PROXMOX_FINGERPRINT_2": certificate(lab, 1)}
+    ghost = {"NODE_4": "pve4", "STORAGE_4": "local", "NODE_HOST_4": lab.network.node(4)}
+    nowhere = {"K3S_EXISTING_NODE_IP": lab.network.outside(9)}
+
+    run = homelab("trust", **node, **pins, **ghost, **nowhere, NODE_5="pve5")
+
+    assert run.exit_code == 1
+    assert "STORAGE_5" in run.err
+    assert "trusted: PROXMOX_FINGERPRINT_1" in run.out
+    assert "NOT TRUSTED: it is not the one of PROXMOX_FINGERPRINT_2" in run.out
+    assert "error: node pve4 is not reached" in run.err
+    assert f"SSH to ubuntu@{lab.network.outside(9)}:2222: connection refused" in run.err
+    assert "API" not in "".join(line for line in run.out.splitlines() if lab.network.node(3) in line)
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["via-api", "ssh-refused"])
+def test_run_by_hand_asks_about_each_unknown_certificate_once_where_ssh_is_not_to_be_had(
+    lab: Lab, homelab: Homelab, is_refused: bool
+) -> None:
+    lab.reset("healthy")
+    if is_refused:
+        lab.fault("ssh-refused")
+    via = ("--via", "auto" if is_refused else "api")
+
+    declined = homelab.at_terminal("n\n" * 9, *via, PROXMOX_CA_BUNDLE=None)
+    agreed = homelab.at_terminal("y\n" * 9, *via, PROXMOX_CA_BUNDLE=None)
+    later = homelab(*via, PROXMOX_CA_BUNDLE=None)
+
+    assert (declined.exit_code, agreed.exit_code, later.exit_code) == (1, 0, 0)
+    assert (declined.err.count(QUESTION), agreed.err.count(QUESTION)) == (3, 3)
+    assert "CLI fallback" not in agreed.text + later.text
+
+
+def test_run_by_hand_offers_each_unknown_host_key_once(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+
+    declined = homelab.at_terminal("n\n" * 9, "--via", "ssh", SSH_KNOWN_HOSTS=None)
+    agreed = homelab.at_terminal("y\n" * 9, "--via", "ssh", SSH_KNOWN_HOSTS=None)
+
+    assert declined.exit_code == 1, declined.text
+    assert COMMAND in declined.err
+    assert agreed.exit_code == 0, agreed.text
+    assert homelab("--via", "ssh", SSH_KNOWN_HOSTS=None).exit_code == 0
+
+
+def test_changed_certificate_stops_its_node_where_ssh_does_not_tell_whose_it_is(lab: Lab, homelab: Homelab) -> None:
+    trusted(homelab)
+    before = certificate(lab, 1)
+    lab.fault("new-certificate", node="pve1")
+
+    run = homelab("--via", "api", **VMS_ONLY)
+
+    assert run.exit_code == 3, run.text
+    assert "its certificate has changed" in run.err
+    assert "pvenode cert info" in run.err
+    assert COMMAND in run.err
+    assert nodes_with_running_vm(lab) == ["pve2", "pve3"]
+    assert writes_on(lab, "pve1") == []
+
+    shown = homelab.at_terminal("y\n", "trust", "--via", "api", **VMS_ONLY)
+    assert f"now:    SHA-256 {certificate(lab, 1)}\n  before: SHA-256 {before}" in shown.err
+    assert shown.exit_code == 0, shown.text
+    assert homelab("--dry-run", "--via", "api", **VMS_ONLY).exit_code == 0
+
+    (folder(homelab) / "certificates.json").write_text("{")
+    assert "warning: what was trusted before is unknown: " in homelab("--dry-run", **STRANGE).err
+
+
+def test_changed_certificate_that_env_pins_stops_its_node_too(lab: Lab, homelab: Homelab) -> None:
+    run = homelab(PROXMOX_FINGERPRINT_2=certificate(lab, 1), K3S_EXISTING_NODE_IP=None)
+
+    assert run.exit_code == 3, run.text
+    assert "correct PROXMOX_FINGERPRINT_2" in run.err
+    assert "using CLI fallback" not in run.err
+    assert writes_on(lab, "pve2") == []
+
+
+def test_changed_certificates_everywhere_stop_the_run(lab: Lab, homelab: Homelab) -> None:
+    trusted(homelab)
+    lab.fault("bad-certificate")
+
+    run = homelab("--via", "api", **VMS_ONLY)
+
+    assert run.exit_code == 1, run.text
+    assert run.err.count("its certificate has changed") >= 1
+    assert lab.writes == []
+
+
+@over_api_and_ssh
+def test_changed_host_key_stops_its_node(lab: Lab, homelab: Homelab, via: str) -> None:
+    trusted(homelab)
+    tamper(homelab, lab.network.node(2))
+
+    run = homelab("--via", via, **VMS_ONLY)
+
+    assert run.exit_code == 3, run.text
+    assert "its host key has changed" in run.err
+    assert COMMAND in run.err
+    assert nodes_with_running_vm(lab) == ["pve1", "pve3"]
+    assert writes_on(lab, "pve2") == []
+
+    deleted = homelab.delete("pve2", "100", "--yes", "--via", via, ask=None, **STRANGE)
+    assert (deleted.exit_code, "its host key has changed" in deleted.err) == (1, True)
+    assert writes_on(lab, "pve2") == []
+    told = homelab("doctor", "--via", via, **VMS_ONLY)
+    assert (told.exit_code, told.out.count("its host key has changed")) == (1, 1), told.out
+
+
+def test_changed_host_key_of_a_k3s_server_keeps_vms_from_joining_it(lab: Lab, homelab: Homelab) -> None:
+    trusted(homelab)
+    tamper(homelab, lab.network.outside(1))
+
+    run = homelab(**STRANGE)
+
+    assert run.exit_code == 3, run.text
+    assert "its host key has changed" in run.err
+    assert ready_members(lab) == {"k3s-server"}
+    assert nodes_with_running_vm(lab) == list(NODES)
+
+    assert homelab.at_terminal("y\n", "trust", **STRANGE).exit_code == 0

@@ -1,0 +1,169 @@
+"""Stories of where a VM is, and whether it is really the VM that answers there."""
+
+import pytest
+
+from support.scenarios.interruptions import killed_at_command
+from support.scenarios.world import NAME, ONLY_PVE3, address, change, ready_members, take_out, vm_on, work_on
+
+QUICK = {**ONLY_PVE3, "VM_START_TIMEOUT": "30"}
+
+
+def logins(lab, name):
+    return [request.what for request in lab.requests if request.via == "ssh" and request.node == name]
+
+
+def static(lab, number):
+    return {"CLOUD_IP_CONFIG_3": f"ip={lab.network.guest(number)}/16,gw={lab.network.guest(254)}"}
+
+
+def test_vm_whose_agent_never_answers_is_found_through_its_node_and_known_the_next_time(lab, homelab, via):
+    lab.fault("agent-missing")
+
+    run = homelab("--via", via, **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {"k3s-server", NAME}
+    take_out(lab, NAME)
+    again = homelab("--via", via, **QUICK)
+    assert again.exit_code == 0, again.text
+    assert f"{NAME} joined cluster again as agent" in again.out
+    assert "learned" not in again.err
+
+
+@pytest.mark.parametrize(
+    ("fault", "cure"),
+    [
+        ("ssh-refused", "on pve3: systemctl status ssh"),
+        ("no-forwarding", "AllowTcpForwarding yes"),
+        ("no-ipv6", "on pve3: sysctl -w net.ipv6.conf.vmbr0.disable_ipv6=0"),
+    ],
+)
+def test_where_a_node_does_not_lead_to_its_guests_a_new_vm_with_dhcp_is_not_made_and_that_is_said_at_once(
+    lab, homelab, shared_clock, fault, cure
+):
+    lab.fault(fault, node="pve3")
+    began = shared_clock.now()
+
+    run = homelab("--via", "api", **ONLY_PVE3)
+
+    assert run.exit_code == 1, run.text
+    assert "pve3: a new VM could not be found on the network: it gets its address by DHCP" in run.err
+    assert cure in run.err
+    assert "or set CLOUD_IP_CONFIG_3 to a static address" in run.err
+    assert lab.snapshot()["vms"] == {}
+    assert work_on(lab) == []
+    assert shared_clock.now() - began < 30
+
+
+@pytest.mark.parametrize("fault", ["ssh-refused", "no-ipv6"])
+def test_where_a_node_does_not_lead_to_its_guests_a_new_vm_with_a_static_address_joins(lab, homelab, fault):
+    lab.fault(fault, node="pve3")
+
+    run = homelab("--via", "api", **ONLY_PVE3, **static(lab, 77))
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {"k3s-server", NAME}
+
+
+@pytest.mark.parametrize("has_agent", [True, False])
+def test_where_ssh_to_the_node_is_refused_an_older_vm_is_found_by_its_agent(lab, homelab, has_agent):
+    assert homelab("--via", "api", **ONLY_PVE3).exit_code == 0
+    take_out(lab, NAME)
+    lab.fault("ssh-refused", node="pve3")
+    if not has_agent:
+        lab.fault("agent-missing", vm=NAME)
+
+    run = homelab("--via", "api", **QUICK)
+
+    assert run.exit_code == (0 if has_agent else 3), run.text
+    assert (NAME in ready_members(lab)) == has_agent
+    told = (
+        f"VM {NAME} (vmid=100): its address cannot be found: the VM gets it by DHCP, no guest agent tells it, and SSH"
+    )
+    assert (told in run.err) != has_agent
+
+
+def test_vm_in_a_vlan_has_to_have_an_agent_or_a_static_address(lab, homelab):
+    assert homelab(**ONLY_PVE3).exit_code == 0
+    take_out(lab, NAME)
+    lab.fault("agent-missing", vm=NAME)
+    change(lab, 100, net0=f"{vm_on(lab, 'pve3')[1]['config']['net0']},tag=20")
+
+    run = homelab(**QUICK)
+
+    assert run.exit_code == 3, run.text
+    assert "pve3 is not in the network of the VM: net0: virtio=" in run.err
+    remedy = f"poetry run python -m homelab.main --env {homelab.home}/lab.env --replace {NAME}"
+    assert f"set CLOUD_IP_CONFIG_3 to a static address, and make it anew: {remedy}" in run.err
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_address_of_another_vm_is_noticed_before_anything_is_installed_there(lab, homelab):
+    with killed_at_command("ping -c 1"):
+        homelab(**ONLY_PVE3)
+    assert homelab(NODE_ENABLED_2="0", NODE_ENABLED_3="0").exit_code == 0
+    before = logins(lab, "k3s-vm-pve1")
+
+    settings = {"CLOUD_IP_CONFIG_3": f"ip={address(lab, 'k3s-vm-pve1')}/16"}
+    change(lab, 100, ipconfig0=settings["CLOUD_IP_CONFIG_3"])
+
+    run = homelab(**ONLY_PVE3, **settings)
+
+    assert run.exit_code == 3, run.text
+    assert f"VM {NAME} (vmid=100): another machine has its address" in run.err
+    assert "learned" not in run.err
+    assert logins(lab, "k3s-vm-pve1") == [*before, "ip -j address show"]
+    assert ready_members(lab) == {"k3s-server", "k3s-vm-pve1"}
+
+
+def test_vm_that_gets_no_address_is_not_called_broken(homelab, monkeypatch):
+    """--replace alone would make the same VM again."""
+    monkeypatch.setattr("homelab.ubuntu.login.address_of", lambda *_: "")
+
+    run = homelab(**ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert "is there a DHCP server on vmbr0? else set CLOUD_IP_CONFIG_3 to an address of its own" in run.err
+
+
+def test_vlan_may_be_named_as_linux_names_it(lab, homelab, via):
+    in_vlan = {**ONLY_PVE3, "NETWORK_IFACES_3": "vmbr0.40"}
+
+    with_dhcp = homelab("--via", via, **in_vlan)
+
+    assert (with_dhcp.exit_code, lab.snapshot()["vms"]) == (1, {}), with_dhcp.text
+    assert "only its node could lead to it: pve3 is not in VLAN 40" in with_dhcp.err
+    assert "set CLOUD_IP_CONFIG_3 to a static address" in with_dhcp.err
+    run = homelab("--via", via, **in_vlan, **static(lab, 77))
+    assert run.exit_code == 0, run.text
+    assert vm_on(lab, "pve3")[1]["config"]["net0"].endswith(",bridge=vmbr0,tag=40")
+    assert NAME in ready_members(lab)
+    again = homelab("--via", via, **in_vlan, **static(lab, 77))
+    assert ("is healthy, skipping." in again.out, "NETWORK_IFACES_3" in again.text) == (True, False), again.text
+
+
+def test_vm_moves_to_a_vlan_with_its_next_system(lab, homelab):
+    settings = {**ONLY_PVE3, **static(lab, 77)}
+    assert homelab(**settings).exit_code == 0
+    card = vm_on(lab, "pve3")[1]["config"]["net0"]
+    settings["NETWORK_IFACES_3"] = "vmbr0.40"
+    noted = homelab(**settings)
+    assert (noted.exit_code, "NETWORK_IFACES_3" in noted.text) == (0, True), noted.text
+
+    run = homelab("--replace", NAME, **settings)
+
+    assert run.exit_code == 0, run.text
+    assert vm_on(lab, "pve3")[1]["config"]["net0"] == f"{card},tag=40"
+
+
+def test_vm_that_this_machine_has_never_logged_in_to_is_waited_for_through_its_agent(lab, homelab):
+    """Earlier versions wrote no host key into its notes."""
+    lab.reset("healthy", disks=1)
+    take_out(lab, NAME)
+    lab.shell("pve3", "qm stop 102 && qm start 102")
+
+    run = homelab(**ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    why = "since this machine does not know its SSH host key yet"
+    assert f"{NAME}: waiting for its guest agent to tell its address, {why}\n" in run.err

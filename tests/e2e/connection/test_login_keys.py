@@ -1,0 +1,203 @@
+"""Stories of VMs that do not know the key with which this machine logs in."""
+
+import os
+import re
+import shlex
+import subprocess
+import time
+
+import pytest
+
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NAME,
+    ONLY_PVE3,
+    address_of,
+    nodes_with_running_vm,
+    ready_members,
+    take_out,
+    trusting,
+    work_on,
+)
+
+
+@pytest.fixture
+def other(homelab):
+    """The public half of another key."""
+    path = homelab.home / "other"
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(path)], check=True, timeout=60)
+    return path.with_name("other.pub")
+
+
+def test_vm_that_this_machine_could_not_log_in_to_is_not_made_until_the_told_command_was_run(lab, homelab, via, other):
+    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
+
+    run = homelab("--via", via, **settings)
+
+    assert run.exit_code == 1, run.text
+    assert "pve3: this machine could not log in to the VM" in run.err
+    assert work_on(lab) == []
+    looked = homelab("doctor", "--via", via, **settings)
+    assert looked.exit_code == 1
+    (cure,) = (line.partition("try:")[2].strip() for line in looked.out.splitlines() if "try:" in line)
+    assert cure == f"echo >> {other}; ssh-keygen -y -f {shlex.quote(lab.env['SSH_KEY_PATH'])} >> {other}"
+    subprocess.run(["bash", "-c", cure], check=True, timeout=60)
+    again = homelab("--via", via, **settings)
+    assert again.exit_code == 0, again.text
+    assert "k3s-vm-pve3" in ready_members(lab)
+
+
+def test_told_command_adds_the_key_also_to_a_file_that_does_not_end_its_last_line(lab, homelab, other):
+    """As an editor leaves it. Otherwise the VM would take the added key for a comment of the one before it."""
+    other.write_text(other.read_text().strip())
+    settings = {**ONLY_PVE3, "SSH_PUBKEY_PATH": str(other)}
+
+    (cure,) = re.findall("  try: (.*)", homelab(**settings).err)
+    subprocess.run(["bash", "-c", cure], check=True, timeout=60)
+
+    run = homelab(**settings)
+    assert run.exit_code == 0, run.text
+    assert "k3s-vm-pve3" in ready_members(lab)
+
+
+def test_vm_that_joins_nothing_may_have_any_key(lab, homelab, other):
+    run = homelab(**ONLY_PVE3, SSH_PUBKEY_PATH=str(other), K3S_EXISTING_NODE_IP=None)
+
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == ["pve3"]
+    assert "k3s-vm-pve3 (vmid=100) did not get its packages: it does not let this machine log in: " in run.err
+    assert "qm guest exec" not in run.err, "which needs that agent"
+    assert "try: set SSH_KEY_PATH to a key that it knows; or, from a machine that can log in, add " in run.err
+
+
+def test_healthy_vm_is_left_alone_whatever_key_a_new_one_would_get(lab, homelab, other):
+    lab.reset("healthy")
+
+    run = homelab(SSH_PUBKEY_PATH=str(other))
+
+    assert run.exit_code == 0, run.text
+    assert work_on(lab) == []
+
+
+# --- a new machine -----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def new_machine(lab, homelab, other):
+    """Settings of a machine with another key, which the nodes accept and the VMs do not."""
+    lab.reset("healthy")
+    trusting(homelab.home)
+    key = other.read_text().strip()
+    for node in ("pve1", "pve2", "pve3"):
+        lab.shell(node, f"mkdir -p -m 700 /root/.ssh; echo {key} > /root/.ssh/authorized_keys")
+    return {"SSH_KEY_PATH": str(other.with_suffix("")), "SSH_KNOWN_HOSTS": None, "KUBECONFIG": None}
+
+
+def paste(lab, homelab, command):
+    """Run a command in a shell whose ssh has no keys of its own, while the lab's time passes."""
+    ssh = homelab.home / "bin" / "ssh"
+    ssh.parent.mkdir(exist_ok=True)
+    options = "-F none -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
+    ssh.write_text(f'#!/bin/sh\nexec /usr/bin/ssh {options} "$@"\n')
+    ssh.chmod(0o755)
+    process = subprocess.Popen(["bash", "-c", command], env={"PATH": f"{ssh.parent}:/usr/bin:/bin"})
+    lab.wait_until(lambda: process.poll() is not None or time.sleep(0.05), timeout_s=600)
+    assert process.returncode == 0
+
+
+def test_new_machine_is_told_the_command_that_lets_it_log_in_to_a_k3s_server(lab, homelab, new_machine):
+    address = address_of(lab, "pve1")
+    new_machine["K3S_EXISTING_NODE_IP"] = f"{address},{lab.env['K3S_EXISTING_NODE_IP']}"
+    keys = "/home/ubuntu/.ssh/authorized_keys"
+    before = lab.shell("k3s-vm-pve1", f"stat -c '%U %a' {keys}; cat {keys}")
+
+    run, looked = homelab(**new_machine), homelab("doctor", **new_machine)
+
+    assert run.exit_code == 0, run.text
+    (told,) = re.findall(f"{address} is not used .*; k3s-vm-pve1 is asked through its guest agent; try: (.*)", run.err)
+    assert f"the k3s server at {address} cannot be asked, another one can: SSH to" in looked.out
+    assert f"try:     {told}\n" in looked.out
+    paste(lab, homelab, told)
+    assert (
+        lab.shell("k3s-vm-pve1", f"stat -c '%U %a' {keys}; cat {keys}")
+        == before + (homelab.home / "other.pub").read_text()
+    )
+    assert f"{address} is not used" not in homelab(**new_machine).err
+
+
+def test_new_machine_is_told_the_command_that_lets_it_log_in_to_a_vm_that_is_to_join(lab, homelab, new_machine):
+    take_out(lab, NAME)
+    new_machine["K3S_EXISTING_NODE_IP"] = address_of(lab, "pve1")
+
+    run = homelab(**new_machine)
+
+    assert run.exit_code == 3, run.text
+    assert f"VM {NAME} (vmid=102) does not let this machine log in: authentication failed" in run.err
+    paste(lab, homelab, re.findall("  try: (ssh .*)", run.err)[0])
+    again = homelab(**new_machine)
+    assert again.exit_code == 0, again.text
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_where_the_vm_of_a_k3s_server_has_another_user_that_is_said_before_the_command(lab, homelab):
+    lab.reset("healthy")
+    trusting(homelab.home)
+
+    run = homelab(
+        K3S_EXISTING_NODE_IP=address_of(lab, "pve1"), CLOUD_USER="alice", SSH_KNOWN_HOSTS=None, KUBECONFIG=None
+    )
+
+    assert run.exit_code == 0, run.text
+    assert "try: if the VM has no user alice, set CLOUD_USER to one that it has (ubuntu); else: ssh " in run.err
+
+
+def test_new_machine_without_any_key_is_told_to_make_one_first(lab, homelab):
+    lab.reset("healthy")
+    trusting(homelab.home)
+
+    run = homelab(
+        K3S_EXISTING_NODE_IP=address_of(lab, "pve1"), SSH_KEY_PATH=None, SSH_KNOWN_HOSTS=None, KUBECONFIG=None
+    )
+
+    assert run.exit_code == 0, run.text
+    assert "try: if you have no key yet: ssh-keygen -t ed25519; then ssh " in run.err
+    assert run.err.endswith("/.ssh/authorized_keys < ~/.ssh/id_ed25519.pub\n")
+
+
+@pytest.fixture
+def empty_agent():
+    """The socket of an SSH agent without keys."""
+    said = subprocess.run(["ssh-agent", "-s"], capture_output=True, text=True, check=True, timeout=10).stdout
+    variables = dict(re.findall(r"(\w+)=([^;]+);", said))
+    yield variables["SSH_AUTH_SOCK"]
+    subprocess.run(["ssh-agent", "-k"], env=variables, capture_output=True, check=True, timeout=10)
+
+
+def test_without_any_ssh_key_the_first_advice_is_to_make_one(lab, homelab):
+    run = homelab("plan", "--via", "ssh", SSH_KEY_PATH=None)
+
+    assert "there is no SSH key to log in with: no private key file, and no SSH agent" in run.err
+    assert f"try: ssh-keygen -t ed25519; then ssh-copy-id -p {lab.env['SSH_PORT']} root@" in run.err
+
+
+def test_where_the_ssh_agent_shows_no_key_it_may_be_locked(homelab, empty_agent):
+    trusting(homelab.home, f"IdentityAgent {empty_agent}")
+
+    run = homelab("plan", "--via", "ssh", SSH_KEY_PATH=None)
+
+    assert "no private key file, and the SSH agent shows none that may be used" in run.err
+    assert "try: start or unlock the SSH agent, or set SSH_KEY_PATH; if you have no key yet: ssh-keygen " in run.err
+
+
+def test_key_that_may_not_be_read_is_named(homelab, monkeypatch):
+    """As after `sudo ssh-keygen`. The advice to make a key would have it overwritten."""
+    trusting(homelab.home, "")
+    key = homelab.home / ".ssh/id_ed25519"
+    key.write_text("key")
+    may = os.access
+    monkeypatch.setattr("os.access", lambda path, mode: path != key and may(path, mode))  # root may read everything
+
+    run = homelab("plan", "--via", "ssh", SSH_KEY_PATH=None)
+
+    assert f"there is no SSH key to log in with: {key} cannot be read" in run.err
+    assert f'try: if the key is yours: sudo chown "$USER" {key}; else set SSH_KEY_PATH' in run.err

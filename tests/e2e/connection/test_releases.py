@@ -1,0 +1,154 @@
+"""Stories of every supported release: VMs on a directory, on LVM-thin and on ZFS, over both wires.
+
+Over the API they run with the token that the RUNBOOK has made, so that it may no less than they need.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import pytest
+
+from pvelab.lab import Lab, LabSpec
+from support.clock import SteppingClock
+from support.homes import with_imports
+from support.recipe import RECIPE, recipe, roles_in
+from support.request_check import request_findings
+from support.scenarios.harness import Homelab
+from support.scenarios.world import ALL_MEMBERS, ONLY_PVE3, power_off, ready_members, system_disk, vm_on
+from support.tracing import threads_unwatched
+
+ROOT_IMPORTS = "8.2"
+"""The release in which no storage has images that the API imports, so that root makes the VMs over SSH."""
+OWNER = "homelab@pve"
+DISKS = {"pve1": "local-lvm:vm-100-disk-0", "pve2": "local-zfs:vm-101-disk-0", "pve3": "vmdata:102/vm-102-disk-0."}
+PLACES = {
+    "Sys.Audit": ("/",),
+    "SDN.Use": ("/sdn/zones/localnetwork/vmbr0",),
+    "Pool.Allocate": ("/pool",),
+    "Pool.Audit": ("/pool",),
+    "Datastore.AllocateSpace": ("/storage/vmdata", "/storage/local"),
+    "Datastore.AllocateTemplate": ("/storage/local",),
+}
+"""Where a run on pve3 needs which privilege; each that is not here on VMS."""
+VMS = ("/vms",)
+
+
+def superfluous(lab: Lab, held: Collection[str]) -> set[str]:
+    """What the token's owner holds and Proxmox never made an answer depend on."""
+    decisive = [question & set(held) for question in lab.asked_privileges(OWNER)]
+    return set(held) - {name for left in decisive if len(left) == 1 for name in left}
+
+
+def privileges_of(release: str) -> set[str]:
+    """All that the RUNBOOK has a person give."""
+    return {name for names in roles_in(recipe(release)).values() for name in names}
+
+
+def token_by_runbook(lab: Lab) -> str:
+    """Made by hand as the RUNBOOK has it; API_TOKEN."""
+    *made, last = recipe(lab.spec.pve_version)
+    for line in made:
+        lab.shell("pve1", line)
+    shown = json.loads(lab.shell("pve1", f"{last} --output-format json"))
+    return f"{shown['full-tokenid']}={shown['value']}"
+
+
+@pytest.fixture(scope="module", params=["9.2", "8.4", "8.2"])
+def released(
+    request: pytest.FixtureRequest, shared_clock: SteppingClock, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Lab]:
+    if request.param == "9.2":
+        yield request.getfixturevalue("session_lab")
+        return
+    folder = tmp_path_factory.mktemp(f"lab-{request.param}")
+    lab = Lab(with_imports(LabSpec(pve_version=request.param)), folder=folder, clock=shared_clock)
+    with threads_unwatched():
+        lab.start()
+    yield lab
+    lab.stop()
+
+
+@pytest.mark.parametrize("wire", ["api", "ssh"])
+def test_vms_are_made_replaced_and_deleted_on_every_kind_of_storage(
+    released: Lab, shared_clock: SteppingClock, tmp_path: Path, capsys: pytest.CaptureFixture[str], wire: str
+) -> None:
+    released.reset()
+    homelab = Homelab(released, shared_clock, tmp_path, capsys)
+    token = token_by_runbook(released) if wire == "api" else released.env["API_TOKEN"]
+
+    fresh = homelab("--via", wire, API_TOKEN=token)
+
+    assert fresh.exit_code == 0, fresh.text
+    assert ready_members(released) == ALL_MEMBERS
+    before = {node: vm_on(released, node)[1] for node in DISKS}
+    assert all(vm["config"]["scsi0"].startswith(DISKS[node]) for node, vm in before.items()), before
+    power_off(released, "pve3")
+
+    stuck = homelab("--via", wire, API_TOKEN=token)
+
+    assert stuck.exit_code == 0, stuck.text
+    config = vm_on(released, "pve3")[1]["config"]
+    assert config["unused0"] == system_disk(before["pve3"]), stuck.text
+    assert ready_members(released) == ALL_MEMBERS
+    assert homelab.delete("pve3", "102", "--yes", "--via", wire, API_TOKEN=token).exit_code == 0
+    assert request_findings(released.requests) == []
+    if wire == "api" and released.spec.pve_version != ROOT_IMPORTS:
+        assert superfluous(released, privileges_of(released.spec.pve_version)) == set()
+        by_root = [one.what for one in released.writes if one.via == "ssh" and one.node in DISKS]
+        assert by_root == []
+
+
+def test_each_privilege_of_the_recipe_that_is_missing_is_the_one_that_doctor_names(lab: Lab, homelab: Homelab) -> None:
+    token, roles = token_by_runbook(lab), roles_in(recipe("9.2"))
+    assert homelab("doctor", "--via", "api", API_TOKEN=token).exit_code == 0
+    for role, missing in [(role, name) for role, names in roles.items() for name in names]:
+        left = [name for name in roles[role] if name != missing]
+        lab.shell("pve1", f"pveum role modify {role} --privs '{' '.join(left)}'")
+
+        run = homelab("doctor", "--json", "--via", "api", API_TOKEN=token, **ONLY_PVE3)
+
+        (finding,) = json.loads(run.out)["findings"]
+        assert finding["what"] == "the API token lacks privileges", run.text
+        lacking = "; ".join(f"{missing} on {path}" for path in PLACES.get(missing, VMS))
+        assert finding["why"].partition("; without")[0] == lacking
+        assert RECIPE in finding["cure"]
+        lab.shell("pve1", f"pveum role modify {role} --privs '{' '.join(roles[role])}'")
+    assert lab.writes == []
+
+
+def test_token_that_may_not_see_disks_is_told_what_a_replacement_without_ssh_takes(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    token = token_by_runbook(lab)
+    lab.fault("ssh-refused")
+
+    run = homelab("plan", "--replace", "pve3", API_TOKEN=token)
+
+    assert "is not replaced: its disks cannot be read" in run.err
+    assert "the API token needs Datastore.Audit on their storages" in run.err
+    lab.shell("pve1", "pveum role modify Homelab --append 1 --privs Datastore.Audit")
+    assert "its disks cannot be read" not in homelab("plan", "--replace", "pve3", API_TOKEN=token).text
+
+
+def test_token_with_few_rights_is_told_all_that_it_lacks_at_once(lab: Lab, homelab: Homelab) -> None:
+    """For the storages and bridges of the configuration, although others are shown to it."""
+    lab.shell("pve1", "pvesm add dir backups --path /srv/backups --content iso,backup")
+    made = json.loads(lab.shell("pve1", "pveum user token add root@pam few --privsep 1 --output-format json"))
+    token = f"{made['full-tokenid']}={made['value']}"
+    lab.shell("pve1", "pveum acl modify /storage/backups --tokens 'root@pam!few' --roles PVEDatastoreUser")
+
+    for given in ("", "pveum acl modify / --tokens 'root@pam!few' --roles HomelabLook"):
+        lab.shell("pve1", f"pveum role add HomelabLook --privs Sys.Audit; {given}" if given else "true")
+        run = homelab("doctor", "--json", "--via", "api", API_TOKEN=token, **ONLY_PVE3)
+
+        (finding,) = json.loads(run.out)["findings"]
+        names = privileges_of("9.2") - ({"Sys.Audit"} if given else set())
+        paths = {path for name in names for path in PLACES.get(name, VMS)}
+        assert set(re.findall(r"[A-Z]\w+(?:\.\w+)+", finding["why"])) == names
+        assert set(re.findall(r"on (\S+?)(?:;|$)", finding["why"])) == paths
+
+    lab.shell("pve1", finding["cure"].partition("on a node: ")[2].partition(";")[0])
+    assert homelab("doctor", "--via", "api", API_TOKEN=token).exit_code == 0

@@ -1,0 +1,289 @@
+"""A home where Proxmox is as its installer left it: its certificates follow from SSH, and nobody is asked."""
+
+import json
+import threading
+from contextlib import contextmanager
+
+import pytest
+
+from support.https_server import https_server, json_reply
+from support.scenarios.world import ALL_MEMBERS, nodes_with_running_vm, ready_members, uuids, when
+
+READING = "cat /etc/pve/local/pveproxy-ssl.pem /etc/pve/local/pve-ssl.pem"
+NODES = {"pve1", "pve2", "pve3"}
+
+
+@pytest.fixture(autouse=True)
+def self_signed(lab):
+    lab.fault("self-signed")
+
+
+def seeded(lab, seed, **options):
+    lab.reset(seed, **options)
+    lab.fault("self-signed")
+
+
+def asked(lab, node=""):
+    """What Proxmox's nodes were asked, by the way it came."""
+    told = {"api": [], "ssh": []}
+    for request in lab.requests:
+        if request.node in NODES and (not node or request.node == node):
+            told[request.via].append(request.what)
+    return told
+
+
+def fingerprint(lab, node):
+    """That of the certificate which a node's API shows."""
+    files = json.loads(lab.shell(node, f"pvesh get /nodes/{node}/certificates/info --output-format json"))
+    return next(file["fingerprint"] for file in files if file["filename"] == "pve-ssl.pem")
+
+
+def certificates_read(lab):
+    return sum(READING in line for line in asked(lab)["ssh"])
+
+
+@contextmanager
+def somebody_else(lab, node, folder):
+    """Another machine answers at the address of a node's API, and notes all that it is sent."""
+    lab.fault("api-down", node=node)
+    number = int(node.removeprefix("pve"))
+    with https_server(folder, lambda _: json_reply([]), lab.network.node(number), 8006) as server:
+        yield server
+
+
+# --- it just works ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", ["fresh", "healthy", "stopped"])
+def test_api_is_used_without_a_question_or_a_setting(lab, homelab, seed):
+    seeded(lab, seed)
+
+    run = homelab.at_terminal("")
+
+    assert run.exit_code == 0, run.text
+    assert "[y/N]" not in run.text
+    assert "CLI fallback" not in run.text
+    assert ready_members(lab) == ALL_MEMBERS
+    assert nodes_with_running_vm(lab) == sorted(NODES)
+    assert not [line for line in asked(lab)["ssh"] if "pvesh" in line and "query-url-metadata" not in line]
+
+
+@pytest.mark.parametrize("option", ["--cron", "--json", "--quiet"])
+def test_nobody_need_watch(lab, homelab, option):
+    seeded(lab, "healthy")
+
+    run = homelab(option)
+
+    assert run.exit_code == 0, run.text
+    assert "CLI fallback" not in run.text
+    assert certificates_read(lab) == 3
+
+
+def test_person_is_asked_about_unknown_host_keys_alone(lab, homelab):
+    seeded(lab, "healthy")
+
+    run = homelab.at_terminal("y\n" * 9, SSH_KNOWN_HOSTS=None)
+
+    assert run.exit_code == 0, run.text
+    assert run.err.count("shows a host key that is unknown") == run.err.count("[y/N]") == 3
+    assert "CLI fallback" not in run.text
+
+
+def test_certificate_renewed_during_a_run_is_no_trouble(lab, homelab):
+    is_made = threading.Event()
+    when(lab, lambda: any(vm["node"] == "pve2" for vm in lab.snapshot()["vms"].values()), is_made.set)
+    renewal = threading.Thread(
+        target=lambda: is_made.wait(60) and lab.fault("new-certificate", node="pve2"), daemon=True
+    )
+    renewal.start()
+
+    run = homelab()
+    renewal.join()
+
+    assert run.exit_code == 0, run.text
+    assert "CLI fallback" not in run.text
+    assert certificates_read(lab) == 4
+
+
+def test_second_run_reads_no_certificate_again(lab, homelab):
+    seeded(lab, "healthy")
+    homelab()
+    read = certificates_read(lab)
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "CLI fallback" not in run.text
+    assert read == certificates_read(lab) == 3
+
+
+def test_dry_run_uses_what_it_learned_and_stores_nothing(lab, homelab):
+    run = homelab("--dry-run")
+
+    assert run.exit_code == 0, run.text
+    assert "CLI fallback" not in run.text
+    assert certificates_read(lab) == 3
+    assert not (homelab.home / "state").exists()
+
+
+@pytest.mark.parametrize("file", ["pveproxy-ssl.pem", "pve-ssl.pem"])
+def test_renewed_certificate_goes_on_by_itself(lab, homelab, file):
+    seeded(lab, "healthy")
+    homelab()
+    lab.fault("new-certificate", node="pve2", file=file)
+
+    renewed, later = homelab("--cron"), homelab()
+
+    for run in (renewed, later):
+        assert run.exit_code == 0, run.text
+        assert "CLI fallback" not in run.text
+    assert certificates_read(lab) == 4
+
+
+@pytest.mark.parametrize("rights", ["none", "wrong-secret"])
+def test_token_that_was_never_of_any_use_leaves_the_run_to_ssh(lab, homelab, rights):
+    lab.reset("stopped")
+    lab.fault("self-signed")
+    user, _, secret = lab.env["API_TOKEN"].rpartition("=")
+    if rights == "none":
+        lab.shell("pve1", f"pveum user token modify {user.replace('!', ' ')} --privsep 1")
+    token = f"{user}={secret if rights == 'none' else '00000000-0000-0000-0000-000000000000'}"
+
+    run, told = homelab(API_TOKEN=token), homelab("doctor", API_TOKEN=token)
+
+    assert run.exit_code == 0, run.text
+    assert run.err.count("using CLI fallback") == 3
+    assert ready_members(lab) == ALL_MEMBERS
+    assert told.out.count("its API is not used, but SSH") >= 1
+    assert "pveum" in told.out
+    assert ("Sys.Audit on /; VM.Audit, VM.Allocate, " in told.out) is (rights == "none")
+
+
+@pytest.mark.parametrize(
+    ("seed", "roles"),
+    [
+        *(("fresh", "PVEAuditor"), ("stopped", "PVEAuditor"), ("power-cut", "PVEAuditor")),
+        *(("fresh", "PVEAuditor,PVEVMAdmin"), ("stopped", "PVEAuditor,PVEVMAdmin")),
+    ],
+)
+def test_what_the_token_of_something_else_may_not_do_is_done_over_ssh(lab, homelab, seed, roles):
+    seeded(lab, seed)
+    lab.shell("pve1", "pveum user token modify root@pam lab --privsep 1")
+    lab.shell("pve1", f"pveum acl modify / --tokens 'root@pam!lab' --roles {roles}")
+
+    told, run = homelab("doctor"), homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "using CLI fallback" in run.err
+    assert ready_members(lab) == ALL_MEMBERS
+    assert "its API is not used, but SSH: pve3: the API token lacks privileges: " in told.out
+    assert not [line for line in told.out.splitlines() if "  error " in line and "token" in line]
+
+
+def test_disk_that_the_token_is_refused_only_in_the_task_is_added_over_ssh(lab, homelab):
+    seeded(lab, "healthy", disks=1)
+    lab.fault("token-lacks", privileges="VM.Config.Disk", path="/vms")
+
+    run = homelab("data-disk", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert "using CLI fallback" in run.err
+
+
+def test_disk_that_the_token_may_not_see_is_not_called_missing(lab, homelab):
+    seeded(lab, "healthy")
+    lab.shell("pve1", "pveum user token modify root@pam lab --privsep 1")
+    lab.shell("pve1", "pveum acl modify / --tokens 'root@pam!lab' --roles PVEAuditor")
+    before = uuids(lab)
+
+    run = homelab("--replace", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[102] != before[102]
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+# --- whom it does not believe ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_known", [False, True], ids=["first-run", "later-run"])
+def test_somebody_in_between_gets_no_token_and_the_run_goes_over_ssh(lab, homelab, tmp_path, is_known):
+    seeded(lab, "healthy")
+    if is_known:
+        homelab()
+    with somebody_else(lab, "pve2", tmp_path) as stranger:
+        run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert [line.partition(" (")[0] for line in run.err.splitlines()] == ["pve2: using CLI fallback"]
+    assert "certificate verify failed: it is not the node's own certificate" in run.err
+    assert stranger.connections > 0
+    assert stranger.asked == []
+
+
+def test_certificates_of_strangers_on_all_nodes_leave_the_run_to_ssh(lab, homelab):
+    lab.fault("bad-certificate")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert run.err.count("using CLI fallback") == 3
+    assert ready_members(lab) == ALL_MEMBERS
+    assert asked(lab)["api"] == []
+
+
+@pytest.mark.parametrize("is_changed", [False, True], ids=["unknown", "changed"])
+def test_nothing_is_learned_from_a_machine_whose_host_key_is_not_the_known_one(lab, homelab, is_changed):
+    hosts = homelab.home / "hosts"
+    stranger = lab.shell("k3s-server", "cat /etc/ssh/ssh_host_ed25519_key.pub")
+    lines = [f"[{lab.network.node(number)}]:2222 {stranger}" for number in (1, 2, 3)]
+    hosts.write_text("".join(lines) if is_changed else "")
+
+    run = homelab(SSH_KNOWN_HOSTS=str(hosts))
+
+    assert run.exit_code == 1, run.text
+    assert ("its host key has changed" if is_changed else "is not in known_hosts") in run.err
+    assert asked(lab) == {"api": [], "ssh": []}
+    assert not (homelab.home / "state" / "homelab" / "trust").exists()
+
+
+def test_ca_bundle_alone_decides_where_it_is_set(lab, homelab, tmp_path):
+    seeded(lab, "healthy")
+    homelab()
+    other = tmp_path / "other-ca.pem"
+    other.write_text(lab.shell("k3s-server", "cat /var/lib/rancher/k3s/server/tls/server-ca.crt"))
+
+    run = homelab(PROXMOX_CA_BUNDLE=str(other))
+
+    assert run.exit_code == 0, run.text
+    assert run.err.count("using CLI fallback") == 3
+
+
+# --- what earlier versions stored ------------------------------------------------------------------------------------
+
+
+def test_certificates_that_a_person_trusted_before_are_still_trusted(lab, homelab):
+    seeded(lab, "healthy")
+    folder = homelab.home / "state" / "homelab" / "trust"
+    folder.mkdir(parents=True)
+    kept = {
+        f"[{lab.network.node(number)}]:8006": fingerprint(lab, name)
+        for number, name in enumerate(sorted(NODES), start=1)
+    }
+    (folder / "certificates.json").write_text(json.dumps(kept))
+
+    run = homelab("--via", "api")
+
+    assert run.exit_code == 0, run.text
+    assert certificates_read(lab) == 0
+
+
+def test_refused_login_names_both_reasons(lab, homelab):
+    lab.fault("bad-certificate")
+
+    run = homelab("--dry-run", SSH_KNOWN_HOSTS="/dev/null")
+
+    assert run.exit_code == 1, run.text
+    assert "certificate verify failed" in run.err
+    assert "is not in known_hosts" in run.err
+    assert " trust asks" in run.err

@@ -1,0 +1,86 @@
+"""A busy Proxmox host takes its time for each answer: it is waited for, and asked in the usual way."""
+
+from __future__ import annotations
+
+import errno
+import socket
+import time
+from collections.abc import Callable
+
+import pytest
+import urllib3.util.connection
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import before
+
+PATIENCE = 0.2
+"""The run waits for this part of each second that it would wait for the network."""
+
+
+@pytest.mark.parametrize("via", ["auto", "api"])
+def test_answer_that_takes_eight_seconds_is_waited_for(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    before(lab, "GET /cluster/status", lambda: time.sleep(8 * PATIENCE), each=True)
+    assert homelab.processes is not None
+    env_file = lab.write_env(homelab.home / "lab.env")
+
+    run = homelab.processes.run("main", ("--env", str(env_file), "--via", via), homelab.home, PATIENCE)
+
+    assert run.exit_code == 0, run.text
+    assert "CLI fallback" not in run.text
+    assert {request.via for request in lab.requests if "/cluster/resources" in request.what} == {"api"}
+
+
+def lose_connections(monkeypatch: pytest.MonkeyPatch, is_lost: Callable[[str, int], bool]) -> None:
+    """Connections for requests time out where the network loses them."""
+    connect = urllib3.util.connection.create_connection
+
+    def connect_or_time_out(place, *arguments, **options):
+        if is_lost(*place):
+            raise TimeoutError
+        return connect(place, *arguments, **options)
+
+    monkeypatch.setattr(urllib3.util.connection, "create_connection", connect_or_time_out)
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["asked-for-the-members", "asked-later"])
+@pytest.mark.parametrize(("lost", "is_left"), [(1, False), (99, True)], ids=["one", "all"])
+def test_connection_that_takes_too_long_is_tried_again_before_the_run_goes_over_to_ssh(
+    lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch, number: int, lost: int, is_left: bool
+) -> None:
+    lab.reset("healthy")
+    tried = []
+
+    def is_lost(host: str, port: int) -> bool:
+        is_api = host == lab.network.node(number) and port == int(lab.env["PROXMOX_PORT"])
+        tried.extend([host] * is_api)
+        return is_api and len(tried) <= lost
+
+    lose_connections(monkeypatch, is_lost)
+
+    run = homelab()
+
+    assert (run.exit_code, f"pve{number}: using CLI fallback" in run.err) == (0, is_left), run.text
+    assert len(tried) >= 2
+
+
+def test_api_whose_first_connection_is_lost_while_the_nodes_are_looked_for_is_used(
+    lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lab.reset("healthy")
+    begin, lost = socket.socket.connect_ex, [(lab.network.node(2), int(lab.env["PROXMOX_PORT"]))]
+
+    def begin_or_lose(attempt, place):
+        if place not in lost:
+            return begin(attempt, place)
+        lost.clear()
+        attempt.bind(("127.0.0.1", 0))
+        attempt.listen()  # so that it never becomes writable
+        return errno.EINPROGRESS
+
+    monkeypatch.setattr(socket.socket, "connect_ex", begin_or_lose)
+
+    run = homelab()
+
+    assert (run.exit_code, lost, "CLI fallback" in run.text) == (0, [], False), run.text

@@ -1,0 +1,55 @@
+"""Stories of API tokens that Proxmox does not accept, most often for a slip in `.env`."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+
+ZEROS = "00000000-0000-0000-0000-000000000000"
+REFUSED = "Proxmox does not accept the API token root@pam!lab: 401 Authentication failed!"
+
+
+@pytest.mark.parametrize(
+    ("secret", "check"),
+    [
+        ("<secret>", "API_TOKEN has to end in the secret that Proxmox showed when the token was made"),
+        (ZEROS[:-1], "API_TOKEN has to end in the secret that Proxmox showed when the token was made"),
+        (ZEROS, "copy API_TOKEN once more from where you keep it; `pveum user token list root@pam` on a node"),
+    ],
+    ids=["placeholder", "cut-off", "slip"],
+)
+def test_wrong_secret_is_told_and_the_command_in_the_message_makes_a_token_that_works(
+    lab: Lab, homelab: Homelab, secret: str, check: str
+) -> None:
+    lab.reset("healthy")
+
+    run = homelab(API_TOKEN=f"root@pam!lab={secret}")
+
+    assert run.exit_code == 1
+    error, cure = run.err.splitlines()
+    assert error == f"error: {REFUSED}"
+    assert check in cure
+    assert "delnode" not in cure
+    assert re.findall(r"pveum user token (\w+)", cure)[-1] == "add"
+    (command,) = re.findall(r"pveum user token add [^;]+", cure)
+    (new,) = re.findall(r"API_TOKEN=(\S+=)", cure)
+    made = json.loads(lab.shell("pve1", f"{command} --output-format json"))
+    assert homelab(API_TOKEN=f"{new}{made['value']}").exit_code == 0
+    assert homelab().exit_code == 0
+
+
+def test_node_that_alone_refuses_the_token_is_to_be_looked_at_and_not_removed(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.fault("on", do="error", wire="api", node="pve3", status=401, text="Authentication failed!")
+
+    run = homelab()
+
+    assert run.exit_code == 3
+    assert f"error: pve3: nothing done: {REFUSED}" in run.err
+    assert "try: if other nodes accept it: `pvecm status` on this one shows whether it is still" in run.err
+    assert "delnode" not in run.err

@@ -1,0 +1,223 @@
+"""Room for a VM, and leave to make it."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.world import (
+    NO_JOIN,
+    ONLY_PVE3,
+    before,
+    forbid,
+    limited_token,
+    never_joined,
+    nodes_with_running_vm,
+    uuids,
+    work_on,
+)
+
+
+def no_content(lab: Lab) -> None:
+    lab.shell("pve3", "pvesm set vmdata --content rootdir")
+
+
+def disabled(lab: Lab) -> None:
+    lab.shell("pve1", "pvesm set local-lvm --disable 1")
+
+
+def full(lab: Lab) -> None:
+    lab.fault("storage-full", node="pve3", storage="vmdata")
+
+
+def nothing(_lab: Lab) -> None:
+    """All is as it should be; the setting is not."""
+
+
+@pytest.mark.parametrize(
+    ("breaks", "settings", "node", "said", "cure"),
+    [
+        (no_content, {}, "pve3", "pve3: storage vmdata takes no VM disks", "pvesm set vmdata --content images,"),
+        (disabled, {}, "pve1", "pve1: storage local-lvm is disabled", "pvesm set local-lvm --disable 0"),
+        (full, {}, "pve3", "pve3: storage vmdata has too little space", "free some space on it"),
+        (nothing, {"IMG_STORAGE_3": "tank"}, "pve3", "pve3: storage tank does not exist", "to one of: vmdata"),
+        (nothing, {"VM_MEMORY_3": "60000"}, "pve3", "pve3: not enough memory for the VM", "VM_MEMORY_3"),
+        (nothing, {"HOST_RESERVE_MIB": "6000"}, "pve3", "pve3: not enough memory for the VM", "NODE_ENABLED_3=0"),
+        (nothing, {"VM_CORES_3": "64"}, "pve3", "pve3: 64 cores are too many: the host has 2 threads", "VM_CORES_3"),
+    ],
+)
+def test_node_without_room_gets_nothing_and_the_others_theirs(
+    lab: Lab, homelab: Homelab, via: str, breaks: Callable[[Lab], None], settings: dict[str, str], node: str,
+    said: str, cure: str,
+) -> None:  # fmt: skip
+    breaks(lab)
+
+    run = homelab("--via", via, **settings, **NO_JOIN)
+
+    assert run.exit_code == 3, run.text
+    assert nodes_with_running_vm(lab) == sorted({"pve1", "pve2", "pve3"} - {node})
+    assert said in run.err
+    assert cure in run.err
+    assert not [request for request in work_on(lab) if request.node == node]
+
+
+@pytest.mark.parametrize(
+    ("without", "lacks"),
+    [
+        ("/vms", "VM.Allocate, VM.PowerMgmt, VM.Config.CPU, "),
+        ("/storage/vmdata", "Datastore.AllocateSpace on /storage/vmdata"),
+        ("/sdn/zones/localnetwork", "SDN.Use on /sdn/zones/localnetwork/vmbr0"),
+    ],
+)
+def test_vm_keeps_its_system_with_a_token_that_may_not_give_it_another(
+    lab: Lab, homelab: Homelab, without: str, lacks: str
+) -> None:
+    lab.reset("stopped")
+    never_joined(lab)
+    there = uuids(lab)
+    token = limited_token(lab, without)
+
+    run = homelab("--via", "api", API_TOKEN=token, NODE_ENABLED_1="0", NODE_ENABLED_2="0", **NO_JOIN)
+
+    assert uuids(lab) == there, run.text
+    assert f"the API token lacks privileges: {lacks}" in run.text
+
+
+START_ORDER = "qm set 102 --startup order=3"
+RESERVED_TAG = "pvesh set /cluster/options --registered-tags homelab"
+
+
+@pytest.mark.parametrize("prepared", [START_ORDER, RESERVED_TAG], ids=["start-order", "tags"])
+def test_vm_gets_a_new_system_by_a_token_that_may_not_set_what_it_has_already(
+    lab: Lab, homelab: Homelab, prepared: str
+) -> None:
+    lab.reset("stopped")
+    never_joined(lab)
+    lab.shell("pve3", prepared)
+    there = uuids(lab)
+
+    run = homelab("--via", "api", API_TOKEN=limited_token(lab, ""), **ONLY_PVE3, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[102] != there[102], run.text
+
+
+@pytest.mark.parametrize(
+    ("prepared", "lacks", "cure"),
+    [
+        (START_ORDER, "Sys.Modify on /", "qm set 102 --delete startup"),
+        (RESERVED_TAG, "Sys.Modify on /, to give a VM the tags homelab", "Datacenter > Options"),
+    ],
+    ids=["start-order", "tags"],
+)
+def test_vm_that_never_ran_is_not_deleted_by_a_token_that_may_not_give_the_next_one_what_it_had(
+    lab: Lab, homelab: Homelab, prepared: str, lacks: str, cure: str
+) -> None:
+    lab.reset("half-built")
+    lab.shell("pve3", prepared)
+    there = uuids(lab)
+
+    run = homelab("--via", "api", API_TOKEN=limited_token(lab, ""), **ONLY_PVE3, **NO_JOIN)
+
+    assert uuids(lab) == there, run.text
+    assert f"the API token lacks privileges: {lacks}" in run.text
+    assert cure in run.err
+
+
+def test_no_vm_is_begun_by_a_token_that_may_not_make_it(lab: Lab, homelab: Homelab) -> None:
+    token = limited_token(lab, "/sdn/zones/localnetwork")
+
+    run = homelab("--via", "api", API_TOKEN=token, **NO_JOIN)
+
+    assert run.exit_code == 1, run.text
+    assert "the API token lacks privileges: SDN.Use on" in run.err
+    assert lab.writes == []
+
+
+def test_no_vm_is_begun_by_a_token_that_is_limited_while_the_image_comes(lab: Lab, homelab: Homelab) -> None:
+    token = limited_token(lab, without="")
+    moment = "POST /nodes/pve3/storage/local/download-url"
+    before(lab, moment, lambda: forbid(lab, "/sdn/zones/localnetwork", "PVESDNUser"))
+
+    run = homelab("--via", "api", API_TOKEN=token, **ONLY_PVE3, **NO_JOIN)
+
+    assert run.exit_code == 1, run.text
+    assert "the API token lacks privileges: SDN.Use on" in run.err
+    assert lab.snapshot()["vms"] == {}
+
+
+def told_once(lab: Lab) -> None:
+    """What the token may do is told before the image is brought, and not again."""
+    unanswered = {"do": "error", "status": 500, "path": "/access/permissions", "text": "the connection was lost"}
+    before(lab, "POST .*/download-url", lambda: lab.fault("on", **unanswered))
+
+
+def test_vm_keeps_its_system_while_it_cannot_be_told_whether_the_token_may_give_it_another(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("stopped")
+    never_joined(lab)
+    there = uuids(lab)
+    told_once(lab)
+
+    run = homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
+
+    assert uuids(lab) == there, run.text
+    assert "pve3" in nodes_with_running_vm(lab)
+    assert "the connection was lost" in run.text
+
+
+def test_first_vm_is_made_where_it_cannot_be_told_again_what_the_token_may_do(lab: Lab, homelab: Homelab) -> None:
+    told_once(lab)
+
+    run = homelab("--via", "api", **ONLY_PVE3, **NO_JOIN)
+
+    assert (run.exit_code, nodes_with_running_vm(lab)) == (0, ["pve3"]), run.text
+
+
+def test_without_a_public_key_no_vm_is_made_that_nobody_could_log_in_to(
+    lab: Lab, homelab: Homelab, via: str, tmp_path: Path
+) -> None:
+    assert not (tmp_path / ".ssh").exists()
+    private = shutil.copy(lab.env["SSH_KEY_PATH"], tmp_path / "alone")
+    settings = {**ONLY_PVE3, **NO_JOIN, "SSH_KEY_PATH": str(private), "SSH_PUBKEY_PATH": None}
+
+    run = homelab("--via", via, **settings)
+
+    assert run.exit_code == 1, run.text
+    assert "no SSH public key for the VM" in run.err
+    assert lab.writes == []
+    (cure,) = (line.partition("try: ")[2] for line in run.err.splitlines() if "try: " in line)
+    subprocess.run(["bash", "-c", cure], check=True, timeout=60)
+    assert homelab("--via", via, **settings).exit_code == 0
+
+
+@over_api_and_ssh
+def test_password_of_the_guest_is_set_and_never_shown(lab: Lab, homelab: Homelab, via: str) -> None:
+    run = homelab("-v", "--via", via, CLOUD_PASSWORD="canary pass#1", **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    for vm in lab.snapshot()["vms"].values():
+        assert vm["config"]["cipassword"].startswith("$5$")
+    assert "canary" not in run.text
+    assert "canary" not in str([request for request in lab.requests if request.via == "ssh"])
+
+
+@over_api_and_ssh
+def test_vm_stays_where_a_zfs_pool_that_takes_whole_disks_has_no_room_for_the_new_one(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("stopped", disks=1)
+    there = uuids(lab)
+    lab.shell("pve3", "pvesh create /storage --storage tank --type zfspool --pool tank --content images")
+
+    run = homelab("--via", via, IMG_STORAGE_3="tank", VM_DISK_SIZE_3="200G")
+
+    assert "storage tank has too little space: 200.0 GiB are needed" in run.err
+    assert uuids(lab) == there

@@ -1,0 +1,56 @@
+"""k3s on a small machine takes its time for its first start, and k3s that cannot start says why soon."""
+
+from __future__ import annotations
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab
+from support.scenarios.world import NAME, ONLY_PVE3, before, ready_members
+
+
+@pytest.mark.parametrize(("role", "servers"), [("agent", 1), ("server", 2)])
+def test_machine_whose_k3s_needs_25_minutes_becomes_a_member_in_the_same_run(
+    lab: Lab, homelab: Homelab, role: str, servers: int
+) -> None:
+    lab.reset("unjoined", servers=servers)
+    lab.fault("slow-k3s", machine=NAME, seconds=1500)
+
+    run = homelab("-v", K3S_ROLE_3=role, **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert "pve3: k3s is slow, and gets up to 45 minutes to start" in run.err
+    assert NAME in ready_members(lab)
+
+
+def test_cluster_is_created_on_a_machine_whose_k3s_needs_25_minutes(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("bare")
+    lab.fault("slow-k3s", machine=NAME, seconds=1500)
+
+    run = homelab("create-cluster", K3S_EXISTING_NODE_IP=None, **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {NAME}
+
+
+@pytest.mark.parametrize("command", [[], ["create-cluster"]], ids=["join", "create-cluster"])
+def test_k3s_that_crashes_at_every_start_is_told_with_its_reason_within_two_minutes(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, command: list[str]
+) -> None:
+    lab.reset("bare" if command else "unjoined")
+    lab.fault("join-fails", how="k3s-crash")
+    began = times_of(lab, shared_clock, "restart --no-block")
+
+    run = homelab(*command, **({"K3S_EXISTING_NODE_IP": None} if command else {}), **ONLY_PVE3)
+
+    assert "k3s crashes at every start: panic: runtime error: invalid memory address" in run.err, run.text
+    assert "k3s has ended, and is started again; it said: panic: runtime error" in run.text, run.text
+    assert shared_clock.now() - began[0] < 120
+
+
+def times_of(lab: Lab, clock: SteppingClock, words: str) -> list[float]:
+    """When the first command with these words was run."""
+    found: list[float] = []
+    before(lab, lambda arrival: words in arrival.command_line, lambda: found.append(clock.now()))
+    return found

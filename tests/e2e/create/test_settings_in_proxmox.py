@@ -1,0 +1,127 @@
+"""Stories of VMs whose owner has set something in Proxmox with which a new system would fail."""
+
+from __future__ import annotations
+
+import re
+from shlex import quote
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import ALL_MEMBERS, change, ready_members, uuids, vm_on, work_on
+
+FILE = "local:snippets/own.yaml"
+NEW_SYSTEM = ("--replace", "pve3")
+
+
+def own_file(lab: Lab, kind: str, text: str | None) -> None:
+    """The VM gets a cloud-init file; None: one that is gone."""
+    lab.shell("pve3", "pvesm set local --content iso,vztmpl,backup,snippets,import; mkdir -p /var/lib/vz/snippets")
+    if text is not None:
+        lab.shell("pve3", f"echo {quote(text)} > /var/lib/vz/snippets/own.yaml")
+    change(lab, 102, cicustom=f"{kind}={FILE}")
+
+
+def with_our_key(lab: Lab) -> str:
+    key = lab.shell("k3s-vm-pve3", "cat /home/ubuntu/.ssh/authorized_keys").strip()
+    return f"#cloud-config\nhostname: k3s-vm-pve3\nssh_authorized_keys:\n- {key}"
+
+
+def assert_named_and_cured(lab: Lab, homelab: Homelab, said: str, **settings: str) -> None:
+    """Plan and run name it, nothing is touched, and the command in the cure lets the VM be rebuilt."""
+    old, written = uuids(lab), work_on(lab)
+    assert said in homelab("plan", *NEW_SYSTEM, **settings).text
+
+    run = homelab(*NEW_SYSTEM, **settings)
+
+    assert (run.exit_code, work_on(lab)) == (3, written), run.text
+    assert said in run.err
+    cure = re.search(r"on pve3: (qm set [^;\n]+)", run.err)
+    assert cure
+    lab.shell("pve3", cure[1])
+    again = homelab(*NEW_SYSTEM, **settings)
+    assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+    assert uuids(lab)[102] != old[102]
+
+
+@pytest.fixture(autouse=True)
+def healthy(lab: Lab) -> None:
+    lab.reset("healthy")
+
+
+def test_minimum_of_memory_above_the_new_size(lab: Lab, homelab: Homelab) -> None:
+    change(lab, 102, balloon="3072")
+    assert_named_and_cured(lab, homelab, "its minimum of memory is more (balloon: 3072)", VM_MEMORY_3="2048")
+
+
+def test_more_vcpus_than_the_new_cores(lab: Lab, homelab: Homelab) -> None:
+    change(lab, 102, cores="2", vcpus="2")
+    assert_named_and_cured(lab, homelab, "cannot have 1 core: it is set to start with more (vcpus: 2)")
+
+
+def test_sockets_that_multiply_the_new_cores_beyond_the_host(lab: Lab, homelab: Homelab) -> None:
+    change(lab, 102, sockets="2")
+    assert_named_and_cured(lab, homelab, "it would have them 2 times (sockets: 2)", VM_CORES_3="2")
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "said"),
+    [
+        ("user", "#cloud-config\nusers:\n- name: admin", "lacks the user ubuntu and the SSH key of this machine"),
+        ("vendor", None, "does not exist, so that the VM does not start"),
+    ],
+)
+def test_own_cloud_init_file(lab: Lab, homelab: Homelab, kind: str, text: str | None, said: str) -> None:
+    own_file(lab, kind, text)
+    assert_named_and_cured(lab, homelab, f"(cicustom): {FILE} {said}")
+
+
+def test_own_network_file_without_the_address_of_env(lab: Lab, homelab: Homelab) -> None:
+    own_file(lab, "network", "version: 2\nethernets:\n  eth0:\n    dhcp4: true")
+    address = lab.readdressed("127.10.2.77")
+
+    plan = homelab("plan", *NEW_SYSTEM, CLOUD_IP_CONFIG_3=f"ip={address}/16,gw={lab.readdressed('127.10.0.1')}")
+
+    assert f"{FILE} lacks the address {address} of CLOUD_IP_CONFIG_3" in plan.text
+
+
+def test_vm_that_is_down_is_started_instead(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped")
+    change(lab, 102, balloon="3072")
+    old = uuids(lab)
+
+    run = homelab(VM_MEMORY_3="2048")
+
+    assert (run.exit_code, uuids(lab), ready_members(lab)) == (0, old, ALL_MEMBERS), run.text
+    assert "qm set 102 --balloon 2048" in run.err
+    assert "another system disk" not in run.text
+
+
+def test_settings_that_fit_stay_with_the_new_system(lab: Lab, homelab: Homelab) -> None:
+    own_file(lab, "user", with_our_key(lab))
+    change(lab, 102, balloon="2048")
+    old = uuids(lab)
+
+    run = homelab(*NEW_SYSTEM, VM_MEMORY_3="2048")
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert (config["cicustom"], str(config["balloon"])) == (f"user={FILE}", "2048")
+    assert uuids(lab)[102] != old[102]
+
+
+def test_file_that_cannot_be_read_is_named_and_prevents_nothing(lab: Lab, homelab: Homelab) -> None:
+    own_file(lab, "user", "#cloud-config")
+    lab.fault("on", do="error", command="pvesm path")
+
+    plan = homelab("plan", *NEW_SYSTEM)
+
+    assert "1 to change, 0 with a problem" in plan.out
+    assert f"own cloud-init file (cicustom: user={FILE}) cannot be read" in plan.err
+
+
+def test_file_that_may_fetch_the_key_prevents_nothing(lab: Lab, homelab: Homelab) -> None:
+    own_file(lab, "user", "#cloud-config\nssh_import_id: [gh:somebody]")
+
+    assert "1 to change, 0 with a problem" in homelab("plan", *NEW_SYSTEM).out

@@ -1,0 +1,65 @@
+"""A storage that does not take what a VM needs: one command mends it, for all nodes that share the storage."""
+
+import json
+import re
+
+import pytest
+
+from support.scenarios.world import NO_JOIN, nodes_with_running_vm
+
+
+def commands_in(run):
+    """All storage commands that doctor proposes."""
+    return {found for one in json.loads(run.out)["findings"] for found in re.findall(r"pvesm set [^;]+", one["cure"])}
+
+
+@pytest.mark.parametrize("content", ["vztmpl,backup", "images", "none"])
+def test_one_command_has_the_storage_take_all_that_is_missing(homelab, lab, via, content):
+    """`local` is where images go."""
+    lab.shell("pve1", f"pvesm set local --content {content}")
+    looked = homelab("doctor", "--json", "--via", via, **NO_JOIN)
+
+    (command,) = commands_in(looked)
+    lab.shell("pve1", command)
+
+    assert homelab("doctor", "--via", via, **NO_JOIN).exit_code == 0
+    assert homelab("--via", via, **NO_JOIN).exit_code == 0
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+
+
+def test_storage_as_the_installer_leaves_it_needs_no_change(homelab, lab, via):
+    lab.shell("pve1", "pvesm set local --content iso,vztmpl,backup")
+
+    looked = homelab("doctor", "--json", "--via", via, **NO_JOIN)
+
+    assert (looked.exit_code, commands_in(looked)) == (0, set())
+
+
+def test_storage_that_is_disabled_is_never_proposed(homelab, lab, via):
+    lab.shell(
+        "pve1", "pvesm add dir archive --path /srv/archive --content images,import && pvesm set archive --disable 1"
+    )
+    lab.shell("pve1", "pvesm set local --content vztmpl")
+
+    looked = homelab("doctor", "--json", "--via", via, **NO_JOIN)
+
+    assert "archive" not in looked.text
+    assert commands_in(looked) == {"pvesm set local --content import,vztmpl"}
+
+
+def test_storage_of_the_configuration_that_is_disabled_is_named_as_such(homelab, lab, via):
+    lab.shell("pve2", "pvesm set local-zfs --disable 1")
+
+    run = homelab("doctor", "--via", via, **NO_JOIN)
+
+    assert "pve2  error    storage local-zfs is disabled" in run.out
+    assert "pvesm set local-zfs --disable 0\n" in run.out
+
+
+def test_where_no_storage_takes_disks_none_is_proposed(homelab, lab):
+    lab.shell("pve1", "pvesm set local --content vztmpl,import,iso")
+
+    run = homelab("doctor", IMG_STORAGE_3="tank", **NO_JOIN)
+
+    assert "storage tank does not exist: the node has: local" in run.out
+    assert "none" not in run.out

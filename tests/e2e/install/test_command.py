@@ -1,0 +1,74 @@
+"""The command under its names: `homelab`, `python -m homelab`, `python -m homelab.main`."""
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from support.scenarios.world import vm_on
+
+VERSION = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]["version"]
+PROGRAMS = Path(sys.executable).parent
+VIRTUAL_ENV = {"VIRTUAL_ENV": str(PROGRAMS.parent)}
+ACTIVATED = VIRTUAL_ENV | {"PATH": f"{PROGRAMS}:/usr/bin:/bin", "VIRTUAL_ENV_PROMPT": "homelab"}
+
+
+def ended(line, environment, folder):
+    """The command, typed in a folder whose .venv has homelab."""
+    if not (folder / ".venv").exists():
+        (folder / ".venv").symlink_to(PROGRAMS.parent)
+    known = {"PATH": "/usr/bin:/bin", "HOME": str(folder), **environment}
+    nobody = subprocess.DEVNULL
+    return subprocess.run(["sh", "-c", line], env=known, cwd=folder, stdin=nobody, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(
+    ("typed", "environment", "started"),
+    [
+        ("homelab", ACTIVATED, ""),
+        ("python -m homelab.main", ACTIVATED, ""),
+        (".venv/bin/homelab", {}, ""),
+        (".venv/bin/python -m homelab", {}, ""),
+        (".venv/bin/python -m homelab.main", {}, ""),
+        ("poetry run homelab", VIRTUAL_ENV, f"{PROGRAMS}/homelab"),
+        ("poetry run python -m homelab.main", VIRTUAL_ENV, f"{PROGRAMS}/python -m homelab.main"),
+        (f"{PROGRAMS}/homelab", VIRTUAL_ENV | {"PATH": f"{PROGRAMS}:/usr/bin:/bin"}, ""),  # by `uv run`
+    ],
+)
+def test_usage_and_commands_in_messages_begin_as_the_user_called_it(typed, environment, started, tmp_path):
+    """`started` is what Poetry makes of a command that it runs."""
+    command = started or typed
+    if typed.startswith("poetry"):
+        (tmp_path / "poetry").symlink_to("/bin/true")
+        environment = environment | {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+    assert ended(f"{command} --version", environment, tmp_path).stdout == f"homelab {VERSION}\n"
+    assert ended(f"{command} --help", environment, tmp_path).stdout.startswith(f"usage: {typed} [-h]")
+    cure = ended(f"{command} --env /dev/null init", environment, tmp_path).stderr.splitlines()[1]
+    assert cure == f"  try: edit it; or have another one written: {typed} --env FILE init"
+
+
+def test_env_that_is_not_there_can_be_written_as_the_messages_say(tmp_path):
+    first = ended("homelab --env new", ACTIVATED, tmp_path).stderr.splitlines()
+    assert first[1] == "  try: correct its name, or have it written: homelab --env new init"
+
+    then = ended("homelab --env new init", ACTIVATED, tmp_path).stderr.splitlines()
+    assert then[1] == f"  try: to take every default: homelab --env {tmp_path}/new init ADDRESS --yes"
+
+
+@pytest.mark.core
+def test_vm_is_deleted_by_a_command_of_its_own(lab, homelab):
+    lab.reset("healthy")
+    vmid, _ = vm_on(lab, "pve3")
+
+    run = homelab("delete-vm", "pve3", str(vmid), "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert vmid not in lab.snapshot()["vms"]
+
+
+def test_command_in_a_message_of_the_script_can_be_typed(homelab):
+    run = homelab.delete("pve3", "100", "--env", f"{homelab.home}/new")
+
+    assert f"poetry run python -m homelab.main --env {homelab.home}/new init" in run.err

@@ -1,0 +1,162 @@
+"""The demo as `homelab demo`: what it offers, where it works, and that it does not call a broken promise kept."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from homelab.main import main
+
+SOURCE = Path(__file__).parents[3] / "src"
+OFFERED = (
+    "begin fresh healthy stuck paused unknown new-node tls join-fails no-join doctor bridge-missing node-down "
+    "node-join-fails power-cut delete old-env bad-env"
+)
+
+
+class Person:
+    """Starts the demo in an empty folder, with a home, temporary files and settings of their own."""
+
+    def __init__(self, folder, packages=SOURCE):
+        self.folder = folder
+        self.packages = packages
+        self.here, self.home, self.temporary = folder / "here", folder / "home", folder / "tmp"
+        for one in (self.here, self.home, self.temporary):
+            one.mkdir()
+
+    def start(self, *words, first=None):
+        """`first` is a folder whose modules are found before all others."""
+        paths = [str(path) for path in (first, self.packages) if path]
+        environment = {
+            "PATH": "/usr/bin:/bin",
+            "PYTHONPATH": os.pathsep.join(paths),
+            "HOME": str(self.home),
+            "TMPDIR": str(self.temporary),
+            "API_TOKEN": "the person's own",
+        }
+        return subprocess.Popen(
+            [sys.executable, "-m", "homelab", "demo", *words],
+            env=environment,
+            cwd=self.here,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    def left(self):
+        return [path for folder in (self.here, self.home, self.temporary) for path in folder.iterdir()]
+
+
+@pytest.fixture
+def person(tmp_path):
+    return Person(tmp_path)
+
+
+def test_list_names_every_story_with_its_promise(capfd):
+    assert main(["demo", "--list"]) == 0
+
+    lines = capfd.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines] == OFFERED.split()
+    assert all(line.endswith(".") for line in lines)
+
+
+def test_unknown_story_is_a_usage_error_that_names_the_others(capfd):
+    assert main(["demo", "no-such-story"]) == 2
+
+    said = capfd.readouterr().err
+    assert said.startswith("usage: poetry run python -m homelab.main demo ")
+    assert "fresh" in said
+
+
+def test_node_may_be_called_demo(capfd, tmp_path):
+    assert main(["--node", "demo", "--env", str(tmp_path / "missing")]) == 2
+    assert str(tmp_path / "missing") in capfd.readouterr().err
+
+
+def test_options_before_the_word_demo_are_refused_unless_they_are_its_own(capfd):
+    assert main(["--via", "ssh", "demo", "--list"]) == 0
+    assert main(["--dry-run", "demo"]) == 2
+    assert "unrecognized arguments: --dry-run" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("via", ["api", "ssh"])
+def test_doctor_names_what_is_amiss_on_both_ways_to_proxmox(via, capfd):
+    assert main(["demo", "doctor", "--via", via]) == 0, capfd.readouterr().out
+
+
+@pytest.fixture
+def installed(tmp_path):
+    """Somebody who has the packages as pip puts them, without the project around."""
+    libraries = tmp_path / "site-packages"
+    for package in ("homelab", "pvelab"):
+        shutil.copytree(SOURCE / package, libraries / package, ignore=shutil.ignore_patterns("__pycache__"))
+    return Person(tmp_path, libraries)
+
+
+def test_installed_demo_shows_commands_as_they_are_typed_there_and_leaves_nothing(installed):
+    out, err = installed.start("healthy").communicate(timeout=100)
+
+    shown = out.splitlines()
+    assert shown[-1].startswith("healthy ended as promised"), out + err
+    assert any(re.fullmatch(rf"\$ {re.escape(sys.executable)} -m homelab --env \S+/\.env", line) for line in shown)
+    assert "exit code 0" in shown
+    assert "# ok: nothing was written" in shown
+    assert installed.left() == []
+
+
+@pytest.mark.parametrize(
+    ("does", "broken"),
+    [
+        ("sys.exit(7)", "the exit code should be 0"),
+        ("print('all is well')", "the output should have `is healthy, skipping`"),
+    ],
+)
+def test_story_that_ends_otherwise_than_promised_ends_the_demo_with_1(person, does, broken):
+    other = person.folder / "other"
+    shutil.copytree(SOURCE / "homelab", other / "homelab", ignore=shutil.ignore_patterns("__pycache__"))
+    program = other / "homelab" / "main.py"
+    program.write_text(program.read_text().replace('"__main__":\n    start()', f'"__main__":\n    {does}'))
+
+    demo = person.start("healthy", first=other)
+
+    out, err = demo.communicate(timeout=100)
+    assert demo.returncode == 1, out + err
+    assert f"healthy did not end as promised; {broken}\n" in out
+
+
+def test_clone_without_a_new_library_is_told_how_to_get_it(person, tmp_path):
+    without = tmp_path / "without"
+    without.mkdir()
+    missing = "No module named 'aiohttp'"
+    (without / "aiohttp.py").write_text(f'raise ModuleNotFoundError("{missing}", name="aiohttp")\n')
+
+    demo = person.start("stuck", first=without)
+
+    assert demo.communicate(timeout=100) == (
+        "",
+        f"error: not all libraries of poetry.lock are installed: {missing}\n"
+        f"  try: {SOURCE.parent}/scripts/demo stuck\n",
+    )
+    assert demo.returncode == 2
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_interrupted_demo_tidies_up(person, number):
+    demo = person.start("fresh")
+    for line in demo.stdout:
+        if line.startswith("$ "):
+            break
+    time.sleep(0.5)
+
+    demo.send_signal(number)
+
+    _, err = demo.communicate(timeout=60)
+    assert demo.returncode == 130
+    assert "Traceback" not in err
+    assert person.left() == []

@@ -1,0 +1,48 @@
+"""homelab as a library in the virtual environment of another project, which has settings of its own."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SOURCE = Path(__file__).parents[3] / "src" / "homelab"
+
+
+@pytest.fixture(scope="module")
+def other_project(tmp_path_factory):
+    project = tmp_path_factory.mktemp("other")
+    (project / "pyproject.toml").touch()
+    (project / ".env").write_text("NODE_1=of-the-other-project\n")
+    libraries = project / ".venv" / "lib" / "python3" / "site-packages"
+    shutil.copytree(SOURCE, libraries / "homelab", ignore=shutil.ignore_patterns("__pycache__"))
+    return project
+
+
+@pytest.fixture
+def dry_run(other_project, tmp_path):
+    """Runs it in tmp_path/here, with tmp_path/home as home, and returns what it says."""
+
+    def run():
+        libraries = next(other_project.glob(".venv/lib/*/site-packages"))
+        environment = {"PYTHONPATH": str(libraries), "HOME": str(tmp_path / "home"), "PATH": "/usr/bin:/bin"}
+        command = [sys.executable, "-m", "homelab.main", "--dry-run"]
+        ended = subprocess.run(command, env=environment, cwd=tmp_path / "here", capture_output=True, text=True)
+        assert ended.returncode == 2, ended
+        return ended.stderr
+
+    for folder in ("here", "home/.config/homelab"):
+        (tmp_path / folder).mkdir(parents=True)
+    return run
+
+
+def test_settings_are_those_of_the_current_folder_else_of_the_home_and_never_of_the_other_project(dry_run, tmp_path):
+    here, at_home = tmp_path / "here" / ".env", tmp_path / "home" / ".config" / "homelab" / ".env"
+    assert f"there is no .env: looked for {here}, {at_home}\n" in dry_run()
+
+    at_home.touch()
+    assert f"NODE_1 is not set: neither {at_home} nor the environment has it" in dry_run()
+
+    here.touch()
+    assert f"NODE_1 is not set: neither {here} nor the environment has it" in dry_run()

@@ -1,0 +1,31 @@
+"""Stories of what other machines are given to run: programs with their arguments, and no shell's language."""
+
+from __future__ import annotations
+
+import pytest
+
+from pvelab.lab import Request
+from support.request_check import shell_findings
+from support.scenarios.harness import over_api_and_ssh
+
+INSTALLING = "sh /var/lib/homelab/install-k3s.sh"
+
+
+@over_api_and_ssh
+def test_shells_of_other_machines_run_scripts_of_the_tool_and_nothing_else(lab, homelab, via):
+    """The fixture `programs_only` holds every other story to the same."""
+    assert homelab("--via", via, KUBECONFIG=None).exit_code == 0
+    lab.shell("pve3", "qm stop 102")
+    assert homelab("--via", via, KUBECONFIG=None).exit_code == 0
+
+    given = [request.what for request in lab.requests if request.via == "ssh"]
+    assert shell_findings(lab.requests) == []
+    assert sum(line.endswith(INSTALLING) for line in given) == 3  # a new system has k3s from the VM's data disk
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["sh -c hostname", "sudo -n bash /x", "a && b", "cat x > y", "ls *.conf", "echo $HOME", "a; b", "echo 'unclosed"],
+)
+def test_line_that_needs_a_shell_is_noticed(line):
+    assert shell_findings([Request("ssh", "pve1", line)]) == [line]

@@ -1,0 +1,284 @@
+"""What a run leaves anywhere is searched for secrets: here, on nodes, in guests, in what the lab was asked."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from shlex import join
+from urllib.parse import quote
+
+import pytest
+import yaml
+
+from pvelab.lab import Action, Lab
+from support.scenarios.harness import Homelab, Run, over_api_and_ssh
+from support.scenarios.world import address_of, cannot_move_data, giving_up, ready_members
+
+ONLY_PVE3 = {"NODE_ENABLED_1": "0", "NODE_ENABLED_2": "0"}
+NAME = "k3s-vm-pve3"
+PASSWORD = "cloud-canary-password"
+DATA_DISK = "/var/lib/homelab/data"
+"""Where a VM has its data disk, whose folders are mounted a second time where k3s looks for them."""
+LARGEST = 1 << 20
+"""No larger file holds a secret: those are images and programs."""
+ITS_OWN = ("/etc/rancher/k3s/config.yaml", "/etc/rancher/k3s/k3s.yaml", "/var/lib/rancher/k3s/")
+"""Where k3s itself looks for a token, and keeps it; a server has the administrator's kubeconfig."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A file of a machine that holds a secret."""
+
+    machine: str
+    path: str
+    mode: str
+    owner: str
+
+
+def guests(lab: Lab) -> list[str]:
+    """Machines in VMs that run, and the first k3s server."""
+    vms = lab.snapshot()["vms"].values()
+    return ["k3s-server", *(vm["config"]["name"] for vm in vms if vm["status"] == "running")]
+
+
+def places(lab: Lab, secrets: list[str]) -> set[Place]:
+    """Every file of every node and guest with one of the secrets in it."""
+    patterns = [word for secret in secrets for word in ("-e", secret)]
+    found = set()
+    for machine in [*(node.name for node in lab.spec.nodes), *guests(lab)]:
+        small = [path for path, size in lab.files(machine).items() if size < LARGEST]
+        holding = lab.shell(machine, f"{join(['grep', '-slF', *patterns, '--', *small])} || true").splitlines()
+        shown = lab.shell(machine, join(["stat", "-c", "%a %U %n", *holding])) if holding else ""
+        rows = (line.split() for line in shown.splitlines())
+        found |= {Place(machine, path.removeprefix(DATA_DISK), mode, owner) for mode, owner, path in rows}
+    return found
+
+
+def journals(lab: Lab) -> str:
+    """What services and sshd have logged in the guests."""
+    return "\n".join(lab.shell(machine, "journalctl --no-pager -o cat") for machine in guests(lab))
+
+
+def passwords(lab: Lab) -> list[str]:
+    """What joins the cluster, as it stands in the files of its server."""
+    files = "/var/lib/rancher/k3s/server/token /var/lib/rancher/k3s/server/agent-token"
+    return [line.rpartition(":")[2] for line in lab.shell("k3s-server", f"cat {files}").split()]
+
+
+def left_here(home: Path) -> str:
+    """All files under our home but those that a person put there."""
+    own = {home / "lab.env"}
+    files = [path for path in home.rglob("*") if path.is_file() and path not in own]
+    return "\n".join(f"{path}\n{path.read_text(errors='replace')}" for path in files)
+
+
+def of_kubeconfig(path: str) -> list[str]:
+    """The key in a kubeconfig as it stands there, and in PEM form line by line; the token of an account."""
+    (entry,) = yaml.safe_load(Path(path).read_text())["users"]
+    key, token = entry["user"].get("client-key-data", ""), entry["user"].get("token", "")
+    lines = [line for line in base64.b64decode(key).decode().splitlines() if not line.startswith("-----")]
+    return [secret for secret in (key, token, *lines) if secret]
+
+
+def shared_files(home: Path) -> set[Path]:
+    """What the tool has made here that others may look into."""
+    roots = [path for path in (home / "state", home / ".cache") if path.exists()]
+    made = [path for root in roots for path in (root, *root.rglob("*"))]
+    return {path for path in made if path.stat().st_mode & 0o077}
+
+
+@pytest.fixture(autouse=True)
+def careless() -> Iterator[None]:
+    """A person whose files are everybody's."""
+    before = os.umask(0)
+    yield
+    os.umask(before)
+
+
+@pytest.fixture
+def made() -> list[str]:
+    """The tokens that the cluster makes for agents, once `note_tokens` is called."""
+    return []
+
+
+def note_tokens(lab: Lab, made: list[str]) -> None:
+    """Keep the secret part of each token that an answer holds."""
+
+    def noting(answer: bytes) -> bytes:
+        made.extend(secret.decode() for secret in re.findall(rb"K10[0-9a-f]{64}::[a-z0-9]{6}\.([a-z0-9]{16})", answer))
+        return answer
+
+    lab.on_request(lambda _: Action("altered", alter=noting))
+
+
+def assert_nothing_leaked(lab: Lab, homelab: Homelab, run: Run, secrets: list[str], before: set[Place]) -> None:
+    told = {
+        "stdout and stderr": run.text,
+        "files here": left_here(homelab.home),
+        "requests": "\n".join(map(repr, lab.requests)),
+        "journals": journals(lab),
+    }
+    assert [(where, secret) for where, text in told.items() for secret in secrets if secret in text] == []
+    new = places(lab, secrets) - before
+    assert {place for place in new if not place.path.startswith(ITS_OWN)} == set()
+    assert {place for place in new if int(place.mode, 8) & 0o077 or place.owner != "root"} == set()
+    assert {place.machine for place in new} <= {NAME}
+    assert shared_files(homelab.home) == set()
+    with_password = [request for request in lab.requests if PASSWORD in repr(request)]
+    assert {(request.via, request.method, *request.params) for request in with_password} <= {
+        ("api", "PUT", "cipassword", "digest")
+    }
+    assert PASSWORD not in run.text + told["files here"]
+
+
+def works(_: Lab) -> None:
+    """Nothing is in the way."""
+
+
+def crashes(lab: Lab) -> None:
+    lab.fault("join-fails", how="k3s-crash", vm=NAME)
+
+
+def is_rotated(lab: Lab) -> None:
+    lab.fault("server-token", how="rotated")
+
+
+def is_of_another_cluster(lab: Lab) -> None:
+    lab.shell("k3s-server", f"echo K10{'0' * 64}::server:foreign-canary > /var/lib/rancher/k3s/server/node-token")
+
+
+def is_short(lab: Lab) -> None:
+    lab.shell("k3s-server", "echo short-canary > /var/lib/rancher/k3s/server/node-token")
+
+
+@pytest.mark.parametrize("role", ["agent", "server"])
+@pytest.mark.parametrize("trouble", [works, crashes, is_rotated, is_of_another_cluster, is_short])
+def test_no_secret_is_left_where_it_does_not_belong(
+    lab: Lab, homelab: Homelab, made: list[str], role: str, trouble: Callable[[Lab], None]
+) -> None:
+    lab.reset("fresh", flags="agent-token=agents-canary")
+    lasting = passwords(lab)
+    trouble(lab)
+    note_tokens(lab, made)
+    fixed = [*lasting, *passwords(lab), "foreign-canary", "short-canary", *of_kubeconfig(lab.env["KUBECONFIG"])]
+    api_secret = lab.env["API_TOKEN"].rpartition("=")[2]
+    before = places(lab, fixed)
+
+    run = homelab("-v", K3S_ROLE_3=role, CLOUD_PASSWORD=PASSWORD, **ONLY_PVE3)
+
+    assert (NAME in ready_members(lab)) == (trouble is works or (trouble is is_rotated and role == "agent")), run.text
+    secrets = [*fixed, api_secret, *made]
+    assert_nothing_leaked(lab, homelab, run, secrets, before)
+
+
+def loses_its_node(lab: Lab) -> None:
+    lab.shell("k3s-server", f"kubectl delete node {NAME}")
+
+
+def goes_down(lab: Lab) -> None:
+    lab.shell("pve3", "qm stop 102")
+    lab.shell("k3s-server", "sleep 120")
+
+
+@pytest.mark.parametrize(
+    ("happens", "disks", "told"),
+    [
+        (loses_its_node, 2, "joined cluster again as agent"),
+        (goes_down, 2, "is Ready again"),
+        (goes_down, 1, "joined cluster as agent"),
+    ],
+)
+def test_no_secret_is_left_by_a_member_that_joins_again_or_is_replaced(
+    lab: Lab, homelab: Homelab, made: list[str], happens: Callable[[Lab], None], disks: int, told: str
+) -> None:
+    lab.reset("healthy", disks=disks)
+    cannot_move_data(lab)
+    happens(lab)
+    note_tokens(lab, made)
+    secrets = [*passwords(lab), *of_kubeconfig(lab.env["KUBECONFIG"])]
+    before = places(lab, secrets)
+
+    run = homelab(*giving_up("pve3"), "-v", CLOUD_PASSWORD=PASSWORD)
+
+    assert run.exit_code == 0, run.text
+    assert f"{NAME} {told}" in run.out
+    assert_nothing_leaked(lab, homelab, run, [*secrets, *made], before)
+
+
+@over_api_and_ssh
+def test_what_the_guest_agent_reads_is_not_left_on_the_node_either(
+    lab: Lab, homelab: Homelab, made: list[str], via: str
+) -> None:
+    lab.reset("healthy")
+    lab.shell(NAME, "k3s-agent-uninstall.sh")
+    lab.shell("k3s-server", f"kubectl delete node {NAME}")
+    address = address_of(lab, "pve1")
+    folder = homelab.home / ".ssh"
+    folder.mkdir(mode=0o700)
+    closed = f"Host {address}\n  HostName {lab.network.outside(99)}\n"
+    (folder / "config").write_text(f"{closed}Host *\n  StrictHostKeyChecking accept-new\n")
+    secrets = passwords(lab)
+    note_tokens(lab, made)
+    before = places(lab, secrets)
+
+    run = homelab("-v", "--via", via, K3S_EXISTING_NODE_IP=address, KUBECONFIG=None, SSH_KNOWN_HOSTS=None)
+
+    assert run.exit_code == 0, run.text
+    assert made
+    assert_nothing_leaked(lab, homelab, run, [*secrets, *made], before)
+
+
+def echoed(lab: Lab, secret: str) -> None:
+    """Proxmox and the existing server say back what they were told, or know."""
+    text = f"bad value '{secret}' in {quote(secret)} ({base64.b64encode(f'x:{secret}'.encode()).decode()})"
+    lab.fault("on", do="error", method="POST", path="/nodes/*/qemu/*/status/start", command="qm start", text=text)
+    lab.fault("on", do="error", path="/nodes/*/tasks", text=text)
+    lab.fault("on", do="error", command="k3s kubectl get nodes", node="k3s-server", text=text)
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("kind", ["token", "foreign"])
+def test_what_is_said_back_to_the_tool_is_searched_for_secrets(lab: Lab, homelab: Homelab, via: str, kind: str) -> None:
+    own = homelab.home / "own-token"
+    own.write_text(f"{lab.env['API_TOKEN']}\n")
+    kubeconfig = str(lab.kubeconfig(kind))
+    secrets = [lab.env["API_TOKEN"].rpartition("=")[2], *of_kubeconfig(kubeconfig)]
+    echoed(lab, PASSWORD)
+
+    run = homelab(
+        "-v",
+        "--via",
+        via,
+        API_TOKEN=None,
+        API_TOKEN_FILE=str(own),
+        CLOUD_PASSWORD=PASSWORD,
+        KUBECONFIG=kubeconfig,
+        **ONLY_PVE3,
+    )
+
+    assert run.exit_code == 1, run.text
+    assert "bad value '***' in *** (" in run.err
+    assert "is open to other users of this machine" in run.err
+    own.unlink()
+    assert_nothing_leaked(lab, homelab, run, secrets, set())
+
+
+@pytest.mark.parametrize(
+    "leak",
+    [
+        "echo canary > /tmp/note",
+        "echo canary > /root/note; chmod 600 /root/note",
+        "echo canary > /etc/rancher/k3s/config.yaml",
+    ],
+)
+def test_search_finds_what_is_planted(lab: Lab, homelab: Homelab, leak: str) -> None:
+    lab.reset("healthy")
+    before = places(lab, ["canary"])
+    lab.shell(NAME, f"mkdir -p /etc/rancher/k3s; rm -f /etc/rancher/k3s/config.yaml; {leak}")
+
+    with pytest.raises(AssertionError, match=r"note|config\.yaml"):
+        assert_nothing_leaked(lab, homelab, Run(0, "", ""), ["canary"], before)

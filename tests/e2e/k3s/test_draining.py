@@ -1,0 +1,55 @@
+"""Drains keep pods with their local data, and a disruption budget holds up only the VM that it protects."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.leaving_members import a_replica
+from support.scenarios.world import create
+
+VM = "k3s-vm-pve1"
+
+
+def replica_on(node: str, name: str) -> dict[str, Any]:
+    pod = a_replica(name)
+    pod["spec"]["nodeName"] = node
+    return pod
+
+
+def test_upgrade_leaves_a_pod_with_its_host_path_and_evicts_the_others(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", datastore="sqlite")
+    with_data = replica_on(VM, "assistant")
+    with_data["spec"]["volumes"] = [{"name": "config", "hostPath": {"path": "/opt/assistant"}}]
+    create(lab, with_data)
+    create(lab, replica_on(VM, "web"))
+
+    run = homelab("upgrade", "--to", "v1.34", "--yes")
+
+    assert run.exit_code == 0, run.text
+    listed = json.loads(lab.shell("k3s-server", "kubectl get pods -o json"))["items"]
+    kept, replaced = listed
+    assert (kept["metadata"]["name"], kept["spec"]["nodeName"]) == ("assistant", VM)
+    assert kept["metadata"]["labels"] == {"app": "assistant"}
+    assert replaced["metadata"]["name"].startswith("web-set-")
+    assert re.search(r"warning: .*default/assistant.*five minutes", run.err)
+
+
+def test_scheduled_run_renews_the_next_vm_if_a_budget_blocks_the_first(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", datastore="sqlite")
+    lab.fault("image-renewed", days=30)
+    settings = {"RENEW_AFTER_DAYS": "1", "RENEW_WINDOW": "00:00-24:00", "BACKUP_DIR": "off"}
+    crashing = replica_on(VM, "web")
+    crashing["status"]["conditions"] = [{"type": "Ready", "status": "False"}]
+    create(lab, crashing)
+    spec = {"maxUnavailable": 1, "selector": {"matchLabels": {"app": "web"}}}
+    create(lab, {"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "web"}, "spec": spec})
+
+    run = homelab("--cron", **settings)
+
+    assert run.exit_code == 0, run.text
+    assert re.search(rf"{VM} is not renewed yet: .*not ready: default/web", run.out), run.text
+    assert re.findall(r"VM (\S+) .*recreated", run.out) == ["k3s-vm-pve2"]

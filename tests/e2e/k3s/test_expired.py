@@ -1,0 +1,79 @@
+"""Stories of certificates that have run out: those of k3s last a year, and are renewed only when it starts."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from pvelab.lab import Lab, LabSpec
+from support.clock import SteppingClock
+from support.homes import with_imports
+from support.scenarios.harness import Homelab
+from support.scenarios.world import power_off, ready_members, uuids
+from support.tracing import threads_unwatched
+
+YEAR_S = 370 * 86_400
+NO_LONGER = "does not accept the kubeconfig"
+
+
+@pytest.fixture(scope="module")
+def shared_clock() -> SteppingClock:
+    """One of their own, with a lab of its own: other stories do not expect years to have passed."""
+    return SteppingClock()
+
+
+@pytest.fixture(scope="module")
+def session_lab(shared_clock: SteppingClock, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    lab = Lab(with_imports(LabSpec()), folder=tmp_path_factory.mktemp("expired"), clock=shared_clock)
+    with threads_unwatched():
+        lab.start()
+    yield lab
+    lab.stop()
+
+
+@pytest.fixture
+def homelab(lab: Lab, shared_clock: SteppingClock, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Homelab:
+    return Homelab(lab, shared_clock, tmp_path, capsys)
+
+
+@pytest.mark.parametrize("options", [(), ("--cron",)], ids=["by-hand", "cron"])
+def test_home_that_was_off_for_a_year_comes_back_with_the_same_members(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, options: tuple[str, ...]
+) -> None:
+    """The servers renew their certificates; the agents have neither a valid one nor a token."""
+    lab.reset("self-founded", servers=1)
+    systems, members = uuids(lab), ready_members(lab)
+    power_off(lab, "pve1", "pve2", "pve3")
+    shared_clock.advance(YEAR_S)
+
+    run = homelab(*options)
+
+    assert run.exit_code == 0, run.text
+    assert (ready_members(lab), uuids(lab)) == (members, systems)
+
+
+def test_kubeconfig_that_has_expired_is_named_with_the_command_that_renews_it(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("self-founded")
+    shared_clock.advance(YEAR_S)
+
+    stuck = homelab()
+
+    assert stuck.exit_code == 3, stuck.text
+    assert "its certificates last a year; to renew them, on every server: sudo systemctl restart k3s" in stuck.err
+    assert lab.writes == []
+    for name in ready_members(lab):
+        lab.shell(name, "systemctl restart k3s; sleep 60")
+
+    run = homelab("--cron")
+
+    told = re.search(rf"warning: .*{NO_LONGER}.*: .* (kubeconfig.*)", run.err)
+    assert (run.exit_code, told is not None, homelab("--cron").text) == (0, True, ""), run.text
+    assert told
+    assert homelab(*shlex.split(told[1])).exit_code == 0
+    assert homelab().err == ""

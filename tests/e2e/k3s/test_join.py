@@ -1,0 +1,227 @@
+"""Stories of the way into the cluster: reaching the VM, its first boot, ghosts, versions, roles, refusals."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pvelab.lab import Action, Arrival, Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab, with_two_disks_and_one
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NAME,
+    ONLY_PVE3,
+    change,
+    nodes_with_running_vm,
+    ready_members,
+    take_out,
+    uuids,
+    voters,
+)
+
+
+def static(lab: Lab, number: int = 77) -> dict[str, str]:
+    return {"CLOUD_IP_CONFIG_3": f"ip={lab.network.guest(number)}/16,gw={lab.network.guest(254)}"}
+
+
+def made_with(lab, number):
+    """The settings that the VM is said to have been made with; where it really is, it does not change."""
+    settings = static(lab, number)
+    change(lab, 102, ipconfig0=settings["CLOUD_IP_CONFIG_3"])
+    return settings
+
+
+# --- reaching the VM ---------------------------------------------------------------------------------------------
+
+
+def test_vm_with_a_static_address_joins_without_agent_and_its_host_key_is_learned_once_and_said(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.fault("agent-missing")
+
+    run = homelab("--via", via, **ONLY_PVE3, **static(lab))
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {"k3s-server", NAME}
+    assert run.err.count(f"learned the SSH host key of {NAME} at ubuntu@{lab.network.guest(77)}") == 1
+    assert lab.snapshot()["vms"][100]["config"]["ipconfig0"].startswith(f"ip={lab.network.guest(77)}/16")
+
+
+def test_vm_that_never_answers_is_reported_within_bounded_time_and_left_as_it_is(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str
+) -> None:
+    lab.fault("stuck-boot")
+    began = shared_clock.now()
+
+    run = homelab("--via", via, VM_START_TIMEOUT="30", **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert f"VM {NAME} (vmid=100) is running, not responding" in run.err
+    assert "its address is unknown, not within 2" in run.err
+    assert "SSH to fe80::" in run.err
+    assert "qm terminal 100 on pve3" in run.err
+    assert (
+        f"to make it anew: poetry run python -m homelab.main --env {homelab.home}/lab.env --replace {NAME}" in run.err
+    )
+    assert nodes_with_running_vm(lab) == ["pve3"]
+    assert shared_clock.now() - began < 600
+
+
+@pytest.mark.core
+def test_vm_made_earlier_whose_host_key_nobody_vouches_for_is_not_logged_in_to(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("healthy", disks=1)
+    take_out(lab, NAME)
+    lab.fault("agent-missing")
+
+    run = homelab("--via", via, **made_with(lab, 3))
+
+    assert run.exit_code == 3, run.text
+    assert f"VM {NAME} (vmid=102): its SSH host key cannot be checked" in run.err
+    assert "install and start qemu-guest-agent in the VM" in run.err
+    assert ready_members(lab) == ALL_MEMBERS - {NAME}
+
+
+def test_address_of_another_vm_is_noticed_by_its_host_key(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    take_out(lab, NAME)
+
+    run = homelab(**made_with(lab, 1))
+
+    assert run.exit_code == 3, run.text
+    assert "is pinned" in run.err
+    assert ready_members(lab) == ALL_MEMBERS - {NAME}
+
+
+def test_address_that_env_got_after_the_vm_was_made_is_no_reason_to_give_it_up(lab, homelab):
+    lab.reset("healthy")
+    take_out(lab, NAME)
+
+    run = homelab(**static(lab, 99))
+
+    assert run.exit_code == 0, run.text
+    assert "CLOUD_IP_CONFIG_3: only for a new VM, see --replace" in run.out
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@with_two_disks_and_one
+def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab, disks):
+    lab.reset("healthy", disks=disks)
+
+    run = homelab(VM_DISK_SIZE="300G")
+
+    said = re.search(
+        r"VM_DISK_SIZE_3: only for a new VM, see --replace; on pve3, (qm resize .*) grows the disk", run.out
+    )
+    assert said, run.text
+    lab.shell("pve3", said[1])
+    assert "VM_DISK_SIZE_3" not in homelab(VM_DISK_SIZE="300G").out
+
+
+def test_static_address_at_which_nobody_answers_is_running_not_responding(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    take_out(lab, NAME)
+
+    run = homelab(VM_START_TIMEOUT="10", **made_with(lab, 99))
+
+    assert run.exit_code == 3, run.text
+    assert f"VM {NAME} (vmid=102) is running, not responding: SSH does not answer" in run.err
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+
+
+@pytest.mark.parametrize("command", ["ip -j address", "cloud-init status"])
+def test_connection_that_drops_while_the_vm_comes_up_is_made_again(
+    lab: Lab, homelab: Homelab, via: str, command: str
+) -> None:
+    lab.fault("on", do="ssh-drop", command=command, node=NAME, times=1)
+
+    run = homelab("--via", via, **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {"k3s-server", NAME}
+
+
+# --- the first boot ----------------------------------------------------------------------------------------------
+
+
+def refuse_role_tag(arrival: Arrival) -> Action | None:
+    """Proxmox does not set the tag of a member."""
+    has_tag = arrival.method == "PUT" and "homelab-agent" in arrival.params.get("tags", "")
+    return Action("answer", 500, "VM is locked (backup)") if has_tag else None
+
+
+def test_failed_first_boot_is_reported_and_the_vm_not_joined(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.fault("cloud-init", how="error")
+
+    run = homelab("--via", via, **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert f"VM {NAME}: cloud-init failed" in run.err
+    assert "Runparts: 1 failures" in run.err
+    assert "cloud-init status --long" in run.err
+    assert ready_members(lab) == {"k3s-server"}
+
+
+def test_place_of_a_server_whose_first_boot_failed_goes_to_a_node_that_has_not_begun(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.fault("cloud-init", how="error", machine="k3s-vm-pve1")
+    lab.fault("on", do="error", command="ip -j address", node=NAME, times=25)
+
+    run = homelab("--via", via, VM_START_TIMEOUT="900")
+
+    assert run.exit_code == 3, run.text
+    assert "VM k3s-vm-pve1: cloud-init failed" in run.err
+    assert voters(lab) == ["k3s-server", "k3s-vm-pve2", NAME], run.text
+    assert "two voting servers" not in run.text
+
+
+def test_first_boot_with_errors_it_got_over_joins_and_is_noted(lab: Lab, homelab: Homelab) -> None:
+    lab.fault("cloud-init", how="degraded")
+
+    run = homelab(**ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == {"k3s-server", NAME}
+    assert f"VM {NAME}: cloud-init reported errors, and went on" in run.out
+
+
+def test_vm_stopped_in_its_first_boot_goes_through_it_when_started_again(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.fault("stuck-boot")
+    homelab("--via", via, VM_START_TIMEOUT="30", **ONLY_PVE3)
+    lab.clear_faults()
+    lab.shell("pve3", "qm stop 100")
+    before = uuids(lab)
+
+    run = homelab("--via", via, STOPPED_VM="start", **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert ready_members(lab) == {"k3s-server", NAME}
+
+
+def test_vm_whose_tags_cannot_be_written_has_joined_all_the_same(lab: Lab, homelab: Homelab) -> None:
+    lab.on_request(refuse_role_tag)
+
+    run = homelab("--via", "api", **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert ready_members(lab) == {"k3s-server", NAME}
+    assert f"{NAME} joined cluster as agent" in run.out
+    refused = "PUT /nodes/pve3/qemu/100/config: VM is locked (backup)"
+    assert f"VM {NAME} has joined, but lacks the tag of its role: {refused}" in run.out
+
+
+def test_new_vms_do_not_wait_long_where_no_server_is(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+    lab.reset("fresh")
+    nowhere = lab.shell("k3s-server", "hostname -I").split()[0].rpartition(".")[0] + ".99"
+    homelab(K3S_EXISTING_NODE_IP=nowhere)
+    began = shared_clock.now()
+
+    run = homelab(K3S_EXISTING_NODE_IP=nowhere)
+
+    assert (run.exit_code, "is not joined" in run.out) == (3, True), run.text
+    assert shared_clock.now() - began < 90

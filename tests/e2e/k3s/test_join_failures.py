@@ -1,0 +1,174 @@
+"""Stories of a join that meets trouble on its way: in the VM, at the server, or in the cluster's settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NAME,
+    ONLY_PVE3,
+    all_ready,
+    before,
+    k3s,
+    nodes_with_running_vm,
+    ready_members,
+    take_out,
+    until_not_ready,
+    use_k3s,
+    uuids,
+    when,
+)
+
+# --- in the VM ---------------------------------------------------------------------------------------------------
+
+
+def test_server_that_has_lost_only_its_unit_keeps_its_place_in_etcd(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    there = uuids(lab)
+    lab.shell("k3s-vm-pve1", "systemctl stop k3s && rm /etc/systemd/system/k3s.service")
+    until_not_ready(lab, "k3s-vm-pve1")
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    assert "the unit of k3s is gone from the VM" in run.err
+    assert "k3s-vm-pve1" in k3s(lab)["nodes"]
+    assert uuids(lab) == there
+
+
+@pytest.mark.parametrize(
+    ("disks", "said"), [(2, "its data disk cannot be checked"), (1, "/etc/rancher/k3s/config.yaml cannot be written")]
+)
+def test_guest_that_wants_a_password_for_sudo_is_told_so(lab: Lab, homelab: Homelab, disks: int, said: str) -> None:
+    lab.reset("healthy", disks=disks)
+    take_out(lab, NAME)
+    lab.fault("sudo-password", machine=NAME)
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    assert said in run.err
+    assert "sudo without a password" in run.err
+    assert ready_members(lab) == ALL_MEMBERS - {NAME}
+
+
+# --- at the server -----------------------------------------------------------------------------------------------
+
+
+def when_it_has_a_node(lab: Lab, happens: Callable[[Lab], None]) -> None:
+    """The VM has registered, and is not Ready yet."""
+    when(lab, lambda: NAME in k3s(lab)["nodes"], lambda: happens(lab))
+
+
+def server_goes_away(lab: Lab) -> None:
+    lab.fault("server-off", machine="k3s-server")
+
+
+def server_comes_back_soon(lab: Lab) -> None:
+    server_goes_away(lab)
+    lab.later(60.0, lab.clear_faults)
+
+
+def test_server_that_is_away_for_a_while_during_a_join_is_asked_again(lab: Lab, homelab: Homelab) -> None:
+    when_it_has_a_node(lab, server_comes_back_soon)
+
+    run = homelab(**ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert f"{NAME} joined cluster as agent" in run.out
+    lab.wait_until(lambda: all_ready(lab))
+
+
+def test_server_that_stays_away_during_a_join_is_named_as_what_was_seen_last(lab: Lab, homelab: Homelab) -> None:
+    when_it_has_a_node(lab, server_goes_away)
+
+    run = homelab(**ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert f"{NAME} is not joined: it did not become Ready" in run.err
+    assert lab.env["K3S_EXISTING_NODE_IP"] in run.err
+    assert f"kubectl describe node {NAME}" in run.err
+
+
+def test_server_without_a_node_says_its_version_itself(lab: Lab, homelab: Homelab) -> None:
+    """As one that runs with --disable-agent."""
+    lab.shell("k3s-server", "kubectl label node k3s-server node-role.kubernetes.io/control-plane-")
+
+    run = homelab(**ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert "copying k3s v1.33.5+k3s1" in run.err
+
+
+# --- in the cluster ----------------------------------------------------------------------------------------------
+
+
+def learner_that_never_votes(lab: Lab) -> None:
+    lab.fault("learner", for_ever=1)
+
+
+def older_server(lab: Lab) -> None:
+    """Just before k3s is started in the VM."""
+    before(lab, ".*systemctl restart.* k3s-agent", lambda: use_k3s(lab, "k3s-server", "v1.32.9+k3s1"))
+
+
+@pytest.mark.parametrize(
+    ("happens", "role", "said", "cure"),
+    [
+        (learner_that_never_votes, "server", "another server is still joining: not within", "wait five minutes"),
+        (older_server, "agent", "is not joined: its k3s is newer than that of a server", "set K3S_VERSION"),
+    ],
+)
+def test_join_that_does_not_end_is_given_up_with_what_is_known(
+    lab: Lab, homelab: Homelab, happens: Callable[[Lab], None], role: str, said: str, cure: str
+) -> None:
+    happens(lab)
+
+    run = homelab(K3S_ROLE_3=role, **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert said in run.err
+    assert cure in run.err
+    assert nodes_with_running_vm(lab) == ["pve3"]
+
+
+CONFIG = "/etc/rancher/k3s/config.yaml"
+
+
+def test_settings_that_servers_share_are_those_of_the_existing_one(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("fresh", flags="cluster-cidr=10.52.0.0/16")
+    lab.shell("k3s-server", f"echo 'write-kubeconfig-mode: 644' >> {CONFIG}")
+
+    run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert ready_members(lab) == {"k3s-server", NAME}, run.text
+    written = lab.shell(NAME, f"cat {CONFIG}")
+    assert "cluster-cidr: 10.52.0.0/16" in written
+    assert "kubeconfig" not in written
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        (f"echo '- a list' > {CONFIG}", f"{CONFIG} is not understood"),
+        (f"echo 'a: b: c' > {CONFIG}", f"{CONFIG} is not understood"),
+        (f"mkdir {CONFIG}", f"{CONFIG} cannot be read"),
+    ],
+    ids=["list", "no-yaml", "folder"],
+)
+def test_settings_of_the_server_that_cannot_be_read_stop_the_join(
+    lab: Lab, homelab: Homelab, line: str, said: str
+) -> None:
+    lab.shell("k3s-server", f"mkdir -p /etc/rancher/k3s && {line}")
+
+    run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert said in run.err
+    assert "defect" not in run.text
+    assert ready_members(lab) == {"k3s-server"}

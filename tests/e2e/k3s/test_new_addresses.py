@@ -1,0 +1,143 @@
+"""A new router has given all k3s servers other addresses, with which etcd does not start."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab
+from support.scenarios.world import address, ready_members, trusting, uuids, voters
+
+RUNBOOK = Path(__file__).parents[3] / "RUNBOOK.md"
+SERVERS = ["k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"]
+VOLUME = "/var/lib/rancher/k3s/storage/pvc-photos"
+
+
+def passes(clock: SteppingClock, seconds: int) -> None:
+    """Time passes in small steps, so that everything that follows from something happens too."""
+    for _ in range(0, seconds, 5):
+        clock.advance(5)
+
+
+@pytest.fixture
+def home(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> dict[str, str | None]:
+    """Settings of a person whose three servers have moved since the last run; each has a volume."""
+    lab.reset("self-founded")
+    trusting(homelab.home)
+    settings = {"K3S_EXISTING_NODE_IP": ",".join(lab.k3s_servers.values()), "SSH_KNOWN_HOSTS": None}
+    assert homelab(**settings).exit_code == 0
+    for name in SERVERS:
+        lab.shell(name, f"mkdir -p {VOLUME}; echo {name} > {VOLUME}/album")
+        lab.fault("new-address", machine=name)
+    passes(shared_clock, 300)
+    return settings
+
+
+def type_what_the_manual_shows(lab: Lab, message: str, machine: str) -> None:
+    """The commands in the section of the RUNBOOK that a message names."""
+    (title,) = re.findall(r'RUNBOOK\.md, "([^"]+)"', message)
+    section = RUNBOOK.read_text(encoding="utf-8").partition(f"### {title}\n")[2].partition("\n### ")[0]
+    for line in section.partition("```bash\n")[2].partition("```")[0].splitlines():
+        lab.shell(machine, line)
+
+
+def addresses(lab: Lab) -> list[str]:
+    """Where the servers are now."""
+    return [address(lab, name) for name in SERVERS]
+
+
+def test_cluster_whose_servers_all_moved_comes_back_with_all_vms_and_volumes(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, via: str, home: dict[str, str | None]
+) -> None:
+    before = uuids(lab)
+    told = homelab("--via", via, **home)
+    assert told.exit_code == 3, told.text
+
+    type_what_the_manual_shows(lab, told.err, "k3s-vm-pve2")
+    passes(shared_clock, 60)
+    run = homelab("--via", via, **{**home, "K3S_EXISTING_NODE_IP": address(lab, "k3s-vm-pve2")})
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == set(SERVERS)
+    assert voters(lab) == SERVERS
+    assert uuids(lab) == before
+    assert [lab.shell(name, f"cat {VOLUME}/album").strip() for name in SERVERS] == SERVERS
+
+
+@pytest.mark.parametrize("options", [[], ["--cron"]], ids=["by-hand", "cron"])
+@pytest.mark.parametrize("is_env_new", [False, True], ids=["old-env", "new-env"])
+def test_run_names_old_and_new_addresses_and_leaves_all_vms_alone(
+    lab: Lab, homelab: Homelab, home: dict[str, str | None], options: list[str], is_env_new: bool
+) -> None:
+    before, old, new = lab.snapshot()["vms"], str(home["K3S_EXISTING_NODE_IP"]).split(","), addresses(lab)
+
+    run = homelab(*options, **{**home, "K3S_EXISTING_NODE_IP": ",".join(new if is_env_new else old)})
+
+    assert run.exit_code == 3, run.text
+    assert f"the address has changed (now {', '.join(new)}), and k3s does not answer there" in run.err
+    assert ", ".join(f"{name} {one}" for name, one in zip(SERVERS, old, strict=True)) in run.err
+    assert lab.snapshot()["vms"] == before
+
+
+def test_old_addresses_are_all_that_k3s_needs(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, home: dict[str, str | None]
+) -> None:
+    """The router gives them again."""
+    for number, old in enumerate(str(home["K3S_EXISTING_NODE_IP"]).split(","), start=1):
+        vmid = 99 + number
+        lab.shell(f"pve{number}", f"qm set {vmid} --ipconfig0 ip={old}/16,gw={lab.network.gateway}")
+        lab.shell(f"pve{number}", f"qm stop {vmid} && qm start {vmid}")
+    passes(shared_clock, 300)
+
+    run = homelab(**home)
+
+    assert run.exit_code == 0, run.text
+    assert voters(lab) == SERVERS
+
+
+def test_server_joins_again_while_another_one_is_still_left_out_of_etcd(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, home: dict[str, str | None]
+) -> None:
+    type_what_the_manual_shows(lab, homelab(**home).err, "k3s-vm-pve2")
+    passes(shared_clock, 60)
+
+    homelab("--node", "pve1", **{**home, "K3S_EXISTING_NODE_IP": address(lab, "k3s-vm-pve2")})
+
+    assert voters(lab) == ["k3s-vm-pve1", "k3s-vm-pve2"]
+
+
+def test_where_only_the_named_server_has_moved_the_others_are_asked_and_no_reset_is_advised(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("self-founded")
+    trusting(homelab.home)
+    assert homelab(SSH_KNOWN_HOSTS=None).exit_code == 0
+    lab.fault("new-address", machine="k3s-vm-pve1")
+    passes(shared_clock, 60)
+
+    run = homelab(SSH_KNOWN_HOSTS=None)
+
+    assert run.exit_code == 3, run.text
+    assert run.out.count("already in cluster, skipping") == 2
+    assert "k3s-vm-pve1 is not joined: its address is not the one under which it joined etcd" in run.err
+    assert "RUNBOOK.md" not in run.err
+
+
+def test_server_that_is_listed_by_a_name_has_not_moved_when_its_k3s_stops(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    trusting(homelab.home, "Host master", f"  HostName {address(lab, 'k3s-vm-pve1')}")
+    settings = {"K3S_EXISTING_NODE_IP": "master", "KUBECONFIG": None, "SSH_KNOWN_HOSTS": None}
+    assert homelab(**settings).exit_code == 0
+    for name in SERVERS:
+        lab.shell(name, "systemctl stop k3s")
+
+    run = homelab(**settings)
+
+    assert run.exit_code == 3, run.text
+    assert "the address has changed" not in run.text
+    assert "RUNBOOK.md" not in run.text
+    assert "'sudo systemctl start k3s'" in run.err

@@ -1,0 +1,201 @@
+"""Stories of k3s servers with settings of their owner, which a new server has to share."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+import yaml
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import NAME, ONLY_PVE3, k3s, ready_members, servers, uuids
+
+SERVER = "k3s-server"
+CONFIG = "/etc/rancher/k3s"
+
+
+def write(lab: Lab, path: str, text: str, machine: str = SERVER) -> None:
+    lab.shell(machine, f"mkdir -p {path.rpartition('/')[0]}; printf '{text}' > {path}")
+
+
+def settings(lab: Lab, name: str = NAME) -> dict[str, object]:
+    return dict(yaml.safe_load(lab.shell(name, f"cat {CONFIG}/config.yaml")))
+
+
+def storage_of_volumes(lab: Lab) -> str:
+    """Where local-path makes volumes, on every node."""
+    found = json.loads(lab.shell(SERVER, "k3s kubectl -n kube-system get configmap local-path-config -o json"))
+    return str(found["data"]["config.json"])
+
+
+def test_new_server_has_the_settings_of_the_others_and_the_files_that_they_name(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    write(lab, f"{CONFIG}/encryption.yaml", "resources:\\n- providers: [{aescbc: {keys: [{secret: canary-key}]}}]\\n")
+    write(lab, f"{CONFIG}/admission.yaml", "plugins:\\n- name: PodSecurity\\n  path: more/pods.yaml\\n")
+    write(lab, f"{CONFIG}/more/pods.yaml", "kind: PodSecurityConfiguration\\n")
+    arguments = [
+        f"encryption-provider-config={CONFIG}/encryption.yaml",
+        f"admission-control-config-file={CONFIG}/admission.yaml",
+        "oidc-issuer-url=https://id.example",
+        "audit-log-path=/var/log/k3s-audit.log",
+    ]
+    own = {"kube-apiserver-arg": arguments, "etcd-s3": True, "etcd-s3-secret-key": "canary-s3"}
+    write(lab, f"{CONFIG}/config.yaml.d/own.yaml", json.dumps(own))
+    write(lab, "/var/log/k3s-audit.log", "a log\\n")
+
+    run = homelab("--via", via, K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert ready_members(lab) == servers(lab) == {SERVER, NAME}, run.text
+    assert own.items() <= settings(lab).items()
+    for file in ("encryption.yaml", "admission.yaml", "more/pods.yaml"):
+        assert lab.shell(NAME, f"cat {CONFIG}/{file}") == lab.shell(SERVER, f"cat {CONFIG}/{file}")
+    assert lab.shell(NAME, "ls /var/log/k3s-audit.log 2>&1 || true").startswith("ls: cannot access")
+    assert "canary" not in run.text
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_skipped"),
+    [("data-dir=/mnt/ssd/k3s", False), ("default-local-storage-path=/mnt/ssd/k3s/storage", True)],
+    ids=["data-dir", "skip-file"],
+)
+def test_new_server_leaves_the_place_of_volumes_as_it_is(
+    lab: Lab, homelab: Homelab, flags: str, is_skipped: bool
+) -> None:
+    """They lie on another disk: by the data folder, or by a manifest of the owner, which k3s leaves alone."""
+    lab.reset("fresh", flags=flags)
+    if is_skipped:
+        write(lab, "/var/lib/rancher/k3s/server/manifests/local-storage.yaml.skip", "")
+        lab.shell(SERVER, f"rm {CONFIG}/config.yaml")
+    assert "/mnt/ssd/k3s/storage" in storage_of_volumes(lab)
+
+    run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert servers(lab) == {SERVER, NAME}, run.text
+    assert "/mnt/ssd/k3s/storage" in storage_of_volumes(lab)
+
+
+def test_new_vm_is_an_agent_where_a_server_would_lack_a_file(lab: Lab, homelab: Homelab) -> None:
+    own = f"kube-apiserver-arg: [oidc-ca-file={CONFIG}/id.crt]\\n"
+    write(lab, f"{CONFIG}/config.yaml.d/own.yaml", own)
+
+    run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert ready_members(lab) == {SERVER, NAME}, run.text
+    assert servers(lab) == {SERVER}
+    assert f"{NAME} is an agent, not a server" in run.text
+    assert f"{CONFIG}/id.crt, which kube-apiserver-arg names on" in run.text
+    assert "is not there" in run.text
+    write(lab, f"{CONFIG}/id.crt", "a certificate\\n")
+    assert re.search(rf"put it there: .*; then, to make it a server: K3S_ROLE_3=server .* --replace {NAME}\n", run.err)
+    again = homelab("--replace", NAME, K3S_ROLE_3="server", **ONLY_PVE3)
+    assert servers(lab) == {SERVER, NAME}, again.text
+
+
+def test_server_is_not_replaced_where_a_new_one_would_lack_a_file(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", disks=1)
+    before = uuids(lab)
+    for number in (1, 2, 3):
+        own = f"kube-apiserver-arg: [encryption-provider-config={CONFIG}/encryption.yaml]\\n"
+        write(lab, f"{CONFIG}/config.yaml.d/own.yaml", own, f"k3s-vm-pve{number}")
+
+    run = homelab("--force-replace", "pve2")
+
+    assert run.exit_code != 0
+    assert "k3s-vm-pve2 is a k3s server, and a new VM could not be one" in run.text
+    assert uuids(lab) == before
+
+
+def test_server_is_replaced_while_the_s3_of_its_etcd_backups_is_off(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", disks=1)
+    for number in (1, 2, 3):
+        write(lab, f"{CONFIG}/config.yaml.d/s3.yaml", "etcd-s3: true\\n", f"k3s-vm-pve{number}")
+
+    run = homelab("--force-replace", "pve2")
+
+    assert run.exit_code == 0, run.text
+    assert settings(lab, "k3s-vm-pve2")["etcd-s3"] is True
+    assert len(servers(lab)) == 3
+
+
+@pytest.mark.parametrize("datastore", ["mysql", "postgres"])
+def test_new_server_shares_the_database_of_the_others(lab: Lab, homelab: Homelab, datastore: str) -> None:
+    lab.reset("fresh", datastore=datastore, servers=2)
+
+    run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert servers(lab) == ready_members(lab) == {SERVER, "k3s-server2", NAME}
+    assert k3s(lab)["members"] == {}
+    assert "canary-db" not in run.text
+    assert "SQLite" not in run.text
+
+
+def test_new_vm_is_an_agent_where_the_database_is_on_the_server_itself(lab: Lab, homelab: Homelab) -> None:
+    """With the same setting a further server would begin an empty cluster."""
+    lab.reset("fresh", datastore="sqlite", flags="datastore-endpoint=sqlite:///var/lib/k3s.db")
+
+    run = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+
+    assert ready_members(lab) == {SERVER, NAME}, run.text
+    assert servers(lab) == {SERVER}
+    assert f"{NAME} is an agent, not a server: the data of the cluster is on" in run.text
+    assert "set K3S_ROLE_3=agent; a further server has to be set up by hand" in run.err
+    assert "--replace" not in run.text, "a new VM would be an agent again"
+
+
+def test_data_folder_in_the_environment_of_the_unit_is_used_to_join_and_to_save_etcd(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("fresh", flags="data-dir=/srv/k3s", servers=2)
+    command = "Type=notify\\nRestart=always\\nExecStart=/usr/local/bin/k3s server"
+    for name in (SERVER, "k3s-server2"):
+        unit = f"[Service]\\nEnvironmentFile=-/etc/default/k3s\\n{command}\\n"
+        write(lab, "/etc/systemd/system/k3s.service", unit, name)
+        write(lab, "/etc/default/k3s", "K3S_DATA_DIR=/srv/k3s\\n", name)
+        lab.shell(name, f"rm {CONFIG}/config.yaml; systemctl restart k3s")
+
+    joined = homelab(K3S_ROLE_3="server", **ONLY_PVE3)
+    assert servers(lab) == {SERVER, "k3s-server2", NAME}
+    replaced = homelab("--replace", "pve3", K3S_ROLE_3="agent", **ONLY_PVE3)
+
+    assert (joined.exit_code, replaced.exit_code) == (0, 0), joined.text + replaced.text
+    assert (servers(lab), NAME in ready_members(lab)) == ({SERVER, "k3s-server2"}, True)
+    assert "homelab-" in lab.shell(SERVER, "ls /srv/k3s/server/db/snapshots")
+
+
+def test_doctor_names_the_settings_in_which_servers_differ(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    assert homelab("doctor").exit_code == 0
+    write(lab, f"{CONFIG}/config.yaml.d/own.yaml", "disable: [traefik]\\n", "k3s-vm-pve1")
+    edited = homelab("doctor")
+    lab.shell("k3s-vm-pve1", "systemctl restart k3s")
+
+    run = homelab("doctor")
+
+    assert "k3s on k3s-vm-pve1 has not been restarted since its settings were changed: " in edited.text
+    assert "applies the new ones to the whole cluster: disable" in edited.text
+    assert "the k3s servers differ in disable: " in run.text
+    assert "those of k3s-vm-pve2 and k3s-vm-pve3 are not those of k3s-vm-pve1" in run.text
+
+
+def test_members_that_use_a_vpn_are_joined_by_nobody_without_it(lab: Lab, homelab: Homelab) -> None:
+    write(lab, f"{CONFIG}/config.yaml.d/vpn.yaml", "vpn-auth: name=tailscale,joinKey=canary-key\\n")
+
+    run = homelab(K3S_ROLE_3="agent", **ONLY_PVE3)
+
+    assert run.exit_code == 3, run.text
+    assert "the VM has no Tailscale" in run.text
+    assert ready_members(lab) == {SERVER}
+    assert "canary-key" not in run.text
+    write(lab, "/usr/bin/tailscale", "#!/bin/sh\\ntrue\\n", NAME)
+    lab.shell(NAME, "chmod 755 /usr/bin/tailscale")
+    assert homelab(K3S_ROLE_3="agent", **ONLY_PVE3).exit_code == 0
+    assert settings(lab)["vpn-auth"] == "name=tailscale,joinKey=canary-key"
+
+    kept = homelab("--replace", NAME, K3S_ROLE_3="agent", **ONLY_PVE3)
+
+    assert f"{NAME}: a new VM could not reach the other members" in kept.text
+    assert " delete-vm pve3 100; then run again, and install Tailscale in the new VM" in kept.text

@@ -1,0 +1,68 @@
+"""Stories of a cluster that stood still: until it has judged its Nodes anew, they are as Ready as they were before."""
+
+from __future__ import annotations
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab
+from support.scenarios.world import NAME, power_off, ready_members
+
+OTHERS = {"k3s-vm-pve1", "k3s-vm-pve2"}
+
+
+@pytest.fixture
+def standstill(lab: Lab, disks: int) -> None:
+    """Two of three servers are off, and the third hangs in its boot: etcd has no quorum."""
+    lab.reset("self-founded", disks=disks)
+    lab.shell("pve1", "qm stop 100")
+    lab.shell("pve2", "qm stop 101")
+    lab.shell("pve3", "qm stop 102")
+    lab.fault("stuck-boot", vm=NAME)
+    lab.shell("pve3", "qm start 102")
+
+
+@pytest.mark.usefixtures("standstill")
+@pytest.mark.parametrize(("disks", "said"), [(2, "cannot be checked"), (1, "is not joined")])
+def test_vm_that_hangs_is_no_member_once_a_run_has_started_the_other_servers(
+    lab: Lab, homelab: Homelab, via: str, said: str
+) -> None:
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert f"{NAME} already in cluster" not in run.out
+    assert f"{NAME} {said}" in run.err
+    assert ready_members(lab) == OTHERS
+
+
+@pytest.mark.usefixtures("standstill")
+def test_vm_that_hangs_is_not_called_ready_just_after_the_other_servers_came_back(lab: Lab, homelab: Homelab) -> None:
+    lab.shell("pve3", "sleep 300")
+    lab.shell("pve1", "qm start 100")
+    lab.shell("pve2", "qm start 101")
+    lab.wait_until(lambda: "Ready" in lab.shell("k3s-vm-pve1", "kubectl get nodes || true"))
+    assert ready_members(lab) == {*OTHERS, NAME}, "k3s has not noticed yet"
+
+    status = homelab("status")
+
+    assert status.exit_code == 1, status.text
+    assert f"its Node {NAME} is not Ready" in status.out
+    assert "pve1, pve2: nothing to do" in status.out
+    assert "start k3s if it is stopped" in homelab("plan").out
+
+
+def test_run_after_a_power_cut_ends_with_members_that_run_and_the_next_one_waits_for_nothing(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("self-founded")
+    power_off(lab, "pve1", "pve2", "pve3")
+    began = shared_clock.now()
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert shared_clock.now() - began < 60, "k3s needs half a minute to start, and longer to notice what is down"
+    began = shared_clock.now()
+    assert homelab().exit_code == 0
+    assert shared_clock.now() - began < 1

@@ -1,0 +1,136 @@
+"""Stories of an owner who wants to know whether the VMs are saved: at a glance, and before apps are stopped."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.world import NAME, limited_token
+
+ALL = "k3s-vm-pve1, k3s-vm-pve2, k3s-vm-pve3"
+
+
+def save(lab: Lab, node: str, vmid: int, hours_ago: int, storage: str = "local") -> None:
+    lab.shell(node, f"vzdump {vmid} --storage {storage} --mode snapshot && sleep {hours_ago * 3600}")
+
+
+def unwrapped(text: str) -> str:
+    return " ".join(text.split())
+
+
+def backups(homelab: Homelab, **settings: str) -> dict[str, Any]:
+    return {node["node"]: node["backup"] for node in json.loads(homelab("status", "--json", **settings).out)["nodes"]}
+
+
+@over_api_and_ssh
+def test_status_has_the_age_of_each_backup_and_the_command_for_a_job(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    save(lab, "pve1", 100, hours_ago=2)
+    save(lab, "pve1", 100, hours_ago=3)
+    lab.shell("pve1", "pvesh create /cluster/backup --id nightly --vmid 100 --storage local --schedule daily")
+
+    run = homelab("status", "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "backup: the last one: k3s-vm-pve1 3h ago on local; k3s-vm-pve2, k3s-vm-pve3 none\n" in run.out
+    told = re.search("no job saves k3s-vm-pve2, k3s-vm-pve3\n +try: on a node: (.*)", run.out)
+    assert told
+    first, second, _ = backups(homelab).values()
+    assert (first["exists"], first["jobs"], first["command"]) == (True, ["nightly"], None)
+    assert first["volume"].startswith("local:backup/vzdump-qemu-100-")
+    assert second == {"exists": False, "saved_at": None, "volume": None, "doubt": None, "jobs": [], "command": told[1]}
+    lab.shell("pve2", told[1])
+    assert "no job" not in homelab("status", "--via", via).out
+
+
+def test_job_counts_only_for_the_vms_that_it_saves(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.shell("pve1", "pvesh create /pools --poolid home && pvesh set /pools/home --vms 102")
+    jobs = {"off": "--all 1 --enabled 0", "most": "--all 1 --exclude 101,102", "there": "--all 1 --node pve2"}
+    for name, options in {**jobs, "pool": "--pool home"}.items():
+        lab.shell("pve1", f"pvesh create /cluster/backup --id {name} --schedule daily {options}")
+
+    assert [backup["jobs"] for backup in backups(homelab).values()] == [["most"], ["there"], ["pool"]]
+
+
+def test_backups_that_the_token_may_not_see_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    token = limited_token(lab, without="/storage/local")
+    save(lab, "pve1", 100, hours_ago=0)
+
+    run = homelab("status", API_TOKEN=token)
+
+    assert f"{ALL} unknown (the API token may not see all backups, which --via ssh does)" in unwrapped(run.out)
+    assert [backup["exists"] for backup in backups(homelab, API_TOKEN=token).values()] == [None] * 3
+
+
+def test_backups_on_a_storage_that_is_away_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.shell("pve1", "pvesm add dir nas --path /mnt/nas --content backup --shared 1")
+    save(lab, "pve1", 100, hours_ago=2)
+    assert "--vmid 100,101,102 --storage nas " in homelab("status").out
+    lab.fault("storage-offline", storage="nas")
+
+    run = homelab("status")
+
+    away = "(the storage nas cannot be read)"
+    assert f"k3s-vm-pve1 2h ago on local, or later {away}; k3s-vm-pve2, k3s-vm-pve3 unknown {away}" in unwrapped(
+        run.out
+    )
+    assert (
+        "VM k3s-vm-pve3 (vmid=102) on pve3, running; its backups cannot be read" in homelab("destroy", "--dry-run").out
+    )
+
+
+def test_jobs_that_cannot_be_read_are_unknown_and_not_missing(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.fault("on", do="error", method="GET", path="/cluster/backup", times=9)
+
+    run = homelab("status")
+
+    assert (run.exit_code, "no job" in run.out) == (0, False), run.text
+    assert "whether a job saves the VMs is unknown" in run.out
+
+
+def test_backup_of_an_earlier_vm_with_the_same_vmid_does_not_count(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    save(lab, "pve3", 102, hours_ago=1)
+    lab.shell("pve3", f"qm stop 102 && qm destroy 102 && qm create 102 --name {NAME} --memory 512")
+
+    assert backups(homelab)["pve3"]["exists"] is False
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (("plan", "renew", "pve3"), rf"away for up to about 8 minutes.* Way back: .* undo NAME\. Last backup: {NAME}"),
+        (("plan", "upgrade"), r"Apps go on .* Way back: .* only the copy of etcd .* k3s-vm-pve2 none; k3s-vm-pve3"),
+        (("data-disk", "pve3"), rf"away for about a minute.* Way back: .* system disk\. Last backup: {NAME}"),
+    ],
+    ids=["renew", "upgrade", "data-disk"],
+)
+def test_one_line_says_what_is_at_stake_before_apps_are_stopped(
+    lab: Lab, homelab: Homelab, words: tuple[str, ...], said: str
+) -> None:
+    lab.reset("healthy", disks=1)
+    save(lab, "pve3", 102, hours_ago=2)
+
+    run = homelab(*words)
+
+    assert run.exit_code == 0, run.text
+    assert len(re.findall(rf"{said} 2h ago on local\.\n", run.out)) == 1, run.text
+
+
+def test_plain_run_asks_for_no_backups(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    homelab()
+    lab.requests.clear()
+
+    assert homelab().exit_code == 0
+
+    assert [one.what for one in lab.requests if "backup" in one.what or "/content" in one.what] == []

@@ -1,0 +1,289 @@
+"""Stories of `homelab renew`: VMs with an older system get a fresh one, one after the other."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from typing import Any
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.interruptions import Ending, killed, left_over
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    ONLY_PVE3,
+    before,
+    cannot_move_data,
+    change,
+    create,
+    k3s,
+    power_off,
+    ready_members,
+    system_disk,
+    until_not_ready,
+    vm_on,
+)
+
+NODES = ("pve1", "pve2", "pve3")
+
+
+def systems(lab: Lab) -> dict[str, str]:
+    """The disk that each VM boots from, by node."""
+    return {node: system_disk(vm_on(lab, node)[1]) for node in NODES}
+
+
+def membership(lab: Lab) -> tuple[Any, ...]:
+    """The Nodes with their UIDs, and the members of etcd."""
+    cluster = k3s(lab)
+    return {name: node["uid"] for name, node in cluster["nodes"].items()}, cluster["members"]
+
+
+def renewed(text: str) -> list[str]:
+    """The VMs that were given a fresh system, in order."""
+    return re.findall(r"^\S+: VM (\S+) \(vmid=\d+\) recreated ", text, re.MULTILINE)
+
+
+@pytest.fixture
+def old_home(lab: Lab, homelab: Homelab) -> dict[str, str]:
+    """A home of three VMs, for which there is a newer image; returns their system disks."""
+    lab.reset("fresh")
+    assert homelab().exit_code == 0
+    lab.fault("image-renewed", days=30)
+    return systems(lab)
+
+
+@over_api_and_ssh
+def test_every_vm_gets_a_fresh_system_agents_first(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("fresh")
+    homelab()
+    before, members = systems(lab), membership(lab)
+    assert "it has the newest image" in homelab("plan", "renew").out
+    assert (homelab("renew").exit_code, systems(lab)) == (0, before)
+    lab.fault("image-renewed", days=30)
+
+    run = homelab("renew", "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert all(after != before[node] for node, after in systems(lab).items())
+    assert (membership(lab), ready_members(lab)) == (members, ALL_MEMBERS)
+    assert re.findall(r"^(k3s-vm-\S+): a fresh Ubuntu", run.out, re.MULTILINE)[0] == "k3s-vm-pve3"
+    assert "it has the newest image" in homelab("renew").out
+
+
+@pytest.mark.core
+def test_only_the_vms_that_are_named_are_renewed(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+    run = homelab("renew", "pve1", "k3s-vm-pve2")
+
+    assert (run.exit_code, set(renewed(run.err))) == (0, {"k3s-vm-pve1", "k3s-vm-pve2"}), run.text
+    assert systems(lab)["pve3"] == old_home["pve3"]
+    assert len(set(systems(lab).values()) & set(old_home.values())) == 1
+    assert homelab("renew", "nobody").exit_code == 2
+
+
+@pytest.mark.usefixtures("old_home")
+def test_after_ctrl_c_only_the_vms_that_are_left_are_named(lab: Lab, homelab: Homelab) -> None:
+    before(lab, "POST /nodes/pve1/qemu/[0-9]+/status/shutdown.*", Ending(signal.SIGINT).give)
+
+    run = homelab("renew", "pve1", "pve2", "pve3")
+
+    assert (run.exit_code, "k3s-vm-pve3" in renewed(run.err)) == (130, True), run.text
+    (command,) = set(re.findall(r"homelab\S* .*renew .*$", run.err, re.MULTILINE))
+    assert command.endswith(" renew k3s-vm-pve1 k3s-vm-pve2")
+
+
+@pytest.mark.usefixtures("old_home")
+def test_plan_names_what_each_vm_would_get_and_changes_nothing(lab: Lab, homelab: Homelab) -> None:
+    there, writes = lab.snapshot(), len(lab.writes)
+
+    runs = [homelab("plan", "renew"), homelab("renew", "--dry-run")]
+
+    lines = "k3s-vm-pve3: a fresh Ubuntu\nk3s-vm-pve1: a fresh Ubuntu\nk3s-vm-pve2: a fresh Ubuntu\n"
+    assert [(run.exit_code, run.out.partition("Apps that")[0]) for run in runs] == [(0, lines)] * 2, runs[0].text
+    assert (lab.snapshot(), len(lab.writes)) == (there, writes)
+
+
+def test_image_that_does_not_boot_costs_one_vm_minutes_and_is_not_tried_again(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    lab.fault("stuck-first-boot")
+
+    run = homelab("renew")
+    lab.clear_faults()
+    lab.fault("image-renewed", days=30)
+
+    assert (run.exit_code, "has its old system back: its new system failed" in run.err) == (3, True), run.text
+    assert "not renewed after that: k3s-vm-pve1, k3s-vm-pve2" in run.out
+    assert systems(lab) == old_home
+    assert "has failed, or was taken back" in homelab("plan", "renew").out
+    assert homelab("renew", "k3s-vm-pve3").exit_code == 0
+    assert systems(lab)["pve3"] != old_home["pve3"]
+
+
+@pytest.mark.parametrize("write", ["POST .*/status/shutdown", "POST .*/status/start"], ids=["stop", "start"])
+def test_renewal_that_was_killed_goes_on(lab: Lab, homelab: Homelab, old_home: dict[str, str], write: str) -> None:
+    members = membership(lab)
+    method, path = write.split()
+    with killed(method, rf"/nodes/pve1/qemu/\d+{path.removeprefix('.*')}"):
+        homelab("renew")
+
+    run = homelab("renew")
+
+    assert run.exit_code == 0, run.text
+    assert not set(systems(lab).values()) & set(old_home.values())
+    assert (membership(lab), ready_members(lab), left_over(lab)) == (members, ALL_MEMBERS, {})
+
+
+UNATTENDED = {"RENEW_AFTER_DAYS": "5", "RENEW_WINDOW": "00:00-24:00"}
+
+
+def test_unattended_runs_renew_one_vm_each_in_their_window(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    assert homelab("--cron").out == ""
+    assert homelab("--cron", **(UNATTENDED | {"RENEW_AFTER_DAYS": "400"})).out == ""
+    assert systems(lab) == old_home
+
+    nights = [homelab("--cron", **UNATTENDED) for _ in range(4)]
+
+    assert [run.exit_code for run in nights] == [0] * 4, nights[0].text
+    found = [re.findall(r"VM (\S+) .*recreated", run.out) for run in nights]
+    assert found == [["k3s-vm-pve3"], ["k3s-vm-pve1"], ["k3s-vm-pve2"], []]
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_vm_whose_system_disk_cannot_be_looked_at_is_not_renewed_at_night(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    lab.fault("sudo-password", machine="k3s-vm-pve3")
+
+    run = homelab("--cron", **UNATTENDED, **ONLY_PVE3)
+
+    assert (run.exit_code, systems(lab)) == (0, old_home), run.text
+
+
+def test_image_server_that_is_away_makes_no_night_a_failure(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    lab.fault("sums-broken", how="missing")
+
+    run = homelab("--cron", **UNATTENDED)
+
+    assert (run.exit_code, run.out, systems(lab)) == (0, "", old_home), run.text
+
+
+def test_way_back_and_forward_again_keeps_the_age_of_each_system(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    def image_of_pve3() -> str:
+        return str(json.loads(homelab("status", "--json").out)["nodes"][2]["image_published_at"])
+
+    old = image_of_pve3()
+    homelab("renew", "pve3")
+    new = image_of_pve3()
+
+    homelab("undo", "pve3", "--yes")
+    assert (image_of_pve3(), systems(lab)["pve3"]) == (old, old_home["pve3"])
+    homelab("undo", "pve3", "--yes")
+
+    assert image_of_pve3() == new != old
+    assert "k3s-vm-pve3: nothing: it has the newest image" in homelab("plan", "renew").out
+
+
+def test_system_that_never_ran_is_no_way_to_go(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+    with killed("PUT", r"/nodes/pve3/qemu/102/resize"):
+        homelab("renew", "pve3")
+
+    back, again = homelab("undo", "pve3", "--yes"), homelab("undo", "pve3", "--yes")
+
+    assert (back.exit_code, again.exit_code) == (0, 3), back.text + again.text
+    assert "no disk of an earlier system is left in it" in again.err
+    assert (systems(lab), ready_members(lab)) == (old_home, ALL_MEMBERS)
+
+
+def test_server_that_etcd_needs_now_is_not_restarted(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+    power_off(lab, "pve2")
+    until_not_ready(lab, "k3s-vm-pve2")
+
+    run = homelab("--node", "pve1", "--replace", "pve1")
+
+    assert (run.exit_code, "k3s-vm-pve2 is down already" in run.err) == (3, True), run.text
+    assert systems(lab) == old_home
+
+
+def test_system_that_was_taken_back_is_not_renewed_with_the_same_image(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    homelab("renew", "pve3")
+    homelab("undo", "pve3", "--yes")
+
+    assert homelab("renew").exit_code == 0
+
+    assert systems(lab)["pve3"] == old_home["pve3"]
+    assert systems(lab)["pve1"] != old_home["pve1"]
+
+
+def test_vm_with_things_of_its_owner_gets_updates_until_it_is_named(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    lab.shell("k3s-vm-pve3", "apt-get -y install jq")
+    lab.shell("k3s-vm-pve1", "mkdir -p /srv/photos; echo 1 > /srv/photos/1.jpg")
+
+    run = homelab("renew", NODE_ENABLED_2="0")
+
+    assert run.exit_code == 0, run.text
+    assert "k3s-vm-pve3: updates of its packages: a rebuild would not keep package jq" in run.out
+    assert "k3s-vm-pve1: updates of its packages: a rebuild would not keep file /srv/photos" in run.out
+    assert (systems(lab), ready_members(lab)) == (old_home, ALL_MEMBERS)
+    assert homelab("renew", "pve3").exit_code == 0
+    assert systems(lab)["pve3"] != old_home["pve3"]
+
+
+def test_vm_with_one_disk_that_nobody_has_named_never_joins_anew(lab: Lab, homelab: Homelab) -> None:
+    """With this hardware, one that is down does if its data cannot come along."""
+    lab.reset("healthy", disks=1)
+    change(lab, 102, machine="q35")
+    before(lab, ".*poddisruptionbudgets.*", lambda: cannot_move_data(lab))  # once it is planned, and has its turn
+    lab.fault("image-renewed", days=30)
+    old, members = systems(lab), membership(lab)
+
+    run = homelab("renew", **ONLY_PVE3)
+
+    assert (run.exit_code, "its k3s data cannot come along" in run.err) == (3, True), run.text
+    assert (systems(lab), membership(lab)) == (old, members)
+
+
+def degrade_a_volume(lab: Lab) -> None:
+    volume = {"apiVersion": "longhorn.io/v1beta2", "kind": "Volume", "spec": {"numberOfReplicas": 2}}
+    volume["metadata"] = {"name": "pvc-1", "namespace": "longhorn-system"}
+    volume["status"] = {"state": "attached", "robustness": "degraded"}
+    replica = {"apiVersion": "longhorn.io/v1beta2", "kind": "Replica", "spec": {"volumeName": "pvc-1"}}
+    replica["metadata"] = {"name": "pvc-1-r-1", "namespace": "longhorn-system"}
+    replica["spec"] |= {"nodeID": "k3s-vm-pve1", "healthyAt": "", "failedAt": ""}
+    create(lab, volume)
+    create(lab, replica)
+
+
+def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_well(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    old, both = systems(lab), ("--replace", "pve2", "--replace", "pve3")
+    before(lab, "POST /nodes/pve2/qemu/[0-9]+/status/shutdown.*", lambda: degrade_a_volume(lab))
+
+    run = homelab(*both)
+
+    assert (run.exit_code, renewed(run.err), systems(lab)["pve3"]) == (3, ["k3s-vm-pve2"], old["pve3"]), run.text
+    assert "not well since the replacement of k3s-vm-pve2: Longhorn rebuilds 1 volume (pvc-1)" in run.err
+    assert renewed(homelab(*both).err) == ["k3s-vm-pve2", "k3s-vm-pve3"]
+
+
+def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
+    degrade_a_volume(lab)
+
+    by_hand, at_night = homelab("renew"), homelab("--cron", **UNATTENDED)
+
+    assert (by_hand.exit_code, at_night.exit_code) == (3, 0), by_hand.text
+    for run in (by_hand, at_night):
+        assert "k3s-vm-pve3 is not renewed yet: Longhorn rebuilds 1 volume (pvc-1)" in run.out
+    assert systems(lab) == old_home

@@ -1,0 +1,183 @@
+"""A home of three servers and an agent burns down, and gets its cluster back from the file that `backup` has made."""
+
+import signal
+
+import pytest
+
+from pvelab.lab import Lab, LabSpec, nodes_called
+from support.homes import with_imports
+from support.scenarios.interruptions import Ending, killed, killed_at_command
+from support.scenarios.saved_home import FIRST, KEY, SavedHome, lines_for_vm, volume_of
+from support.scenarios.world import address, before, k3s, power_off, ready_members, voters
+from support.tracing import threads_unwatched
+
+NODES = ("pve1", "pve2", "pve3", "pve4")
+SECOND, THIRD, AGENT = "k3s-vm-pve2", "k3s-vm-pve3", "k3s-vm-pve4"
+SERVER_DATA = "/var/lib/rancher/k3s/server"
+
+
+@pytest.fixture(scope="module")
+def four_nodes(shared_clock, processes, tmp_path_factory):  # noqa: ARG001 - they have to be there before a lab
+    lab = Lab(with_imports(LabSpec(nodes=nodes_called("4"))), tmp_path_factory.mktemp("four"), shared_clock)
+    with threads_unwatched():
+        lab.start("bare")
+    yield lab
+    lab.stop()
+
+
+@pytest.fixture
+def lab(four_nodes):
+    four_nodes.reset("self-founded")
+    return four_nodes
+
+
+@pytest.fixture
+def home(lab, homelab):
+    """The first server and the agent have a volume each."""
+    home = SavedHome(lab, homelab)
+    home.add_volume(FIRST, "db-0")
+    home.add_volume(AGENT, "web-0")
+    return home
+
+
+@pytest.mark.core
+def test_cluster_comes_back_from_the_file_alone_and_pods_wait_for_their_volumes(lab, home):
+    lab.shell(FIRST, f"k3s kubectl label node {AGENT} disk=fast")
+    home.save()
+    lab.fault("burnt-down")
+
+    run = home.restore()
+
+    assert run.exit_code == 0, run.text
+    assert run.out.splitlines()[-1] == "kubectl get nodes"
+    home.assert_is_back()
+    assert k3s(lab)["nodes"][AGENT]["labels"]["disk"] == "fast"
+    home.let_pods_try_again()
+    assert (home.phase("db-0"), home.phase("web-0")) == ("Pending", "Pending")
+
+    with_data, _, _, empty = lines_for_vm(run.err)
+    lab.shell(FIRST, f"mkdir {volume_of('db-0')}.new; echo copied > {volume_of('db-0')}.new/file; {with_data}")
+    lab.shell(AGENT, empty)
+    home.let_pods_try_again()
+
+    assert (home.phase("db-0"), home.phase("web-0")) == ("Running", "Running")
+    assert lab.shell(FIRST, f"cat {volume_of('db-0')}/file") == "copied\n"
+
+    written = len(lab.writes)
+    again = home.restore()
+
+    assert again.exit_code == 1
+    assert "nothing is restored beside a k3s server that lives" in again.err
+    assert lab.writes[written:] == []
+
+
+def test_vms_from_proxmox_backups_join_with_their_volumes_and_never_run_their_old_cluster(lab, home):
+    lab.shell(AGENT, "mkdir -p /srv/files /srv/pinned")
+    bring_back = home.save_vms(*NODES)
+    home.add_volume(AGENT, "newer-0")
+    home.add_pod("roaming", AGENT, "/srv/files")
+    home.add_pod("pinned", AGENT, "/srv/pinned", nodeSelector={"kubernetes.io/hostname": AGENT})
+    home.save()
+    lab.fault("burnt-down")
+    bring_back()
+    steps = []
+    lab.on_request(lambda one: steps.extend(filter(one.path.endswith, ["/status/start"])))
+    lab.on_request(lambda one: steps.extend(word for word in ["k3s-killall.sh"] if one.command_line.endswith(word)))
+
+    run = home.restore()
+
+    assert run.exit_code == 0, run.text
+    home.assert_is_back()
+    assert steps[:8] == ["/status/start", "k3s-killall.sh"] * 4
+    home.let_pods_try_again()
+    assert [home.phase(pod) for pod in ("db-0", "web-0", "newer-0")] == ["Running", "Running", "Pending"]
+    assert run.err.count("their volume is not on") == 1
+    assert run.err.count(f"their volume was on {AGENT}") == 3
+    assert lab.shell(SECOND, "ls /srv; stat -c %F /srv/files") == "files\nregular empty file\n"
+    for vm, pod in ((FIRST, "db-0"), (AGENT, "web-0")):
+        assert lab.shell(vm, f"cat {volume_of(pod)}/file") == "precious\n"
+    for server in (FIRST, SECOND, THIRD):
+        assert {"etcd", "token"} <= set(lab.shell(server, f"ls {SERVER_DATA}/db.before-*").split())
+
+
+def test_what_is_left_is_used_and_a_node_that_does_not_come_back_is_taken_out(lab, home):
+    """One server is stopped, the agent still runs, and the third host is gone with its VM."""
+    home.save()
+    lab.fault("burnt-down", nodes="pve1+pve3")
+    power_off(lab, "pve2")
+    lab.fault("node-down", node="pve3")
+
+    unknown = home.restore()
+    unconfirmed = home.restore(NODE_ENABLED_3="0")
+
+    assert unknown.exit_code == 1
+    assert f"Proxmox does not say that VM {THIRD} is off or gone" in unknown.err and "NODE_ENABLED_3=0" in unknown.err
+    assert unconfirmed.exit_code == 2
+    assert unconfirmed.err.endswith(f"add: --off {THIRD}\n")
+    assert len(lab.snapshot()["vms"]) == 2
+
+    run = home.restore("--off", THIRD, NODE_ENABLED_3="0")
+
+    assert run.exit_code == 3, run.text
+    assert "the cluster has only two voting servers" in run.err
+    assert ready_members(lab) == set(k3s(lab)["nodes"]) == {FIRST, SECOND, AGENT}
+    assert voters(lab) == [FIRST, SECOND]
+    assert f"{THIRD}.node-password.k3s" not in k3s(lab)["secrets"]
+    assert lab.shell(AGENT, f"cat {volume_of('web-0')}/file") == "precious\n"
+
+
+def test_server_with_another_address_joins_and_env_names_it(lab, home):
+    home.env_file.write_text(f"{home.env_file.read_text()}{KEY}={address(lab, SECOND)}\n")
+    home.save()
+    lab.fault("burnt-down")
+    moved = lab.network.guest(77)
+
+    run = home.restore(CLOUD_IP_CONFIG_2=f"ip={moved}/16,gw={lab.network.gateway}")
+
+    assert run.exit_code == 0, run.text
+    assert f"{KEY}={address(lab, FIRST)},{moved},{address(lab, THIRD)}\n" in home.env_file.read_text()
+    assert home("status").exit_code == 0
+
+
+@pytest.mark.parametrize(
+    "interruption",
+    [
+        killed("POST", "/nodes/pve1/qemu", after=True),
+        killed("POST", r"/nodes/pve3/qemu/\d+/status/start", after=True),
+        killed_at_command("rm -f /var/lib/rancher/k3s/server/homelab-restore.snapshot"),
+        killed_at_command("k3s token create"),
+    ],
+    ids=["vm-made", "old-server-started", "snapshot-loaded", "joining"],
+)
+def test_killed_restore_goes_on_by_the_same_command_and_runs_do_nothing_meanwhile(lab, home, interruption):
+    bring_back = home.save_vms("pve2", "pve3")
+    home.save()
+    lab.fault("burnt-down")
+    bring_back()
+    with interruption:
+        home.restore()
+
+    written = len(lab.writes)
+    for refused in (home(), home("--cron")):
+        assert refused.exit_code == 1
+        assert f" restore {home.file};" in refused.err
+    assert lab.writes[written:] == []
+
+    again = home.restore()
+
+    assert again.exit_code == 0, again.text
+    assert again.err.count("their volume is not on") == 2
+    home.assert_is_back()
+
+
+def test_after_ctrl_c_the_command_that_goes_on_is_named(lab, home):
+    home.save()
+    power_off(lab, *NODES)
+    before(lab, lambda one: "k3s-killall.sh" in one.command_line, Ending(signal.SIGINT).give)
+
+    run = home.restore()
+
+    assert run.exit_code == 130
+    assert run.err.endswith(f" restore {home.file}\n")
+    assert "an earlier homelab restore is not finished" in home("status").err
+    assert [vm["status"] for vm in lab.snapshot()["vms"].values()] == ["running", "stopped", "stopped", "stopped"]

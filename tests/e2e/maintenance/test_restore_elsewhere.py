@@ -1,0 +1,255 @@
+"""Proxmox was installed anew, the machine with homelab may be lost too, and Proxmox may have backups of the VMs."""
+
+import json
+import re
+import shlex
+import shutil
+import stat
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+
+from pvelab.account import make_account
+from pvelab.lab import Lab, LabSpec, nodes_called
+from support.homes import with_imports
+from support.scenarios.interruptions import killed_at_command
+from support.scenarios.world import address, k3s, ready_members, vm_on, voters
+from support.tracing import threads_unwatched
+
+FIRST, SECOND, THIRD = VMS = ("k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3")
+VOLUME = "/var/lib/rancher/k3s/storage/pvc-web-0-data"
+OWN_FILES = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH", "SSH_KNOWN_HOSTS")
+NAS = "pvesm add nfs nas --server nas --export /backups --content backup"
+
+
+class Home:
+    """A cluster with a volume on its first VM, and the `.env` and backup file that the user has of it."""
+
+    def __init__(self, lab, homelab, **settings):
+        lab.reset("self-founded")
+        lab.fault("pod-on", node=FIRST, kind="local-path")
+        lab.shell(FIRST, f"mkdir -p {VOLUME}; echo precious > {VOLUME}/file")
+        self.lab, self.homelab, self.environment = lab, homelab, {}
+        self.addresses = {name: address(lab, name) for name in ready_members(lab)}
+        self.uid = k3s(lab)["nodes"][FIRST]["uid"]
+        keys = shutil.copytree(Path(lab.env["SSH_KEY_PATH"]).parent, homelab.home / "old-keys")
+        own = {key: str(keys / Path(lab.env[key]).name) for key in OWN_FILES}
+        self.env_file = lab.write_env(homelab.home / "home.env", **own, **settings)
+        self.save()
+
+    def save(self):
+        self.file = json.loads(self.succeeds("backup", "--json").out)["file"]
+
+    def __call__(self, *words, typed=None):
+        return self.homelab.without_file(self.environment, "--env", str(self.env_file), *words, typed=typed)
+
+    def succeeds(self, *words, typed=None):
+        run = self(*words, typed=typed)
+        assert run.exit_code == 0, run.text
+        return run
+
+    def restore(self, *options, typed=None):
+        return self("restore", self.file, self.lab.network.node(1), *options, typed=typed)
+
+    @property
+    def settings(self):
+        return dict(line.split("=", 1) for line in self.env_file.read_text().splitlines() if re.match(r"\w", line))
+
+    def save_vms(self):
+        self.lab.shell("pve1", NAS)
+        for vmid, vm in self.lab.snapshot()["vms"].items():
+            self.lab.shell(vm["node"], f"vzdump {vmid} --storage nas")
+
+    def lose_machine(self):
+        """Only the file is left. The new machine has a key of its own, which may log in to the nodes."""
+        self.file = str(shutil.copy(self.file, self.homelab.home / "saved.tar.gz"))
+        for folder in ("old-keys", "state"):
+            shutil.rmtree(self.homelab.home / folder)
+        self.env_file.unlink()
+        self.environment = make_account(self.homelab.home / "new")
+        keys = Path(self.environment["HOME"], ".ssh")
+        (keys / "config").write_text("BatchMode yes\nStrictHostKeyChecking ask\n")
+        self.type("ssh-keygen -q -t ed25519 -N ''")
+        key = (keys / "id_ed25519.pub").read_text().strip()
+        for node in self.lab.spec.nodes:
+            self.lab.shell(node.name, f"mkdir -p -m 700 /root/.ssh; echo {key} > /root/.ssh/authorized_keys")
+
+    def type(self, line):
+        process = subprocess.Popen(["bash", "-c", line], env=self.environment, stdin=subprocess.DEVNULL)
+        while process.poll() is None:
+            time.sleep(0.02)
+        assert process.returncode == 0, line
+
+    def paste(self, lines):
+        """Do what these lines would on the nodes that they log in to."""
+        nodes = {self.lab.network.node(number): one.name for number, one in enumerate(self.lab.spec.nodes, start=1)}
+        for line in lines:
+            host, words, key = re.fullmatch(r"ssh .*?root@(\S+) (.*?)(?: < ~(\S+))?", line).groups()
+            given = f"echo {Path(self.environment['HOME'] + key).read_text().strip()} | " if key else ""
+            self.lab.shell(nodes[host], f"{given}{words}")
+            for _ in range(60 if "qm start" in words else 0):
+                self.lab.shell(nodes[host], "sleep 1")
+
+    def tokens(self):
+        listed = self.lab.shell(self.lab.spec.nodes[0].name, "pveum user token list root@pam --output-format json")
+        return [token["tokenid"] for token in json.loads(listed)]
+
+    def assert_is_back(self, *names):
+        assert {name: address(self.lab, name) for name in ready_members(self.lab)} == {
+            name: self.addresses[name] for name in names
+        }
+        assert set(k3s(self.lab)["nodes"]) == set(names) and k3s(self.lab)["nodes"][FIRST]["uid"] == self.uid
+        writes = len(self.lab.writes)
+        assert "warning" not in self.succeeds().text
+        assert self.lab.writes[writes:] == []
+
+
+def offered(run):
+    return re.findall(r"^  (ssh .*)", run.out, re.MULTILINE)
+
+
+# --- a new Proxmox ----------------------------------------------------------------------------------------------------
+
+
+def test_new_machine_with_nothing_but_the_file_restores_onto_a_proxmox_with_other_names(lab, homelab):
+    home = Home(lab, homelab)
+    lab.fault("reinstalled", nodes="a+b+c", storage="tank", bridge="vmbr9")
+    home.lose_machine()
+
+    without_address = home("restore", home.file)
+    run = home.restore(typed="y\n" * 3 + "\n" * 8 + "\n" + "y\n")
+
+    assert without_address.exit_code == 2 and f"restore {home.file} ADDRESS" in without_address.err
+    assert run.exit_code == 0, run.text
+    assert run.err.count("shows a host key that is unknown") == 3
+    assert "Which node takes the place of pve1 (a, b, c, none)? [a]" in run.err
+    assert run.err.count("takes the place of vmbr0") == 1
+    assert "SSH_KEY_PATH is left out: this machine has no " in run.err
+    assert [vm_on(lab, node)[1]["config"]["name"] for node in "abc"] == list(VMS) == voters(lab)
+    assert home.tokens() == ["homelab"] and home.settings["API_TOKEN"].partition("=")[2] not in run.text
+    assert stat.S_IMODE(home.env_file.stat().st_mode) == 0o600
+    home.assert_is_back(*VMS)
+
+
+def test_changed_host_keys_are_asked_about_and_the_old_env_is_kept_with_its_secrets_carried_over(lab, homelab):
+    home = Home(lab, homelab, CLOUD_PASSWORD="it's mine")
+    before = home.env_file.read_text()
+    lab.fault("reinstalled")
+
+    for refused in (home.restore("--yes"), home.restore(typed="n\n"), home.restore(typed="y\ny\nn\n")):
+        assert refused.exit_code == 1 and "its host key has changed" in refused.err, refused.text
+        assert (home.env_file.read_text(), home.tokens()) == (before, [])
+    run = home.restore(typed="y\n\nn\n")
+
+    assert "shows a host key that has changed" in run.err and "takes the place of" not in run.err
+    assert "nothing was changed" in run.out and "mine" not in run.text
+    assert [one.read_text() for one in homelab.home.glob("home.env.*")] == [before]
+    assert home.settings["CLOUD_PASSWORD"] == r"'it\'s mine'" and "PROXMOX_CA_BUNDLE" not in home.settings
+
+
+def test_with_fewer_nodes_and_no_terminal_it_says_what_to_give_and_goes_on_after_kills(lab, homelab):
+    home = Home(lab, homelab)
+    lab.fault("reinstalled", nodes="one", storage="tank")
+    home.restore(typed="y\n")  # the host key is trusted, and then nobody answers any more
+
+    unasked = home.restore("--yes")
+    wrong = home.restore("--yes", "--place", "pve1=two")
+
+    assert (unasked.exit_code, wrong.exit_code, home.tokens()) == (2, 2, [])
+    assert "give --place pve1=NEW, with one of one" in wrong.err
+    options = shlex.split(unasked.err.partition("add: ")[2].splitlines()[0])
+    assert options[1::2] == ["pve1=one", "pve2=none", "pve3=none", "local-lvm=tank"]
+    options += ["--off", SECOND, "--off", THIRD]
+    for stopped in (home.restore(*options), home.restore(*options, "--yes", "--dry-run")):
+        assert stopped.exit_code == 2 and "has to be written first" in stopped.err
+    for words in ("pveum user token add", "--cluster-reset"):
+        with killed_at_command(words):
+            home.restore("--yes", *options)
+
+    run = home.restore("--yes", *options)
+
+    assert run.exit_code == 0, run.text
+    assert home.tokens() == ["homelab"] and len(list(homelab.home.glob("home.env.*"))) == 1
+    assert (home.settings["NODE_ENABLED_2"], home.settings["NODE_ENABLED_3"], voters(lab)) == ("0", "0", [FIRST])
+    home.assert_is_back(FIRST)
+
+
+def test_beside_a_cluster_that_lives_no_env_is_written_and_no_token_made(lab, homelab):
+    home = Home(lab, homelab)
+    home.env_file.unlink()
+
+    run = home.restore("--yes")
+
+    assert run.exit_code == 1 and f"{FIRST} answers at {home.addresses[FIRST]}" in run.err
+    assert not home.env_file.exists() and home.tokens() == ["lab"]
+
+
+# --- Proxmox' backups of the VMs --------------------------------------------------------------------------------------
+
+
+def test_lines_for_proxmox_backups_bring_the_volumes_to_a_proxmox_with_other_names(lab, homelab):
+    home = Home(lab, homelab)
+    home.save_vms()
+    lab.fault("reinstalled", nodes="a+b+c", storage="tank", bridge="vmbr9")
+    home.lose_machine()
+
+    offer = home.restore(typed="y\n" * 3 + "\n" * 9 + "n\n")
+
+    assert "Only these have the volumes" in offer.out, offer.text
+    assert re.findall(r"# (\S+), as it was at \d{4}-", offer.out) == list(VMS)
+    assert lab.snapshot()["vms"] == {}
+    home.paste(offered(offer))
+
+    run = home.restore("--yes")
+
+    assert run.exit_code == 0, run.text
+    assert offered(run) == [] and lab.shell(FIRST, f"cat {VOLUME}/file") == "precious\n"
+    home.assert_is_back(*VMS)
+
+
+@pytest.fixture(scope="module")
+def one_node(shared_clock, processes, tmp_path_factory):  # noqa: ARG001 - they have to be there before a lab
+    lab = Lab(with_imports(LabSpec(nodes=nodes_called("1"))), tmp_path_factory.mktemp("one"), shared_clock)
+    with threads_unwatched():
+        lab.start("bare")
+    yield lab
+    lab.stop()
+
+
+class TestOneVm:
+    @pytest.fixture
+    def lab(self, one_node):
+        return one_node
+
+    @pytest.mark.parametrize("is_all_lost", [False, True], ids=["vm-lost", "all-lost"])
+    def test_its_backup_is_everything_and_is_offered_first(self, lab, homelab, is_all_lost):
+        home = Home(lab, homelab)
+        home.save_vms()
+        if is_all_lost:
+            lab.fault("reinstalled", nodes="new", storage="tank", bridge="vmbr9")
+            home.lose_machine()
+            offer = home.restore(typed="y\n" + "\n" * 5 + "n\n")
+        else:
+            lab.fault("burnt-down")
+            offer = home("restore", home.file, typed="n\n")
+
+        assert offer.out.index("That is everything") < offer.out.index("comes back"), offer.text
+        home.paste(offered(offer))
+
+        home.succeeds(*re.findall(r"^  (?!ssh)\w.*home\.env (.*)", offer.out, re.MULTILINE)[-1].split(), typed="y\n")
+        assert lab.shell(FIRST, f"cat {VOLUME}/file") == "precious\n"
+        home.assert_is_back(FIRST)
+        home.save()  # which has to log in to the VM
+
+    def test_backup_without_the_data_disk_is_not_offered(self, lab, homelab):
+        home = Home(lab, homelab)
+        lab.shell("pve1", f"qm set 100 --scsi20 {vm_on(lab, 'pve1')[1]['config']['scsi20']},backup=0")
+        home.save()
+        home.save_vms()
+        lab.fault("burnt-down")
+
+        run = home.succeeds("restore", home.file, "--dry-run")
+
+        assert "its data disk was left out (backup=0)" in run.out and offered(run) == []

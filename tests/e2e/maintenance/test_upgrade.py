@@ -1,0 +1,459 @@
+"""Stories of an upgrade of k3s: all members get a newer release, one after the other."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from pvelab.lab import Action, Arrival, Lab, LabSpec
+from support.clock import SteppingClock
+from support.homes import with_imports
+from support.scenarios.harness import Homelab
+from support.scenarios.interruptions import Ending, killed_at_command
+from support.scenarios.world import ALL_MEMBERS, before, k3s, power_off, ready_members, servers, until_not_ready, voters
+from support.tracing import threads_unwatched
+
+PRESENT, PATCH, NEXT_LINE = "v1.33.5+k3s1", "v1.33.10+k3s1", "v1.34.9+k3s1"
+NEWEST_PATCH = "v1.33.13+k3s1"
+"""It has a newer etcd than PATCH, and takes a second round."""
+TO_PATCH = ("upgrade", "--to", PATCH)
+
+
+def releases(lab: Lab) -> dict[str, str]:
+    return {name: node["version"] for name, node in k3s(lab)["nodes"].items()}
+
+
+def upgraded(text: str, release: str) -> list[str]:
+    """The members that got this release, in order."""
+    return re.findall(rf"^(\S+) has k3s {re.escape(release)} ", text, re.MULTILINE)
+
+
+def create(lab: Lab, version: str, kind: str, name: str, **fields: object) -> None:
+    """A person, or k3s itself, makes an object in kube-system."""
+    document = {"apiVersion": version, "kind": kind, "metadata": {"name": name}} | fields
+    lab.shell("k3s-server", f"echo '{json.dumps(document)}' | kubectl -n kube-system create -f -")
+
+
+@pytest.mark.core
+def test_all_members_get_a_patch_servers_first(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("fresh")
+    homelab()
+    members = k3s(lab)["members"]
+    saved = homelab.state_folder() / "snapshots"
+    saved.mkdir()
+    for year in range(2010, 2020):
+        (saved / f"v1.{year}.0+k3s1-{year}-01-01T00-00-00Z").write_text("old")
+
+    run = homelab(*TO_PATCH, "--yes", "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert f"{PRESENT} -> {PATCH}\n" in run.out
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PATCH)
+    order = upgraded(run.out, PATCH)
+    assert (order[0], set(order[:3]), set(order)) == ("k3s-server", servers(lab), ALL_MEMBERS)
+    assert (k3s(lab)["members"], ready_members(lab)) == (members, ALL_MEMBERS)
+    (new,) = [file for file in saved.glob("*Z") if file.read_bytes() != b"old"]
+    assert f"etcd is saved in {new}" in run.out
+    assert {file.stat().st_mode & 0o777 for file in saved.glob(f"{new.name}*")} == {0o600}
+    assert sorted({file.name[-20:-16] for file in saved.glob("*Z")})[:-1] == [str(year) for year in range(2011, 2020)]
+    assert homelab("--replace", "pve3").exit_code == 0
+    assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PATCH), ALL_MEMBERS)
+    again = homelab(*TO_PATCH)
+    assert (again.exit_code, f"all members have k3s {PATCH}" in again.out) == (0, True), again.text
+
+
+def test_upgrade_ends_at_the_newest_patch_although_etcd_changes_on_the_way(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    members = k3s(lab)["members"]
+
+    run = homelab("upgrade", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert f"{PRESENT} -> {PATCH} -> {NEWEST_PATCH}\n" in run.out
+    assert (releases(lab), k3s(lab)["members"]) == (dict.fromkeys(ALL_MEMBERS, NEWEST_PATCH), members)
+    missing = homelab("upgrade", "--to", "v1.33.99+k3s1", "--yes")
+    assert (missing.exit_code, "404 Not Found\n  try: check --to; " in missing.err) == (1, True), missing.text
+
+
+def test_next_line_is_reached_by_way_of_the_last_release_with_the_old_etcd(lab: Lab, homelab: Homelab) -> None:
+    """Else members that were removed long ago would come back."""
+    lab.reset("healthy")
+    lab.shell("k3s-server", "kubectl delete node k3s-vm-pve2; sleep 30")
+    assert homelab().exit_code == 0
+    members = k3s(lab)["members"]
+
+    run = homelab("upgrade", "--to", "1.34", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert f"{PRESENT} -> {PATCH} -> {NEXT_LINE}\n" in run.out
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, NEXT_LINE)
+    assert (k3s(lab)["members"], ready_members(lab)) == (members, ALL_MEMBERS)
+    assert not any(node["unschedulable"] for node in k3s(lab)["nodes"].values())
+
+
+def test_release_that_does_not_start_is_taken_back_and_the_rest_is_left_alone(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.fault("bad-release", version=PATCH, machine="k3s-vm-pve1")
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert f"k3s-vm-pve1: k3s {PATCH} does not start: " in run.err
+    assert "unknown flag: --pod-infra-container-image" in run.err
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT) | {"k3s-server": PATCH}
+    assert ready_members(lab) == ALL_MEMBERS
+    lab.clear_faults()
+
+    again = homelab(*TO_PATCH, "--yes")
+
+    assert again.exit_code == 0, again.text
+    assert set(upgraded(again.out, PATCH)) == ALL_MEMBERS - {"k3s-server"}
+    assert (releases(lab), len(voters(lab))) == (dict.fromkeys(ALL_MEMBERS, PATCH), 3)
+
+
+@pytest.mark.parametrize("name", ["k3s-vm-pve1", "k3s-vm-pve3"], ids=["server", "agent"])
+def test_member_that_restarted_itself_five_times_last_week_is_upgraded_like_any_other(
+    lab: Lab, homelab: Homelab, name: str
+) -> None:
+    lab.reset("healthy")
+    unit = "k3s" if name in servers(lab) else "k3s-agent"
+    lab.shell(name, f"mv /usr/local/bin/k3s /root/k3s; systemctl restart --no-block {unit}")
+    about_to_restart = {"NRestarts=4", "SubState=auto-restart"}
+    lab.wait_until(
+        lambda: set(lab.shell(name, f"systemctl show -p SubState,NRestarts {unit}").split()) == about_to_restart
+    )
+    lab.shell(name, "mv /root/k3s /usr/local/bin/k3s")
+    lab.wait_until(lambda: lab.shell(name, f"systemctl is-active {unit} || true") == "active\n")
+    lab.shell(name, "; ".join([*["sleep 10"] * 9, f"sleep {7 * 24 * 3600}"]))
+    assert lab.shell(name, f"systemctl show -p ActiveState,NRestarts {unit}") == "NRestarts=5\nActiveState=active\n"
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert set(upgraded(run.out, PATCH)) == ALL_MEMBERS
+
+
+@pytest.mark.parametrize(("seed", "is_named"), [("healthy", False), ("self-founded:1", True)])
+def test_way_back_to_the_saved_etcd_is_named_only_where_no_server_answers(
+    lab: Lab, homelab: Homelab, seed: str, is_named: bool
+) -> None:
+    name, _, number = seed.partition(":")
+    lab.reset(name, **({"servers": int(number)} if number else {}))
+    trouble = {"kind": "memory-cgroup", "machine": "k3s-vm-pve1"}
+    before(lab, lambda arrival: "k3s.before" in arrival.command_line, lambda: lab.fault("k3s-trouble", **trouble))
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert f"k3s-vm-pve1: neither k3s {PATCH} nor {PRESENT} starts: " in run.err
+    assert ("docs.k3s.io/upgrades/roll-back" in run.text) == is_named
+
+
+def test_only_server_keeps_the_new_release_where_the_old_etcd_would_refuse_its_data(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    lab.fault("bad-release", version=NEXT_LINE, machine="k3s-vm-pve1")
+
+    run = homelab("upgrade", "--to", "v1.34", "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert f"k3s-vm-pve1: k3s {NEXT_LINE} does not start: " in run.err
+    assert f"k3s {PATCH} is not put back, since its etcd refuses the data of the newer one" in run.err
+    assert NEXT_LINE in lab.shell("k3s-vm-pve1", "k3s --version")
+    lab.clear_faults()
+    lab.wait_until(lambda: "k3s-vm-pve1" in ready_members(lab))
+
+    again = homelab("upgrade", "--to", "v1.34", "--yes")
+
+    assert again.exit_code == 0, again.text
+    assert set(releases(lab).values()) == {NEXT_LINE}
+
+
+@pytest.mark.parametrize(("name", "left"), [("k3s-server", PATCH), ("k3s-vm-pve2", NEXT_LINE)], ids=["first", "last"])
+def test_old_release_is_put_back_as_long_as_another_server_has_the_old_etcd(
+    lab: Lab, homelab: Homelab, name: str, left: str
+) -> None:
+    lab.reset("healthy")
+    lab.fault("bad-release", version=NEXT_LINE, machine=name)
+
+    run = homelab("upgrade", "--to", "v1.34", "--yes")
+
+    assert (run.exit_code, f"{name}: k3s {NEXT_LINE} does not start: " in run.err) == (1, True), run.text
+    assert (left in lab.shell(name, "k3s --version"), "roll-back" in run.text) == (True, False)
+    lab.wait_until(lambda: ready_members(lab) == (ALL_MEMBERS if left == PATCH else ALL_MEMBERS - {name}))
+
+
+def test_ctrl_c_ends_the_upgrade_after_the_member_that_was_begun(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    before(lab, lambda arrival: "-p NRestarts" in arrival.command_line, Ending(signal.SIGINT).give)
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 130, run.text
+    assert run.err.splitlines()[-1].endswith(f" upgrade --to {PATCH}"), "it names the command that goes on"
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT) | {"k3s-server": PATCH}
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_upgrade_that_was_killed_goes_on(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    with killed_at_command("systemctl restart --no-block k3s"):
+        homelab(*TO_PATCH, "--yes")
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PATCH), ALL_MEMBERS)
+    assert PRESENT in lab.shell("k3s-server", "cd /usr/local/bin; cp k3s.before k3s; k3s --version")
+
+
+def test_release_that_did_not_start_before_the_upgrade_was_killed_is_taken_back(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("fresh")
+    homelab()
+    lab.fault("bad-release", version=PATCH, machine="k3s-server")
+    with killed_at_command("systemctl show -p NRestarts"):
+        homelab(*TO_PATCH, "--yes")
+    until_not_ready(lab, "k3s-server")
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert (run.exit_code, f"k3s-server: k3s {PATCH} does not start: " in run.err) == (1, True), run.text
+    assert (releases(lab), ready_members(lab)) == (dict.fromkeys(ALL_MEMBERS, PRESENT), ALL_MEMBERS)
+
+
+def test_dry_run_shows_the_way_and_changes_nothing(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+
+    run = homelab("upgrade", "--to", "v1.34", "--dry-run")
+
+    assert (run.exit_code, run.out.splitlines()[0]) == (0, f"{PRESENT} -> {PATCH} -> {NEXT_LINE}"), run.text
+    assert (releases(lab), lab.writes) == (dict.fromkeys(ALL_MEMBERS, PRESENT), [])
+
+
+def test_servers_outside_of_proxmox_are_upgraded_only_after_a_question(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+
+    unasked = homelab("upgrade")
+    refused = homelab.at_terminal("n\n", "upgrade")
+
+    assert (unasked.exit_code, "add --yes" in unasked.err) == (2, True), unasked.text
+    assert (refused.exit_code, "nothing was changed" in refused.out) == (1, True), refused.text
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"),
+    [
+        (("ghost-member", {"node": "k3s-gone"}), "in etcd without a Node: k3s-gone-"),
+        (("learner", {"for_ever": 1}), "in etcd without a vote: k3s-halfway-"),
+    ],
+    ids=["ghost", "learner"],
+)
+def test_cluster_that_is_not_complete_is_not_upgraded(
+    lab: Lab, homelab: Homelab, fault: tuple[str, dict[str, str]], said: str
+) -> None:
+    lab.reset("healthy")
+    lab.fault(fault[0], **fault[1])
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert (run.exit_code, f"k3s is not upgraded now: {said}" in run.err) == (1, True), run.text
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
+
+
+def test_saved_etcd_is_new_and_can_be_restored_whatever_snapshots_the_server_makes_for_itself(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy")
+    folder = "/srv/snapshots"
+    lab.shell("k3s-server", f"mkdir {folder}; echo old > {folder}/homelab-k3s-server-20991231235959")
+    for line in ("etcd-snapshot-compress: true", f"etcd-snapshot-dir: {folder}"):
+        lab.shell("k3s-server", f"echo '{line}' >> /etc/rancher/k3s/config.yaml")
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 0, run.text
+    (saved,) = (homelab.state_folder() / "snapshots").glob("*Z")
+    assert saved.read_bytes().startswith(b"pvelab stand-in for an etcd"), "neither the old one nor a compressed one"
+
+
+def test_cluster_that_cannot_be_saved_is_not_upgraded(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.fault("on", do="error", command="k3s etcd-snapshot save", node="k3s-server", text="no space left on device")
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert re.search(
+        "etcd cannot be saved, so k3s is not upgraded: \\S+: no space left on device\n.*is its disk full", run.err
+    )
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
+
+
+def test_member_that_is_off_is_named_before_anything_is_upgraded(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    power_off(lab, "pve3")
+    until_not_ready(lab, "k3s-vm-pve3")
+
+    for option in ("--yes", "--dry-run"):
+        run = homelab("upgrade", option)
+        assert (run.exit_code, "k3s is not upgraded now: not Ready: k3s-vm-pve3" in run.err) == (1, True), run.text
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
+
+
+def test_server_that_the_upgrade_itself_restarts_is_no_warning(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    homelab()  # remembers the other servers
+
+    run = homelab(*TO_PATCH)
+
+    assert (run.exit_code, "warning" in run.err) == (0, False), run.text
+    assert set(releases(lab).values()) == {PATCH}
+
+
+def test_vm_whose_proxmox_node_is_off_is_not_taken_for_a_machine_outside(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded")
+    lab.fault("node-down", node="pve2")
+    until_not_ready(lab, "k3s-vm-pve2")
+
+    run = homelab("upgrade")
+
+    assert (run.exit_code, "k3s is not upgraded now: not Ready: k3s-vm-pve2" in run.err) == (1, True), run.text
+
+
+def test_only_server_of_a_home_is_upgraded_too(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    present = set(releases(lab))
+
+    run = homelab("upgrade", "--to", "v1.34", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert releases(lab) == dict.fromkeys(present, NEXT_LINE)
+
+
+@pytest.mark.parametrize("machine", ["k3s-server", "k3s-vm-pve3"], ids=["server", "agent"])
+def test_settings_that_the_new_release_refuses_are_named_before_anything_is_upgraded(
+    lab: Lab, homelab: Homelab, machine: str
+) -> None:
+    lab.reset("healthy")
+    unit = "k3s-agent" if machine == "k3s-vm-pve3" else "k3s"
+    folder = "/etc/rancher/k3s/config.yaml.d"
+    lab.shell(machine, f"mkdir -p {folder}; echo 'kubelet-arg: [register-schedulable=true]' > {folder}/own.yaml")
+    lab.shell(machine, f"systemctl restart {unit}; sleep 60")
+
+    for option in ("--yes", "--dry-run"):
+        run = homelab("upgrade", "--to", "v1.34", option)
+
+        assert run.exit_code == 1, run.text
+        assert f"k3s {NEXT_LINE} refuses settings that members have" in run.err
+        assert f"kubelet-arg register-schedulable (removed in v1.34) on {machine}\n" in run.err
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PRESENT)
+    within_the_line = homelab("upgrade", "--dry-run")
+    assert within_the_line.exit_code == 0, within_the_line.text
+
+
+# --- Traefik, which k3s installs itself -----------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def with_traefik_2(shared_clock: SteppingClock, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    spec = LabSpec(k3s_version="v1.32.1+k3s1")
+    lab = Lab(with_imports(spec), folder=tmp_path_factory.mktemp("traefik"), clock=shared_clock)
+    with threads_unwatched():
+        lab.start()
+    yield lab
+    lab.stop()
+
+
+def test_objects_and_image_of_traefik_2_are_named_before_the_upgrade_to_traefik_3(
+    with_traefik_2: Lab, shared_clock: SteppingClock, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lab, homelab = with_traefik_2, Homelab(with_traefik_2, shared_clock, tmp_path, capsys)
+    lab.reset("healthy")
+    create(lab, "traefik.containo.us/v1alpha1", "IngressRoute", "photos", spec={})
+    of_chart = {"name": "traefik-dashboard", "labels": {"helm.sh/chart": "traefik-27.0.2"}}
+    create(lab, "traefik.containo.us/v1alpha1", "IngressRoute", "", metadata=of_chart, spec={})
+    values = {"valuesContent": "image: {tag: v2.11.8}"}
+    create(lab, "helm.cattle.io/v1", "HelmChartConfig", "traefik", spec=values)
+
+    for option in ("--yes", "--dry-run"):
+        run = homelab("upgrade", option)
+
+        assert run.exit_code == 1, run.text
+        assert "ignores objects of the API group traefik.containo.us: IngressRoute kube-system/photos\n" in run.err
+        assert "the HelmChartConfig traefik sets image.tag to v2.11.8" in run.err
+    assert set(releases(lab).values()) == {"v1.32.1+k3s1"}
+    lab.shell("k3s-server", "kubectl delete crd ingressroutes.traefik.containo.us")
+    lab.shell("k3s-server", "kubectl -n kube-system delete helmchartconfigs traefik")
+    cured = homelab("upgrade", "--dry-run")
+    assert (cured.exit_code, cured.out.splitlines()[0]) == (0, "v1.32.1+k3s1 -> v1.32.9+k3s1"), cured.text
+
+
+def test_rules_and_values_of_traefik_2_are_named_and_the_command_keeps_the_old_syntax(
+    with_traefik_2: Lab, shared_clock: SteppingClock, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lab, homelab = with_traefik_2, Homelab(with_traefik_2, shared_clock, tmp_path, capsys)
+    lab.reset("healthy")
+    for kind, name, rule in (
+        ("IngressRoute", "photos", "Host(`a.home`, `b.home`) && PathPrefix(`/`)"),
+        ("IngressRoute", "wiki", "Host(`wiki.home`)"),
+        ("IngressRouteTCP", "mail", "HostSNIRegexp(`{name:[a-z]+}.home`)"),
+    ):
+        create(lab, "traefik.io/v1alpha1", kind, name, spec={"routes": [{"match": rule}]})
+    values = {"valuesContent": "{ports: {web: {redirectTo: {port: websecure}}}, certResolvers: {le: {email: me}}}"}
+    create(lab, "helm.cattle.io/v1", "HelmChartConfig", "traefik", spec=values)
+
+    run = homelab("upgrade", "--yes")
+
+    assert run.exit_code == 1, run.text
+    assert (
+        "as Traefik 2 does: IngressRoute kube-system/photos: Host(`a.home`, `b.home`); "
+        "IngressRouteTCP kube-system/mail: HostSNIRegexp(`{name:[a-z]+}.home`)\n"
+    ) in run.err
+    assert "the HelmChartConfig traefik sets ports.web.redirectTo, certResolvers\n" in run.err
+    assert "traefik.containo.us" not in run.err
+    assert set(releases(lab).values()) == {"v1.32.1+k3s1"}
+    lab.shell("k3s-server", "kubectl -n kube-system delete helmchartconfigs traefik")
+    told = re.search("have it keep the old syntax: (.*); then run again", homelab("plan", "upgrade").err)
+    assert told
+    lab.shell("k3s-server", told[1])
+    cured = homelab("plan", "upgrade")
+    assert cured.exit_code == 0, cured.text
+
+
+def test_chart_that_k3s_cannot_install_again_is_told_and_is_no_failure_of_the_members(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy")
+    lab.shell("k3s-server", "kubectl -n kube-system delete job helm-install-traefik")
+    create(lab, "batch/v1", "Job", "helm-install-traefik", status={"active": 1})
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert "last seen: helm-install-traefik; to see why: kubectl -n kube-system logs " in run.err
+    assert releases(lab) == dict.fromkeys(ALL_MEMBERS, PATCH)
+
+
+def test_server_counts_as_upgraded_only_when_its_api_server_is_ready(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    asked: list[str] = []
+
+    def refuse(arrival: Arrival) -> Action | None:
+        if "--raw /readyz" not in arrival.command_line:
+            return None
+        asked.append(arrival.machine)
+        return Action("answer", 1, "[-]poststarthook/rbac/bootstrap-roles failed") if len(asked) < 4 else None
+
+    lab.on_request(refuse)
+
+    run = homelab(*TO_PATCH, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert asked[:4] == ["k3s-server"] * 4
+    assert set(asked) == servers(lab)

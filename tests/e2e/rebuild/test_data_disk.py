@@ -1,0 +1,481 @@
+"""Stories of the data disk: a VM with a new system is the same member of k3s as before."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from typing import Any
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.interruptions import killed_at_command, left_over
+from support.scenarios.world import ALL_MEMBERS, address_of, before, k3s, ready_members, servers, system_disk, vm_on
+
+PVE3 = "k3s-vm-pve3"
+VOLUME = "/var/lib/rancher/k3s/storage/pvc-1/photo"
+
+
+def identity(lab: Lab, name: str) -> list[str]:
+    """What others know a VM by, and what is on its data disk."""
+    lines = ("hostname -I", "cat /etc/ssh/ssh_host_ed25519_key.pub", f"cat {VOLUME}", "cat /etc/rancher/node/password")
+    return [lab.shell(name, line) for line in lines]
+
+
+def membership(lab: Lab) -> tuple[Any, ...]:
+    """The Nodes with their UIDs, and the members of etcd."""
+    cluster = k3s(lab)
+    return {name: node["uid"] for name, node in cluster["nodes"].items()}, cluster["members"]
+
+
+def add_volume(lab: Lab, name: str) -> None:
+    lab.shell(name, f"mkdir -p {VOLUME.rpartition('/')[0]}; echo {name} > {VOLUME}")
+
+
+@pytest.mark.core
+def test_new_vm_has_its_k3s_data_on_a_disk_of_its_own(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("fresh")
+
+    run = homelab("--via", via, VM_DISK_SIZE="100G")
+
+    assert run.exit_code == 0, run.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert "size=16G" in config["scsi0"]
+    assert "size=84G" in config["scsi20"]
+    assert " /var/lib/rancher ext4 " in lab.shell(PVE3, "cat /proc/mounts")
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@pytest.mark.parametrize("node", ["pve1", "pve3"])
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "stopped"])
+def test_new_system_is_the_same_member(lab: Lab, homelab: Homelab, via: str, node: str, is_running: bool) -> None:
+    lab.reset("healthy")
+    name, (vmid, vm) = f"k3s-vm-{node}", vm_on(lab, node)
+    add_volume(lab, name)
+    lab.shell("k3s-server", f"kubectl label node {name} rack=2")
+    there, members, system = identity(lab, name), membership(lab), system_disk(vm)
+    if not is_running:
+        lab.shell(node, f"qm stop {vmid}")
+
+    run = homelab("--via", via, *(["--replace", node] if is_running else []))
+
+    assert run.exit_code == 0, run.text
+    assert "recreated" in run.out and "joined" not in run.out
+    assert system_disk(vm_on(lab, node)[1]) != system
+    assert (identity(lab, name), membership(lab)) == (there, members)
+    assert k3s(lab)["nodes"][name]["labels"]["rack"] == "2"
+    assert ready_members(lab) == ALL_MEMBERS
+    assert left_over(lab) == {}
+    assert "nothing to do" in homelab("status").out
+
+
+def test_new_system_that_got_the_old_host_keys_just_before_the_run_was_killed_is_finished_by_another_machine(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("stopped")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    with killed_at_command("sh /var/lib/homelab/before-k3s.sh"):
+        homelab()
+    shutil.rmtree(homelab.home / "state")
+    lab.shell("pve3", "sleep 1900")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert (vm_on(lab, "pve3")[1]["config"].get("unused0"), ready_members(lab)) == (old, ALL_MEMBERS), run.text
+
+
+@over_api_and_ssh
+def test_vm_of_an_earlier_version_gets_a_data_disk_while_it_runs(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy", disks=1)
+    add_volume(lab, PVE3)
+    there, members = identity(lab, PVE3), membership(lab)
+
+    run = homelab("data-disk", PVE3, "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "has its k3s data on a disk of its own" in run.out
+    assert (identity(lab, PVE3), membership(lab)) == (there, members)
+    assert " /var/lib/rancher ext4 " in lab.shell(PVE3, "cat /proc/mounts")
+    system = system_disk(vm_on(lab, "pve3")[1])
+    assert homelab("--replace", PVE3, "--via", via).exit_code == 0
+    assert system_disk(vm_on(lab, "pve3")[1]) != system
+    assert (identity(lab, PVE3), membership(lab), ready_members(lab)) == (there, members, ALL_MEMBERS)
+
+
+@pytest.mark.parametrize("switch_off", ["qm stop", "qm suspend"])
+def test_vm_that_is_down_is_brought_up_as_it_is_before_it_gets_a_data_disk(
+    lab: Lab, homelab: Homelab, switch_off: str
+) -> None:
+    lab.reset("healthy", disks=1)
+    vmid, vm = vm_on(lab, "pve3")
+    lab.shell("pve3", f"{switch_off} {vmid}")
+
+    refused = homelab("data-disk", PVE3)
+    (command,) = re.findall(rf"on pve3: (qm \w+ {vmid})", refused.err)
+    lab.shell("pve3", command)
+
+    assert homelab("data-disk", PVE3).exit_code == 0, refused.text
+    assert system_disk(vm_on(lab, "pve3")[1]) == system_disk(vm)
+
+
+def test_k3s_that_was_uninstalled_does_not_come_back_with_a_new_system(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.shell(PVE3, "k3s-agent-uninstall.sh || k3s-uninstall.sh")
+
+    run = homelab("--replace", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert "joined" in run.out
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@pytest.mark.core
+def test_only_server_of_a_home_comes_back_with_its_cluster(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("bare")
+    one = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
+    assert homelab("create-cluster", **one).exit_code == 0
+    settings = {**one, "K3S_EXISTING_NODE_IP": address_of(lab, "pve1")}
+    name, vmid = "k3s-vm-pve1", vm_on(lab, "pve1")[0]
+    add_volume(lab, name)
+    there, members = identity(lab, name), membership(lab)
+
+    for stop in ("qm stop", "qm suspend"):
+        lab.shell("pve1", f"{stop} {vmid}")
+        run = homelab("--via", via, **settings)
+
+        assert run.exit_code == 0, run.text
+        assert "recreated" in run.out or "started" in run.out
+        assert (identity(lab, name), membership(lab), ready_members(lab)) == (there, members, {name})
+
+
+def test_old_system_comes_back_with_the_k3s_of_today(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    homelab("--replace", PVE3)
+    add_volume(lab, PVE3)
+    there, members = identity(lab, PVE3), membership(lab)
+
+    run = homelab("undo", PVE3, "--yes", "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert system_disk(vm_on(lab, "pve3")[1]) == old
+    assert (identity(lab, PVE3), membership(lab), ready_members(lab)) == (there, members, ALL_MEMBERS)
+
+
+@pytest.mark.parametrize("role", ["server", "agent"])
+def test_vm_with_another_role_joins_anew_and_keeps_its_volumes(lab: Lab, homelab: Homelab, role: str) -> None:
+    lab.reset("fresh")
+    node = "pve3" if role == "server" else "pve1"
+    roles = {"K3S_ROLE_1": "server", "K3S_ROLE_2": "server", "K3S_ROLE_3": "agent"}
+    homelab(**roles)
+    name = f"k3s-vm-{node}"
+    assert (name in servers(lab)) == (role == "agent")
+    add_volume(lab, name)
+
+    run = homelab("--replace", node, **{**roles, f"K3S_ROLE_{node[-1]}": role})
+
+    assert f"{name} joined cluster as {role}" in run.out, run.text
+    assert lab.shell(name, f"cat {VOLUME}") == f"{name}\n"
+    assert ((name in servers(lab)), ready_members(lab)) == (role == "server", ALL_MEMBERS)
+    assert k3s(lab)["lost_writes"] == []
+
+
+@pytest.mark.parametrize(
+    ("plug", "state"),
+    [("", "unplugged"), ("qm set {vmid} --scsi3 {volume}", "plugged in as scsi3 without its serial")],
+    ids=["unplugged", "plugged-in-by-hand"],
+)
+def test_data_disk_that_is_not_in_place_is_named_with_the_command_that_helps(
+    lab: Lab, homelab: Homelab, plug: str, state: str
+) -> None:
+    lab.reset("healthy")
+    add_volume(lab, PVE3)
+    there, members = identity(lab, PVE3), membership(lab)
+    vmid, vm = vm_on(lab, "pve3")
+    volume = vm["config"]["scsi20"].partition(",")[0]
+    lab.shell("pve3", f"qm stop {vmid}; qm set {vmid} --delete scsi20; {plug.format(vmid=vmid, volume=volume)}")
+    vms = lab.snapshot()["vms"]
+
+    run = homelab()
+
+    assert (run.exit_code, lab.snapshot()["vms"]) == (3, vms), run.text
+    told = re.search(
+        rf"its data disk is {state}: {volume} has its k3s data since 20\S+\n +try: .*?(qm set .*)", run.err
+    )
+    assert told, run.err
+    lab.shell("pve3", told[1])
+    assert homelab().exit_code == 0
+    assert (identity(lab, PVE3), membership(lab), ready_members(lab)) == (there, members, ALL_MEMBERS)
+
+
+@pytest.mark.parametrize("node", ["pve1", "pve3"], ids=["server", "agent"])
+def test_vm_from_a_backup_undoes_nothing_in_the_cluster(lab: Lab, homelab: Homelab, via: str, node: str) -> None:
+    lab.reset("healthy")
+    name, vmid = f"k3s-vm-{node}", vm_on(lab, node)[0]
+    add_volume(lab, name)
+    lab.shell(node, f"vzdump {vmid} --storage local --mode stop")
+    archive = re.search(r"\S+/vzdump-qemu-\S+", lab.shell(node, "pvesm list local --content backup"))
+    assert archive
+    homelab("--replace", node)
+    lab.shell("k3s-server", "kubectl label node k3s-server rack=2")
+    lab.shell(node, f"qm stop {vmid}; qmrestore {archive[0]} {vmid} --force")
+    vms = lab.snapshot()["vms"]
+
+    run = homelab("--via", via)
+
+    assert (run.exit_code, lab.snapshot()["vms"]) == (3, vms), run.text
+    assert "is kept: it has old k3s data: the VM came back from a backup or snapshot at 20" in run.err
+    again = homelab("--replace", node, "--via", via)
+    assert again.exit_code == 0, again.text
+    assert lab.shell(name, f"cat {VOLUME}") == f"{name}\n"
+    assert (k3s(lab)["lost_writes"], ready_members(lab)) == ([], ALL_MEMBERS)
+    assert k3s(lab)["nodes"]["k3s-server"]["labels"]["rack"] == "2"
+    assert homelab().exit_code == 0
+
+
+@pytest.mark.parametrize("node", ["pve1", "pve3"], ids=["server", "agent"])
+def test_backup_made_during_a_renewal_is_like_any_other(lab: Lab, homelab: Homelab, via: str, node: str) -> None:
+    lab.reset("healthy")
+    name, vmid = f"k3s-vm-{node}", vm_on(lab, node)[0]
+    add_volume(lab, name)
+    backup = f"vzdump {vmid} --storage local --mode stop"
+    before(lab, rf"POST /nodes/{node}/qemu/{vmid}/config|PUT .*scsi0.*", lambda: lab.shell(node, backup))
+    homelab("--replace", node)
+    archive = re.search(r"\S+/vzdump-qemu-\S+", lab.shell(node, "pvesm list local --content backup"))
+    assert archive
+    lab.shell("k3s-server", "kubectl label node k3s-server rack=2")
+    lab.shell(node, f"qm stop {vmid}; qmrestore {archive[0]} {vmid} --force")
+    assert "homelab-unfinished" in vm_on(lab, node)[1]["config"]["tags"]
+
+    run = homelab("--cron", "--via", via)
+
+    assert (run.exit_code, vm_on(lab, node)[1]["status"]) == (3, "stopped"), run.text
+    assert "is kept: it has old k3s data: the VM came back from a backup or snapshot at 20" in run.err
+    again = homelab("--replace", node, "--via", via)
+    assert again.exit_code == 0, again.text
+    assert lab.shell(name, f"cat {VOLUME}") == f"{name}\n"
+    assert (k3s(lab)["lost_writes"], ready_members(lab), left_over(lab)) == ([], ALL_MEMBERS, {})
+
+
+def test_agent_from_such_a_backup_goes_on_once_a_person_has_started_it(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    vmid = vm_on(lab, "pve3")[0]
+    before(lab, f"POST /nodes/pve3/qemu/{vmid}/config", lambda: lab.shell("pve3", f"vzdump {vmid} --storage local"))
+    homelab("--replace", "pve3")
+    archive = re.search(r"\S+/vzdump-qemu-\S+", lab.shell("pve3", "pvesm list local --content backup"))
+    assert archive
+    lab.shell("pve3", f"qm stop {vmid}; qmrestore {archive[0]} {vmid} --force; qm start {vmid}")
+    lab.wait_until(lambda: PVE3 in ready_members(lab))
+    system = system_disk(vm_on(lab, "pve3")[1])
+
+    run = homelab()
+
+    assert (run.exit_code, system_disk(vm_on(lab, "pve3")[1])) == (0, system), run.text
+    assert (ready_members(lab), left_over(lab)) == (ALL_MEMBERS, {})
+    assert "; 0 changed, 0 failed" in homelab().out
+
+
+def test_plan_for_the_only_server_says_that_k3s_comes_back_with_it(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("bare")
+    one = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
+    assert homelab("create-cluster", **one).exit_code == 0
+    settings = {**one, "K3S_EXISTING_NODE_IP": address_of(lab, "pve1")}
+    lab.shell("pve1", f"qm stop {vm_on(lab, 'pve1')[0]}")
+
+    plan = homelab("plan", **settings)
+
+    assert plan.exit_code == 0, plan.text
+    assert "; it is the k3s server" in plan.text
+
+
+@pytest.mark.core
+def test_data_disk_that_cannot_be_read_is_named_and_not_formatted(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    add_volume(lab, PVE3)
+    vmid, vm = vm_on(lab, "pve3")
+    lab.shell("pve3", f"qm stop {vmid}")
+    lab.fault("data-disk-unreadable", volume=vm["config"]["scsi20"].partition(",")[0])
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert "its data disk cannot be used: " in run.err
+    lab.clear_faults()
+    assert homelab("--via", via).exit_code == 0
+    assert (lab.shell(PVE3, f"cat {VOLUME}"), ready_members(lab)) == (f"{PVE3}\n", ALL_MEMBERS)
+
+
+@over_api_and_ssh
+def test_data_disk_goes_where_there_is_room_and_a_restart_shows_it_to_the_vm(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("healthy", disks=1)
+    add_volume(lab, PVE3)
+    lab.shell("pve3", "mkdir -p /srv/roomy && pvesm add dir roomy --path /srv/roomy --content images")
+    lab.fault("no-disk-hotplug")
+    there, members = identity(lab, PVE3), membership(lab)
+
+    wrong = homelab("data-disk", PVE3, "--storage", "nfs", "--via", via)
+    run = homelab("data-disk", "pve3", "--storage", "roomy", "--via", via)
+
+    assert (wrong.exit_code, "nfs takes no disks of VMs there" in wrong.err) == (3, True), wrong.text
+    assert run.exit_code == 0, run.text
+    assert vm_on(lab, "pve3")[1]["config"]["scsi20"].startswith("roomy:")
+    assert (identity(lab, PVE3), membership(lab), ready_members(lab)) == (there, members, ALL_MEMBERS)
+    again = homelab("data-disk", "pve3")
+    assert (again.exit_code, "it has a data disk" in again.out) == (0, True), again.text
+
+
+def test_data_disk_without_room_for_the_data_is_refused_before_it_begins(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("storage-full", node="pve3", storage="vmdata")
+
+    run = homelab("data-disk", PVE3)
+
+    assert (run.exit_code, "scsi20" in vm_on(lab, "pve3")[1]["config"]) == (3, False), run.text
+    assert "2.0 GiB are needed on vmdata, 0.0 GiB are free" in run.err
+
+
+def test_vm_that_does_not_say_how_much_data_it_has_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("on", do="error", command="du -sxB1", node=PVE3, text="du: cannot allocate memory")
+
+    run = homelab("data-disk", PVE3)
+
+    assert (run.exit_code, "scsi20" in vm_on(lab, "pve3")[1]["config"]) == (3, False), run.text
+    assert "the size of k3s' data is unknown: du: cannot allocate memory" in run.err
+
+
+def test_long_copy_is_foretold_and_shows_how_far_it_is(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("pod-data", machine=PVE3, gib=10)
+    lab.fault("slow-disk", machine=PVE3, mb_per_s=20)
+
+    run = homelab("data-disk", PVE3)
+
+    assert run.exit_code == 0, run.text
+    assert re.search(r"copying 1\d.\d GiB takes \d+(min|h) or more; k3s goes on meanwhile", run.err), run.err
+    assert re.search(r"\d+.\d of 1\d.\d GiB copied", run.err), run.err
+
+
+def test_vm_that_goes_off_during_the_copy_ends_the_wait_and_the_same_command_goes_on(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("pod-data", machine=PVE3, gib=10)
+    lab.fault("slow-disk", machine=PVE3, mb_per_s=20)
+    before(lab, ".*systemd-run --unit=homelab-data-disk .*", lambda: lab.later(60, lambda: lab.power_off(102)))
+
+    run = homelab("data-disk", PVE3)
+
+    assert (run.exit_code, "has stopped answering during the copy" in run.err) == (3, True), run.text
+    lab.shell("pve3", "qm start 102")
+    assert homelab("data-disk", PVE3).exit_code == 0
+    assert " /var/lib/rancher ext4 " in lab.shell(PVE3, "cat /proc/mounts")
+
+
+# --- moved halfway ----------------------------------------------------------------------------------------------------
+
+
+def forget_use(lab: Lab, node: str) -> None:
+    """Have the VM's notes say what they say when `data-disk` is killed just before its end."""
+    vmid, vm = vm_on(lab, node)
+    text = re.sub("(?m)^homelab: data disk .*$", "homelab: data disk not used yet", vm["config"]["description"])
+    lab.shell(node, f"qm set {vmid} --description {shlex.quote(text)}")
+
+
+def is_use_known(lab: Lab, node: str) -> bool:
+    return ", in use since " in vm_on(lab, node)[1]["config"]["description"]
+
+
+def test_data_that_has_moved_already_is_not_copied_again(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy", disks=1)
+    homelab("data-disk", PVE3)
+    forget_use(lab, "pve3")
+    began = len(lab.requests)
+
+    run = homelab("data-disk", PVE3, "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert [one for one in lab.requests[began:] if "rsync" in one.what or "systemd-run" in one.what] == []
+    assert is_use_known(lab, "pve3")
+
+
+def test_next_run_notes_the_use_of_a_data_disk(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    homelab("data-disk", PVE3)
+    forget_use(lab, "pve3")
+
+    assert homelab().exit_code == 0
+    assert is_use_known(lab, "pve3")
+
+
+def test_member_that_lets_nobody_log_in_is_not_said_to_be_outside_of_the_cluster(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    homelab("data-disk", PVE3)
+    forget_use(lab, "pve3")
+    lab.shell(PVE3, "rm /home/ubuntu/.ssh/authorized_keys")
+
+    run = homelab()
+
+    assert f"{PVE3} already in cluster, skipping" in run.out
+    assert f"FAILED   VM {PVE3} (vmid=102) does not let this machine log in" in run.text
+    assert "is not joined" not in run.text
+
+
+def test_vm_that_may_have_its_data_on_either_disk_is_rebuilt_only_once_it_has_run_and_shown_which(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("healthy", disks=1)
+    homelab("data-disk", PVE3)
+    there, system = membership(lab), system_disk(vm_on(lab, "pve3")[1])
+    forget_use(lab, "pve3")
+
+    named = homelab("--force-replace", PVE3, "--via", via)
+    assert "on the way to a disk of its own" in named.text
+    forget_use(lab, "pve3")
+    lab.shell("pve3", f"qm stop {vm_on(lab, 'pve3')[0]}")
+    homelab("--via", via)
+
+    assert (membership(lab), vm_on(lab, "pve3")[1]["config"]["unused0"]) == (there, system)
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+# --- data elsewhere ---------------------------------------------------------------------------------------------------
+
+
+def test_k3s_with_its_data_elsewhere_gets_no_data_disk(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.shell(PVE3, "echo 'data-dir: /srv/k3s' >> /etc/rancher/k3s/config.yaml; systemctl restart k3s-agent")
+
+    run = homelab("data-disk", PVE3)
+
+    assert (run.exit_code, "keeps its k3s data in /srv/k3s" in run.err) == (3, True), run.text
+    assert "scsi20" not in vm_on(lab, "pve3")[1]["config"]
+
+
+def test_folder_on_a_disk_that_a_person_has_added_is_left_there(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.shell("pve3", f"qm set {vm_on(lab, 'pve3')[0]} --scsi1 vmdata:8")
+    disk = "/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_drive-scsi1"
+    lab.shell(PVE3, f"mkfs.ext4 -q {disk}; echo '{disk} /var/lib/longhorn ext4 nofail 0 2' >> /etc/fstab")
+    lab.shell(PVE3, "mkdir -p /var/lib/longhorn; systemctl daemon-reload; mount /var/lib/longhorn")
+
+    run = homelab("data-disk", PVE3)
+
+    assert (run.exit_code, "/var/lib/longhorn is mounted from" in run.err) == (3, True), run.text
+    assert "scsi20" not in vm_on(lab, "pve3")[1]["config"]
+
+
+def test_files_that_the_unit_of_k3s_names_are_there_on_a_new_system(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    folder = "/etc/systemd/system/k3s-agent.service.d"
+    lab.shell(PVE3, "mkdir -p /etc/k3s; echo mine > /etc/k3s/kubelet.yaml")
+    lab.shell(PVE3, f"printf \"[Service]\\nEnvironment='CONFIG=/etc/k3s/kubelet.yaml'\\n\" > {folder}/mine.conf")
+    lab.shell(PVE3, "systemctl daemon-reload; systemctl restart k3s-agent")
+
+    assert homelab("--replace", PVE3).exit_code == 0
+    assert lab.shell(PVE3, "cat /etc/k3s/kubelet.yaml") == "mine\n"

@@ -1,0 +1,59 @@
+"""Stories of k3s that starts from its data disk, and of a disk that is not there at the boot."""
+
+from __future__ import annotations
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import NAME, ONLY_PVE3, ready_members, uuids, vm_on
+
+SERVER = "k3s-vm-pve1"
+VMS = {SERVER, "k3s-vm-pve2", NAME}
+
+
+def boot_without_data_disk(lab: Lab, node: str) -> str:
+    """Until systemd has given up on it. Returns the command that plugs it in again."""
+    vmid, vm = vm_on(lab, node)
+    lab.shell(node, f"qm stop {vmid}; qm set {vmid} --delete scsi20; qm start {vmid}; sleep 60")
+    name = vm["config"]["name"]
+    lab.wait_until(lambda: "Dependency failed for k3s" in lab.shell(name, "journalctl -o cat"), timeout_s=600)
+    return f"qm set {vmid} --scsi20 {vm['config']['scsi20']}"
+
+
+def test_k3s_starts_without_warnings_and_its_environment_comes_along(lab: Lab, homelab: Homelab) -> None:
+    assert homelab(**ONLY_PVE3).exit_code == 0
+    assert "EnvironmentFile=-/etc/default/%N" in lab.shell(NAME, "systemctl cat k3s-agent")
+    lab.shell(NAME, "mkdir -p /etc/default; echo GOGC=50 > /etc/default/k3s-agent; systemctl restart k3s-agent")
+
+    assert "tar:" not in lab.shell(NAME, "journalctl -u k3s-agent -o cat")
+    assert homelab("--replace", NAME, **ONLY_PVE3).exit_code == 0
+    assert lab.shell(NAME, "cat /etc/default/k3s-agent") == "GOGC=50\n"
+
+
+@pytest.mark.parametrize("node", ["pve1", "pve3"], ids=["only-server", "agent"])
+def test_scheduled_run_starts_k3s_whose_data_disk_came_late(lab: Lab, homelab: Homelab, node: str) -> None:
+    lab.reset("self-founded", servers=1)
+    before = uuids(lab)
+    lab.shell(node, boot_without_data_disk(lab, node))
+
+    run = homelab("--cron")
+
+    assert (run.exit_code, ready_members(lab), uuids(lab)) == (0, VMS, before), run.text
+    assert f"k3s-vm-{node} runs k3s again, which did not come up with the VM" in run.text
+
+
+@pytest.mark.parametrize("command", [(), ("status",), ("doctor",), ("kubeconfig",)], ids=" ".join)
+def test_server_without_its_data_disk_is_named_and_k3s_is_not_run_there(
+    lab: Lab, homelab: Homelab, command: tuple[str, ...]
+) -> None:
+    lab.reset("self-founded", servers=1)
+    boot_without_data_disk(lab, "pve1")
+
+    run = homelab(*command)
+
+    assert "its data disk is not mounted" in " ".join(run.text.split())
+    assert "not to an agent" not in run.text
+    assert lab.shell(SERVER, "ls /var/lib/rancher") == ""
+    assert "Preparing data dir" in lab.shell(SERVER, "k3s kubectl get nodes 2>&1 || true")
+    assert int(lab.shell(SERVER, "du -sxB1 /var/lib/rancher").split()[0]) >= 167_000_000

@@ -1,0 +1,14 @@
+"""The story of a VM whose data disk is full when it gets a new system."""
+
+from support.scenarios.world import NAME, vm_on
+
+
+def test_k3s_says_that_there_is_no_space_and_the_run_tells_it(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0])
+
+    run = homelab("--replace", "pve3")
+
+    assert run.exit_code == 3, run.text
+    assert f"{NAME} is not joined: its disk is full" in run.err
+    assert "no space left on device" in lab.shell(NAME, "journalctl -u k3s-agent -n 50")

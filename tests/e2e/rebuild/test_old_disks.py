@@ -1,0 +1,113 @@
+"""Stories of old system disks: with KEEP_OLD_DISK_DAYS a run deletes those that nobody can need any more."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.world import ALL_MEMBERS, ready_members, vm_on
+
+MONTH_S = 31 * 86_400
+LIMITED = {"KEEP_OLD_DISK_DAYS": "30"}
+ON_LVM, ON_ZFS, IN_FILES = "pve1", "pve2", "pve3"
+
+
+def config(lab: Lab, node: str) -> dict[str, str]:
+    (vm,) = (vm for vm in lab.snapshot()["vms"].values() if vm["config"]["name"] == f"k3s-vm-{node}")
+    return vm["config"]
+
+
+def kept(lab: Lab, node: str) -> set[str]:
+    """The disks that the node's VM has, but does not use."""
+    return {text for key, text in config(lab, node).items() if key.startswith("unused")}
+
+
+@pytest.fixture
+def renewed_home(lab: Lab, homelab: Homelab) -> dict[str, set[str]]:
+    """A home whose VMs all have a fresh system; returns the disks of the ones before."""
+    lab.reset("fresh")
+    assert homelab().exit_code == 0
+    lab.fault("image-renewed", days=30)
+    assert homelab("renew").exit_code == 0
+    return {node: kept(lab, node) for node in (ON_LVM, ON_ZFS, IN_FILES)}
+
+
+@over_api_and_ssh
+def test_old_system_disk_is_deleted_after_its_time(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, renewed_home: dict[str, set[str]], via: str
+) -> None:
+    assert [len(disks) for disks in renewed_home.values()] == [1, 1, 1]
+    assert "0 changed" in homelab("--via", via, **LIMITED).out
+    shared_clock.advance(MONTH_S)
+    there = lab.snapshot()
+
+    assert "0 changed" in homelab("--via", via).out
+    planned, status = homelab("plan", "--via", via, **LIMITED), homelab("status", "--via", via, **LIMITED)
+    assert lab.snapshot() == there
+    run = homelab("--via", via, **LIMITED)
+
+    assert (planned.exit_code, run.exit_code) == (0, 0), run.text
+    for node in (ON_LVM, IN_FILES):
+        (disk,) = renewed_home[node]
+        assert (disk in planned.out, disk in run.out, kept(lab, node)) == (True, True, set())
+        assert re.search(rf"^{node}: a run would delete [^,]*\({disk},", status.out, re.MULTILINE), status.out
+        assert disk not in config(lab, node)["description"]
+    assert kept(lab, ON_ZFS) == renewed_home[ON_ZFS]  # which does not tell how old a disk is
+    assert ready_members(lab) == ALL_MEMBERS
+    assert "0 changed" in homelab("--via", via, **LIMITED).out
+
+
+@pytest.mark.core
+def test_disk_with_files_that_were_too_large_to_come_along_stays(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("fresh")
+    assert homelab().exit_code == 0
+    lab.fault("pod-data", machine=f"k3s-vm-{IN_FILES}", gib=0.6)
+    lab.shell(f"k3s-vm-{IN_FILES}", "cp /var/lib/rancher/k3s/storage/*/data /home/ubuntu/film")
+    assert ": /home/ubuntu/film (the limit" in homelab("--replace", IN_FILES).out
+    with_film = kept(lab, IN_FILES)
+    assert homelab("--replace", IN_FILES).exit_code == 0
+    shared_clock.advance(MONTH_S)
+
+    run = homelab(**LIMITED)
+
+    assert (run.exit_code, "deleted" in run.out, kept(lab, IN_FILES)) == (0, True, with_film), run.text
+
+
+def test_disk_that_has_the_name_of_the_old_one_stays(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, renewed_home: dict[str, set[str]]
+) -> None:
+    (old,) = renewed_home[ON_LVM]
+    vmid, vm = vm_on(lab, ON_LVM)
+    (key,) = (key for key, text in vm["config"].items() if text == old)
+    size = re.search(r"size=(\d+)G", vm["config"]["scsi0"])
+    for setting in (f"--delete {key}", f"--scsi9 {old.partition(':')[0]}:{size and size[1]}", "--delete scsi9"):
+        lab.shell(ON_LVM, f"qm set {vmid} {setting}")
+    assert kept(lab, ON_LVM) == {old}
+    shared_clock.advance(MONTH_S)
+
+    run = homelab(**LIMITED)
+
+    assert (run.exit_code, kept(lab, ON_LVM)) == (0, {old}), run.text
+
+
+def test_old_disk_that_somebody_uses_again_stays(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, renewed_home: dict[str, set[str]]
+) -> None:
+    """On pve1 the VM itself has used it for a while; the one on pve3 is in another VM."""
+    (own,), (lent,) = renewed_home[ON_LVM], renewed_home[IN_FILES]
+    vmid, _ = vm_on(lab, ON_LVM)
+    lab.shell(ON_LVM, f"qm set {vmid} --scsi9 {own}")
+    lab.shell(IN_FILES, f"qm create 900 --name other --scsi1 {lent}")
+    assert homelab(**LIMITED).exit_code == 0
+    lab.shell(ON_LVM, f"qm set {vmid} --delete scsi9")
+    shared_clock.advance(MONTH_S)
+
+    run = homelab(**LIMITED)
+
+    assert (run.exit_code, kept(lab, ON_LVM), kept(lab, IN_FILES)) == (0, {own}, {lent}), run.text

@@ -1,0 +1,131 @@
+"""Every change on a VM's OS disk is preserved or listed, and an old disk is kept while anything exists only there."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shlex
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab
+from support.scenarios.os_changes import not_kept
+from support.scenarios.user_data import add_pod, as_made_by_1_1_0, hourly_job, read, succeeds, switch_off
+from support.scenarios.world import NAME, ONLY_PVE3, system_disk, vm_on
+
+MONTH_S = 31 * 86_400
+NAMES = ("a b", "é", ".hidden", "[x]", "it's", "a\\b", "-rf", "x y z", "#1", "100%")
+PLACES = ("", "/etc", "/etc/cron.d", "/usr/share", "/usr/local/bin", "/var/lib", "/root", "/home/ubuntu", "/opt/app")
+
+
+@pytest.fixture(autouse=True)
+def healthy(lab: Lab) -> None:
+    lab.reset("healthy")
+
+
+def expire(lab: Lab, homelab: Homelab, clock: SteppingClock) -> list[str]:
+    """Let the time for old disks pass, and return those that the VM still has."""
+    clock.advance(MONTH_S)
+    run = homelab(KEEP_OLD_DISK_DAYS="30", **ONLY_PVE3)
+    assert run.exit_code == 0, run.text
+    return [volume for key, volume in vm_on(lab, "pve3")[1]["config"].items() if key.startswith("unused")]
+
+
+@pytest.mark.parametrize(("seed", "how"), [(1, "renew"), (2, "shutdown"), (3, "stop"), (4, "suspend")])
+def test_planted_files_are_on_the_new_os_or_listed_and_keep_the_old_disk(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, seed: int, how: str
+) -> None:
+    choose = random.Random(seed)
+    planted = []
+    for number in range(choose.choice([6, 40])):
+        directory = "/".join([choose.choice(PLACES), *choose.sample(NAMES, choose.randrange(3))])
+        planted.append(f"{directory}/{choose.choice(NAMES)}{number}")
+        lab.shell(NAME, f"mkdir -p {shlex.quote(directory or '/')}; echo {number} > {shlex.quote(planted[-1])}")
+    if how == "stop":  # the old disk is read
+        add_pod(lab, "/opt/app")
+    if how == "suspend":  # only the hourly scan can tell
+        hourly_job(lab)
+    old = system_disk(vm_on(lab, "pve3")[1])
+    if how != "renew":
+        switch_off(lab, how)
+
+    output = succeeds(homelab, *(["renew", "pve3"] if how == "renew" else []))
+
+    listed = re.search(r"files? (.*?)(?:; any |$)", not_kept(output))[1].split(", ")
+    missing = [path for number, path in enumerate(planted) if read(lab, shlex.quote(path)) != str(number)]
+    assert missing
+    assert [path for path in missing if not any(f"{path}/".startswith(f"{top.rstrip('/')}/") for top in listed)] == []
+    assert expire(lab, homelab, shared_clock) == [old]
+
+
+@pytest.mark.core
+def test_plan_and_result_list_what_a_paused_vm_loses_and_its_small_files_can_be_fetched(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.shell(NAME, "apt-get install -y jq; echo 'blacklist {}' >> /etc/multipath.conf")
+    hourly_job(lab)
+    succeeds(homelab)
+    switch_off(lab, "suspend")
+
+    planned = succeeds(homelab, "plan")
+    output = succeeds(homelab)
+
+    assert re.search(
+        r"/home \(as of (\S+) or later\) .*Not kept \(as of \1\): package jq; file /etc/multipath", planned
+    )
+    assert not_kept(output).startswith("package jq; file /etc/multipath.conf; any change to /etc/fstab and /home after")
+    archive = re.search(r"sudo cat (\S+\.tar\.gz)", output)[1]
+    program = f"import tarfile; print(tarfile.open(fileobj=open({archive!r}, 'rb')).getnames())"
+    assert lab.shell(NAME, f"python3 -c {shlex.quote(program)}") == "['etc/multipath.conf']\n"
+
+
+def test_untouched_vm_lists_nothing_and_its_old_disk_expires_unless_that_os_has_run_again(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    assert "Not kept" not in succeeds(homelab, "plan", "--replace", NAME)
+    assert not_kept(succeeds(homelab, "--replace", NAME)) == ""
+    assert not_kept(succeeds(homelab, "undo", NAME, "--yes")) == ""
+    first = system_disk(vm_on(lab, "pve3")[1])
+    lab.shell(NAME, "echo mine > /etc/motd")
+
+    assert not_kept(succeeds(homelab, "undo", NAME, "--yes")) == "file /etc/motd"
+    assert not_kept(succeeds(homelab, "--replace", NAME)) == ""
+
+    assert expire(lab, homelab, shared_clock) == [first]
+
+
+def test_scan_that_fails_is_reported_as_unknown_and_the_old_disk_never_expires(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.shell(NAME, "rm -r /var/lib/dpkg/info /var/lib/homelab/data/belongings/scan.json")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    assert "Not kept: unknown" in succeeds(homelab, "plan", "--replace", NAME)
+
+    assert "could not be scanned" in not_kept(succeeds(homelab, "--replace", NAME))
+
+    assert expire(lab, homelab, shared_clock) == [old]
+    assert "it never expires" in succeeds(homelab, "status")
+
+
+def test_run_installs_the_hourly_job_once_in_a_vm_of_an_earlier_version(lab: Lab, homelab: Homelab) -> None:
+    as_made_by_1_1_0(lab)
+    lab.shell(NAME, "echo mine > /etc/motd")
+
+    succeeds(homelab)
+    requests = len(lab.requests)
+    succeeds(homelab)
+
+    assert "/etc/motd" in read(lab, "/var/lib/homelab/data/belongings/scan.json")
+    assert [request for request in lab.requests[requests:] if "belongings.sh" in request.what] == []
+
+
+def test_backup_delete_vm_and_destroy_name_what_is_only_on_the_os_disk(lab: Lab, homelab: Homelab) -> None:
+    lab.shell(NAME, "echo mine > /etc/motd; echo mine > /home/ubuntu/notes")
+    listed = "file /etc/motd; files in /home"
+
+    assert json.loads(homelab("backup", "--dry-run", "--json").out)["os_changes"] == {NAME: listed}
+    assert homelab("destroy", "--dry-run").out.count(f"your changes on its OS disk: {listed}\n") == 1
+    assert f"your changes on its OS disk: {listed}\n" in homelab("delete-vm", NAME, "--yes").out

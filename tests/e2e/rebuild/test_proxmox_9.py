@@ -1,0 +1,164 @@
+"""Stories of the upgrade to Proxmox VE 9, where the data disk has another name in the VMs than before."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.proxmox_9 import (
+    ON_8,
+    as_made_by_1_0_0,
+    files_that_name_the_disk,
+    identities,
+    restart,
+)
+from support.scenarios.world import ALL_MEMBERS, address_of, k3s, ready_members, system_disk, vm_on
+
+VMS = ("k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3")
+
+
+def logins(lab: Lab, since: int) -> list[str]:
+    return [one.what for one in lab.requests[since:] if one.node in VMS]
+
+
+@over_api_and_ssh
+def test_vms_of_1_0_0_are_prepared_for_the_upgrade_by_the_next_run(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("fresh")
+    lab.fault("hosts-upgraded", to="8.4")
+    homelab()
+    lab.shell(VMS[0], "echo '#share /mnt nfs ro 0 0' >> /etc/fstab")
+    as_made_by_1_0_0(lab, *VMS)
+    before, began = identities(lab), len(lab.requests)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    for name in VMS:
+        fstab, script = files_that_name_the_disk(lab, name)
+        assert ON_8 not in fstab + script
+        assert fstab.count(" /var/lib/homelab/data ext4 ") == 1
+        assert f"{name} finds its data disk by UUID from now on" in run.err
+        assert " restart " not in " ".join(logins(lab, began))
+    assert "#share /mnt nfs ro 0 0" in files_that_name_the_disk(lab, VMS[0])[0]
+    began = len(lab.requests)
+    assert homelab("--via", via).exit_code == 0
+    assert logins(lab, began) == []
+
+    lab.fault("hosts-upgraded")
+    restart(lab, *VMS)
+    lab.wait_until(lambda: ready_members(lab) == ALL_MEMBERS)
+    assert identities(lab) == before
+
+
+def has_given_up(lab: Lab, name: str) -> bool:
+    """Does systemd wait for the data disk no longer, before which it starts no k3s?"""
+    return "Dependency failed for" in lab.shell(name, "journalctl -u k3s -o cat")
+
+
+@pytest.mark.parametrize("options", [(), ("--cron",)], ids=["by-hand", "cron"])
+@pytest.mark.parametrize("is_long_ago", [True, False], ids=["long-ago", "just-now"])
+@over_api_and_ssh
+def test_home_that_lost_its_cluster_by_the_upgrade_has_it_again_after_one_run(
+    lab: Lab, homelab: Homelab, via: str, is_long_ago: bool, options: Sequence[str]
+) -> None:
+    lab.reset("bare")
+    lab.fault("hosts-upgraded", to="8.4")
+    assert homelab("create-cluster").exit_code == 0
+    as_made_by_1_0_0(lab, *VMS)
+    before, server = identities(lab), address_of(lab, "pve1")
+    lab.fault("hosts-upgraded")
+    restart(lab, *VMS)
+    lab.shell("pve1", "sleep 60")
+    if is_long_ago:
+        lab.wait_until(lambda: all(has_given_up(lab, name) for name in VMS), timeout_s=600)
+    assert any(has_given_up(lab, name) for name in VMS) == is_long_ago
+    assert "its data disk is not mounted" in homelab("doctor", K3S_EXISTING_NODE_IP=server).out
+
+    run = homelab("--via", via, *options, K3S_EXISTING_NODE_IP=server)
+
+    assert run.exit_code == 0, run.text
+    assert (identities(lab), ready_members(lab)) == (before, set(VMS))
+    assert "recreated" not in run.text
+    for name in VMS:
+        assert f"{name} runs k3s again, which did not come up with the VM" in run.text
+    assert k3s(lab)["lost_writes"] == []
+    restart(lab, *VMS)
+    lab.wait_until(lambda: ready_members(lab) == set(VMS))
+
+
+def test_earlier_system_from_before_the_upgrade_comes_back_by_undo(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("fresh")
+    lab.fault("hosts-upgraded", to="8.4")
+    homelab()
+    as_made_by_1_0_0(lab, VMS[2])
+    old = system_disk(vm_on(lab, "pve3")[1])
+    lab.fault("hosts-upgraded")
+    assert homelab("--replace", "pve3").exit_code == 0
+
+    run = homelab("undo", "pve3", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert system_disk(vm_on(lab, "pve3")[1]) == old
+    assert ON_8 not in "".join(files_that_name_the_disk(lab, VMS[2]))
+    restart(lab, VMS[2])
+    lab.wait_until(lambda: ready_members(lab) == ALL_MEMBERS)
+
+
+def test_data_disk_on_another_bus_is_found(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    vmid, vm = vm_on(lab, "pve3")
+    volume = vm["config"]["scsi20"].partition(",")[0]
+    as_made_by_1_0_0(lab, VMS[2])
+    lab.shell("pve3", f"qm shutdown {vmid}; qm set {vmid} --delete scsi20")
+    lab.shell("pve3", f"qm set {vmid} --virtio1 {volume},serial=homelab-data; qm start {vmid}; sleep 600")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_of_two_disks_that_call_themselves_the_data_disk_none_is_taken(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    vmid, _ = vm_on(lab, "pve3")
+    as_made_by_1_0_0(lab, VMS[2])
+    lab.shell("pve3", f"qm shutdown {vmid}; qm set {vmid} --scsi21 vmdata:1,serial=homelab-data; qm start {vmid}")
+    lab.shell("pve3", "sleep 600")
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    assert "has several data disks: /dev/sdb and /dev/sdc have the serial homelab-data" in run.err
+    assert ready_members(lab) == ALL_MEMBERS - {VMS[2]}
+
+
+def test_k3s_that_somebody_has_stopped_stays_stopped_under_cron(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    unit = "k3s-agent" if "agent" in vm_on(lab, "pve3")[1]["config"]["tags"] else "k3s"
+    lab.shell(VMS[2], f"systemctl stop {unit}")
+    lab.wait_until(lambda: VMS[2] not in ready_members(lab))
+
+    run = homelab("--cron")
+
+    assert f"{unit} is stopped in the VM: somebody may be working on it" in run.text
+    assert lab.shell(VMS[2], f"systemctl is-active {unit} || true") == "inactive\n"
+
+
+def test_vm_that_cannot_be_prepared_is_a_warning(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("fresh")
+    lab.fault("hosts-upgraded", to="8.4")
+    homelab()
+    as_made_by_1_0_0(lab, VMS[2])
+    lab.shell(VMS[2], "rm /home/ubuntu/.ssh/authorized_keys")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    warning = re.search(r"warning: (.*)", run.err)
+    assert warning, run.err
+    assert f"k3s of {VMS[2]} may not start on Proxmox VE 9" in warning[1]
+    assert "does not let this machine log in" in warning[1]

@@ -1,0 +1,522 @@
+"""Stories of replacements: cut off anywhere they go on; what changes under their hands is not deleted."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import pytest
+from proxmoxer import ResourceException
+
+from lab.lab_clients import api
+from pvelab.lab import Arrival, Lab
+from support.scenarios.half_replaced import begin_to_replace
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.interruptions import killed, killed_at_command, left_over, open_writes, tags
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NO_JOIN,
+    ONLY_PVE3,
+    asked,
+    before,
+    cannot_move_data,
+    change,
+    giving_up,
+    k3s,
+    never_joined,
+    pool_members,
+    power_off,
+    ready_members,
+    servers,
+    system_disk,
+    uuid_of,
+    uuids,
+    vm_on,
+)
+
+
+def dress(lab: Lab) -> tuple[int, dict[str, str]]:
+    """Give the VM of the third node what a replacement keeps; its VMID and settings."""
+    vmid, _ = vm_on(lab, "pve3")
+    lab.shell("pve3", f"qm set {vmid} --description 'rack 2' --startup order=3 --tags 'homelab;homelab-agent;mine'")
+    lab.shell("pve1", "pvesh create /pools --poolid lab")
+    lab.shell("pve1", f"pvesh set /pools/lab --vms {vmid}")
+    _, vm = vm_on(lab, "pve3")
+    return vmid, dict(vm["config"])
+
+
+WRITE = "(POST|PUT)"
+"""Over SSH, `qm set` is both."""
+CONFIG = "/nodes/pve3/qemu/[0-9]+/config"
+CUTS = [
+    (WRITE, CONFIG, False),
+    (WRITE, CONFIG, True),
+    ("PUT", "/nodes/pve3/qemu/[0-9]+/resize", False),
+    ("POST", "/nodes/pve3/qemu/[0-9]+/status/start", False),
+    ("POST", "/nodes/pve3/qemu/[0-9]+/status/start", True),
+]
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize(
+    ("method", "path", "after"), CUTS, ids=["before-note", "note", "before-resize", "before-start", "start"]
+)
+def test_replacement_that_was_killed_goes_on_where_it_was(
+    lab: Lab, homelab: Homelab, via: str, method: str, path: str, after: bool
+) -> None:
+    lab.reset("stopped")
+    vmid, old = dress(lab)
+    with killed(method, path, after=after):
+        homelab("--via", via)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    found, vm = vm_on(lab, "pve3")
+    config = vm["config"]
+    assert found == vmid
+    assert {key: config[key] for key in ("smbios1", "net0", "startup")} == {
+        key: old[key] for key in ("smbios1", "net0", "startup")
+    }
+    assert config["tags"] == "homelab;homelab-agent;mine"
+    assert config["description"].startswith("rack 2\n\nhomelab: ")
+    assert "\n\nhomelab: replaced 20" in config["description"]
+    assert config["unused0"] == old["scsi0"].partition(",")[0] != system_disk(vm)
+    assert pool_members(lab, "lab") == {vmid}
+    assert ready_members(lab) == ALL_MEMBERS
+    assert "k3s-vm-pve3" not in servers(lab)
+    assert left_over(lab) == {}
+    assert open_writes(homelab) == 0
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True], ids=["goes-on", "cut-off"])
+def test_disk_of_a_killed_import_is_removed_only_if_nothing_writes_to_it(
+    lab: Lab, homelab: Homelab, is_cut_off: bool
+) -> None:
+    """`qm set` goes on after its run was killed, and is no task; so is a PUT whose caller was sent away."""
+    lab.reset("stopped")
+    vmid, vm = vm_on(lab, "pve3")
+    with killed("POST", CONFIG):
+        homelab()
+    node = api(lab, "pve3").nodes("pve3")
+    (image,) = node.storage("local").content.get(content="import")
+    lab.fault("slow-imports", seconds=150)
+    with pytest.raises(ResourceException, match="596"):
+        node.qemu(vmid).config.put(scsi0=f"vmdata:0,import-from={image['volid']}")
+    if is_cut_off:
+        lab.fault("node-down", node="pve3")
+        lab.shell("pve1", "sleep 10")
+    lab.clear_faults()
+
+    run = homelab()
+
+    assert (run.exit_code, "only half written" in run.err) == (0, is_cut_off), run.text
+    assert system_disk(vm) in str(vm_on(lab, "pve3")[1]["config"])
+    assert left_over(lab) == {}
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["before-destroy", "destroy"])
+def test_replacement_that_an_earlier_version_had_begun_is_finished(
+    lab: Lab, homelab: Homelab, via: str, is_deleted: bool
+) -> None:
+    lab.reset("stopped", disks=1)
+    vmid, old = dress(lab)
+    begin_to_replace(lab, homelab, vmid, is_deleted=is_deleted)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    found, vm = vm_on(lab, "pve3")
+    config = vm["config"]
+    assert found == vmid
+    assert (config["net0"], config["startup"]) == (old["net0"], old["startup"])
+    assert config["tags"] == "homelab;homelab-agent;mine"
+    assert config["description"].startswith("rack 2\n\nhomelab: replaced 20")
+    assert pool_members(lab, "lab") == {vmid}
+    assert ready_members(lab) == ALL_MEMBERS
+    assert left_over(lab) == {}
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [("DELETE", "/nodes/pve3/qemu/[0-9]+"), ("POST", "/nodes/pve3/qemu")],
+    ids=["destroy", "create"],
+)
+def test_vm_that_never_ran_is_made_again_as_it_was_however_often_that_is_cut_off(
+    lab: Lab, homelab: Homelab, via: str, method: str, path: str
+) -> None:
+    lab.reset("half-built")
+    vmid, old = vm_on(lab, "pve3")
+    with killed(method, path, after=True):
+        homelab("--via", via, **NO_JOIN)
+
+    run = homelab("--via", via, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    found, vm = vm_on(lab, "pve3")
+    assert (found, vm["config"]["net0"]) == (vmid, old["config"]["net0"])
+    assert "homelab: replaced" not in vm["config"]["description"]
+    (journal,) = homelab.home.glob("state/homelab/*/journal.jsonl")
+    assert '"replaced"' not in journal.read_text()
+
+
+def test_unfinished_vm_that_runs_ends_what_was_begun(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("half-built")
+    with killed("POST", "/nodes/pve3/qemu/[0-9]+/status/start", after=True):
+        homelab("--via", "api", **NO_JOIN)
+
+    assert homelab("--via", "api", **NO_JOIN).exit_code == 0
+
+    (journal,) = homelab.home.glob("state/homelab/*/journal.jsonl")
+    assert journal.read_text().count('"given-up"') == 1
+
+
+def test_vm_whose_replacement_turns_out_not_to_be_possible_is_started(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    there = uuids(lab)
+    lab.fault("image-broken", how="missing")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == there
+    assert ready_members(lab) == ALL_MEMBERS
+    assert "VM k3s-vm-pve3 (vmid=102) started (" in run.out
+    assert "404" in run.out
+
+
+def test_vm_that_is_gone_is_made_as_noted_even_if_its_storage_is_gone_too(lab: Lab, homelab: Homelab) -> None:
+    lab.shell("pve3", "mkdir -p /srv/gone && pvesm add dir gone --path /srv/gone --content images")
+    there = {"IMG_STORAGE_3": "gone", "VMID_3": "321", **ONLY_PVE3, **NO_JOIN}
+    assert homelab(**there).exit_code == 0
+    power_off(lab, "pve3")
+    net0 = "virtio=BC:24:11:00:03:21,bridge=vmbr0"
+    change(lab, 321, net0=net0, startup="order=7", tags="homelab;mine")
+    begin_to_replace(lab, homelab, 321)
+    lab.shell("pve3", "pvesm remove gone")
+
+    run = homelab(**ONLY_PVE3, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve3 (vmid=321) recreated (an earlier run had begun to replace it)" in run.out
+    config = lab.snapshot()["vms"][321]["config"]
+    assert (config["tags"], config["startup"]) == ("homelab;mine", "order=7")
+    assert "BC:24:11:00:03:21" in config["net0"]
+    assert "homelab: replaced " in config["description"]
+
+
+def test_server_that_was_taken_out_of_the_cluster_and_not_deleted_yet_is_replaced_by_a_server(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("stopped-server", disks=1)
+    vmid, old = vm_on(lab, "pve1")
+    begin_to_replace(lab, homelab, vmid, is_deleted=False)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert system_disk(vm_on(lab, "pve1")[1]) != system_disk(old)
+    assert "k3s-vm-pve1" in servers(lab)
+    assert ready_members(lab) == ALL_MEMBERS
+    assert tags(lab)[vmid] == "homelab;homelab-server"
+
+
+def test_replacement_whose_vmid_somebody_took_meanwhile_gets_another(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped", disks=1)
+    vmid, old = dress(lab)
+    begin_to_replace(lab, homelab, vmid)
+    lab.shell("pve1", f"qm create {vmid} --name theirs")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    found, vm = vm_on(lab, "pve3")
+    assert found == 103
+    assert vm["config"]["net0"] == old["net0"]
+
+
+@pytest.mark.parametrize("bridges", ["vmbr0,vmbr0", "vmbr0"])
+def test_network_card_that_a_person_has_added_stays_with_its_address(lab: Lab, homelab: Homelab, bridges: str) -> None:
+    lab.reset("stopped")
+    lab.shell("pve3", "qm set 102 --net1 virtio,bridge=vmbr0 --ipconfig1 ip=10.9.9.9/24")
+    before = uuids(lab)
+
+    run = homelab(NETWORK_IFACES_3=bridges)
+
+    assert uuids(lab)[102] != before[102], run.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert ("net1" in config, config["ipconfig1"]) == (True, "ip=10.9.9.9/24")
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["at-once", "by-the-next-run"])
+def test_new_member_has_the_labels_and_taints_that_people_gave_the_old_one(
+    lab: Lab, homelab: Homelab, is_refused: bool
+) -> None:
+    lab.reset("healthy", disks=1)
+    given = "zigbee=true node-role.kubernetes.io/worker=worker"
+    lab.shell("k3s-server", f"sudo k3s kubectl label node k3s-vm-pve3 {given}")
+    lab.shell("k3s-server", "sudo k3s kubectl taint node k3s-vm-pve3 weak=yes:PreferNoSchedule")
+    before = uuids(lab)
+    if is_refused:
+        lab.fault("on", do="error", command="k3s kubectl label", node="k3s-server", text="no answer")
+
+    run = homelab("--force-replace", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[102] != before[102]
+    if is_refused:
+        assert "try: kubectl label node k3s-vm-pve3 " in run.err
+        lab.clear_faults()
+        run = homelab()
+        assert "has what people" not in homelab().text
+    node = k3s(lab)["nodes"]["k3s-vm-pve3"]
+    assert (node["labels"]["zigbee"], node["labels"]["node-role.kubernetes.io/worker"]) == ("true", "worker")
+    shown = lab.shell("k3s-server", "sudo k3s kubectl get node k3s-vm-pve3 -o json")
+    assert {"key": "weak", "value": "yes", "effect": "PreferNoSchedule"} in json.loads(shown)["spec"]["taints"]
+    assert "k3s-vm-pve3 has the labels and taints of its previous Node: " in run.out
+
+
+def test_labels_come_back_if_the_run_is_killed_before_the_new_system_has_joined(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
+    with killed_at_command("sh /var/lib/homelab/install-k3s.sh"):
+        homelab("--force-replace", "pve3")
+    assert "k3s-vm-pve3" not in k3s(lab)["nodes"]
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert k3s(lab)["nodes"]["k3s-vm-pve3"]["labels"]["zigbee"] == "true"
+
+
+def test_node_that_could_not_leave_the_cluster_is_given_no_labels(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 zigbee=true")
+    lab.fault("on", do="error", command="k3s kubectl delete node", node="k3s-server", text="no answer")
+
+    run = homelab("--force-replace", "pve3")
+
+    assert (run.exit_code, "has its old system back" in run.text) == (3, True), run.text
+    assert ready_members(lab) == ALL_MEMBERS
+    lab.clear_faults()
+    assert "previous Node" not in run.text + homelab().text
+
+
+def test_server_that_is_made_anew_as_an_agent_takes_pods(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    given = "node-role.kubernetes.io/control-plane:NoSchedule CriticalAddonsOnly=true:NoExecute weak=yes:NoSchedule"
+    lab.shell("k3s-server", f"sudo k3s kubectl taint node k3s-vm-pve1 {given}")
+
+    run = homelab("--replace", "pve1", K3S_ROLE_1="agent")
+
+    assert run.exit_code == 0, run.text
+    shown = lab.shell("k3s-server", "sudo k3s kubectl get node k3s-vm-pve1 -o json")
+    assert [taint["key"] for taint in json.loads(shown)["spec"]["taints"]] == ["weak"]
+
+
+def test_label_that_is_taken_out_of_env_does_not_come_back_from_the_old_vm(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    homelab(K3S_LABELS_3="disk=ssd")
+    assert homelab("--replace", "pve3", K3S_LABELS_3="disk=ssd").exit_code == 0
+    lab.shell("k3s-server", "sudo k3s kubectl label node k3s-vm-pve3 disk-")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "disk" not in k3s(lab)["nodes"]["k3s-vm-pve3"]["labels"]
+
+
+def test_vm_that_somebody_starts_after_its_rebuild_was_killed_keeps_its_system(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped")
+    there = uuids(lab)
+    with killed(WRITE, CONFIG, after=True):
+        homelab()
+    lab.shell("pve3", "qm start 102")
+
+    assert homelab().exit_code == 0
+
+    assert uuids(lab) == there
+    assert "homelab: rebuilding" not in lab.snapshot()["vms"][102]["config"]["description"]
+    assert ready_members(lab) == ALL_MEMBERS
+    written = len(lab.writes)
+    assert homelab().exit_code == 0
+    assert len(lab.writes) == written
+
+
+@pytest.mark.parametrize("settings", [{}, {"STOPPED_VM": "start"}], ids=["by-hand", "does-not-start"])
+def test_no_second_vm_is_replaced_while_the_replacement_of_one_is_ended(
+    lab: Lab, homelab: Homelab, settings: dict[str, str]
+) -> None:
+    lab.reset("stopped")
+    never_joined(lab)
+    with killed("POST", "/nodes/pve3/qemu/[0-9]+/status/start"):
+        homelab(**NO_JOIN)
+    vmid, vm = vm_on(lab, "pve2")
+    power_off(lab, "pve2")
+    change(lab, vmid, net0=vm["config"]["net0"].replace("vmbr0", "vmbr9"))
+
+    run = homelab(**settings, **NO_JOIN)
+
+    assert run.exit_code == 3, run.text
+    assert "recreated (an earlier run had begun to rebuild it)" in run.out
+    assert f"VM k3s-vm-pve2 (vmid={vmid}) does not start" in run.err
+    assert uuid_of(vm_on(lab, "pve2")[1]) == uuid_of(vm)
+
+
+def test_tag_that_a_person_sets_while_the_vm_is_switched_off_stays(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("paused")
+    tagged = "homelab;homelab-unfinished;mine"
+    before(lab, "POST .*/102/status/stop", lambda: change(lab, 102, tags=tagged))
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert tags(lab)[102] == "homelab;homelab-agent;mine"
+
+
+def test_failed_vm_that_somebody_has_taken_over_is_not_taken_away(lab: Lab, homelab: Homelab, via: str) -> None:
+    before(lab, "POST .*/status/start", lambda: change(lab, 100, name="mine-now"))
+    lab.fault("task-fails", kind="qmstart", node="pve3")
+
+    run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN)
+
+    assert run.exit_code == 1, run.text
+    assert lab.snapshot()["vms"][100]["config"]["name"] == "mine-now"
+
+
+def change_notes(lab: Lab) -> None:
+    """A person writes into the notes of the third node's VM."""
+    change(lab, vm_on(lab, "pve3")[0], description="do not delete, Bob")
+
+
+def test_vm_that_is_given_to_ha_while_its_image_comes_is_left_to_ha(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    there = uuids(lab)
+    to_ha = "pvesh create /cluster/ha/resources --sid vm:102 --state stopped"
+    before(lab, "POST .*/download-url", lambda: lab.shell("pve3", to_ha))
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert "VM k3s-vm-pve3 (vmid=102) is not replaced: it has changed since it was checked" in run.err
+    assert uuids(lab) == there
+
+
+def test_notes_that_a_person_writes_while_the_vm_leaves_the_cluster_stay(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped", disks=1)
+    cannot_move_data(lab)
+    before(lab, ".*delete node.*", lambda: change_notes(lab))
+
+    run = homelab(*giving_up("pve3"), "--via", via)
+
+    assert run.exit_code == 0, run.text
+    config = lab.snapshot()["vms"][102]["config"]
+    assert config["description"].startswith("do not delete, Bob")
+    assert "unused0" in config
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def is_password(arrival: Arrival) -> bool:
+    return "cipassword" in arrival.params or "--cipassword" in arrival.command_line
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("moment", ["PUT .*/resize", is_password], ids=["resize", "password"])
+def test_new_vm_that_a_person_changes_before_its_first_start_is_left_as_it_is_until_the_next_run(
+    lab: Lab, homelab: Homelab, via: str, moment: str | Callable[[Arrival], bool]
+) -> None:
+    before(lab, moment, lambda: change_notes(lab))
+    password = {"CLOUD_PASSWORD": "canary pass#1"}
+
+    run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN, **password)
+
+    assert run.exit_code == 1, run.text
+    assert "checksum mismatch" in run.err
+    assert tags(lab) == {100: "homelab;homelab-unfinished"}
+    assert lab.snapshot()["vms"][100]["status"] == "stopped"
+    again = homelab("--via", via, **ONLY_PVE3, **NO_JOIN, **password)
+    assert again.exit_code == 0, again.text
+    assert tags(lab) == {100: "homelab"}
+    assert lab.snapshot()["vms"][100]["config"]["cipassword"].startswith("$5$")
+
+
+@over_api_and_ssh
+def test_setting_is_not_written_over_a_change_that_came_in_between(lab: Lab, homelab: Homelab, via: str) -> None:
+    def takes_mark_away(arrival: Arrival) -> bool:
+        is_change = asked(arrival) == "PUT /nodes/pve3/qemu/100/config"
+        has_tags = "tags" in arrival.params or "--tags" in arrival.command_line
+        return is_change and has_tags and lab.snapshot()["vms"][100]["status"] == "running"
+
+    before(lab, takes_mark_away, lambda: change_notes(lab))
+
+    run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN)
+
+    assert run.exit_code == 3, run.text
+    assert "checksum mismatch" in run.err
+    assert tags(lab) == {100: "homelab;homelab-unfinished"}
+    assert homelab("--via", via, **ONLY_PVE3, **NO_JOIN).exit_code == 0
+    assert tags(lab) == {100: "homelab"}
+    assert lab.snapshot()["vms"][100]["config"]["description"].startswith("do not delete, Bob")
+
+
+def test_running_vms_are_replaced_in_turn_and_after_a_failure_no_more(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", datastore="sqlite")
+    lab.fault("stuck-first-boot")
+    old = uuids(lab)
+
+    run = homelab("--replace", "pve1", "--replace", "pve2", "--replace", "pve3")
+
+    assert run.exit_code == 3, run.text
+    assert uuids(lab) == old
+    assert ready_members(lab) == ALL_MEMBERS
+    assert "VM k3s-vm-pve1 (vmid=100) has its old system back: its new system failed: " in run.text
+    assert "the replacement of k3s-vm-pve1 has failed" in run.text
+
+
+def test_member_that_a_disruption_budget_keeps_does_not_stop_the_next_replacement(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", datastore="sqlite", disks=1)
+    lab.fault("pod-on", node="k3s-vm-pve1", kind="budget")
+    old = uuids(lab)
+
+    run = homelab("--force-replace", "pve1", "--force-replace", "pve2")
+
+    assert run.exit_code == 3, run.text
+    assert [vmid for vmid, uuid in uuids(lab).items() if old.get(vmid) != uuid] == [101]
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_vm_with_a_running_copy_is_not_replaced_though_a_person_names_it(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    vmid, vm = vm_on(lab, "pve3")
+    lab.move_vm(vmid, "pve2")
+    lab.shell("pve2", f"qm set {vmid} --name restored-copy")
+    config = vm["config"]
+    lab.shell("pve3", f"qm create 150 --name k3s-vm-pve3 --smbios1 '{config['smbios1']}' --tags '{config['tags']}'")
+    there = uuids(lab)
+
+    assert homelab("--node", "pve3", "--replace", "pve3").exit_code == 3
+    assert homelab.delete("pve3", "150", "--yes", "--force").exit_code == 1
+
+    assert uuids(lab) == there
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_backup_that_begins_while_a_member_is_drained_keeps_it_and_the_next_is_replaced(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("healthy", datastore="sqlite")
+    before(
+        lab,
+        lambda arrival: "kubectl drain" in arrival.command_line,
+        lambda: lab.fault("task-runs", node="pve1", kind="vzdump", vmid=100),
+    )
+    old = uuids(lab)
+
+    run = homelab("--replace", "pve1", "--replace", "pve2")
+
+    assert run.exit_code == 3, run.text
+    assert [vmid for vmid, uuid in uuids(lab).items() if old.get(vmid) != uuid] == [101]
+    assert "3 with their VM running" in run.out
+    assert ready_members(lab) == ALL_MEMBERS

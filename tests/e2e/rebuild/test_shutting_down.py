@@ -1,0 +1,132 @@
+"""Stories of members that are shut down or restarted: with pods running, that takes 90 s longer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import datetime
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab
+from support.scenarios.interruptions import killed, killed_at_command
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NAME,
+    ONLY_PVE3,
+    before,
+    ready_members,
+    system_disk,
+    until_not_ready,
+    vm_on,
+)
+
+WAIT_FOR_PODS_S = 90
+
+
+def seconds_without_k3s(lab: Lab, clock: SteppingClock, name: str) -> Callable[[], float]:
+    """From now on: how long it takes from the first thing that stops k3s of this member until it is up again."""
+    stopped: list[float] = []
+    before(lab, r".*(systemctl stop k3s\S*|systemctl reboot|/status/shutdown)", lambda: stopped.append(clock.now()))
+
+    def seconds() -> float:
+        log = lab.shell(name, f"journalctl -u k3s -u k3s-agent --since @{int(stopped[0])} -o cat")
+        up = re.findall(r'time="(\S+)" .* is up and running', log)[0]
+        return datetime.fromisoformat(up).timestamp() - stopped[0]
+
+    return seconds
+
+
+def with_update_of_kernel(lab: Lab) -> None:
+    """`renew` will update the VM of pve3, which has things of its owner, and restart it."""
+    lab.shell(NAME, "apt-get -y install jq; touch /run/reboot-required")
+    lab.fault("image-renewed", days=30)
+
+
+def test_member_that_gets_a_new_system_does_not_wait_for_its_pods(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    away_s = seconds_without_k3s(lab, shared_clock, "k3s-vm-pve1")
+
+    run = homelab("renew", "pve1")
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert away_s() < WAIT_FOR_PODS_S
+
+
+def test_member_that_restarts_for_its_updates_does_not_wait_for_its_pods(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    with_update_of_kernel(lab)
+    away_s = seconds_without_k3s(lab, shared_clock, NAME)
+
+    run = homelab("renew", **ONLY_PVE3)
+
+    assert (run.exit_code, "and was restarted" in run.out) == (0, True), run.text
+    assert away_s() < WAIT_FOR_PODS_S
+
+
+def test_member_that_restarts_to_see_its_data_disk_does_not_wait_for_its_pods(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("no-disk-hotplug")
+    away_s = seconds_without_k3s(lab, shared_clock, NAME)
+
+    run = homelab("data-disk", NAME)
+
+    assert run.exit_code == 0, run.text
+    assert away_s() < WAIT_FOR_PODS_S
+
+
+def test_pods_that_were_not_moved_away_may_end_in_order_before_they_are_killed(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    logged: list[str] = []
+    before(lab, r".*k3s-killall\.sh", lambda: logged.append(lab.shell("k3s-vm-pve1", "journalctl -u kubepods.slice")))
+
+    run = homelab("renew", "pve1")
+
+    assert run.exit_code == 0, run.text
+    assert "Removed slice" in logged[0]
+
+
+def test_member_that_cannot_be_logged_in_to_is_shut_down_all_the_same(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    lab.shell(NAME, "rm /home/ubuntu/.ssh/authorized_keys")
+
+    run = homelab("--replace", NAME)
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert system_disk(vm_on(lab, "pve3")[1]) != old
+
+
+@pytest.mark.parametrize("disks", [1, 2])
+def test_k3s_that_a_killed_run_has_stopped_is_not_taken_for_stopped_on_purpose(
+    lab: Lab, homelab: Homelab, disks: int
+) -> None:
+    lab.reset("healthy", disks=disks)
+    with_update_of_kernel(lab)
+    with killed_at_command("systemctl reboot"):
+        homelab("renew", **ONLY_PVE3)
+    until_not_ready(lab, NAME)
+
+    run = homelab("--cron")
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+
+
+def test_only_server_starts_its_k3s_again_by_itself_after_a_killed_run(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    with killed("POST", r"/nodes/pve1/qemu/\d+/status/shutdown"):
+        homelab("renew", "pve1")
+
+    def state() -> str:
+        return lab.shell("k3s-vm-pve1", "systemctl is-active k3s || true").strip()
+
+    assert state() == "inactive"
+    lab.wait_until(lambda: state() == "active", timeout_s=150)

@@ -1,0 +1,349 @@
+"""Stories of the way back: a VM keeps the disk of the system that it had, and boots from it again when asked to."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, Run, over_api_and_ssh, with_two_disks_and_one
+from support.scenarios.interruptions import killed, left_over, tags
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NO_JOIN,
+    before,
+    cannot_move_data,
+    change,
+    giving_up,
+    never_joined,
+    ready_members,
+    system_disk,
+    until_not_ready,
+    uuids,
+    vm_on,
+    voters,
+    work_on,
+)
+
+PVE3 = "k3s-vm-pve3"
+
+
+def seen(lab: Lab, node: str = "pve3") -> tuple[str, set[str], dict[str, Any]]:
+    """The disk that the node's VM boots from, those that it keeps, and its other settings."""
+    _, vm = vm_on(lab, node)
+    kept = {text for key, text in vm["config"].items() if key.startswith("unused")}
+    mutable = ("unused", "scsi0", "description", "digest", "vmgenid")
+    return system_disk(vm), kept, {key: text for key, text in vm["config"].items() if not key.startswith(mutable)}
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize(("seed", "node"), [("stopped", "pve3"), ("stopped-server", "pve1")], ids=["agent", "server"])
+@with_two_disks_and_one
+def test_recreated_vm_has_its_old_system_back_and_goes_forward_again(
+    lab: Lab, homelab: Homelab, via: str, seed: str, node: str, disks: int
+) -> None:
+    lab.reset(seed, disks=disks)
+    name = f"k3s-vm-{node}"
+    old, _, _ = seen(lab, node)
+    said = homelab("--via", via).out
+    new, kept, settings = seen(lab, node)
+    members = voters(lab)
+    assert (kept, f"undo {name}" in said) == ({old}, True)
+
+    assert homelab("undo", name, "--yes", "--via", via).exit_code == 0
+
+    assert seen(lab, node) == (old, {new}, settings)
+    assert (ready_members(lab), voters(lab)) == (ALL_MEMBERS, members)
+    assert homelab("undo", node, "--yes", "--via", via).exit_code == 0
+    assert seen(lab, node) == (new, {old}, settings)
+    assert (ready_members(lab), voters(lab)) == (ALL_MEMBERS, members)
+    assert left_over(lab) == {}
+    assert "nothing to do" in homelab("status").out
+
+
+@pytest.mark.core
+def test_files_of_the_old_system_are_there_again(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.shell(PVE3, "echo photos > /opt/photos")
+    homelab("--replace", "pve3")
+    assert "/opt/photos" not in lab.files(PVE3)
+
+    homelab("undo", "pve3", "--yes")
+
+    assert lab.shell(PVE3, "cat /opt/photos") == "photos\n"
+
+
+def test_undo_says_what_goes_back_in_time_and_asks(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped")
+    homelab()
+    there = uuids(lab)
+
+    no = homelab.at_terminal("n\n", "undo", PVE3)
+
+    assert "boots from the disk that it had until 20" in no.text
+    assert "nothing was changed" in no.text
+    assert uuids(lab) == there
+    assert homelab("undo", PVE3).exit_code == 2  # no terminal to ask on
+    assert uuids(lab) == there
+    assert homelab.at_terminal("y\n", "undo", PVE3).exit_code == 0
+    assert uuids(lab) != there
+
+
+@pytest.mark.parametrize("name", ["pve9", PVE3], ids=["unknown", "never-recreated"])
+def test_undo_where_there_is_nothing_to_go_back_to_says_so(lab: Lab, homelab: Homelab, name: str) -> None:
+    lab.reset("healthy")
+    there = lab.snapshot()["vms"]
+
+    run = homelab("undo", name, "--yes")
+
+    assert (run.exit_code, lab.snapshot()["vms"]) == ((2 if name == "pve9" else 3), there)
+    assert ("names no configured node" if name == "pve9" else "no disk of an earlier system is left in it") in run.err
+
+
+@with_two_disks_and_one
+def test_snapshot_of_before_brings_the_old_system_back_and_nothing_is_lost(
+    lab: Lab, homelab: Homelab, disks: int
+) -> None:
+    lab.reset("stopped", disks=disks)
+    cannot_move_data(lab)
+    lab.shell("pve3", "qm snapshot 102 before")
+    old, _, _ = seen(lab)
+    homelab(*giving_up("pve3"))
+    new, _, _ = seen(lab)
+    lab.shell("pve3", "qm stop 102 && qm rollback 102 before")
+    assert seen(lab)[:2] == (old, {new})
+
+    assert homelab("undo", PVE3, "--yes").exit_code == 3
+    assert seen(lab)[:2] == (old, {new})
+    until_not_ready(lab, PVE3)
+    lab.shell("pve3", "qm start 102")
+    if disks == 2:  # the data of k3s has gone back in time too
+        assert "it has old k3s data" in homelab().err
+        lab.wait_until(lambda: PVE3 in ready_members(lab))
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert seen(lab)[:2] == (old, {new})
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("seed", ["stopped", "healthy"])
+def test_new_system_that_does_not_come_up_is_taken_out_again(lab: Lab, homelab: Homelab, via: str, seed: str) -> None:
+    lab.reset(seed)
+    lab.shell("pve3", "qm set 102 --net1 virtio,bridge=vmbr0")
+    there = seen(lab)
+    lab.fault("stuck-first-boot")
+
+    run = homelab("--via", via, "--replace", "pve3", VM_CORES_3="1", VM_MEMORY_3="2048")
+
+    assert "its new system failed: " in run.text, run.text
+    assert seen(lab) == there
+    assert vm_on(lab, "pve3")[1]["status"] == "running"
+    assert ready_members(lab) == ALL_MEMBERS
+    assert left_over(lab) == {}
+
+
+@over_api_and_ssh
+def test_vm_that_its_host_cannot_start_with_either_disk_is_as_it_was(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    there = seen(lab)
+    lab.fault(
+        "task-fails", kind="qmstart", node="pve3", text="start failed: QEMU exited with code 1", log="kvm: no memory"
+    )
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert "kvm: no memory" in run.err
+    assert seen(lab) == there
+    assert vm_on(lab, "pve3")[1]["status"] == "stopped"
+
+
+@over_api_and_ssh
+def test_node_that_goes_down_while_the_new_disk_is_written_leaves_no_half_of_it(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("stopped")
+    old, _, _ = seen(lab)
+    lab.fault("slow-imports", seconds=60)
+    goes_down = lambda: lab.later(20, lambda: lab.fault("node-down", node="pve3"))  # noqa: E731
+    before(lab, lambda arrival: "import-from" in str(arrival.params) + arrival.command_line, goes_down)
+    assert homelab("--via", via).exit_code == 3
+    lab.clear_faults()
+    lab.wait_until(lambda: PVE3 in ready_members(lab), 900)  # its host has started the VM
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert seen(lab)[:2] == (old, set())
+    assert tags(lab)[102] == "homelab;homelab-agent"
+    assert left_over(lab) == {}
+
+
+@over_api_and_ssh
+def test_vm_that_somebody_starts_just_before_it_gets_its_new_disk_keeps_its_system(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    """Proxmox refuses to exchange the disk of a running VM, and would do it when the VM stops next."""
+    lab.reset("stopped")
+    there = seen(lab)
+    is_import = lambda arrival: "import-from" in str(arrival.params) + arrival.command_line  # noqa: E731
+    before(lab, is_import, lambda: lab.shell("pve3", "qm start 102"))
+
+    run = homelab("--via", via)
+    lab.shell("pve3", "qm stop 102 && qm start 102")
+
+    assert "VM k3s-vm-pve3 (vmid=102) is not replaced: " in run.err
+    assert seen(lab) == there
+    assert left_over(lab) == {}
+
+
+def test_what_a_person_has_added_has_the_vm_started_and_kept_when_it_is_named(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped")
+    lab.shell("pve3", "qm set 102 --scsi1 vmdata:1 --protection 1")
+    there = uuids(lab)
+
+    assert homelab().exit_code == 0
+    assert uuids(lab) == there
+    assert homelab("--replace", "pve3").exit_code == 0
+
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert uuids(lab)[102] != there[102]
+    assert ("scsi1" in config, config["protection"]) == (True, "1")
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("after", [False, True])
+def test_undo_that_was_killed_is_ended_by_the_next_run(lab: Lab, homelab: Homelab, via: str, after: bool) -> None:
+    lab.reset("stopped")
+    old, _, _ = seen(lab)
+    homelab("--via", via)
+    new, _, _ = seen(lab)
+    with killed("POST", "/nodes/pve3/qemu/102/status/start", after=after):
+        homelab("undo", PVE3, "--yes", "--via", via)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "has its earlier system back" in run.out
+    assert seen(lab)[:2] == (old, {new})
+    assert ready_members(lab) == ALL_MEMBERS, run.text
+    assert tags(lab)[102] == "homelab;homelab-agent"
+
+
+def test_undo_to_a_disk_that_is_gone_from_its_storage_leaves_the_vm_running(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped")
+    old, _, _ = seen(lab)
+    homelab()
+    lab.shell("pve3", f"pvesm free {old}")
+    there, work = seen(lab), len(work_on(lab))
+
+    run = homelab("undo", PVE3, "--yes")
+
+    assert run.exit_code == 3
+    assert f"cannot go back: the disk of its earlier system is missing from its storage ({old})" in run.err
+    assert (seen(lab), len(work_on(lab))) == (there, work)
+
+
+@pytest.mark.parametrize("request_cut", ["config", "status/start"], ids=["before-the-swap", "after-the-swap"])
+def test_rebuild_that_was_cut_off_can_be_undone_at_once(lab: Lab, homelab: Homelab, request_cut: str) -> None:
+    lab.reset("healthy")
+    old, _, _ = seen(lab)
+    with killed("POST", f"/nodes/pve3/qemu/102/{request_cut}"):
+        homelab("--replace", "pve3")
+
+    run = homelab("undo", PVE3, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert seen(lab)[0] == old
+    assert ready_members(lab) == ALL_MEMBERS
+    assert left_over(lab) == {}
+    assert "nothing to do" in homelab("status").out
+
+
+def test_old_disks_are_shown_with_the_command_that_deletes_them(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("stopped")
+    old, _, _ = seen(lab)
+    homelab()
+
+    status = homelab("status")
+
+    assert f"({old}, 10G)" in status.out
+    assert "to delete it, on pve3: qm set 102 --delete unused0" in status.out
+    (row,) = (row for row in json.loads(homelab("status", "--json").out)["nodes"] if row["node"] == "pve3")
+    assert [(one["drive"], one["volume"], one["size"]) for one in row["old_systems"]] == [("unused0", old, "10G")]
+    lab.shell("pve3", told_deletion(status))
+    assert old not in homelab("status").out
+    assert homelab("undo", PVE3, "--yes").exit_code == 3
+
+
+def test_command_that_deletes_an_old_disk_deletes_no_other_one_after_an_undo(lab: Lab, homelab: Homelab) -> None:
+    """By then its slot has the disk of the newer system."""
+    lab.reset("stopped")
+    old, _, _ = seen(lab)
+    homelab()
+    new, _, _ = seen(lab)
+    command = told_deletion(homelab("status"))
+    assert homelab("undo", PVE3, "--yes").exit_code == 0
+    assert vm_on(lab, "pve3")[1]["config"]["unused0"] == new
+
+    said = lab.shell("pve3", f"{command} 2>&1 || echo refused")
+
+    assert "file change" in said
+    assert seen(lab)[:2] == (old, {new})
+
+
+def told_deletion(status: Run) -> str:
+    """The command that `status` shows for deleting an old disk on pve3."""
+    (command,) = re.findall(r"to delete it, on pve3: (.*)", status.out)
+    return str(command)
+
+
+def test_vm_without_k3s_is_recreated_and_comes_back_too(lab: Lab, homelab: Homelab) -> None:
+    """Its notes are empty, so that they do not tell since when it has its data disk."""
+    lab.reset("stopped")
+    never_joined(lab)
+    old, _, _ = seen(lab)
+
+    assert homelab(**NO_JOIN).exit_code == 0
+    assert seen(lab)[1] == {old}
+    run = homelab("undo", PVE3, "--yes", **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert seen(lab)[0] == old
+
+
+def test_notes_that_name_a_foreign_disk_are_not_obeyed(lab: Lab, homelab: Homelab) -> None:
+    """Whoever may edit a VM's notes must not get at other disks by them."""
+    lab.reset("stopped")
+    foreign = system_disk(vm_on(lab, "pve2")[1])
+    begun = {"at": "2025-10-09T08:00:00Z", "drive": "scsi0", "disk": f"{foreign},size=20G", "was_running": False}
+    begun |= {"is_new": True, "boot_id": "", "settings": {"hookscript": "local:snippets/x"}, "image": None}
+    change(lab, 102, description=f"homelab: rebuilding {json.dumps(begun)}", tags="homelab;homelab-unfinished")
+    lab.fault("stuck-boot")
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert foreign not in str(config.get("scsi0"))
+    assert "hookscript" not in config
+
+
+def test_rebuild_that_was_killed_before_it_changed_the_vm_is_given_up(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    there = uuids(lab)
+    with killed("POST", "/nodes/pve3/qemu/102/config"):
+        homelab("--replace", "pve3")
+
+    run = homelab("undo", "pve3", "--yes")
+
+    assert (run.exit_code, uuids(lab), ready_members(lab)) == (0, there, ALL_MEMBERS), run.text
+    given_up = "an earlier run had begun to rebuild it, which is given up now"
+    assert f"VM {PVE3} (vmid=102) keeps the system that it had: {given_up}\n" in run.out

@@ -1,0 +1,77 @@
+"""Stories of a VM whose disk is not there: its storage may only not be mounted."""
+
+import re
+
+import pytest
+
+from support.scenarios.harness import over_api_and_ssh
+from support.scenarios.world import ALL_MEMBERS, nodes_with_running_vm, power_off, ready_members, uuids, vm_on
+
+DISKS = "/mnt/pve/vmdata/images/102"
+THIN_DISK = "local-lvm:vm-100-disk-0"
+"""Its name is free again once it is lost, and the next new disk gets it."""
+
+
+@pytest.mark.parametrize("seed", ["stopped", "power-cut"])
+def test_vm_stays_until_its_storage_is_mounted_again(lab, homelab, via, seed):
+    lab.reset(seed)
+    lab.shell("pve3", f"mv {DISKS} /root/unmounted")
+    before = uuids(lab)
+
+    for _ in range(2):
+        run = homelab("--via", via)
+
+        assert run.exit_code == 3, run.text
+        assert "VM k3s-vm-pve3 (vmid=102) does not start: volume 'vmdata:102/vm-102-" in run.err
+        assert "try: check that its storage is mounted on pve3" in run.err
+        assert uuids(lab) == before
+
+    lab.shell("pve3", f"rm -r {DISKS}; mv /root/unmounted {DISKS}")
+    homelab("--via", via)
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+    assert uuids(lab) == before or seed == "stopped"
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize(
+    ("seed", "disks", "node", "loss", "volume"),
+    [
+        ("stopped", 1, "pve3", f"rm -r {DISKS}", "vmdata:102/vm-102-disk-0.raw"),
+        ("stopped-server", 2, "pve1", f"pvesm free {THIN_DISK}", THIN_DISK),
+    ],
+    ids=["directory", "lvm-thin"],
+)
+def test_vm_whose_disk_is_lost_is_replaced_when_a_person_says_so(lab, homelab, via, seed, disks, node, loss, volume):
+    lab.reset(seed, disks=disks)
+    lab.shell(node, loss)
+
+    run = homelab("--via", via, "--force-replace", node)
+
+    assert run.exit_code == 0, run.text
+    assert f"although its disk is missing from its storage ({volume})" in run.out
+    assert "to take that back" not in run.out
+    assert ready_members(lab) == ALL_MEMBERS
+    power_off(lab, node)
+    lab.shell(node, loss)
+    again = homelab("--via", via, "--force-replace", node)
+    assert again.exit_code == 0, again.text
+    assert ready_members(lab) == ALL_MEMBERS
+    vmid, running = vm_on(lab, node)
+    undo = homelab("undo", node, "--yes")
+    assert f"(vmid={vmid}) cannot go back: no disk of an earlier system is left in it" in undo.err
+    assert vm_on(lab, node)[1] == running
+
+
+def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_person_gives_up_its_data(lab, homelab):
+    lab.reset("stopped")
+    lab.shell("pve3", f"rm -r {DISKS}")
+    before = vm_on(lab, "pve3")
+
+    refused = homelab("--force-replace", "pve3")
+
+    assert (refused.exit_code, vm_on(lab, "pve3")) == (3, before), refused.text
+    (told,) = re.findall(r"to do without that data, on pve3: (.*); then .* --force-replace k3s-vm-pve3", refused.err)
+    lab.shell("pve3", told)
+    run = homelab("--force-replace", "pve3")
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert homelab().exit_code == 0

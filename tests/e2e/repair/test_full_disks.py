@@ -1,0 +1,86 @@
+"""Stories of a member whose file system is full, while its Node is Ready."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.world import NAME, vm_on, work_on
+
+TITLE = f"VM {NAME} (vmid=102)"
+GIB = 1 << 30
+
+
+@pytest.fixture(autouse=True)
+def healthy(lab: Lab) -> None:
+    lab.reset("healthy")
+
+
+def fill_data_disk(lab: Lab, left: int) -> None:
+    lab.fault("data-disk-full", volume=vm_on(lab, "pve3")[1]["config"]["scsi20"].partition(",")[0], left=left)
+
+
+@over_api_and_ssh
+def test_both_disks_are_told_without_a_login(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.fault("guest-disk-full", machine=NAME)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert f"the system disk of {TITLE} is full" in run.err
+    assert f"the data disk of {TITLE} is full" in run.err
+    assert re.findall(r"qm resize 102 (\w+)", run.err) == ["scsi0", "scsi20"]
+    assert (work_on(lab), [one for one in lab.requests if one.node == NAME]) == ([], [])
+
+
+def test_vm_with_one_disk_is_told_once(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", disks=1)
+    lab.fault("guest-disk-full", machine=NAME)
+
+    run = homelab()
+
+    assert re.findall(r"error: the (.*) of .*; (.*)", run.err) == [("system disk", "k3s evicts pods")]
+
+
+def test_data_disk_grows_as_the_cure_says(lab: Lab, homelab: Homelab, shared_clock: SteppingClock) -> None:
+    fill_data_disk(lab, GIB // 10)
+
+    told = re.search(r"on pve3: (qm resize .*); then here: .* ssh (\S+) (.*)", homelab().err)
+
+    assert told
+    lab.shell("pve3", told[1])
+    lab.shell(told[2], told[3])
+    booted_at = shared_clock.now() + 100
+    lab.wait_until(lambda: shared_clock.now() > booted_at)
+    run = homelab()
+    assert (run.exit_code, "disk of VM" in run.text) == (0, False), run.text
+    assert [one.status for one in lab.requests if one.path.endswith("102/agent/get-fsinfo")] == [200, 200]
+
+
+def test_scheduled_runs_warn_once_while_it_fills_and_again_when_it_is_full(lab: Lab, homelab: Homelab) -> None:
+    runs = []
+    for tenths in (20, 9, 7, 2):
+        fill_data_disk(lab, tenths * GIB // 10)
+        runs.append(homelab("--cron"))
+
+    told = [(run.exit_code, re.findall(r"data disk of .*? is ([a-z ]+):", run.err)) for run in runs]
+    assert told == [(0, []), (0, ["nearly full"]), (0, []), (3, ["full"])]
+
+
+def test_node_tells_where_the_guest_agent_cannot_be_asked(lab: Lab, homelab: Homelab) -> None:
+    lab.shell("pve3", "qm set 102 --agent 0")
+    lab.shell("k3s-server", f"kubectl taint node {NAME} node.kubernetes.io/disk-pressure:NoSchedule")
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    assert f"the data disk of {TITLE} is full: its Node has DiskPressure" in run.err
+
+
+def test_guest_agent_is_asked_once_for_each_vm(lab: Lab, homelab: Homelab) -> None:
+    assert homelab().exit_code == 0
+    assert sum("/agent/" in one.what for one in lab.requests) == 3

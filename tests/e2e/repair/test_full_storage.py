@@ -1,0 +1,25 @@
+"""The story of a VM that Proxmox has paused because its storage is full."""
+
+import re
+
+from support.scenarios.world import ALL_MEMBERS, ready_members, uuids
+
+
+def test_vm_that_could_not_write_to_its_disk_goes_on_with_what_the_report_says(lab, homelab, via):
+    lab.reset("unknown", state="io-error")
+    lab.fault("storage-full", node="pve3", storage="vmdata")
+    before = uuids(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    command = re.search(r"try: free space on vmdata \(pvesm status shows it\), then on pve3: (.*)", run.err)
+    assert command, run.text
+    assert "delete_vm.py" not in run.text
+    assert uuids(lab) == before
+
+    lab.clear_faults()
+    lab.shell("pve3", command[1])
+    assert homelab("--via", via).exit_code == 0
+    assert uuids(lab) == before
+    assert ready_members(lab) == ALL_MEMBERS

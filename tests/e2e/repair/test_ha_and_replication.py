@@ -1,0 +1,58 @@
+"""Stories of VMs that their owner has put under Proxmox HA, or has replicated to another node."""
+
+import re
+
+from support.scenarios.world import ALL_MEMBERS, ready_members, uuids, vm_on
+
+
+def test_vm_that_ha_has_stopped_is_left_to_it_and_comes_back_by_the_command_that_is_told(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("pve3", "ha-manager add vm:102; qm shutdown 102")
+    lab.wait_until(lambda: vm_on(lab, "pve3")[1]["status"] == "stopped")
+    before = uuids(lab)
+
+    run = homelab()
+
+    assert run.exit_code == 3, run.text
+    (cure,) = re.findall(r"try: (ha-manager set vm:102 --state started)", run.err)
+    lab.shell("pve3", cure)
+    lab.wait_until(lambda: ready_members(lab) == ALL_MEMBERS)
+    assert (homelab().exit_code, uuids(lab)) == (0, before)
+
+
+def test_vm_under_ha_that_sees_its_data_disk_only_after_a_restart_is_restarted_through_ha(lab, homelab):
+    lab.reset("healthy", disks=1)
+    lab.fault("no-disk-hotplug")
+    lab.shell("pve3", "ha-manager add vm:102")
+
+    run = homelab("data-disk", "pve3")
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS
+    assert "state started" in lab.shell("pve3", "ha-manager config")
+
+
+def test_replicated_vm_gets_a_new_system_and_keeps_its_job(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
+    jobs, before = lab.shell("pve2", "pvesr list"), uuids(lab)
+
+    run = homelab("--replace", "pve2")
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[101] != before[101]
+    assert lab.shell("pve2", "pvesr list") == jobs
+
+
+def test_replicated_vm_is_deleted_after_the_command_that_is_told(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("pve2", "pvesr create-local-job 101-0 pve1")
+
+    refused = homelab.delete("pve2", "101", "--force", "--yes")
+
+    (cure,) = re.findall(r"try: (pvesr delete [^;]+)", refused.err)
+    lab.shell("pve2", cure)
+    lab.wait_until(lambda: "101-0" not in lab.shell("pve2", "pvesr list"))
+    run = homelab.delete("pve2", "101", "--force", "--yes")
+    assert run.exit_code == 0, run.text
+    assert 101 not in uuids(lab)

@@ -1,0 +1,123 @@
+"""Stories of members that hang at a later boot: `running` for Proxmox, and rebuilt only after a yes."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import ALL_MEMBERS, NAME, address_of, change, ready_members, until_not_ready, uuids, vm_on
+
+QUICK = {"VM_START_TIMEOUT": "30"}
+HANGS = f"VM {NAME} (vmid=102) is running, not responding"
+QUESTION = f"Rebuild {NAME}? [y/N]"
+
+
+def hang(lab: Lab, node: str = "pve3") -> None:
+    """The VM's present system hangs at a boot; a new one would come up."""
+    vmid, vm = vm_on(lab, node)
+    lab.fault("stuck-boot", vm=vm["config"]["name"])
+    lab.shell(node, f"qm stop {vmid}; qm start {vmid}")
+    lab.clear_faults()
+
+
+@pytest.fixture
+def old(lab: Lab) -> dict[int, str]:
+    """The systems of a home in which the VM on pve3 hangs."""
+    lab.reset("healthy")
+    hang(lab)
+    until_not_ready(lab, NAME)
+    return uuids(lab)
+
+
+@pytest.mark.parametrize("has_static_address", [False, True], ids=["DHCP", "static"])
+def test_vm_whose_host_key_is_not_known_here(lab: Lab, homelab: Homelab, has_static_address: bool) -> None:
+    lab.reset("healthy", disks=1)
+    if has_static_address:
+        change(lab, 102, ipconfig0=f"ip={address_of(lab, 'pve3')}/16")
+    hang(lab)
+    until_not_ready(lab, NAME)
+
+    run = homelab(**QUICK)
+
+    assert run.exit_code == 3, run.text
+    assert HANGS in run.err
+    assert "qm terminal 102 on pve3" in run.err
+    assert "--tags" not in run.err
+
+
+def test_yes_at_the_terminal_rebuilds_it(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+    run = homelab.at_terminal("y\n", **QUICK)
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert QUESTION in run.err
+    assert [vmid for vmid, system in uuids(lab).items() if system != old[vmid]] == [102]
+    assert "3 nodes, 3 with their VM running" in run.out
+    assert f"undo {NAME}" in run.out
+
+
+@pytest.mark.parametrize("typed", ["\n", ""], ids=["return", "end of input"])
+def test_any_other_answer_keeps_it(lab: Lab, homelab: Homelab, old: dict[int, str], typed: str) -> None:
+    run = homelab.at_terminal(typed, **QUICK)
+
+    assert (run.exit_code, uuids(lab)) == (3, old), run.text
+    assert QUESTION in run.err
+    assert f"--replace {NAME}" in run.err
+
+
+def test_scheduled_run_asks_nobody_and_names_the_command(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+    run = homelab.at_terminal("y\n", "--cron", **QUICK)
+
+    assert (run.exit_code, uuids(lab)) == (3, old), run.text
+    assert HANGS in run.err
+    assert QUESTION not in run.err
+    told = re.search(r"to make it anew: .* (--replace \S+)", run.err)
+    assert told
+    assert (homelab(*told[1].split()).exit_code, ready_members(lab)) == (0, ALL_MEMBERS)
+
+
+def test_vm_that_may_not_be_rebuilt_is_not_asked_about(lab: Lab, homelab: Homelab, old: dict[int, str]) -> None:
+    change(lab, 102, tags="homelab;homelab-agent;homelab-keep")
+
+    run = homelab.at_terminal("y\n", **QUICK)
+
+    assert (run.exit_code, uuids(lab)) == (3, old), run.text
+    assert QUESTION not in run.err
+    assert "is not replaced: it has the tag homelab-keep" in run.err
+
+
+def test_nor_is_one_whose_guest_agent_answers(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    lab.shell(NAME, "systemctl stop k3s-agent")
+    lab.fault("guest-ssh", machine=NAME)
+    until_not_ready(lab, NAME)
+
+    run = homelab.at_terminal("y\n", **QUICK)
+
+    assert run.exit_code == 3, run.text
+    assert HANGS in run.err
+    assert QUESTION not in run.err
+
+
+def test_nor_one_that_this_run_has_made(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", without="pve3")
+    lab.fault("stuck-boot")
+
+    run = homelab.at_terminal("y\n", **QUICK)
+
+    assert HANGS in run.err
+    assert QUESTION not in run.err
+
+
+def test_only_server_is_named_as_the_reason_why_k3s_does_not_answer(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    assert homelab().exit_code == 0
+    hang(lab, "pve1")
+
+    run = homelab.at_terminal("y\n", "--node", "pve1", **QUICK)
+
+    assert "VM k3s-vm-pve1 (vmid=100) is running, not responding" in run.err
+    assert run.exit_code == 0, run.text
+    assert "k3s-vm-pve1" in ready_members(lab)

@@ -1,0 +1,230 @@
+"""Stories of a host that can start no VM: the one that is there keeps its system, or has it back."""
+
+import re
+import shutil
+
+import pytest
+
+from support.scenarios.harness import over_api_and_ssh
+from support.scenarios.interruptions import START_TEST_VM, killed, left_over, open_writes
+from support.scenarios.world import ALL_MEMBERS, nodes_with_running_vm, ready_members, uuids
+
+HOUR_S = 3600.0
+NO_BUS = "org.freedesktop.DBus.Error.FileNotFound: Failed to connect to socket /run/dbus/system_bus_socket"
+CAUSES = {
+    "no-bus": {"text": NO_BUS},
+    "no-kvm": {"text": "start failed: QEMU exited with code 1", "log": "kvm: CPU model 'host' requires KVM or HVF"},
+    "storage-gone": {"text": "storage 'nas' is not online"},
+}
+"""What the task says, and what QEMU said before it ended."""
+NO_START = "VM k3s-vm-pve3 (vmid=102) does not start: "
+NEITHER = "; nor did it with a new system disk"
+
+
+def break_host(lab, cause=CAUSES["no-bus"]):
+    lab.fault("task-fails", kind="qmstart", node="pve3", **cause)
+
+
+def vms_and_disks(lab):
+    """Every VM as it is configured, and every volume that one of them names.
+
+    Left out are the time of its last rebuild, and how it mounts its data disk: a system that comes back is asked anew.
+    """
+    passing = r"\s*homelab: (replaced \S+|data disk mounted by UUID)"
+    seen = lab.snapshot()
+    for vm in seen["vms"].values():
+        vm["config"]["description"] = re.sub(passing, "", vm["config"].get("description", ""))
+    named = str(seen["vms"])
+    return seen["vms"], {volume for volumes in seen["volumes"].values() for volume in volumes if volume in named}
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("cause", CAUSES.values(), ids=CAUSES)
+def test_stopped_vm_has_its_system_back_until_its_host_can_start_vms_again(lab, homelab, via, cause):
+    lab.reset("stopped")
+    before, there = vms_and_disks(lab), uuids(lab)
+    break_host(lab, cause)
+
+    for more in (NEITHER, ""):
+        run = homelab("--via", via)
+
+        assert run.exit_code == 3, run.text
+        assert vms_and_disks(lab) == before
+        said = f"{NO_START}{cause.get('log', cause['text'])}{more}\n"
+        assert run.out.count(said) == run.err.count(said) == 1, run.text
+
+    lab.clear_faults()
+    assert homelab("--via", via).exit_code == 0
+    assert uuids(lab) == there
+    assert ready_members(lab) == ALL_MEMBERS
+    assert left_over(lab) == {}
+
+
+@pytest.mark.core
+def test_after_a_power_cut_a_vm_whose_host_can_start_none_stays(lab, homelab, via):
+    lab.reset("power-cut")
+    before = uuids(lab)
+    break_host(lab)
+
+    runs = [homelab("--via", via) for _ in range(3)]
+
+    assert [run.exit_code for run in runs] == [3, 3, 3]
+    assert NO_START + NO_BUS in runs[-1].err
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
+
+    lab.clear_faults()
+    assert homelab("--via", via).exit_code == 0
+    assert uuids(lab) == before
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_under_cron_a_start_that_failed_is_no_reason_to_replace_the_vm_later(lab, homelab, shared_clock, via):
+    lab.reset("stopped")
+    before = uuids(lab)
+    break_host(lab)
+    for _ in range(3):
+        assert homelab("--cron", "--via", via).exit_code == 3
+        shared_clock.advance(HOUR_S)
+    lab.clear_faults()
+
+    run = homelab("--cron", "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_running_vm_that_a_person_wants_replaced_runs_on(lab, homelab, via):
+    lab.reset("healthy")
+    before = vms_and_disks(lab)
+    break_host(lab)
+
+    run = homelab("--replace", "pve3", "--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert f"error: VM k3s-vm-pve3 (vmid=102) is not replaced: pve3 cannot start VMs: {NO_BUS}" in run.err
+    assert vms_and_disks(lab) == before
+
+
+def test_paused_vm_goes_on(lab, homelab, via):
+    lab.reset("paused")
+    before = uuids(lab)
+    break_host(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@over_api_and_ssh
+def test_reason_of_a_vm_that_does_not_start_is_what_qemu_says(lab, homelab, via):
+    lab.reset("stopped")
+    break_host(lab, {"text": "start failed: QEMU exited with code 1", "log": "kvm: -device nonsense: not found"})
+
+    run = homelab("--via", via, STOPPED_VM="start")
+
+    assert run.exit_code == 3, run.text
+    assert "VM k3s-vm-pve3 (vmid=102) does not start: kvm: -device nonsense: not found\n" in run.err
+    assert "journalctl" not in run.err
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("moment", ["resize", "status/start"])
+def test_vm_that_a_killed_run_left_with_a_new_disk_has_its_old_one_back(lab, homelab, via, moment):
+    lab.reset("stopped")
+    before, there = vms_and_disks(lab), uuids(lab)
+    with killed("(PUT|POST)", f"/nodes/pve3/qemu/102/{moment}"):
+        homelab("--via", via)
+    assert uuids(lab) != there
+    break_host(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert f"{NO_START}{NO_BUS}{NEITHER}" in run.err
+    assert vms_and_disks(lab) == before
+    lab.clear_faults()
+    assert homelab("--via", via).exit_code == 0
+    assert uuids(lab) == there
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        {"do": "error", "status": 403, "text": "403 Permission check failed (/vms/103, VM.Allocate)"},
+        {"do": "task-error", "text": "unable to create VM 103 - read-only file system"},
+    ],
+    ids=["no-privilege", "not-made"],
+)
+def test_paused_vm_goes_on_where_it_cannot_be_told_whether_its_host_could_start_it(lab, homelab, via, trouble):
+    lab.reset("paused")
+    before = uuids(lab)
+    where = {"method": "POST", "path": "/nodes/pve3/qemu"} if via == "api" else {"command": "qm create"}
+    lab.fault("on", node="pve3", **where, **trouble)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "testing whether pve3 can start VMs failed" in run.out
+    assert "try: " in run.err
+    assert uuids(lab) == before
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_start_that_does_not_end_proves_nothing(lab, homelab):
+    lab.reset("paused")
+    before = uuids(lab)
+    lab.fault("on", do="task-never-ends", method="POST", path="/nodes/pve3/qemu/103/status/start")
+
+    run = homelab("--via", "api")
+
+    assert run.exit_code == 0, run.text
+    assert "testing whether pve3 can start VMs failed" in run.out
+    assert before.items() <= uuids(lab).items()
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [
+        ("POST", "/nodes/pve3/qemu"),
+        ("POST", "/nodes/pve3/qemu/103/status/start"),
+        ("POST", "/nodes/pve3/qemu/103/status/stop"),
+        ("DELETE", "/nodes/pve3/qemu/103"),
+    ],
+    ids=["create", "start", "stop", "delete"],
+)
+def test_what_a_killed_run_leaves_of_its_test_is_removed_by_the_next_from_whichever_machine(
+    lab, homelab, via, method, path, after
+):
+    lab.reset("healthy")
+    before = uuids(lab)
+    with killed(method, path, after=after, of_test_vm=True):
+        homelab("--replace", "pve3", "--via", via)
+    lab.shell("pve3", "sleep 60")
+    assert before.items() <= uuids(lab).items()
+    shutil.rmtree(homelab.home / "state")
+    lab.shell("pve1", "pvesh delete /pools/homelab-run")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert left_over(lab) == {}
+    assert open_writes(homelab) == 0
+
+
+def test_vm_of_a_person_that_only_has_the_name_of_the_test_stays(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("pve3", f"qm create 200 --name {START_TEST_VM} --scsi0 vmdata:1 --tags homelab-unfinished")
+    lab.shell("pve3", f"qm create 201 --name {START_TEST_VM}")
+
+    assert homelab().exit_code == 0
+
+    assert {200, 201} <= uuids(lab).keys()

@@ -1,0 +1,185 @@
+"""A node that has its VM already, under another name than .env gives: no second VM is made beside it."""
+
+import pytest
+
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NAME,
+    assert_untouched,
+    change,
+    nodes_with_running_vm,
+    ready_members,
+    take_out,
+    until_not_ready,
+    vm_on,
+)
+
+THREE = ["pve1", "pve2", "pve3"]
+
+
+def vms(lab):
+    return sorted((vm["node"], vm["config"]["name"]) for vm in lab.snapshot()["vms"].values())
+
+
+def test_no_vm_is_made_beside_a_member_whose_name_is_no_longer_in_the_configuration(homelab, lab, via):
+    lab.reset("healthy")
+    before = lab.snapshot()
+    renamed = {"VM_NAME_3": "k3s-gpu"}
+
+    for arguments, exit_code in (((), 3), (("--dry-run",), 3), (("doctor",), 1)):
+        run = homelab(*arguments, "--via", via, **renamed)
+        assert run.exit_code == exit_code, run.text
+        assert "VM k3s-vm-pve3 (vmid=102) is kept: pve3 should have k3s-gpu" in run.text
+        assert "set VM_NAME_3=k3s-vm-pve3" in run.text
+
+    assert_untouched(lab, before)
+    assert homelab("--via", via, VM_NAME_3="k3s-vm-pve3").exit_code == 0
+
+
+@pytest.mark.parametrize("is_host_named", [True, False])
+def test_node_that_is_called_otherwise_in_proxmox_keeps_its_vm(homelab, lab, via, is_host_named):
+    lab.reset("healthy")
+    before, host = lab.snapshot(), lab.network.node(1)
+    written = {"NODE_1": "proxmox1", "NODE_HOST_1": host} if is_host_named else {"NODE_1": host, "NODE_HOST_1": None}
+    cured = {"NODE_1": "pve1", "NODE_HOST_1": host}
+
+    run = homelab("--via", via, **written)
+
+    assert run.exit_code == 3, run.text
+    assert f"VM k3s-vm-pve1 (vmid=100) is kept: this node is called pve1, not {written['NODE_1']}" in run.err
+    assert "try: set NODE_1=pve1" in run.err
+    assert (f"NODE_HOST_1={host}" in run.err, "VM_NAME_1" in run.err) == (not is_host_named, False)
+    assert_untouched(lab, before)
+    assert homelab("--via", via, **cured).exit_code == 0
+
+
+@pytest.mark.parametrize("seed", ["bare", "fresh"])
+def test_slip_in_a_nodes_name_is_told_before_the_first_vm_is_made(homelab, lab, via, seed):
+    lab.reset(seed)
+    slip = {"NODE_2": "pv2", "NODE_HOST_2": lab.network.node(2)}
+
+    for arguments, exit_code in ((("doctor",), 1), (("--dry-run",), 3), (("--node", "pv2"), 1)):
+        run = homelab(*arguments, "--via", via, **slip)
+        assert run.exit_code == exit_code, run.text
+        assert "this node is called pve2, not pv2" in run.text
+        assert "set NODE_2=pve2; or, if the VM is to be called k3s-vm-pv2: VM_NAME_2=k3s-vm-pv2" in run.text
+
+    assert lab.snapshot()["vms"] == {}
+    assert homelab("--via", via, **slip, VM_NAME_2="k3s-vm-pv2").exit_code == 0
+    assert ("pve2", "k3s-vm-pv2") in vms(lab)
+
+
+def test_name_of_a_vm_counts_also_where_that_of_its_node_is_wrong(homelab, lab):
+    """For a year, perhaps."""
+    lab.reset("healthy", without="pve1")
+    host = lab.network.node(1)
+    assert homelab(NODE_1="proxmox1", NODE_HOST_1=host, VM_NAME_1="k3s-vm-proxmox1").exit_code == 0
+    before = lab.snapshot()
+
+    again = homelab(NODE_1="proxmox1", NODE_HOST_1=host)
+
+    assert again.exit_code == 0, again.text
+    assert ("pve1", "k3s-vm-proxmox1") in vms(lab)
+    assert lab.snapshot()["vms"] == before["vms"]
+    vmid, _ = vm_on(lab, "pve1")
+    lab.shell("pve1", f"qm stop {vmid} && qm destroy {vmid}")
+    until_not_ready(lab, "k3s-vm-proxmox1")
+    assert homelab(NODE_1="proxmox1", NODE_HOST_1=host).exit_code == 0
+    assert ("pve1", "k3s-vm-proxmox1") in vms(lab)
+
+
+def test_only_vm_of_a_home_under_another_name_runs_all_the_same(homelab, lab):
+    lab.reset("healthy")
+
+    run = homelab(NODE_ENABLED_1="0", NODE_ENABLED_2="0", VM_NAME_3="k3s-gpu")
+
+    assert run.exit_code == 3, run.text
+
+
+def test_vm_that_was_renamed_in_proxmox_gets_its_name_back(homelab, lab, via):
+    lab.reset("healthy")
+    lab.shell("pve3", "qm set 102 --name renamed")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert "on pve3: qm set 102 --name k3s-vm-pve3" in run.err
+    assert [node for node, _ in vms(lab)] == THREE
+    lab.shell("pve3", "qm set 102 --name k3s-vm-pve3")
+    assert homelab("--via", via).exit_code == 0
+
+
+def test_member_that_a_person_made_by_hand_is_the_vm_of_its_node(homelab, lab, via):
+    lab.reset("healthy")
+    change(lab, 102, tags="")
+    before = lab.snapshot()
+
+    run = homelab("--via", via, VM_NAME_3="k3s-gpu")
+
+    assert run.exit_code == 3, run.text
+    assert "set VM_NAME_3=k3s-vm-pve3" in run.err
+    assert_untouched(lab, before)
+
+
+def somebody_elses(lab):
+    lab.shell("pve3", "qm create 300 --name router --tags dmz")
+
+
+def put_aside(lab):
+    """Taken out of the cluster, switched off, and marked as one to leave alone."""
+    lab.reset("healthy")
+    take_out(lab, NAME)
+    lab.shell("pve3", "qm stop 102 && qm set 102 --name before --tags 'homelab;homelab-keep'")
+
+
+def throwaway(lab):
+    lab.shell("pve3", "qm create 300 --name homelab-probe --tags homelab-unfinished")
+
+
+def template(lab):
+    lab.shell("pve3", "qm create 300 --name golden --tags homelab && qm template 300")
+
+
+@pytest.mark.parametrize("there", [somebody_elses, put_aside, throwaway, template])
+def test_vm_that_is_no_nodes_vm_does_not_count(homelab, lab, via, there):
+    there(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == THREE
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_member_that_became_a_template_has_left_its_name_to_a_new_vm(homelab, lab, via):
+    lab.reset("healthy")
+    assert homelab().exit_code == 0
+    lab.shell("pve3", "qm stop 102 && qm template 102 && qm set 102 --name golden")
+    until_not_ready(lab, NAME)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == THREE
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_vm_that_was_moved_to_another_node_is_still_that_of_its_own(homelab, lab, via):
+    """pve2 gets its VM although that of pve1 is there; pve1 gets no second one."""
+    lab.reset("healthy", without="pve2")
+    lab.move_vm(100, "pve2")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "is healthy, skipping. (on pve2, not on pve1: kept there)" in run.out
+    assert vms(lab) == [("pve2", "k3s-vm-pve1"), ("pve2", "k3s-vm-pve2"), ("pve3", "k3s-vm-pve3")]
+
+
+def test_another_vm_is_made_beside_it_where_a_free_vmid_asks_for_one(homelab, lab):
+    lab.reset("healthy")
+
+    run = homelab(VM_NAME_3="k3s-gpu", VMID_3="150", VM_MEMORY_3="2048")
+
+    assert run.exit_code == 0, run.text
+    assert ready_members(lab) == ALL_MEMBERS | {"k3s-gpu"}

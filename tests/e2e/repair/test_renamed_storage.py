@@ -1,0 +1,107 @@
+"""Stories of VMs whose storage has got another name, or is gone, and of disks that were moved to another one."""
+
+import re
+
+import pytest
+
+from support.scenarios.harness import over_api_and_ssh
+from support.scenarios.world import ALL_MEMBERS, ready_members, system_disk, uuids, vm_on, work_on
+
+RENAME = "pvesm remove vmdata; pvesm add dir ssd --path /mnt/pve/vmdata --content images,rootdir --nodes pve3"
+NEW_SSD = "pvesm add dir ssd --path /mnt/ssd --content images"
+MOVE = "qm disk move 102 scsi0 ssd; qm disk move 102 scsi20 ssd"
+ON_SSD = {"IMG_STORAGE_3": "ssd"}
+GONE = "on the storage vmdata ({}), and Proxmox has no storage of that name any more"
+
+
+@pytest.fixture(autouse=True)
+def healthy(lab):
+    lab.reset("healthy")
+
+
+def follow(lab, text):
+    """Type the command that is told."""
+    lab.shell("pve3", re.findall(r"while the VM is off: (qm set .*)", text)[-1])
+
+
+@over_api_and_ssh
+def test_vm_on_a_renamed_storage_is_kept_and_comes_back_by_the_command_that_is_told(lab, homelab, via):
+    lab.shell("pve3", f"qm stop 102; {RENAME}")
+    written = work_on(lab)
+
+    runs = [homelab("--via", via, *words, **ON_SSD) for words in ((), ("--force-replace", "pve3"))]
+
+    for run in runs:
+        assert run.exit_code == 3, run.text
+        assert f"{GONE.format('ide2, scsi0, scsi20')}: ssd has disks of the same names" in run.err
+    assert work_on(lab) == written
+    follow(lab, runs[0].err)
+    again = homelab("--via", via, **ON_SSD)
+    assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+
+
+def test_doctor_tells_of_a_renamed_storage_while_the_vm_still_runs_and_undo_finds_the_old_system_there(lab, homelab):
+    old = system_disk(vm_on(lab, "pve3")[1])
+    assert homelab("--replace", "pve3").exit_code == 0
+    lab.shell("pve3", RENAME)
+
+    told = homelab("doctor", **ON_SSD)
+
+    assert f"would not start again: it has disks {GONE.format('ide2, scsi0, scsi20, unused0')}" in told.out
+    lab.shell("pve3", "qm shutdown 102")
+    follow(lab, told.out)
+    lab.shell("pve3", "qm start 102")
+    run = homelab("undo", "pve3", "--yes", **ON_SSD)
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert system_disk(vm_on(lab, "pve3")[1]) == old.replace("vmdata:", "ssd:")
+    assert "vmdata" not in vm_on(lab, "pve3")[1]["config"]["description"]
+
+
+def test_cloud_init_drive_and_unused_disks_that_stayed_on_a_storage_that_was_removed(lab, homelab):
+    lab.shell("pve3", f"{NEW_SSD}; {MOVE}; qm stop 102; pvesm remove vmdata")
+
+    run = homelab(**ON_SSD)
+
+    assert run.exit_code == 3, run.text
+    assert "qm set 102 --ide2 ssd:cloudinit" in run.err
+    follow(lab, run.err)
+    again = homelab(**ON_SSD)
+    assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+    assert "recreated" in again.out
+
+
+def test_vm_whose_storage_is_lost_for_good_is_made_anew_by_the_commands_that_are_told(lab, homelab):
+    lab.shell("pve3", f"qm stop 102; pvesm remove vmdata; {NEW_SSD}")
+    before = uuids(lab)
+
+    run = homelab(**ON_SSD)
+
+    assert (run.exit_code, uuids(lab)) == (3, before), run.text
+    (words,) = re.findall(r"if these disks are lost for good: .* (delete-vm [^,]+), then run again", run.err)
+    deleted = homelab(*words.split(), "--yes", **ON_SSD)
+    assert deleted.exit_code == 0, deleted.text
+    again = homelab(**ON_SSD)
+    assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+
+
+def test_vm_whose_disks_were_moved_while_it_ran_stays_a_member_and_can_go_back(lab, homelab):
+    old = system_disk(vm_on(lab, "pve3")[1])
+    assert homelab("--replace", "pve3").exit_code == 0
+    lab.shell("pve3", f"{NEW_SSD}; {MOVE}")
+
+    plain = homelab()
+    assert (plain.exit_code, "Proxmox VE 9" in plain.text) == (0, False), plain.text
+    run = homelab("undo", "pve3", "--yes")
+
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+    assert system_disk(vm_on(lab, "pve3")[1]) == old
+
+
+def test_vm_whose_storage_was_limited_to_other_nodes_is_kept(lab, homelab):
+    lab.shell("pve3", f"qm stop 102; {NEW_SSD}; pvesm set vmdata --nodes pve1")
+    before = uuids(lab)
+
+    run = homelab(**ON_SSD)
+
+    assert (run.exit_code, uuids(lab)) == (3, before), run.text
+    assert "try: pvesm set vmdata --nodes with pve3 added to its list" in run.err

@@ -1,0 +1,266 @@
+"""Stories: stuck, paused, unknown, power-cut, delete, half-built."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.interruptions import tags
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    cannot_move_data,
+    change,
+    giving_up,
+    k3s,
+    nodes_with_running_vm,
+    power_off,
+    ready_members,
+    servers,
+    system_disk,
+    uuid_of,
+    uuids,
+    vm_on,
+    voters,
+)
+
+
+@over_api_and_ssh
+@pytest.mark.parametrize("seed", ["stopped", "paused"])
+@pytest.mark.core
+def test_agent_vm_that_is_down_is_replaced_and_is_a_ready_member_again(
+    lab: Lab, homelab: Homelab, via: str, seed: str
+) -> None:
+    lab.reset(seed)
+    vmid, before = vm_on(lab, "pve3")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    new_vmid, after = vm_on(lab, "pve3")
+    assert new_vmid == vmid
+    assert uuid_of(after) == uuid_of(before)
+    assert system_disk(after) != system_disk(before) == after["config"]["unused0"]
+    assert after["status"] == "running"
+    assert ready_members(lab) == ALL_MEMBERS
+    assert k3s(lab)["nodes"]["k3s-vm-pve3"]["uuid"] == uuid_of(after)
+    assert "k3s-vm-pve3" not in servers(lab)
+
+
+def test_replaced_vm_keeps_its_mac_address(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    _, before = vm_on(lab, "pve3")
+
+    homelab("--via", via)
+
+    _, after = vm_on(lab, "pve3")
+    assert before["config"]["net0"] == after["config"]["net0"]
+
+
+@pytest.mark.core
+def test_other_vms_are_untouched_by_a_replacement(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    before = {vmid: vm for vmid, vm in lab.snapshot()["vms"].items() if vm["node"] != "pve3"}
+
+    homelab("--via", via)
+
+    assert {vmid: lab.snapshot()["vms"][vmid] for vmid in before} == before
+
+
+def test_server_vm_with_one_disk_that_is_down_is_replaced_and_votes_again_and_etcd_is_saved_before(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("stopped-server", disks=1)
+    cannot_move_data(lab)
+    before = uuids(lab)
+
+    run = homelab(*giving_up("pve1"), "--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve1 (vmid=100) recreated (VM is stopped); to take that back: " in run.out
+    assert {vmid for vmid, uuid in uuids(lab).items() if uuid != before[vmid]} == {100}
+    assert ready_members(lab) == ALL_MEMBERS
+    assert voters(lab) == ["k3s-server", "k3s-vm-pve1", "k3s-vm-pve2"]
+    assert "homelab" not in lab.shell("k3s-vm-pve2", "ls /var/lib/rancher/k3s/server/db/snapshots 2>&1 || true")
+    assert lab.shell("k3s-server", "ls /var/lib/rancher/k3s/server/db/snapshots").strip()
+    assert tags(lab)[100] == "homelab;homelab-server"
+
+
+@pytest.mark.parametrize(("command", "state"), [("qm stop", "stopped"), ("qm suspend", "paused")])
+@pytest.mark.parametrize("is_first_run", [False, True], ids=["known", "first-run"])
+def test_only_k3s_server_with_one_disk_comes_up_and_that_no_k3s_answers_meanwhile_is_no_problem(
+    lab: Lab, homelab: Homelab, command: str, state: str, is_first_run: bool
+) -> None:
+    lab.reset("self-founded", servers=1, disks=1)
+    if not is_first_run:
+        assert homelab("--cron").exit_code == 0
+    before = uuids(lab)
+    lab.shell("pve1", f"{command} 100")
+
+    planned, status, run = homelab("plan"), homelab("status"), homelab()
+
+    action, is_server = ("start", "it may be a k3s server") if is_first_run else ("replace", "it is the k3s server")
+    assert re.search(rf"\(vmid=100\): {action}: VM is {state}; .*{is_server}", planned.out)
+    assert (planned.exit_code, run.exit_code) == (0, 0), planned.text + run.text
+    assert "FAILED" not in planned.out
+    assert "try: start its server: " in status.out
+    assert "warning: " not in run.err
+    assert (uuids(lab) == before) is is_first_run
+
+
+def test_first_run_that_has_to_start_the_only_server_remembers_it(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1, disks=1)
+    lab.shell("pve1", "qm set 100 --tags homelab; qm stop 100")
+    assert homelab().exit_code == 0
+    lab.shell("pve1", "qm stop 100")
+
+    planned = homelab("plan")
+
+    assert re.search(r"\(vmid=100\): replace: VM is stopped; .*it is the k3s server", planned.out), planned.text
+
+
+def test_agents_wait_for_their_only_server_however_long_its_new_system_takes(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("self-founded", servers=1)
+    lab.fault("slow-imports", seconds=240)
+    lab.shell("pve1", "qm stop 100")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve1 (vmid=100) recreated" in run.out
+    assert ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"}
+
+
+@pytest.mark.core
+def test_server_vm_with_one_disk_that_is_down_while_another_voter_is_down_too_is_started(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("stopped-server", disks=1)
+    lab.shell("k3s-vm-pve2", "systemctl stop k3s")
+    lab.shell("k3s-server", "sleep 60")
+    before = uuids(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+    assert "VM k3s-vm-pve1 (vmid=100) started" in run.out
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_server_vm_that_is_down_while_another_voter_is_down_too_comes_back_as_the_same_voter(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("stopped-server")
+    lab.shell("k3s-vm-pve2", "systemctl stop k3s")
+    lab.shell("k3s-server", "sleep 60")
+    members = k3s(lab)["members"]
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve1 (vmid=100) recreated" in run.out
+    assert (k3s(lab)["members"], k3s(lab)["lost_writes"], ready_members(lab)) == (members, [], ALL_MEMBERS)
+
+
+@pytest.mark.parametrize("state", ["io-error", "internal-error", "guest-panicked", "prelaunch"])
+def test_vm_in_an_unknown_state_is_kept_and_reported(lab: Lab, homelab: Homelab, via: str, state: str) -> None:
+    lab.reset("unknown", state=state)
+    before = lab.snapshot()
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert state in run.text
+    assert "try:" in run.err
+    assert lab.snapshot()["vms"] == before["vms"]
+    assert lab.writes == []
+
+
+@pytest.mark.core
+def test_locked_vm_that_is_down_is_kept_and_reported(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    vmid, _ = vm_on(lab, "pve3")
+    change(lab, vmid, lock="backup")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 3, run.text
+    assert "locked (backup)" in run.text
+    assert lab.writes == []
+
+
+@pytest.mark.core
+def test_after_a_power_cut_all_vms_are_started_and_none_deleted(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("power-cut")
+    before = uuids(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def boot_ids(lab: Lab) -> dict[str, str]:
+    nodes = json.loads(lab.shell("k3s-server", "kubectl get nodes -o json"))["items"]
+    return {node["metadata"]["name"]: node["status"]["nodeInfo"]["bootID"] for node in nodes}
+
+
+def test_ready_from_before_the_vm_went_off_is_not_taken_for_ready_now(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    power_off(lab, "pve2", "pve3")
+    assert ready_members(lab) == ALL_MEMBERS, "k3s has not noticed yet"
+    before = boot_ids(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    have_reported = {name for name, boot_id in boot_ids(lab).items() if boot_id != before[name]}
+    assert have_reported == {"k3s-vm-pve2", "k3s-vm-pve3"}
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@over_api_and_ssh
+def test_within_ten_minutes_of_a_host_boot_vms_with_onboot_are_left_alone(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("power-cut", host_uptime_s=300)
+    before = lab.snapshot()["vms"]
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 1, run.text
+    assert "Proxmox starts the VM by itself" in run.text
+    assert lab.snapshot()["vms"] == before
+    assert lab.writes == []
+
+
+def test_vm_deleted_by_hand_comes_back_as_a_member(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    vmid, before = vm_on(lab, "pve3")
+
+    deleted = homelab.delete("pve3", str(vmid), "--yes", "--via", via)
+
+    assert deleted.exit_code == 0, deleted.text
+    assert vmid not in lab.snapshot()["vms"]
+    assert "k3s-vm-pve3" not in k3s(lab)["nodes"]
+    run = homelab("--via", via)
+    assert run.exit_code == 0, run.text
+    _, after = vm_on(lab, "pve3")
+    assert uuid_of(after) != uuid_of(before)
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_half_built_vm_of_an_interrupted_run_is_made_anew(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("half-built")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    names = [vm["config"]["name"] for vm in lab.snapshot()["vms"].values()]
+    assert sorted(names) == ["k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3"]
+    assert all("homelab-unfinished" not in vm["config"]["tags"] for vm in lab.snapshot()["vms"].values())

@@ -1,0 +1,100 @@
+"""Stories of VMs that a person has switched off: parked for good, or stopped because they were stuck."""
+
+import re
+
+import pytest
+
+from support.scenarios.world import nodes_with_running_vm, ready_members, uuids
+
+
+def test_stuck_vm_is_replaced_while_another_one_is_parked_by_its_tag(lab, homelab, via):
+    lab.reset("healthy")
+    lab.shell("pve1", "qm set 100 --tags 'homelab;homelab-keep' && qm stop 100")
+    lab.shell("pve3", "qm stop 102")
+    before = uuids(lab)
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert [vmid for vmid, uuid in uuids(lab).items() if uuid != before[vmid]] == [102]
+    assert nodes_with_running_vm(lab) == ["pve2", "pve3"]
+    assert "k3s-vm-pve3" in ready_members(lab)
+
+
+@pytest.mark.core
+def test_under_cron_a_vm_that_somebody_switched_off_stays_off_when_another_one_crashes(lab, homelab):
+    lab.reset("stopped")
+    lab.shell("pve2", "qm stop 101")
+    before = uuids(lab)
+
+    run = homelab("--cron")
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve3"]
+
+
+@pytest.mark.parametrize("words", [["--dry-run"], []], ids=["dry-run", "run"])
+def test_who_switched_a_vm_off_is_said_before_it_is_replaced_and_how_to_keep_it(lab, homelab, via, words):
+    lab.reset("stopped", by="stop")
+    before = uuids(lab)
+
+    run = homelab("--via", via, *words)
+
+    assert run.exit_code == 0, run.text
+    plan = run.out if words else run.err.partition("giving VM")[0]
+    who = r"replace: VM is stopped; root@pam switched it off at 20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ"
+    assert re.search(who, plan), run.text
+    command = re.search(r"to keep it off, on pve3: (qm set \S+ --tags '[^']+')", plan)
+    assert command, run.text
+    assert (uuids(lab) == before) == bool(words)
+    if words:
+        lab.shell("pve3", command[1])
+        homelab("--via", via)
+        assert uuids(lab) == before
+        assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
+
+
+@pytest.mark.parametrize(
+    ("disks", "fault", "options"),
+    [
+        (2, "image-broken", {"how": "missing"}),
+        (1, "on", {"do": "error", "command": "k3s kubectl delete node", "node": "k3s-server", "text": "no answer"}),
+    ],
+    ids=["no-image", "stays-member"],
+)
+def test_vm_that_is_to_stay_off_is_not_started_where_its_forced_replacement_fails(lab, homelab, disks, fault, options):
+    lab.reset("healthy", datastore="sqlite", disks=disks)
+    lab.shell("pve3", "qm stop 102 && qm set 102 --tags 'homelab;homelab-keep'")
+    before = uuids(lab)
+    lab.fault(fault, **options)
+
+    run = homelab("--force-replace", "pve3")
+
+    assert run.exit_code == 3, run.text
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
+
+
+def test_vm_that_is_switched_off_after_its_host_has_booted_is_no_power_cut(lab, homelab, shared_clock):
+    lab.reset("healthy")
+    lab.fault("node-down", node="pve3")
+    lab.clear_faults()
+    shared_clock.advance(3600)
+    lab.shell("pve3", "qm shutdown 102")
+    shared_clock.advance(120)
+
+    plan = homelab("--dry-run")
+
+    assert "replace: VM is stopped; root@pam switched it off at " in plan.out, plan.text
+
+
+def test_plan_made_right_after_a_vm_went_off_is_that_of_the_run(lab, homelab):
+    """For up to a minute its Node is Ready still."""
+    lab.reset("healthy")
+    lab.shell("pve3", "qm stop 102")
+
+    planned = homelab("plan")
+
+    assert planned.exit_code == 0, planned.text
+    assert "VM k3s-vm-pve3 (vmid=102): replace: VM is stopped; root@pam switched it off" in planned.out

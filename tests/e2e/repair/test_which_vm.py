@@ -1,0 +1,184 @@
+"""Stories of which VM belongs to a node: two of one name, a VMID, one that moved, one of the older script."""
+
+from __future__ import annotations
+
+import pytest
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab, Run
+from support.scenarios.world import (
+    NO_JOIN,
+    assert_untouched,
+    before,
+    change,
+    never_joined,
+    pool_members,
+    twin,
+    uuids,
+    vm_on,
+)
+
+
+@pytest.mark.core
+def test_of_two_vms_of_one_name_neither_is_touched(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    vmid, _ = vm_on(lab, "pve3")
+    twin(lab, 300, "pve1", "k3s-vm-pve3")
+    there = lab.snapshot()
+
+    run = homelab("--via", via, **NO_JOIN)
+
+    assert run.exit_code == 3, run.text
+    assert f"k3s-vm-pve3 is not unique: VMs with that name are {vmid} on pve3, 300 on pve1" in run.err
+    assert "set VMID_3 to the right one" in run.err
+    assert_untouched(lab, there)
+
+
+def test_vmid_in_the_configuration_tells_which_of_two_is_meant(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    vmid, _ = vm_on(lab, "pve3")
+    twin(lab, 300, "pve1", "k3s-vm-pve3")
+
+    run = homelab("--via", via, VMID_3=str(vmid), **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert run.out.count("is healthy, skipping.") == 3
+    assert lab.writes == []
+
+
+@pytest.mark.parametrize(
+    ("vmid", "said", "cure"),
+    [
+        (
+            "100",
+            "VMID_3=100 is another VM: it is named k3s-vm-pve1 on pve1, not k3s-vm-pve3",
+            "set VMID_3 to a free one",
+        ),
+        ("900", "VMID_3=900 does not exist: k3s-vm-pve3 is VM 102 on pve3", "set VMID_3=102"),
+    ],
+)
+def test_vmid_that_is_not_that_vm_stops_the_node(
+    lab: Lab, homelab: Homelab, via: str, vmid: str, said: str, cure: str
+) -> None:
+    lab.reset("stopped")
+    there = lab.snapshot()
+
+    run = homelab("--via", via, VMID_3=vmid, **NO_JOIN)
+
+    assert run.exit_code == 3, run.text
+    assert said in run.err
+    assert cure in run.err
+    assert_untouched(lab, there)
+
+
+def only_pve1_but_its_vm_is_on_pve3(homelab: Homelab, via: str) -> Run:
+    gone = {f"{key}_{n}": None for key in ("NODE", "STORAGE", "IMG_STORAGE") for n in (2, 3)}
+    return homelab("--via", via, VM_NAME_1="k3s-vm-pve3", **gone, **NO_JOIN)
+
+
+def test_running_vm_on_another_node_is_left_there_and_that_is_said(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+
+    run = only_pve1_but_its_vm_is_on_pve3(homelab, via)
+
+    assert run.exit_code == 0, run.text
+    assert "is healthy, skipping. (on pve3, not on pve1: kept there)" in run.out
+    assert lab.writes == []
+
+
+def test_stopped_vm_on_another_node_is_left_alone_and_reported(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    there = lab.snapshot()
+
+    run = only_pve1_but_its_vm_is_on_pve3(homelab, via)
+
+    assert run.exit_code == 1, run.text
+    assert "VM is stopped, but it is on pve3, not on pve1: left alone" in run.err
+    assert "qm migrate 102 pve1" in run.err
+    assert_untouched(lab, there)
+
+
+def test_healthy_vm_of_the_old_script_is_kept_and_named_as_such(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy", disks=1)
+    vmid, _ = vm_on(lab, "pve3")
+    change(lab, vmid, tags="")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert f"VM k3s-vm-pve3 (vmid={vmid}) is healthy, skipping. (not created by homelab)" in run.out
+    assert lab.writes == []
+
+
+def test_stopped_vm_of_the_old_script_follows_the_same_rules(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped", disks=1)
+    never_joined(lab)
+    vmid, _ = vm_on(lab, "pve3")
+    change(lab, vmid, tags="")
+    there = uuids(lab)
+
+    run = homelab("--via", via, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[vmid] != there[vmid]
+    assert "homelab" in lab.snapshot()["vms"][vmid]["config"]["tags"].split(";")
+
+
+def test_vm_of_the_old_script_is_as_it_was_where_its_new_system_fails(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped", disks=1)
+    never_joined(lab)
+    vmid, _ = vm_on(lab, "pve3")
+    change(lab, vmid, tags="")
+    there = uuids(lab)
+    lab.fault("stuck-first-boot")
+
+    run = homelab("--via", via, **NO_JOIN)
+
+    vm = lab.snapshot()["vms"][vmid]
+    assert uuids(lab) == there, run.text
+    assert (vm["status"], "tags" in vm["config"], "unused0" in vm["config"]) == ("running", False, False)
+
+
+def test_vm_with_a_new_system_stays_in_its_pool(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("stopped")
+    never_joined(lab)
+    vmid, _ = vm_on(lab, "pve3")
+    lab.shell("pve3", f"pvesh create /pools --poolid prod; pvesh set /pools/prod --vms {vmid}")
+    there = uuids(lab)
+
+    run = homelab("--via", via, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[vmid] != there[vmid]
+    assert pool_members(lab, "prod") == {vmid}
+
+
+def test_vm_that_never_ran_is_made_again_without_the_pool_when_that_is_gone_and_that_is_said(
+    lab: Lab, homelab: Homelab, via: str
+) -> None:
+    lab.reset("half-built")
+    vmid, _ = vm_on(lab, "pve3")
+    lab.shell("pve3", f"pvesh create /pools --poolid prod; pvesh set /pools/prod --vms {vmid}")
+    there = uuids(lab)
+
+    leave = f"pvesh set /pools/prod --delete 1 --vms {vmid}; pvesh delete /pools/prod"
+    before(lab, "POST /nodes/pve3/qemu", lambda: lab.shell("pve3", leave))
+
+    run = homelab("--via", via, **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[vmid] != there[vmid]
+    assert f"VM k3s-vm-pve3 (vmid={vmid}) is in no resource pool: the old VM was in prod" in run.err
+    assert "pvesh create /pools --poolid prod" in run.err
+
+
+def test_locked_vm_that_runs_is_healthy_and_its_lock_is_named(lab: Lab, homelab: Homelab, via: str) -> None:
+    lab.reset("healthy")
+    vmid, _ = vm_on(lab, "pve3")
+    change(lab, vmid, lock="backup")
+
+    run = homelab("--via", via)
+
+    assert run.exit_code == 0, run.text
+    assert "is healthy, skipping. (locked: backup)" in run.out
+    assert lab.writes == []

@@ -1,0 +1,75 @@
+"""Stories of hosts whose clock is wrong, so that nobody knows whether a VM went off before or after a power cut."""
+
+import json
+
+import pytest
+
+from pvelab.lab import Action
+from support.scenarios.world import NO_JOIN, change, nodes_with_running_vm, power_off, uuids, vm_on
+
+HOUR_S = 3600.0
+
+
+def lose_power(lab, clock, node):
+    """Switch a host off and on again, 20 minutes ago; its VM stays off."""
+    change(lab, vm_on(lab, node)[0], onboot="0")
+    lab.fault("node-down", node=node)
+    lab.clear_faults()
+    clock.advance(1200)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "said"),
+    [
+        (-200_000_000, "the clock of pve3 is 2315 days behind this machine's, so it may have been a power cut"),
+        (-HOUR_S, "the clock of pve3 is 60 min behind"),
+        (2 * HOUR_S, "the clock of pve3 is 120 min ahead of"),
+    ],
+    ids=["2020", "hour-behind", "local-time"],
+)
+def test_vm_is_started_and_not_replaced_by_hand_nor_by_cron(lab, homelab, shared_clock, seconds, said):
+    lab.reset("healthy")
+    before = uuids(lab)
+    lose_power(lab, shared_clock, "pve3")
+    lab.fault("host-clock", node="pve3", seconds=seconds)
+
+    planned = homelab("plan", **NO_JOIN)
+    runs = []
+    for words in ([], ["--cron"], ["--cron"]):
+        runs.append(homelab(*words, **NO_JOIN))
+        power_off(lab, "pve3")
+        shared_clock.advance(HOUR_S)
+
+    assert f"start: VM is stopped; {said}" in planned.out, planned.text
+    assert [run.exit_code for run in runs] == [0, 0, 0], runs[-1].text
+    assert uuids(lab) == before
+
+
+def test_vm_whose_start_is_dated_after_the_boot_of_a_host_that_has_just_lost_power_is_started(
+    lab, homelab, shared_clock
+):
+    """The clock was 15 minutes ahead at that start, and was set right since."""
+    lab.reset("healthy")
+    before = uuids(lab)
+    lab.shell("pve3", "qm stop 102 && qm start 102")
+    lose_power(lab, shared_clock, "pve3")
+
+    def ahead(answer):
+        tasks = json.loads(answer)["data"]
+        return json.dumps({"data": [{**task, "starttime": task["starttime"] + 900} for task in tasks]}).encode()
+
+    lab.on_request(lambda arrival: Action("altered", alter=ahead) if arrival.path == "/nodes/pve3/tasks" else None)
+
+    run = homelab("--via", "api", **NO_JOIN)
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+    assert "the clock of pve3 was set after the VM's last start" in run.out
+
+
+def test_vm_that_crashed_is_to_be_replaced_where_the_clocks_nearly_agree(lab, homelab):
+    lab.reset("stopped")
+    lab.fault("host-clock", node="pve3", seconds=-120)
+
+    assert "VM k3s-vm-pve3 (vmid=102): replace: VM is stopped" in homelab("plan").out

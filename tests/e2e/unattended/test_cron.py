@@ -1,0 +1,415 @@
+"""Stories of runs that nobody watches: started before replaced, left alone if somebody switched it off, only news."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from pvelab.lab import Action, Arrival, Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab, Run
+from support.scenarios.interruptions import killed
+from support.scenarios.world import (
+    ALL_MEMBERS,
+    NO_JOIN,
+    change,
+    never_joined,
+    nodes_with_running_vm,
+    ready_members,
+    system_disk,
+    uuids,
+    vm_on,
+)
+
+HOUR_S = 3600.0
+
+
+class Cron:
+    """The same command every hour."""
+
+    def __init__(self, homelab: Homelab, clock: SteppingClock) -> None:
+        self._homelab = homelab
+        self._clock = clock
+
+    def __call__(self, *words: str, after_s: float = HOUR_S, is_joined: bool = True) -> Run:
+        self._clock.advance(after_s)
+        return self._homelab("--cron", *words, **{} if is_joined else NO_JOIN)
+
+
+@pytest.fixture
+def cron(homelab: Homelab, shared_clock: SteppingClock) -> Cron:
+    return Cron(homelab, shared_clock)
+
+
+# --- rule 4 ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.core
+def test_vm_that_went_off_is_started_the_first_time_and_replaced_when_it_is_down_again_within_a_day(
+    lab: Lab, cron: Cron, via: str
+) -> None:
+    lab.reset("stopped")
+    vmid, _ = vm_on(lab, "pve3")
+    before = uuids(lab)
+
+    first = cron("--via", via)
+    assert first.exit_code == 0, first.text
+    assert uuids(lab) == before
+    assert f"VM k3s-vm-pve3 (vmid={vmid}) started (VM is stopped; unattended run" in first.out
+    assert ready_members(lab) == ALL_MEMBERS
+
+    lab.power_off(vmid)
+    second = cron("--via", via)
+    assert second.exit_code == 0, second.text
+    assert uuids(lab)[vmid] != before[vmid]
+    assert "recreated (VM is stopped again, within 24 h of an unattended start); to take that back: " in second.out
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_vm_that_a_person_made_anew_since_is_started_first_again(lab: Lab, cron: Cron) -> None:
+    lab.reset("stopped")
+    vmid, _ = vm_on(lab, "pve3")
+    assert cron(is_joined=False).exit_code == 0
+    lab.power_off(vmid)
+    change(lab, vmid, smbios1="uuid=0f9f7a3e-1c1d-4f0e-9a68-9f2b8a6d1107")
+    remade = uuids(lab)
+
+    run = cron(is_joined=False)
+
+    assert run.exit_code == 0, run.text
+    assert "unattended run, so it is started first" in run.out
+    assert uuids(lab) == remade
+
+
+def test_vm_that_goes_off_once_a_week_is_started_each_time(lab: Lab, cron: Cron) -> None:
+    lab.reset("stopped")
+    vmid, _ = vm_on(lab, "pve3")
+    before = uuids(lab)
+    for _ in range(2):
+        run = cron(after_s=7 * 24 * HOUR_S, is_joined=False)
+        assert run.exit_code == 0, run.text
+        lab.power_off(vmid)
+
+    assert uuids(lab) == before
+
+
+def test_vm_that_does_not_start_unattended_is_never_replaced(lab: Lab, cron: Cron) -> None:
+    lab.reset("stopped")
+    vmid, vm = vm_on(lab, "pve3")
+    before = uuids(lab)
+    change(lab, vmid, net0=vm["config"]["net0"].replace("vmbr0", "vmbr9"))
+
+    first, *later = [cron(is_joined=False) for _ in range(3)]
+
+    assert [run.exit_code for run in (first, *later)] == [3, 3, 3], first.text
+    assert f"VM k3s-vm-pve3 (vmid={vmid}) does not start" in first.err
+    assert uuids(lab) == before
+
+
+def test_paused_vm_is_resumed_the_first_time(lab: Lab, cron: Cron) -> None:
+    lab.reset("paused")
+    before = uuids(lab)
+
+    run = cron()
+
+    assert run.exit_code == 0, run.text
+    assert uuids(lab) == before
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2", "pve3"]
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+@pytest.mark.parametrize("command", ["qm stop", "qm shutdown"])
+def test_vm_that_somebody_switched_off_is_left_off_and_that_is_said_once(
+    lab: Lab, cron: Cron, via: str, command: str
+) -> None:
+    lab.reset("healthy")
+    vmid, _ = vm_on(lab, "pve3")
+    lab.shell("pve3", f"{command} {vmid}")
+    before = lab.snapshot()["vms"]
+
+    first, later = cron("--via", via), [cron("--via", via, after_s=20 * HOUR_S) for _ in range(2)]
+
+    assert [run.exit_code for run in (first, *later)] == [0, 0, 0]
+    kind = command.replace(" ", "")
+    assert f"k3s-vm-pve3 (vmid={vmid}) is left as it is: VM is stopped; switched off by root@pam ({kind})" in first.out
+    assert [run.text for run in later] == ["", ""]
+    assert lab.snapshot()["vms"] == before
+
+
+def backed_up(lab: Lab, began: float, ended: float, log: str) -> None:
+    """The third node lists a backup of all its VMs, and no start of a VM since: one in stop mode leaves no task."""
+    backup = {"type": "vzdump", "id": "", "user": "root@pam", "status": "OK", "node": "pve3", "starttime": int(began)}
+    upid = f"UPID:pve3:00001D9A:0000A2B1:{int(began):08X}:vzdump::root@pam:"
+    backup |= {"upid": upid, "endtime": int(ended)}
+
+    def with_backup(answer: bytes) -> bytes:
+        tasks = json.loads(answer)["data"]
+        last = max((task["starttime"] for task in tasks if task["type"] == "qmstart"), default=0)
+        return json.dumps({"data": [backup, *(task for task in tasks if task["starttime"] != last)]}).encode()
+
+    def answer(arrival: Arrival) -> Action | None:
+        if arrival.path == f"/nodes/pve3/tasks/{upid}/log":
+            return Action("altered", alter=lambda _: json.dumps({"data": [{"n": 1, "t": log}]}).encode())
+        return Action("altered", alter=with_backup) if arrival.path == "/nodes/pve3/tasks" else None
+
+    lab.on_request(answer)
+
+
+def test_vm_that_crashes_after_a_backup_had_stopped_it_is_started(
+    lab: Lab, cron: Cron, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    began = shared_clock.now()
+    lab.shell("pve3", "qm shutdown 102 && qm start 102")
+    backed_up(lab, began, shared_clock.now(), "INFO: stopping virtual guest")
+    lab.power_off(102)
+
+    run = cron()
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve3 (vmid=102) started (VM is stopped; unattended run" in run.out
+
+
+def test_vm_that_somebody_switched_off_during_a_backup_is_left_off(
+    lab: Lab, cron: Cron, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    began = shared_clock.now()
+    lab.shell("pve3", "qm shutdown 102")
+    backed_up(lab, began, shared_clock.now() + 600, "INFO: backup mode: snapshot")
+
+    run = cron()
+
+    assert run.exit_code == 0, run.text
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
+    assert "is left as it is: VM is stopped; switched off by root@pam (qmshutdown)" in run.out
+
+
+def test_vms_whose_nodes_are_cordoned_are_left_off(lab: Lab, cron: Cron) -> None:
+    lab.reset("healthy")
+    before = uuids(lab)
+    lab.shell("k3s-server", "sudo k3s kubectl cordon k3s-vm-pve2 k3s-vm-pve3")
+    lab.power_off(101, 102)
+
+    run = cron()
+
+    assert run.out.count("is left as it is: VM is stopped; its Node is cordoned") == 2
+    assert (run.exit_code, nodes_with_running_vm(lab), uuids(lab)) == (0, ["pve1"], before)
+
+
+def test_vm_that_crashed_on_a_cordoned_node_is_told_once_a_day(lab: Lab, cron: Cron) -> None:
+    """Somebody may have cordoned it to shut it down, or a daemon before a reboot from which it did not come back."""
+    lab.reset("healthy")
+    lab.shell("k3s-server", "sudo k3s kubectl cordon k3s-vm-pve3")
+    lab.power_off(102)
+
+    first, second, next_day = cron(), cron(), cron(after_s=24 * HOUR_S)
+
+    assert [run.exit_code for run in (first, second, next_day)] == [0, 0, 0]
+    assert "kubectl uncordon k3s-vm-pve3 has it started again" in first.out
+    assert (second.text, next_day.out) == ("", first.out)
+
+
+@pytest.mark.parametrize("cause", ["ups", "cordoned", "setting"])
+def test_where_no_vm_runs_cron_says_so_once_a_day_and_how_to_start_them(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, cause: str
+) -> None:
+    lab.reset("healthy", datastore="sqlite")  # so that k3s answers without the VMs
+    before = uuids(lab)
+    names = ("k3s-vm-pve1", "k3s-vm-pve2", "k3s-vm-pve3")
+    if cause == "ups":  # its script shuts the VMs down, and the power is back before the hosts go off
+        for node, vmid in (("pve1", 100), ("pve2", 101), ("pve3", 102)):
+            lab.shell(node, f"qm shutdown {vmid}")
+    elif cause == "cordoned":
+        lab.shell("k3s-server", f"sudo k3s kubectl cordon {' '.join(names)}")
+    lab.power_off(100, 101, 102)
+    settings = {"STOPPED_VM": "keep"} if cause == "setting" else {}
+
+    runs = []
+    for after_s in (HOUR_S, HOUR_S, 24 * HOUR_S):
+        shared_clock.advance(after_s)
+        runs.append(homelab("--cron", **settings))
+
+    assert [run.exit_code for run in runs] == [1, 1, 1], runs[0].text
+    assert "left off, and no other VM runs: VM is stopped" in runs[0].err
+    assert "try: on pve1: qm start 100" if cause == "setting" else "try: to start them: " in runs[0].err
+    assert (runs[1].text, runs[2].text) == ("", runs[0].text)
+    assert uuids(lab) == before
+
+
+@pytest.mark.parametrize("is_cordoned", [False, True], ids=["schedulable", "cordoned"])
+@pytest.mark.parametrize("is_elsewhere", [False, True], ids=["here", "elsewhere"])
+def test_vm_that_a_killed_replacement_had_switched_off_gets_its_new_system(
+    lab: Lab, homelab: Homelab, cron: Cron, is_cordoned: bool, is_elsewhere: bool
+) -> None:
+    lab.reset("healthy")
+    old = system_disk(vm_on(lab, "pve3")[1])
+    if is_cordoned:
+        lab.shell("k3s-server", "sudo k3s kubectl cordon k3s-vm-pve3")
+    with killed("POST", "/nodes/pve3/qemu/102/config"):
+        homelab("--replace", "pve3")
+    assert nodes_with_running_vm(lab) == ["pve1", "pve2"]
+    if is_elsewhere:
+        shutil.rmtree(homelab.home / "state")  # this machine has no record of that run
+
+    run = cron()
+
+    assert run.exit_code == 0, run.text
+    config = vm_on(lab, "pve3")[1]["config"]
+    assert config["unused0"] == old
+    assert ready_members(lab) == ALL_MEMBERS
+
+
+def test_vm_that_somebody_switched_off_is_left_off_beside_one_that_is_kept_down(lab: Lab, cron: Cron) -> None:
+    lab.reset("healthy")
+    lab.shell("pve3", "qm stop 102")
+    lab.shell("pve2", "qm set 101 --tags 'homelab;homelab-keep'")
+    lab.power_off(101)
+    before = lab.snapshot()["vms"]
+
+    run = cron()
+
+    assert run.exit_code == 0, run.text
+    assert lab.snapshot()["vms"] == before
+
+
+def test_what_somebody_switched_off_is_replaced_by_hand_and_by_name(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    never_joined(lab)
+    lab.shell("pve3", "qm stop 102")
+    before = uuids(lab)
+
+    assert Cron(homelab, shared_clock)(is_joined=False).exit_code == 0
+    assert uuids(lab) == before
+
+    run = homelab("--via", "api", **NO_JOIN)
+    assert run.exit_code == 0, run.text
+    assert uuids(lab)[102] != before[102]
+
+
+# --- silence -----------------------------------------------------------------------------------------------------
+
+
+def test_when_all_is_well_nothing_is_said(lab: Lab, cron: Cron) -> None:
+    lab.reset("healthy")
+    first = cron()
+    daily_backup = lab.writes
+
+    run = cron()
+
+    assert (first.exit_code, first.text, run.exit_code, run.text) == (0, "", 0, "")
+    assert [one.what for one in daily_backup if "backup-by-homelab" not in one.what] == []
+    assert lab.writes == daily_backup
+
+
+def test_standing_trouble_is_said_once_then_daily_and_again_when_it_came_back(lab: Lab, cron: Cron) -> None:
+    lab.reset("unknown")
+    said = [cron(is_joined=False) for _ in range(3)]
+    assert [run.exit_code for run in said] == [3, 3, 3]
+    assert "its state is io-error" in said[0].out
+    assert said[0].err.splitlines()[-2].startswith("error: VM k3s-vm-pve3 (vmid=102) is kept: ")
+    assert [run.text for run in said[1:]] == ["", ""]
+
+    assert "its state is io-error" in cron(after_s=24 * HOUR_S, is_joined=False).text
+
+    lab.shell("pve3", "qm resume 102")
+    over = cron(is_joined=False)
+    assert (over.exit_code, over.text) == (0, "")
+    lab.fault("vm-state", vmid=102, state="io-error")
+    assert "its state is io-error" in cron(is_joined=False).text
+
+
+def test_changed_trouble_is_said_at_once(lab: Lab, cron: Cron) -> None:
+    lab.reset("unknown")
+    assert "io-error" in cron().text
+
+    lab.fault("vm-state", vmid=102, state="internal-error")
+
+    assert "its state is internal-error" in cron().text
+    assert cron().text == ""
+
+
+def test_trouble_that_stands_is_not_repeated_when_something_else_changes(lab: Lab, cron: Cron) -> None:
+    lab.reset("unknown")
+    cron()
+    lab.power_off(101)
+
+    run = cron(is_joined=False)
+
+    assert run.exit_code == 3
+    assert "VM k3s-vm-pve2 (vmid=101) started" in run.out
+    assert "io-error" not in run.text
+
+
+def test_node_that_is_off_is_said_once_and_the_others_are_done(lab: Lab, cron: Cron) -> None:
+    lab.reset("healthy")
+    lab.fault("node-down", node="pve3")
+
+    first, second = cron(), cron()
+
+    assert (first.exit_code, second.exit_code) == (3, 3)
+    assert "pve3: nothing done" in first.text
+    assert second.text == ""
+
+
+def test_trouble_of_the_whole_run_is_said_once(lab: Lab, cron: Cron) -> None:
+    lab.reset("healthy")
+    for node in ("pve1", "pve2", "pve3"):
+        lab.fault("node-down", node=node)
+
+    first, second = cron(), cron()
+
+    assert first.exit_code == second.exit_code == 1
+    assert first.text != ""
+    assert second.text == ""
+
+
+def test_cron_with_json_is_one_object_whether_or_not_there_is_news(lab: Lab, cron: Cron) -> None:
+    lab.reset("unknown")
+
+    first, second = cron("--json"), cron("--json")
+
+    assert json.loads(first.out) == json.loads(second.out)
+    assert json.loads(second.out)["exit_code"] == first.exit_code == second.exit_code == 3
+    assert second.err == ""
+
+
+def test_cron_with_json_is_one_object_where_no_node_answers(lab: Lab, cron: Cron) -> None:
+    for node in ("pve1", "pve2", "pve3"):
+        lab.fault("node-down", node=node)
+
+    first, second = cron("--json"), cron("--json")
+
+    assert json.loads(first.out) == json.loads(second.out)
+    assert second.err == ""
+
+
+def test_dry_run_shows_what_cron_would_do(lab: Lab, cron: Cron) -> None:
+    lab.reset("stopped")
+
+    run = cron("--dry-run")
+
+    assert run.exit_code == 0, run.text
+    assert "VM k3s-vm-pve3 (vmid=102): start: " in run.out
+    assert "[unattended, started first]" in run.out
+    assert lab.writes == []
+
+
+def test_vm_that_a_person_pauses_is_resumed_once_and_left_alone_when_it_is_paused_again(
+    lab: Lab, cron: Cron, via: str
+) -> None:
+    lab.reset("healthy")
+    vmid, _ = vm_on(lab, "pve3")
+    before = uuids(lab)
+
+    for state in ("running", "paused"):
+        lab.shell("pve3", f"qm suspend {vmid}")
+        run = cron("--via", via)
+
+        assert run.exit_code == 0, run.text
+        assert uuids(lab) == before
+        assert lab.snapshot()["vms"][vmid]["status"] == state

@@ -1,0 +1,139 @@
+"""Stories of those who are told how unattended runs end: a service that expects each run, and the owner."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from pvelab.lab import Lab
+from support.clock import SteppingClock
+from support.scenarios.harness import Homelab
+from support.scenarios.messages import Receiver
+
+DAY_S = 86_400.0
+
+
+def test_service_learns_the_end_of_each_unattended_run_with_its_report(
+    lab: Lab, homelab: Homelab, receiver: Receiver
+) -> None:
+    lab.reset("healthy")
+    check = f"{receiver.url}/secret-check"
+
+    assert homelab("--cron", PING_URL=check).out == ""
+    (well,) = receiver.taken()
+    assert (well.path, "is healthy, skipping" in well.text) == ("/secret-check/0", True)
+
+    lab.fault("node-down", node="pve2")
+    told = [homelab("--cron", PING_URL=check) for _ in range(2)]
+    assert [run.exit_code for run in told] == [3, 3]
+    assert "secret-check" not in told[0].text
+    assert [(one.path, "node pve2 is not reached" in one.text) for one in receiver.taken()] == [
+        ("/secret-check/3", True)
+    ] * 2
+
+    homelab(PING_URL=check)
+    homelab("--cron", "--dry-run", PING_URL=check)
+    assert receiver.taken() == []
+
+
+@pytest.mark.core
+def test_owner_gets_what_cron_prints_and_once_that_all_is_well_again(
+    lab: Lab, homelab: Homelab, receiver: Receiver
+) -> None:
+    lab.reset("healthy")
+    topic = f"{receiver.url}/home"
+    homelab("--cron", NOTIFY_URL=topic)
+    assert receiver.taken() == []
+
+    lab.fault("node-down", node="pve2")
+    run = homelab("--cron", NOTIFY_URL=topic)
+    (told,) = receiver.taken()
+    assert sorted(told.text.splitlines()) == sorted(run.text.splitlines())
+    assert (told.path, told.title.endswith(": trouble")) == ("/home", True)
+    homelab("--cron", NOTIFY_URL=topic)
+    assert receiver.taken() == []
+
+    lab.clear_faults()
+    again = [homelab("--cron", NOTIFY_URL=topic) for _ in range(2)]
+    (well,) = receiver.taken()
+    assert [(one.exit_code, one.text) for one in again] == [(0, "")] * 2
+    assert (well.title.endswith(": all is well again"), "k3s-vm-pve2" in well.text) == (True, True)
+
+
+def test_home_that_is_well_does_not_call_off_the_trouble_of_another_with_the_same_receiver(
+    lab: Lab, homelab: Homelab, receiver: Receiver
+) -> None:
+    lab.reset("healthy")
+    topic = f"{receiver.url}/home"
+    mine = lab.write_env(homelab.home / "mine.env", NOTIFY_URL=topic)
+    parents = lab.write_env(homelab.home / "parents.env", NOTIFY_URL=topic, MAX_PARALLEL="many")
+
+    codes = [homelab.with_file(env_file, {}, "--cron").exit_code for env_file in (parents, mine, parents, mine)]
+
+    assert (codes, [one.title.rpartition(": ")[2] for one in receiver.taken()]) == ([2, 0, 2, 0], ["trouble"])
+
+
+def test_message_that_does_not_arrive_is_sent_with_the_next_run_and_said_once_a_day(
+    lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    lab.fault("node-down", node="pve2")
+    receiver.status = 500
+    first, second = (homelab("--cron", NOTIFY_URL=f"{receiver.url}/home") for _ in range(2))
+
+    assert (first.exit_code, second.exit_code, second.text) == (3, 3, "")
+    assert "NOTIFY_URL: 127.0.0.1 did not get the message: it answered 500" in first.err
+    shared_clock.advance(DAY_S)
+    assert "did not get the message" in homelab("--cron", NOTIFY_URL=f"{receiver.url}/home").err
+    receiver.taken()
+
+    receiver.status = 200
+    assert homelab("--cron", NOTIFY_URL=f"{receiver.url}/home").text == ""
+    (late,) = receiver.taken()
+    assert late.text.count("node pve2 is not reached") == 2
+
+
+def test_wrong_env_is_told_too_and_once_a_day(
+    lab: Lab, homelab: Homelab, receiver: Receiver, shared_clock: SteppingClock
+) -> None:
+    lab.reset("healthy")
+    wrong = {"NOTIFY_URL": f"{receiver.url}/home", "PING_URL": f"{receiver.url}/check", "MAX_PARALLEL": "many"}
+    for _ in range(2):
+        assert homelab("--cron", **wrong).exit_code == 2
+
+    paths = [one.path for one in receiver.got]
+    assert (sorted(paths), "MAX_PARALLEL" in receiver.taken()[1].text) == (["/check/2", "/check/2", "/home"], True)
+    shared_clock.advance(DAY_S)
+    homelab("--cron", **wrong)
+    assert len(receiver.taken()) == 2
+
+
+@pytest.mark.parametrize(
+    ("url", "setting"),
+    [
+        ("https://kuma.example/api/push/key", "Heartbeat Interval 3600 seconds"),
+        ("https://checks.example/key", "Period 30 minutes, Grace Time 30 minutes"),
+    ],
+)
+def test_owner_is_told_how_often_the_monitor_has_to_expect_a_run(homelab: Homelab, url: str, setting: str) -> None:
+    assert f"For a run every 30 minutes, set there: {setting}\n" in homelab("notify", PING_URL=url).out
+
+
+def test_receivers_can_be_tried(homelab: Homelab, receiver: Receiver) -> None:
+    urls = {
+        "PING_URL": f"{receiver.url}/api/push/key?status=up&msg=OK&ping=",
+        "NOTIFY_URL": f"{receiver.url}/api/webhook/home",
+    }
+    shown = homelab("notify", **urls)
+    assert (shown.exit_code, receiver.taken(), "key" in shown.text) == (0, [], False)
+
+    assert homelab("notify", "--test", **urls).exit_code == 0
+    kuma, webhook = receiver.taken()
+    assert kuma.path == "/api/push/key?status=up&msg=This+is+a+test%3A+notifications+of+unattended+runs+arrive+here."
+    assert "This is a test" in json.loads(webhook.text)["text"]
+
+    receiver.status = 404
+    failed = homelab("notify", "--test", **urls)
+    assert (failed.exit_code, failed.err.count("it answered 404")) == (1, 2)
+    assert homelab("notify").exit_code == 2

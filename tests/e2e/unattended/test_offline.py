@@ -1,0 +1,86 @@
+"""Stories of a laptop whose timer fires as soon as it wakes up, before its Wi-Fi is back."""
+
+import errno
+import json
+import os
+import socket
+from math import inf
+
+import pytest
+
+from support.macos import be_a_mac
+
+BY_NAME = {"PVE_IPS": None, "NODE_HOST_1": None, "NODE_HOST_2": None, "NODE_HOST_3": None}
+
+
+@pytest.fixture
+def unplug(lab, shared_clock, monkeypatch):
+    """Has each connection of this machine fail with an error number, for so many seconds; 0 plugs it in again."""
+    lab.reset("healthy")
+    state = {"number": 0, "until": 0.0}
+
+    def failing(name):
+        real = getattr(socket.socket, name)
+
+        def connect(self, address):
+            if shared_clock.now() >= state["until"]:
+                return real(self, address)
+            if name == "connect_ex":
+                return state["number"]
+            raise OSError(state["number"], os.strerror(state["number"]))
+
+        return connect
+
+    for name in ("connect", "connect_ex"):
+        monkeypatch.setattr(socket.socket, name, failing(name))
+    return lambda seconds, number=errno.ENETUNREACH: state.update(number=number, until=shared_clock.now() + seconds)
+
+
+def test_run_waits_for_a_network_that_is_about_to_come(homelab, unplug):
+    unplug(30)
+
+    run = homelab("--cron")
+
+    assert (run.exit_code, run.text) == (0, "")
+
+
+@pytest.mark.parametrize("nodes", [{}, BY_NAME], ids=["by-address", "by-name"])
+def test_without_a_network_nobody_is_told_anything_then_or_later(homelab, unplug, receiver, shared_clock, nodes):
+    urls = {"NOTIFY_URL": f"{receiver.url}/home", "PING_URL": f"{receiver.url}/check"}
+    unplug(inf)
+    began = shared_clock.now()
+
+    asleep = homelab("--cron", **urls, **nodes)
+    waited_s = shared_clock.now() - began
+    unplug(0)
+    awake = homelab("--cron", **urls)
+
+    assert (asleep.exit_code, asleep.text, round(waited_s)) == (1, "", 60)
+    assert (awake.exit_code, awake.text, [one.path for one in receiver.taken()]) == (0, "", ["/check/0"])
+
+
+def test_programs_and_people_still_learn_why_nothing_was_done(homelab, unplug):
+    unplug(inf)
+
+    by_program, by_hand = homelab("--cron", "--json"), homelab()
+
+    assert json.loads(by_program.out)["problems"][0]["what"] == "this machine has no network"
+    assert "network is unreachable" in by_hand.err
+
+
+def test_no_route_to_host_is_trouble_since_macos_says_it_to_programs_that_it_keeps_out(homelab, unplug, shared_clock):
+    unplug(inf, errno.EHOSTUNREACH)
+    began = shared_clock.now()
+
+    run = homelab("--cron")
+
+    assert (run.exit_code, "no route to host" in run.err, shared_clock.now() - began < 60) == (1, True, True)
+
+
+def test_on_a_mac_no_route_to_host_names_the_permission(homelab, unplug, monkeypatch):
+    unplug(inf, errno.EHOSTUNREACH)
+    assert "Local Network" not in homelab().err
+
+    be_a_mac(monkeypatch)
+
+    assert "or allow your terminal in System Settings > Privacy & Security > Local Network" in homelab().err

@@ -1,0 +1,51 @@
+"""Tests of single modules of the tool against the lab that the stories have, too."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from e2e.conftest import homelab, lab, no_names, processes, requests_as_published, session_lab, shared_clock
+from homelab.remote.ssh import Shell, Shells
+from homelab.remote.ssh_config import SshSettings
+from pvelab.lab import Lab
+from support.scenarios.harness import WIRES
+
+__all__ = ["homelab", "lab", "no_names", "processes", "requests_as_published", "session_lab", "shared_clock"]
+
+NAME = "k3s-vm-pve3"
+
+
+class AnyKey:
+    """Trusts every machine."""
+
+    def key_kinds(self, *_: object) -> tuple[str, ...]:
+        return ()
+
+    def check(self, *_: object) -> None: ...
+
+
+@pytest.fixture(params=WIRES)
+def via(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def new_login(lab: Lab, tmp_path: Path) -> Iterator[Callable[[], Shell]]:
+    """Logs in to the VM of pve3."""
+    with Shells(SshSettings(None, Path(lab.env["SSH_KEY_PATH"]), None, tmp_path)) as shells:
+
+        def log_in() -> Shell:
+            address = lab.shell(NAME, "hostname -I").split()[0]
+            return shells.guest(address, int(lab.env["VM_SSH_PORT"]), "ubuntu", AnyKey())
+
+        yield log_in
+
+
+@pytest.fixture
+def shell(lab: Lab, new_login: Callable[[], Shell]) -> Shell:
+    """The VM of pve3 in a home where all is well."""
+    lab.reset("healthy")
+    return new_login()

@@ -1,0 +1,156 @@
+"""Runs that are cut off, and what they leave; things that happen while a run is under way."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from re import fullmatch, split
+from typing import Any, Literal
+
+from pvelab.lab import Action, Arrival, Lab
+from support.scenarios.world import asked
+
+NODES = ("pve1", "pve2", "pve3")
+START_TEST_VM = "homelab-start-test"
+"""The small VM by which a run tests whether a host can start any."""
+PATIENCE_S = 60.0
+
+
+@dataclass(slots=True)
+class Killer:
+    """Ends the run at the first request that fits; nothing of it comes later.
+
+    `how`: before the request is carried out (reset), just after (reset-after), or while half of it is there (drop).
+    """
+
+    fits: Callable[[Arrival], bool]
+    how: Literal["reset", "reset-after", "drop"] = "reset"
+    kill: Callable[[], None] = lambda: None
+    has_killed: bool = False
+    is_over: bool = False
+
+    def take(self, arrival: Arrival) -> Action | None:
+        if self.is_over:
+            return None
+        if self.has_killed:
+            return Action("reset")
+        if not self.fits(arrival):
+            return None
+        if self.how != "reset":
+            return Action(self.how, when_cut=self._end)
+        self._end()
+        return Action("reset")
+
+    def _end(self) -> None:
+        self.has_killed = True
+        self.kill()
+
+
+killers: list[Killer] = []
+"""Whoever waits for the run that begins next."""
+
+
+@contextmanager
+def _killed(killer: Killer) -> Iterator[None]:
+    killers.append(killer)
+    try:
+        yield
+    finally:
+        killers.remove(killer)
+    assert killer.has_killed, "the run never came to this request"
+
+
+def killed(method: str, path: str, *, after: bool = False, of_test_vm: bool = False) -> Any:
+    """Runs that begin within are killed (SIGKILL) just before METHOD path is carried out, or just after.
+
+    What is asked about the small VM that tests the host counts only with `of_test_vm`, and then nothing else does.
+    """
+    test_vms: set[str] = set()
+
+    def is_meant(arrival: Arrival) -> bool:
+        what = asked(arrival)
+        is_its_creation = START_TEST_VM in (arrival.params.get("name"), *arrival.command_line.split())
+        if is_its_creation:
+            test_vms.add(arrival.params.get("vmid") or arrival.command_line.split()[2])
+        is_of_test_vm = is_its_creation or bool(test_vms & set(split("[/: ]", what)))
+        return fullmatch(f"{method} {path}", what) is not None and is_of_test_vm == of_test_vm
+
+    return _killed(Killer(is_meant, "reset-after" if after else "reset"))
+
+
+def killed_at_command(words: str) -> Any:
+    """Runs that begin within are killed just before a command with these words is carried out on any machine."""
+    return _killed(Killer(lambda arrival: words in arrival.command_line))
+
+
+@contextmanager
+def under_way(lab: Lab, homelab: Any) -> Iterator[None]:
+    """A run goes on in another process: it has begun to look at VMs, and waits for an answer until it is killed."""
+    has_begun = threading.Event()
+
+    def hold(arrival: Arrival) -> Action | None:
+        if has_begun.is_set() or "/cluster/resources" not in asked(arrival):
+            return None
+        has_begun.set()
+        return Action("hang")
+
+    lab.on_request(hold)
+    run = threading.Thread(target=homelab.elsewhere)
+    run.start()
+    assert has_begun.wait(PATIENCE_S)
+    try:
+        yield
+    finally:
+        homelab.processes.kill()
+        run.join()
+
+
+def killed_while_writing(path: str) -> Any:
+    """Runs that begin within are killed while they write a file of a machine whose path begins so."""
+    return _killed(Killer(lambda arrival: f"dd of={path}" in arrival.command_line, "drop"))
+
+
+class Ending:
+    """A signal that tells the run to end, once: by the time that it is given, the run has said that it has heard it."""
+
+    def __init__(self, number: signal.Signals) -> None:
+        self._number, self._is_given = number, False
+
+    def give(self) -> None:
+        if self._is_given:
+            return
+        self._is_given = True
+        os.kill(os.getpid(), self._number)
+        deadline = time.monotonic() + PATIENCE_S
+        while "interrupted" not in sys.stderr.getvalue():
+            assert time.monotonic() < deadline, "the run does not say that it has heard the signal"
+            time.sleep(0.01)
+
+
+def left_over(lab: Lab) -> dict[str, list[str]]:
+    """Volumes by storage that no VM's configuration names."""
+    seen = lab.snapshot()
+    named = " ".join(text for vm in seen["vms"].values() for text in vm["config"].values())
+    return {
+        where: lost
+        for where, volumes in seen["volumes"].items()
+        if (lost := [volume for volume in volumes if volume not in named])
+    }
+
+
+def tags(lab: Lab) -> dict[int, str]:
+    return {vmid: vm["config"].get("tags", "") for vmid, vm in lab.snapshot()["vms"].items()}
+
+
+def open_writes(homelab: Any) -> int:
+    """How many writes the journal does not know the end of; there is none before the first write."""
+    journals = list(homelab.home.glob("state/homelab/*/journal.jsonl"))
+    assert len(journals) <= 1
+    text = "".join(journal.read_text() for journal in journals)
+    return text.count('"event": "intended"') - text.count('"event": "ended"')

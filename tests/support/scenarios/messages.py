@@ -1,0 +1,61 @@
+"""Helpers that test_messages.py shares with other tests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+from typing import NamedTuple
+
+import pytest
+
+
+class Message(NamedTuple):
+    """A request as it arrived."""
+
+    path: str
+    text: str
+    title: str
+
+
+@dataclass
+class Receiver:
+    """Listens on loopback, and answers with `status`."""
+
+    url: str = ""
+    status: int = 200
+    got: list[Message] = field(default_factory=list)
+
+    def taken(self) -> list[Message]:
+        """What has arrived since the last call."""
+        got, self.got = self.got, []
+        return got
+
+
+@pytest.fixture
+def receiver() -> Iterator[Receiver]:
+    receiver = Receiver()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            if self.path.startswith("/api/push/"):  # as Uptime Kuma 1.x
+                self.send_error(404)
+            else:
+                self.do_GET()
+
+        def do_GET(self) -> None:
+            text = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+            receiver.got.append(Message(self.path, text, self.headers.get("Title", "")))
+            self.send_response(receiver.status)
+            self.end_headers()
+
+        def log_message(self, *_: object) -> None:
+            """Say nothing."""
+
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    receiver.url = f"http://127.0.0.1:{server.server_port}"
+    Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    yield receiver
+    server.shutdown()
+    server.server_close()

@@ -1,0 +1,26 @@
+"""Helpers that test_on_real_linux.py shares with other tests."""
+
+from __future__ import annotations
+
+import json
+
+from pvelab.lab import Lab
+from support.scenarios.harness import Homelab
+from support.scenarios.world import (
+    NAME,
+    ready_members,
+)
+
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+
+
+def succeeds(homelab: Homelab, *arguments: str, **settings: str | None) -> str:
+    run = homelab(*arguments, **settings)
+    assert run.exit_code == 0, run.text
+    return run.text
+
+
+def boot_of_member(lab: Lab) -> str:
+    """Empty while its Node is not Ready."""
+    found = lab.shell("k3s-server", f"k3s kubectl get node {NAME} -o json")
+    return json.loads(found)["status"]["nodeInfo"]["bootID"] if NAME in ready_members(lab) else ""

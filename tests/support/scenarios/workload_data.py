@@ -1,0 +1,34 @@
+"""Helpers that test_workload_data.py shares with other tests."""
+
+from __future__ import annotations
+
+import re
+from shlex import quote
+
+from pvelab.lab import Lab
+from support.scenarios.world import NAME
+
+AWKWARD = ("/etc/pihole", "/médias/.my films", '/var/lib/it\'s "[2020]" 100%')
+DATA = "/var/lib/homelab/data"
+
+
+def write_state(lab: Lab, vm: str, paths: tuple[str, ...], text: str) -> None:
+    for path in map(quote, paths):
+        lab.shell(vm, f"mkdir -p {path}; echo {text} > {path}/state")
+    lab.shell(vm, "sync")
+
+
+def states(lab: Lab, vm: str, paths: tuple[str, ...]) -> set[str]:
+    return {lab.shell(vm, f"cat {quote(path)}/state || true").strip() for path in paths}
+
+
+def moved(lab: Lab, vm: str = NAME) -> set[str]:
+    targets = re.findall(rf"(?m)^{DATA}(\S+) \1 .*required-by=k3s", lab.shell(vm, "cat /etc/fstab"))
+    return {re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), target) for target in targets}
+
+
+def host_path_line(path: str) -> str:
+    """Return the fstab entry that version 1.4.2 wrote for a directory on the data disk."""
+    units = ("k3s.service", "k3s-agent.service")
+    options = ",".join(f"x-systemd.{relation}={unit}" for relation in ("before", "required-by") for unit in units)
+    return f"{DATA}{path} {path} none bind,nofail,{options} 0 0"
