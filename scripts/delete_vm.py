@@ -7,10 +7,10 @@ import own_python
 def main() -> int:
     """Returns the exit code."""
     own_python.go_on()
-    from homelab import process
+    from homelab.runtime import process
 
     process.begin()
-    from homelab.commands import delete_vm
+    from homelab.cli.commands import delete_vm
 
     return delete_vm.main()
 

@@ -2,7 +2,7 @@
 
 from typing import NoReturn
 
-from homelab.program import OPENED
+from homelab.runtime.invocation import OPENED
 
 
 def connect(*_arguments: object, **_options: object) -> NoReturn:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from homelab import process
+from homelab.runtime import process
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -12,14 +12,14 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import NoReturn
 
-    from homelab.clock import Clock
     from homelab.context import Context
     from homelab.health_checker import VMHealthChecker
     from homelab.image_manager import ImageManager
     from homelab.k3s_manager import K3sManager
-    from homelab.k3s_manager.completion import Completion
+    from homelab.k3s_manager.finalize import Completion
     from homelab.model import K3sFacts, NodeFacts, NodePlan, Plan, VmFacts
     from homelab.report import Report
+    from homelab.runtime.clock import Clock
     from homelab.vm_manager import VmManager
 
 
@@ -28,22 +28,23 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
 
     Everything is imported where it is needed: for --help little is, and Ctrl-C ends the process meanwhile.
     """
-    from homelab import cli, program
+    from homelab.cli import parser
+    from homelab.runtime import invocation
 
-    words = cli.in_plain_form(sys.argv[1:] if argv is None else argv)
-    if (at := cli.place_of_own_command(words)) is not None:
-        from homelab.commands import module
+    words = parser.in_plain_form(sys.argv[1:] if argv is None else argv)
+    if (at := parser.place_of_own_command(words)) is not None:
+        from homelab.cli.commands import module
 
         name = words.pop(at)
-        return int(module(name).main(words, clock=clock, prog=f"{program.as_called()} {name}"))
+        return int(module(name).main(words, clock=clock, prog=f"{invocation.as_called()} {name}"))
     try:
-        options = cli.parse_arguments(words)
+        options = parser.parse_arguments(words)
     except SystemExit as usage:
         return int(usage.code or 0)
-    from homelab import commands, config, context
-    from homelab.clock import SystemClock, ended_like_ctrl_c
-    from homelab.commands import starting
+    from homelab import config, context
+    from homelab.cli import commands, common
     from homelab.report import Report
+    from homelab.runtime.clock import SystemClock, ended_like_ctrl_c
 
     is_cron = options.request.is_unattended and not options.is_dry_run
     report = Report(options.is_json, options.is_quiet, options.is_verbose, options.is_dry_run, is_cron)
@@ -53,12 +54,12 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
     def work() -> int:
         nonlocal is_offline
         settings = config.load(options.env_file, options.via)
-        with program.reading(options.env_file), ended_like_ctrl_c():
-            settings = starting.with_request(settings, options.request, options.via, report, clock)
+        with invocation.reading(options.env_file), ended_like_ctrl_c():
+            settings = common.with_request(settings, options.request, options.via, report, clock)
             if options.command:
                 return int(commands.module(options.command).run(settings, options.via, report, clock))
             if is_cron:
-                from homelab.proxmox import offline
+                from homelab.clients.proxmox import offline
 
                 if is_offline := offline.stays_offline(settings, clock):
                     report.news = lambda _notices, _examined: ()  # only --json and the exit code say it
@@ -74,11 +75,14 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> in
 
 def tell_end(env_file: Path | None, report: Report, code: int, now: float) -> None:
     """Tell those that PING_URL and NOTIFY_URL name how an unattended run ended, also one with a wrong `.env`."""
-    from homelab import config, context, notifications, program
+    from homelab import config
+    from homelab.context import lifecycle
+    from homelab.report import notifications
+    from homelab.runtime import invocation
 
     end = notifications.End(code, report.printed, report.in_full())
-    folder = context.state_root() / "messages"
-    with program.reading(env_file):
+    folder = lifecycle.state_root() / "messages"
+    with invocation.reading(env_file):
         for problem in notifications.send(config.messages(env_file), end, folder, config.file_id(env_file), now):
             report.problem(problem, "warning")
 
@@ -87,19 +91,19 @@ def run(context: Context) -> int:
     """Bring every node to its wanted state and say what came of it; returns the exit code."""
     bring_up(context)
     if context.report.hanging:
-        from homelab.commands import hanging
+        from homelab.cli.commands.run import unresponsive_vms
 
-        hanging.offer_rebuilds(context)
+        unresponsive_vms.offer_rebuilds(context)
     if context.report.plan and context.report.plan.k3s.problem:
-        from homelab.commands import backup
+        from homelab.cli.commands import backup
 
         backup.name_last_if_servers_are_lost(context, context.report.plan)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
-        from homelab.commands import renew
+        from homelab.cli.commands import renew
 
         renew.renew_one_that_is_due(context)
     if context.config.backup.is_scheduled and context.report.is_cron:
-        from homelab.commands import backup
+        from homelab.cli.commands import backup
 
         backup.make_one_if_due(context)
     return context.report.finish()
@@ -114,9 +118,10 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
     from homelab.health_checker import VMHealthChecker
     from homelab.image_manager import ImageManager
     from homelab.k3s_manager import K3sManager
-    from homelab.k3s_manager.completion import Completion
-    from homelab.k3s_manager.join.prerequisites import note_obstacles
-    from homelab.vm_manager import old_disks, os_changes
+    from homelab.k3s_manager.finalize import Completion
+    from homelab.k3s_manager.preflight import note_obstacles
+    from homelab.vm_manager import disk_retention
+    from homelab.vm_manager.rebuild import os_changes
 
     report = context.report
     settle_earlier_runs(context)
@@ -127,7 +132,7 @@ def bring_up(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = 
     completion = Completion(context, k3s)
 
     plan = note_obstacles(context, k3s, images.note_age(planned(context, health, images, decide)))
-    plan = old_disks.with_expired(context, plan)
+    plan = disk_retention.with_expired(context, plan)
     if context.is_dry_run:
         plan = os_changes.with_previews(context, k3s, plan)
     report.show_plan(plan)
@@ -156,8 +161,8 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
     What fails is reported, and ends the work on this node. `before` is the cluster as it was before the run.
     """
     from homelab.errors import HomelabError
-    from homelab.ubuntu.packages import has_new_system
-    from homelab.vm_manager import host_paths, user_data
+    from homelab.guest.packages import has_new_system
+    from homelab.vm_manager.rebuild import host_paths, user_data
 
     report = vms.context.report
     with k3s.working_on(node):
@@ -198,12 +203,12 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
 
 def settle_earlier_runs(context: Context) -> None:
     """Finish what earlier runs had sent to Proxmox when they ended. Raises HomelabError if runs are to do nothing."""
-    from homelab import unfinished
+    from homelab.vm_manager import recovery
 
-    unfinished.check_run_allowed(context)
+    recovery.check_run_allowed(context)
     if context.journal.unfinished() and not context.is_dry_run:
         with context.report.at_work(text="finishing what earlier runs began"):
-            unfinished.finish_earlier_writes(context)
+            recovery.finish_earlier_writes(context)
 
 
 def planned(
@@ -214,14 +219,14 @@ def planned(
 ) -> Plan:
     """What a run would do. Read-only. A command that has its own work for a VM passes `decide`, which plans that."""
     from homelab import vm_manager
-    from homelab.k3s_manager import roles
+    from homelab.k3s_manager.cluster import roles
 
     facts = health.observe()  # all nodes side by side
     plan = vm_manager.plan(context.config, facts)  # pure
     if decide:
         plan = plan._replace(nodes=tuple(decide(node.facts) for node in plan.nodes))
     if any(node.is_write for node in plan.nodes):
-        from homelab.preflight.checks import Preflight
+        from homelab.vm_manager.preflight.runner import Preflight
 
         plan = Preflight(context, images).check(plan)  # a node that cannot be done drops out, with every reason
     return roles.check_roles(plan)
@@ -235,8 +240,8 @@ def side_by_side(work: Callable[[NodePlan], None], nodes: Sequence[NodePlan], co
     """
     from functools import partial
 
-    from homelab.clock import start_thread
     from homelab.model import Action
+    from homelab.runtime.clock import start_thread
 
     report = context.report
     in_turn = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
@@ -253,7 +258,7 @@ def side_by_side(work: Callable[[NodePlan], None], nodes: Sequence[NodePlan], co
 
     started = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in in_turn]
     if in_turn:
-        from homelab.vm_manager.replacing_in_turn import replace_in_turn
+        from homelab.vm_manager.rolling_rebuild import replace_in_turn
 
         turns = partial(replace_in_turn, context, vms, in_turn, work_on)
         started.append(start_thread(partial(guarded, in_turn[0], turns), in_turn[0].name))

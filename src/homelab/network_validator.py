@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import Problem
 from homelab.model import BridgeState
-from homelab.proxmox.client import Proxmox
-from homelab.settings import NodeConfig
+from homelab.model.settings import NodeConfig
 
 VLAN = re.compile(r"(.+)\.([1-9]\d{0,3})")
 """vmbr0.40, as Linux names the VLAN 40 on vmbr0."""

@@ -11,7 +11,7 @@ from homelab.config.build import Texts, build
 from homelab.config.keys import KEYS, NAMES
 from homelab.errors import ConfigError
 from homelab.main import main
-from homelab.settings import Config, Via
+from homelab.model.settings import Config, Via
 
 PROJECT = Path(__file__).parents[2]
 EXAMPLE = (PROJECT / ".env.example").read_text(encoding="utf-8")

@@ -2,12 +2,12 @@
 
 import re
 import shlex
-from importlib import import_module
 from pathlib import Path
 
 import pytest
 
-from homelab import cli
+from homelab.cli import parser
+from homelab.cli.commands import module as command_module
 from homelab.errors import ExitCode
 
 PROJECT = Path(__file__).parents[2]
@@ -69,13 +69,13 @@ def test_scenario_that_users_know_is_kept(number):
 
 @pytest.mark.parametrize("arguments", commands())
 def test_command_that_is_shown_can_be_typed(arguments):
-    words = cli.in_plain_form(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
+    words = parser.in_plain_form(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
     if words[-1:] == ["--help"]:
         return
-    if cli.place_of_own_command(words) is None:
-        cli.parse_arguments(words)
-    elif words[0] != cli.DEMO:
-        import_module(f"homelab.commands.{words[0].replace('-', '_')}").parse_arguments(words[1:], "homelab")
+    if parser.place_of_own_command(words) is None:
+        parser.parse_arguments(words)
+    elif words[0] != parser.DEMO:
+        command_module(words[0]).parse_arguments(words[1:], "homelab")
 
 
 def test_way_of_the_clone_is_named_once():

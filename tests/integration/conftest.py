@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from e2e.conftest import homelab, lab, no_names, processes, requests_as_published, session_lab, shared_clock
-from homelab.remote.ssh import Shell, Shells
-from homelab.remote.ssh_config import SshSettings
+from homelab.clients.ssh.options import SshSettings
+from homelab.clients.ssh.shell import Shell, Shells
 from pvelab.lab import Lab
 from support.scenarios.harness import WIRES
 

@@ -11,9 +11,9 @@ import pytest
 from homelab import config, context
 from homelab.errors import HomelabError
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.disruption import read_ready_pods, reasons_to_wait
+from homelab.k3s_manager.cluster.disruption import read_ready_pods, reasons_to_wait
+from homelab.model.settings import Via
 from homelab.report import Report
-from homelab.settings import Via
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 from support.scenarios.world import ALL_MEMBERS, create, power_off, until_not_ready

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from homelab.k3s_manager.join.diagnosis import diagnose
+from homelab.k3s_manager.service.known_errors import diagnose
 from pvelab.lab import Lab
 
 NAME = "k3s-vm-pve3"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError
+from homelab.guest.os_update import patch
+from homelab.guest.user_data.os_scan import describe, scan_running_os
 from homelab.model import KnownImage
-from homelab.remote.ssh import Shell
-from homelab.ubuntu.os_scan import describe, scan_running_os
-from homelab.ubuntu.patching import patch
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 

@@ -12,15 +12,15 @@ from urllib.parse import quote
 import pytest
 
 from homelab import config
+from homelab.clients.proxmox import discovery
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.connection import Place, Upload
+from homelab.clients.proxmox.discovery import FoundNodes
+from homelab.clients.ssh.options import SshSettings
+from homelab.clients.ssh.shell import Shells
 from homelab.errors import HomelabError, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model import GIB
-from homelab.proxmox import nodes
-from homelab.proxmox.client import Proxmox
-from homelab.proxmox.link import Place, Upload
-from homelab.proxmox.nodes import FoundNodes
-from homelab.remote.ssh import Shells
-from homelab.remote.ssh_config import SshSettings
-from homelab.settings import Secret, Via
+from homelab.model.settings import Secret, Via
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 
@@ -43,7 +43,7 @@ class Wired:
         settings = config.load(env_file, via, environment={"HOME": str(self._folder)})
         ssh = settings.ssh
         with Shells(SshSettings(ssh.user, ssh.key_path, ssh.known_hosts, self._folder)) as shells:
-            yield nodes.find_nodes(
+            yield discovery.find_nodes(
                 settings,
                 via=via,
                 shells=shells,

@@ -6,9 +6,9 @@ import asyncio
 import shlex
 from collections.abc import Callable, Sequence
 
-from homelab.remote.login import Machine
-from homelab.remote.ssh import Readable, Result, Shell
-from homelab.remote.ssh_config import HostOptions
+from homelab.clients.ssh.connect import Machine
+from homelab.clients.ssh.options import HostOptions
+from homelab.clients.ssh.shell import Readable, Result, Shell
 from lab.shell_machine import plain_machine
 from pvelab.shell.command_line import run
 

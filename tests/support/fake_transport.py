@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from homelab.clients.proxmox.connection import Params, Upload
+from homelab.clients.ssh.shell import Readable, Result, Shell
 from homelab.errors import Unreachable
-from homelab.proxmox.link import Params, Upload
-from homelab.remote.ssh import Readable, Result, Shell
 from support.fake_shell import FakeShell, done
 
 Answers = dict[str, Any]

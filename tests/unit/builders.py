@@ -23,7 +23,7 @@ from homelab.model import (
     VmSpec,
     VmStatus,
 )
-from homelab.settings import (
+from homelab.model.settings import (
     ApiConfig,
     Config,
     GuestConfig,

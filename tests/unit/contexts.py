@@ -3,11 +3,11 @@
 from pathlib import Path
 from typing import Any, cast
 
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.ssh.shell import Shells
 from homelab.context import Context
-from homelab.proxmox.client import Proxmox
-from homelab.remote.ssh import Shells
+from homelab.context.cluster_lock import RunMarker
 from homelab.report import Report
-from homelab.run_marker import RunMarker
 from homelab.state.journal import Journal
 from support.clock import SteppingClock
 from unit.builders import CONFIG

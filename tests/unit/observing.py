@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-from homelab import guards
 from homelab.errors import Problem, Unreachable
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.model import ClusterStatus, DeletionRisks, Facts, K3sFacts, Member, NodeFacts, VmFacts
-from homelab.settings import NodeConfig
+from homelab.model.settings import NodeConfig
+from homelab.planning import guards
 from unit.builders import config, node_config
 from unit.contexts import context
 from unit.proxmox_reads import ProxmoxReads

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from homelab.clients.proxmox.queries import Reads
 from homelab.errors import HomelabError, NotThere, Unreachable
 from homelab.model import HostStatus, Resources, TaskRow, VmConfig, VmFacts, VmRow, VmStatus, VolumeRow
-from homelab.proxmox.reads import Reads
 from support.changes import replace
 from unit.builders import DAY_S, HOST
 

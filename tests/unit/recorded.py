@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from homelab.model import VmConfig, VmRecord
-from homelab.state import notes
+from homelab.state import vm_notes
 
 
 def record_in(text: str) -> VmRecord:
-    return notes.read(VmConfig({"description": text}))
+    return vm_notes.read(VmConfig({"description": text}))
 
 
 def noted(text: str = "", **fields: Any) -> str:
     """These notes, with the fields of their record replaced."""
-    return notes.text_of(record_in(text)._replace(**fields))
+    return vm_notes.text_of(record_in(text)._replace(**fields))

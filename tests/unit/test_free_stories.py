@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.commands.delete_vm"}
+DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.cli.commands.delete_vm"}
 ALLOWED = {
     "tests/e2e": DOORS,
     "tests/support/scenarios": DOORS,
     "tests/crash": DOORS,
-    "scripts": DOORS | {"homelab.process"},
+    "scripts": DOORS | {"homelab.runtime.process"},
     "src/pvelab/demo": {f"pvelab.{name}" for name in ("lab", "account", "installation", "demo.stage", "demo.stories")},
 }
 ABOUT_IMPORTS = "test_promise_python.py"
@@ -28,7 +28,12 @@ def taken(path):
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module in ("homelab", "pvelab", "homelab.commands"):
+        elif isinstance(node, ast.ImportFrom) and node.module in (
+            "homelab",
+            "pvelab",
+            "homelab.cli.commands",
+            "homelab.runtime",
+        ):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield str(node.module)

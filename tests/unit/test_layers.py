@@ -209,7 +209,7 @@ def name_of(path: Path) -> str:
     return ".".join(part for part in parts if part != "__init__")
 
 
-GUEST_PROGRAMS = sorted((SOURCE / "homelab" / "ubuntu" / "files").glob("*.py"))
+GUEST_PROGRAMS = sorted((SOURCE / "homelab" / "guest" / "files").glob("*.py"))
 """These run in a VM, where the rules for homelab's own process do not apply."""
 MODULES = {name_of(path): path for path in sorted((SOURCE / "homelab").rglob("*.py")) if path not in GUEST_PROGRAMS}
 LAB_FILES = sorted((SOURCE / "pvelab").rglob("*.py"))

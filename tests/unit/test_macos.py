@@ -21,12 +21,15 @@ ABOUT_THIS_MACHINE = [
     *SCRIPTS,
     *(
         file
-        for room in ("config", "state", "commands/init", "commands/schedule")
+        for room in ("config", "state", "cli/commands/init", "cli/commands/schedule")
         for file in (PACKAGE / room).glob("*.py")
     ),
-    *(file for file in (PACKAGE / "remote").glob("*.py") if file.name != "files.py"),
-    *(PACKAGE / f"{name}.py" for name in ("context", "download", "kubeconfigs", "preflight/hosts")),
-    *(PACKAGE / "commands" / f"{name}.py" for name in ("create_cluster", "kubeconfig", "destroy/this_machine")),
+    *(file for file in (PACKAGE / "clients/ssh").glob("*.py") if file.name != "files.py"),
+    *(
+        PACKAGE / f"{name}.py"
+        for name in ("context/lifecycle", "clients/http", "clients/kubeconfig", "vm_manager/preflight/host")
+    ),
+    *(PACKAGE / "cli/commands" / f"{name}.py" for name in ("create_cluster", "kubeconfig", "destroy/local_files")),
 ]
 """The files whose commands run on the user's machine, or are shown to be typed there."""
 GNU_ONLY = re.compile(

@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from homelab import json_text
+from homelab.clients.proxmox import parsers
+from homelab.clients.proxmox.connection import Place, Upload
+from homelab.clients.proxmox.ssh_transport import Ssh
+from homelab.clients.ssh.host_keys import HostKey
+from homelab.clients.ssh.shell import Result
 from homelab.errors import Misunderstood
-from homelab.k3s_manager import server
-from homelab.k3s_manager.flags import settings_of
-from homelab.proxmox import answers
-from homelab.proxmox.link import Place, Upload
-from homelab.proxmox.over_ssh import Ssh
-from homelab.remote.host_keys import HostKey
-from homelab.remote.ssh import Result
+from homelab.k3s_manager.cluster import server
+from homelab.k3s_manager.cluster.k3s_config import settings_of
+from homelab.runtime import safe_json
 from support.fake_shell import FakeShell, done
 
 WHERE = "ubuntu@192.0.2.9"
@@ -48,19 +48,19 @@ HALF_A_PAIR = r'{"name": "\ud800"}'
 )
 def test_text_that_is_no_json_is_a_value_error(text: str | bytes) -> None:
     with pytest.raises(ValueError):
-        json_text.read(text)
+        safe_json.read(text)
 
 
 def test_json_is_read_whatever_is_escaped_in_it() -> None:
     written = json.dumps({"name": "Gr\u00fc\u00dfe \U0001f600", "share": 0.5, "size": 2**70})
-    assert json_text.read(written) == json_text.read(written.encode()) == json.loads(written)
+    assert safe_json.read(written) == safe_json.read(written.encode()) == json.loads(written)
 
 
 @settings(derandomize=True, max_examples=200, deadline=None, database=None)
 @given(st.one_of(st.binary(max_size=60), st.text(st.characters(exclude_categories=[]), max_size=60)))
 def test_any_text_is_json_that_can_be_written_again_or_a_value_error(text: str | bytes) -> None:
     try:
-        document = json_text.read(text)
+        document = safe_json.read(text)
     except ValueError:
         return
     json.dumps(document, ensure_ascii=False, allow_nan=False).encode()
@@ -90,46 +90,46 @@ def test_any_text_is_json_that_can_be_written_again_or_a_value_error(text: str |
 )
 def test_row_with_a_senseless_field_is_misunderstood_not_left_out(row: dict[str, Any]) -> None:
     with pytest.raises(Misunderstood) as said:
-        answers.cluster_vms([{"type": "qemu", "node": "pve1", "name": "a", **row}])
+        parsers.cluster_vms([{"type": "qemu", "node": "pve1", "name": "a", **row}])
     assert len(said.value.why) < 200
 
 
 def test_name_that_no_vm_can_have_is_one_that_is_not_known() -> None:
     names = ["", "-", "a b", "x" * 300, "k3s\ufffd", "k3s-vm-pve1", "a", "A.b"]
     data = [{"type": "qemu", "vmid": 100, "node": "pve1", "name": name} for name in names]
-    assert [row.name for row in answers.cluster_vms(data)] == ["", "", "", "", "", "k3s-vm-pve1", "a", "A.b"]
+    assert [row.name for row in parsers.cluster_vms(data)] == ["", "", "", "", "", "k3s-vm-pve1", "a", "A.b"]
 
 
 @pytest.mark.parametrize("value", ["-", 2, "yes", [1], -1])
 def test_flag_that_is_neither_yes_nor_no_is_misunderstood(value: object) -> None:
     node = {"type": "node", "name": "pve1", "online": value}
     with pytest.raises(Misunderstood, match="online"):
-        answers.cluster_status([node])
+        parsers.cluster_status([node])
 
 
 @pytest.mark.parametrize("value", ["-", "pve1", "192.0.2.1/24", "192.0.2.1\n", "\0", "x" * 100_000, 1, ["192.0.2.1"]])
 def test_address_that_is_none_is_misunderstood(value: object) -> None:
     with pytest.raises(Misunderstood, match="the field 'ip'"):
-        answers.cluster_status([{"type": "node", "name": "pve1", "ip": value}])
+        parsers.cluster_status([{"type": "node", "name": "pve1", "ip": value}])
     with pytest.raises(Misunderstood, match="the field 'ip-address'"):
-        answers.agent_interfaces({"result": [{"name": "eth0", "ip-addresses": [{"ip-address": value}]}]})
+        parsers.agent_interfaces({"result": [{"name": "eth0", "ip-addresses": [{"ip-address": value}]}]})
 
 
 @pytest.mark.parametrize("value", ["", "192.0.2.1", "fd00::1", "fe80::1%eth0"])
 def test_address_is_as_it_is_written(value: str) -> None:
-    (member,) = answers.cluster_status([{"type": "node", "name": "pve1", "ip": value}]).members
+    (member,) = parsers.cluster_status([{"type": "node", "name": "pve1", "ip": value}]).members
     assert member.address == value
 
 
 @pytest.mark.parametrize("ctime", ["\u00b2", "9" * 5000, "-1", "", "x"])
 def test_vm_whose_making_has_a_senseless_time_counts_as_without_one(ctime: str) -> None:
-    assert answers.vm_config({"meta": f"creation-qemu=9.0,ctime={ctime}"}).created_at == 0
+    assert parsers.vm_config({"meta": f"creation-qemu=9.0,ctime={ctime}"}).created_at == 0
 
 
 @pytest.mark.parametrize("size", ["", "G", "-1G", "1e9", "9" * 5000, "\u0663G", "1.G", "x" * 100_000])
 def test_disk_size_that_is_none_is_misunderstood(size: str) -> None:
     with pytest.raises(Misunderstood, match="a disk size") as said:
-        answers.parse_size(size)
+        parsers.parse_size(size)
     assert len(said.value.why) < 200
 
 
@@ -142,18 +142,18 @@ FIELDS = (
     *("user", "ha", "managed", "mem"),
 )
 PARSERS: dict[str, Callable[[Any], object]] = {
-    "cluster status": answers.cluster_status,
-    "VMs of the cluster": answers.cluster_vms,
-    "VMs of a node": lambda data: answers.node_vms(data, "pve1"),
-    "host": answers.host_status,
-    "VM status": answers.vm_status,
-    "VM config": answers.vm_config,
-    "storages": lambda data: answers.storages(data, "pve1"),
-    "volumes": lambda data: answers.volumes(data, "local"),
-    "bridges": lambda data: answers.bridges(data, "pve1"),
-    "tasks": lambda data: answers.tasks(data, "pve1"),
-    "interfaces in the guest": answers.agent_interfaces,
-    "file systems in the guest": answers.agent_file_systems,
+    "cluster status": parsers.cluster_status,
+    "VMs of the cluster": parsers.cluster_vms,
+    "VMs of a node": lambda data: parsers.node_vms(data, "pve1"),
+    "host": parsers.host_status,
+    "VM status": parsers.vm_status,
+    "VM config": parsers.vm_config,
+    "storages": lambda data: parsers.storages(data, "pve1"),
+    "volumes": lambda data: parsers.volumes(data, "local"),
+    "bridges": lambda data: parsers.bridges(data, "pve1"),
+    "tasks": lambda data: parsers.tasks(data, "pve1"),
+    "interfaces in the guest": parsers.agent_interfaces,
+    "file systems in the guest": parsers.agent_file_systems,
     "Nodes": lambda data: server.parse_nodes(json.dumps(data), WHERE),
     "etcd members": lambda data: server.parse_members(json.dumps(data), WHERE),
 }

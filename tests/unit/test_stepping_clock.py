@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from homelab.clock import start_thread
+from homelab.runtime.clock import start_thread
 from support.clock import SteppingClock
 
 

@@ -15,9 +15,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.backup.contents import Manifest, Member, Vm, Volume, manifest_from_json, manifest_to_json
-from homelab.commands import backup, doctor, published, status, trust
+from homelab.cli.commands import backup, doctor, trust
+from homelab.cli.commands.status import command as status_command
+from homelab.cli.commands.status import latest_releases
 from homelab.errors import HomelabError, Problem, TaskFailed
+from homelab.k3s_manager.backup.manifest import Manifest, Member, Vm, Volume, manifest_from_json, manifest_to_json
 from homelab.model import (
     Action,
     CarriedOver,
@@ -33,9 +35,10 @@ from homelab.model import (
     Verdict,
     VmConfig,
 )
-from homelab.report import Report, outcome_to_json, size_to_json
-from homelab.settings import Role, Secret
-from homelab.state import journal, notes, receiver_state
+from homelab.model.settings import Role, Secret
+from homelab.report import Report
+from homelab.report.report import outcome_to_json, size_to_json
+from homelab.state import journal, notified, vm_notes
 
 SOURCE = Path(__file__).parents[2] / "src" / "homelab"
 NOW = 1_800_000_000.0
@@ -69,7 +72,7 @@ CARRIED = CarriedOver(
 CREATION = Creation("pve1", 100, "local", ("local:vm-100-disk-1",))
 FORMER_NODE = FormerNode("k3s-server", ("zone=a",), ("gpu=1:NoSchedule",))
 RECEIVER = Secret("https://ntfy.example/topic")
-RECEIVER_STATE = receiver_state.ReceiverState("failed", NOW, "recovered", True, NOW + 1)
+RECEIVER_STATE = notified.ReceiverState("failed", NOW, "recovered", True, NOW + 1)
 MANIFEST = Manifest(
     int(NOW),
     "vm1",
@@ -83,7 +86,7 @@ MANIFEST = Manifest(
     ),
     (Volume("pv-1", "default/data", "local", "vm1", "/srv/data", "2Gi", 4096, True),),
 )
-PUBLISHED = published.Published({"v1.33": "v1.33.5+k3s1"}, IMAGE)
+PUBLISHED = latest_releases.Published({"v1.33": "v1.33.5+k3s1"}, IMAGE)
 OUTCOME = Outcome("pve1", Status.FAILED, *PROBLEM)
 SIZE = Size(2, 4096, 1 << 35)
 TRUST_ROW = trust.Row("pve1:22", "SHA256:abc", "trusted", True)
@@ -99,8 +102,8 @@ def write_journal(path: Path) -> None:
         raise TaskFailed("start")
 
 
-def status_of(disk: status.KeptDisk) -> status.Status:
-    row = status.Row(
+def status_of(disk: status_command.KeptDisk) -> status_command.Status:
+    row = status_command.Row(
         "pve1",
         "stopped",
         "start it",
@@ -121,7 +124,7 @@ def status_of(disk: status.KeptDisk) -> status.Status:
         NOW - 3,
         (disk,),
     )
-    return status.Status((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
+    return status_command.Status((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
 
 
 def failing_backup(path: Path) -> Any:
@@ -287,8 +290,8 @@ def entries_in(path: Path) -> list[object]:
 
 
 def test_rebuild_in_vm_notes_is_read_and_written_with_one_more_key() -> None:
-    assert notes.read(VmConfig({"description": OLD_NOTES})).rebuild == REBUILD
-    written = notes.text_of(notes.read(VmConfig({}))._replace(rebuild=REBUILD))
+    assert vm_notes.read(VmConfig({"description": OLD_NOTES})).rebuild == REBUILD
+    written = vm_notes.text_of(vm_notes.read(VmConfig({}))._replace(rebuild=REBUILD))
     assert written == OLD_NOTES.removesuffix("}") + ', "setup_script": ""}'
 
 
@@ -319,9 +322,9 @@ def test_failed_backup_is_recorded_and_read_as_before(tmp_path: Path, monkeypatc
 
 
 def test_notification_state_is_written_and_read_as_before(tmp_path: Path) -> None:
-    receiver_state.write(tmp_path, RECEIVER, RECEIVER_STATE)
+    notified.write(tmp_path, RECEIVER, RECEIVER_STATE)
     assert json.loads((tmp_path / OLD_RECEIVER_FILE).read_text()) == OLD_RECEIVER_STATE
-    assert receiver_state.read(tmp_path, RECEIVER) == RECEIVER_STATE
+    assert notified.read(tmp_path, RECEIVER) == RECEIVER_STATE
 
 
 def test_backup_manifest_is_written_and_read_as_before() -> None:
@@ -330,13 +333,13 @@ def test_backup_manifest_is_written_and_read_as_before() -> None:
 
 
 def test_cache_of_latest_releases_is_written_and_read_as_before() -> None:
-    assert published.to_json(PUBLISHED, NOW + 86_400) == OLD_PUBLISHED
-    assert published.from_json(OLD_PUBLISHED) == (PUBLISHED, NOW + 86_400)
+    assert latest_releases.to_json(PUBLISHED, NOW + 86_400) == OLD_PUBLISHED
+    assert latest_releases.from_json(OLD_PUBLISHED) == (PUBLISHED, NOW + 86_400)
 
 
 def test_status_prints_the_same_json_with_two_more_keys() -> None:
-    disk = status.KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "32G", NOW - 4, True, "digest-1", False)
-    printed: Any = status.as_json(status_of(disk))
+    disk = status_command.KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "32G", NOW - 4, True, "digest-1", False)
+    printed: Any = status_command.as_json(status_of(disk))
     assert printed["newer"].pop("setup_scripts") == []
     assert printed["nodes"][0]["old_systems"][0].pop("is_redundant") is False
     assert json.dumps(printed) == json.dumps(OLD_STATUS)

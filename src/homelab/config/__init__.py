@@ -4,8 +4,8 @@ keys.py is the table of all keys.
 """
 
 from homelab.config.env_file import example
-from homelab.config.names import with_request
-from homelab.config.sources import file_id, is_found_by_itself, load, messages, path_for_new, without_file
+from homelab.config.loader import file_id, is_found_by_itself, load, messages, path_for_new, without_file
+from homelab.config.node_names import with_request
 
 __all__ = [
     "example",

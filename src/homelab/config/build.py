@@ -23,7 +23,7 @@ from homelab.config.parsers import (
     vm_name,
 )
 from homelab.errors import ConfigError, Problem
-from homelab.settings import (
+from homelab.model.settings import (
     USUAL_BACKUPS,
     ApiConfig,
     Config,

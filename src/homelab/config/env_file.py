@@ -11,10 +11,10 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab import program
 from homelab.config import files
 from homelab.config.keys import NAMES
 from homelab.errors import ConfigError, Problem
+from homelab.runtime import invocation
 
 # --- misspelled keys --------------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class EnvFile(NamedTuple):
 
 def search_path() -> list[Path]:
     """Where to look for `.env`: in a clone of the project, the current directory, and the user's configuration."""
-    in_project = (program.PACKAGE, program.PROJECT) if program.IS_CHECKOUT else ()
+    in_project = (invocation.PACKAGE, invocation.PROJECT) if invocation.IS_CHECKOUT else ()
     folders = (*in_project, *_current_folder(), config_home() / "homelab")
     return list(dict.fromkeys(folder / ".env" for folder in folders))
 
@@ -155,12 +155,12 @@ def config_home() -> Path:
 
 def default_path() -> Path:
     """Where `init` writes a new `.env`: into the clone of the project, else into the user's configuration."""
-    return program.PROJECT / ".env" if program.IS_CHECKOUT else search_path()[-1]
+    return invocation.PROJECT / ".env" if invocation.IS_CHECKOUT else search_path()[-1]
 
 
 def example() -> str:
     """`.env.example`, which explains every key. It is installed with the package."""
-    folder = program.PROJECT if program.IS_CHECKOUT else program.PACKAGE
+    folder = invocation.PROJECT if invocation.IS_CHECKOUT else invocation.PACKAGE
     return (folder / ".env.example").read_text(encoding="utf-8")
 
 
@@ -217,7 +217,7 @@ def _read_text(path: Path) -> str:
         why = f"it is larger than {MAX_FILE_BYTES} bytes"
     except FileNotFoundError as error:
         why = str(error.strerror)
-        cure = f"correct its name, or have it written: {program.command('--env', shlex.quote(str(path)), 'init')}"
+        cure = f"correct its name, or have it written: {invocation.command('--env', shlex.quote(str(path)), 'init')}"
     except PermissionError as error:
         why = str(error.strerror)
         cure = f'if it is yours: sudo chown "$USER" {shlex.quote(str(path))}; else {cure}'

@@ -14,7 +14,7 @@ import stat
 from pathlib import Path
 
 from homelab.config.parsers import BadValue, api_token, extra_around_token
-from homelab.settings import ApiToken, BackupConfig
+from homelab.model.settings import ApiToken, BackupConfig
 
 MAX_FILE_BYTES = 4 * 1024**2
 USUAL_PUBLIC_KEYS = ("id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub")

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from homelab.config import files, parsers
 from homelab.config.parsers import boolean, one_of, port, whole_number
-from homelab.settings import Role, Secret, StoppedVm
+from homelab.model.settings import Role, Secret, StoppedVm
 
 
 class Key(NamedTuple):

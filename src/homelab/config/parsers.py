@@ -14,8 +14,8 @@ from string import Formatter
 from typing import TypeVar
 from urllib.parse import SplitResult, urlsplit
 
-from homelab.settings import ZONE_LABEL, ApiToken, Secret, Window, is_address
-from homelab.urls import with_port
+from homelab.model.settings import ZONE_LABEL, ApiToken, Secret, Window, is_address
+from homelab.runtime.urls import with_port
 
 Member = TypeVar("Member", bound=Enum)
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from homelab.config import files
 from homelab.errors import NodeFailed
-from homelab.settings import ScriptSource
+from homelab.model.settings import ScriptSource
 
 MAX_BYTES = 1024**2
 DIGEST_LENGTH = 12

@@ -6,16 +6,17 @@ import logging
 import threading
 from collections.abc import Sequence
 
-from homelab.context import Context, cache_folder
+from homelab.clients.proxmox import image_storage
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.connection import Place, Upload
+from homelab.clients.proxmox.image_storage import checksum_in
+from homelab.context import Context
+from homelab.context.lifecycle import cache_folder
 from homelab.errors import HomelabError, Interrupted, NodeFailed, TimedOut, Undecided, Unreachable
-from homelab.image_manager import places
-from homelab.image_manager.places import checksum_in
 from homelab.image_manager.source import ImageSource, progress_of
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
-from homelab.program import OPENED, shows_call
-from homelab.proxmox.client import Proxmox
-from homelab.proxmox.link import Place, Upload
-from homelab.settings import NodeConfig
+from homelab.model.settings import NodeConfig
+from homelab.runtime.invocation import OPENED, shows_call
 
 # --- how old a VM's image is ------------------------------------------------------------------------------------------
 
@@ -104,11 +105,11 @@ class ImageManager:
         It is no error if this machine cannot reach the image, since the node may.
         """
         sha256 = self._source.known_sha256 or UNKNOWN_SHA256
-        place = places.choose(self.pve, node, node_storages, self.image.name, sha256)
+        place = image_storage.choose(self.pve, node, node_storages, self.image.name, sha256)
         rows = self.pve.storage_content(node.name, place.storage, content=place.content)
         if not any(row.volume == place.volume for row in rows):
             self._check_file(place)
-            places.check_room(node, node_storages, place, self._source.size_bytes())
+            image_storage.check_room(node, node_storages, place, self._source.size_bytes())
         return place
 
     def _check_file(self, place: Place) -> None:
@@ -143,7 +144,7 @@ class ImageManager:
         self.say(f"{node.name}: checking the image")
         published = self._source.published()
         node_storages = self.pve.storages(node.name)
-        place = places.choose(self.pve, node, node_storages, self.image.name, published.sha256)
+        place = image_storage.choose(self.pve, node, node_storages, self.image.name, published.sha256)
         with self._lock(place.volume if place.is_shared else f"{node.name}/{place.volume}"):
             is_in_use = place.is_shared and place.volume in self._used  # VMs of this run may be reading it
             if not is_in_use and not self._is_present(node, place):

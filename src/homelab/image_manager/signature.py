@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from importlib import resources
 from typing import TYPE_CHECKING
 
-from homelab.clock import day_of
 from homelab.errors import HomelabError
-from homelab.settings import SigningKey
+from homelab.model.settings import SigningKey
+from homelab.runtime.clock import day_of
 
 if TYPE_CHECKING:
     from openpgp.composed import DetachedSignature, SignedPublicKey, SignedPublicSubKey

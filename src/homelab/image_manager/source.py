@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from homelab import download
-from homelab.clock import Clock
-from homelab.download import Beginning
+from homelab.clients import http
+from homelab.clients.http import Beginning
+from homelab.clients.proxmox.image_storage import SHOWN_DIGITS
 from homelab.errors import HomelabError
 from homelab.image_manager import signature
-from homelab.image_manager.places import SHOWN_DIGITS
 from homelab.image_manager.signature import WrongSignature
 from homelab.model import MIB, KnownImage
-from homelab.settings import ImageConfig
+from homelab.model.settings import ImageConfig
+from homelab.runtime.clock import Clock
 
 # --- progress of a transfer -------------------------------------------------------------------------------------------
 
@@ -92,7 +92,7 @@ SIGNATURE_CURE = (
 RETRY_AFTER_S = 5.0
 
 
-def published_checksum(image: ImageConfig, clock: Clock, attempts: int = download.ATTEMPTS) -> KnownImage:
+def published_checksum(image: ImageConfig, clock: Clock, attempts: int = http.ATTEMPTS) -> KnownImage:
     """Read the image's checksum from a trusted list. Raises HomelabError.
 
     The list is the SHA256SUMS beside the image, signed by IMAGE_SIGNING_KEY or else by Ubuntu's key. A list at
@@ -117,10 +117,10 @@ def _signed_checksum(image: ImageConfig, url: str, clock: Clock, attempts: int) 
     return KnownImage(_checksum_in_list(image, url, sums), signed_at)
 
 
-def _fetch(url: str, instead: str, clock: Clock, attempts: int) -> download.Small:
+def _fetch(url: str, instead: str, clock: Clock, attempts: int) -> http.Small:
     try:
-        return download.fetch_small(url, clock=clock, attempts=attempts)
-    except download.NotFetched as error:
+        return http.fetch_small(url, clock=clock, attempts=attempts)
+    except http.NotFetched as error:
         raise HomelabError(error.what, error.why, f"{error.cure}; or {instead}") from error
 
 
@@ -162,7 +162,7 @@ class ImageSource:
         """The checksum if it has been read already, else empty."""
         return self._published.sha256 if self._published else ""
 
-    def published(self, attempts: int = download.ATTEMPTS) -> KnownImage:
+    def published(self, attempts: int = http.ATTEMPTS) -> KnownImage:
         """The checksum that the image must have: IMAGE_SHA256, or the one in a trusted list."""
         if self._published:
             return self._published
@@ -174,7 +174,7 @@ class ImageSource:
         if self.image.sha256:
             return KnownImage(self.image.sha256)
         if self.image.is_unverified:
-            return KnownImage(download.sha256_of(self._fetch(None)))
+            return KnownImage(http.sha256_of(self._fetch(None)))
         return published_checksum(self.image, self.clock, attempts)
 
     def check_kind(self, filename: str) -> None:
@@ -201,8 +201,8 @@ class ImageSource:
         with self._one_at_a_time():
             if self._head is None:
                 try:
-                    self._head = download.first_bytes(self.image.url, HEAD_BYTES)
-                except download.TemporaryFailure:
+                    self._head = http.first_bytes(self.image.url, HEAD_BYTES)
+                except http.TemporaryFailure:
                     self._head = Beginning(b"", 0)
             return self._head
 
@@ -215,12 +215,12 @@ class ImageSource:
     def _fetch(self, sha256: str | None) -> Path:
         """Removes older versions of the image from the cache."""
         target = self.cache / (f"{sha256[:SHOWN_DIGITS]}-{self.image.name}" if sha256 else self.image.name)
-        if sha256 is None or not download.is_whole(target, sha256):
+        if sha256 is None or not http.is_whole(target, sha256):
             progress = progress_of(f"download of {self.image.name}", self.say, self.clock)
-            source = download.Source(self.image.url)
-            download.fetch(source, target, sha256=sha256, clock=self.clock, on_progress=progress, say=self.say)
+            source = http.Source(self.image.url)
+            http.fetch(source, target, sha256=sha256, clock=self.clock, on_progress=progress, say=self.say)
             self.say(f"downloaded {self.image.url}")
-            download.remove_others(target, f"{'[0-9a-f]' * SHOWN_DIGITS}-{self.image.name}", self.clock)
+            http.remove_others(target, f"{'[0-9a-f]' * SHOWN_DIGITS}-{self.image.name}", self.clock)
         self._local = target
         return target
 

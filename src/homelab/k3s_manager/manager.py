@@ -7,21 +7,22 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from homelab import kubeconfigs
-from homelab.clock import Pace, Wait, wait_for
+from homelab.clients import kubeconfig
+from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, TimedOut
-from homelab.k3s_manager import authority
-from homelab.k3s_manager.api_reader import ApiReader
-from homelab.k3s_manager.cluster import Servers
-from homelab.k3s_manager.cluster_of_vm import MembershipReader
-from homelab.k3s_manager.guest_servers import GuestServers
-from homelab.k3s_manager.objects import without_role
-from homelab.k3s_manager.ready_members import Members, is_member
-from homelab.k3s_manager.risks import Risks
-from homelab.k3s_manager.roles import RoleAssignment
-from homelab.k3s_manager.server import STARTING, Answer
-from homelab.k3s_manager.server_addresses import ServerAddresses
+from homelab.guest.login import Guests
+from homelab.k3s_manager.cluster import ca
+from homelab.k3s_manager.cluster.agent_discovery import GuestServers
+from homelab.k3s_manager.cluster.api_reader import ApiReader
+from homelab.k3s_manager.cluster.node_sync import Members, is_member
+from homelab.k3s_manager.cluster.parsers import without_role
+from homelab.k3s_manager.cluster.roles import RoleAssignment
+from homelab.k3s_manager.cluster.server import STARTING, Answer
+from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
+from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.vm_membership import MembershipReader
+from homelab.k3s_manager.data_disk.data_risks import Risks
 from homelab.model import (
     TAG_SERVER,
     K3sFacts,
@@ -30,16 +31,15 @@ from homelab.model import (
     Outcome,
     VmFacts,
 )
-from homelab.program import OPENED, shows_call
-from homelab.remote.ssh import Shell
-from homelab.settings import is_address
+from homelab.model.settings import is_address
+from homelab.runtime.clock import Pace, Wait, wait_for
+from homelab.runtime.invocation import OPENED, shows_call
 from homelab.state.journal import vm_of_new_cluster
-from homelab.state.known import ClusterMemory
-from homelab.ubuntu.login import Guests
+from homelab.state.trust_store import ClusterMemory
 
 if TYPE_CHECKING:
-    from homelab.k3s_manager.join.joining import Joining
-    from homelab.k3s_manager.leaving import MembershipChanges
+    from homelab.k3s_manager.membership.join import Joining
+    from homelab.k3s_manager.membership.leave import MembershipChanges
 
 STARTING_S = 60
 
@@ -69,7 +69,7 @@ class K3sManager:
     @property
     def joining(self) -> Joining:
         """Imported and created on first use, since most runs have no VM to join or remove."""
-        from homelab.k3s_manager.join.joining import Joining
+        from homelab.k3s_manager.membership.join import Joining
 
         with self._lock:
             if self.loaded_joining is None:
@@ -105,13 +105,13 @@ class K3sManager:
         config = self._context.config
         return self._context.shells.server(address, config.ssh.guest_port, config.guest.user)
 
-    def _kubeconfig(self) -> kubeconfigs.Access | None:
+    def _kubeconfig(self) -> kubeconfig.Access | None:
         known = self.servers.known
 
         def is_known(authority_pem: str) -> bool:
-            return known is not None and known.is_same_as(KnownCluster(authority.cluster_ids(authority_pem)))
+            return known is not None and known.is_same_as(KnownCluster(ca.cluster_ids(authority_pem)))
 
-        found = kubeconfigs.read_access(self._config.kubeconfigs, self._config.existing_servers, is_known)
+        found = kubeconfig.read_access(self._config.kubeconfigs, self._config.existing_servers, is_known)
         self._context.report.hide(*(secret for secret in ((found.key_pem, found.token) if found else ()) if secret))
         return found
 

@@ -3,6 +3,19 @@
 They are named tuples, since each run loads them all: a frozen dataclass takes six times as long to make.
 """
 
+from homelab.model.facts import (
+    GRACE_AFTER_BOOT_S,
+    MOST_CLOCK_DIFFERENCE_S,
+    Attachments,
+    Facts,
+    Guard,
+    NodeFacts,
+    PowerHistory,
+    Stakes,
+    StartFailure,
+    Verdict,
+    is_same_boot,
+)
 from homelab.model.history import (
     DAILY_S,
     DAY_S,
@@ -16,19 +29,6 @@ from homelab.model.history import (
     Rebuild,
 )
 from homelab.model.k3s import CA_DIGITS, RENAMING, DeletionRisks, K3sFacts, K3sNode, KnownCluster, KnownServer
-from homelab.model.observation import (
-    GRACE_AFTER_BOOT_S,
-    MOST_CLOCK_DIFFERENCE_S,
-    Attachments,
-    Facts,
-    Guard,
-    NodeFacts,
-    PowerHistory,
-    Stakes,
-    StartFailure,
-    Verdict,
-    is_same_boot,
-)
 from homelab.model.plan import Action, ImageOnNode, NodePlan, Plan, Rule, Size, VmSpec
 from homelab.model.proxmox import (
     BACKUP_TASK,
@@ -74,8 +74,8 @@ from homelab.model.proxmox import (
     VolumeRow,
     property_string,
 )
-from homelab.model.record import CLAIMED_S, Claim, Due, NotedKey, VmRecord
 from homelab.model.results import Finding, Notice, Outcome, Severity, Status, without_name
+from homelab.model.vm_record import CLAIMED_S, Claim, Due, NotedKey, VmRecord
 
 __all__ = [
     "BACKUP_TASK",

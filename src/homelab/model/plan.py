@@ -6,12 +6,12 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import Problem
+from homelab.model.facts import NodeFacts, Verdict
 from homelab.model.history import CarriedOver, KnownImage, OldSystem
 from homelab.model.k3s import K3sFacts
-from homelab.model.observation import NodeFacts, Verdict
 from homelab.model.proxmox import MEMBER_TAGS
 from homelab.model.results import Outcome, without_name
-from homelab.settings import NodeConfig
+from homelab.model.settings import NodeConfig
 
 
 class Action(Enum):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from homelab.state.folder import CLUSTER_FILE, replace_file, unusable
+from homelab.state.directory import CLUSTER_FILE, replace_file, unusable
 
 FILE = "destroyed"
 KEPT = frozenset({FILE, CLUSTER_FILE})

@@ -12,13 +12,14 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from homelab import errors, json_text
-from homelab.clock import Clock, Interruption
-from homelab.earlier_versions.journal_entries import translated
+from homelab import errors
 from homelab.errors import HomelabError, Misunderstood, TimedOut, Undecided
 from homelab.model import TAG_UNFINISHED, CarriedOver, Claim, Creation, FormerNode, Past, VmConfig
-from homelab.state import notes
-from homelab.state.folder import unusable
+from homelab.runtime import safe_json
+from homelab.runtime.clock import Clock, Interruption
+from homelab.state import vm_notes
+from homelab.state.directory import unusable
+from homelab.state.legacy.journal import translated
 
 # --- the journal ------------------------------------------------------------------------------------------------------
 
@@ -227,7 +228,7 @@ def _read(path: Path) -> Iterator[Entry]:
         raise unusable(path.parent, error) from error
     for line in text.splitlines():
         try:
-            entry = json_text.read(line)
+            entry = safe_json.read(line)
         except ValueError:
             continue
         if isinstance(entry, dict) and _is_valid(entry):
@@ -261,7 +262,7 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
     def latest_start(event: str) -> Entry:
         return journal.latest((event,), lambda entry: _is_about(entry, config), vm=vm) or {}
 
-    record = notes.read(config or VmConfig({}))
+    record = vm_notes.read(config or VmConfig({}))
     former = former_node(journal, vm, config)
     return Past(
         replaced_at=record.replaced_at,
@@ -282,7 +283,7 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
 def _claim_of_others(journal: Journal, claim: Claim | None) -> str:
     """The claim of a run on another machine; empty if there is none, or if it has expired."""
     if claim and claim.owner != journal.owner and journal.now < claim.until:
-        return f"{claim.owner} until {notes.stamp(claim.until)}"
+        return f"{claim.owner} until {vm_notes.stamp(claim.until)}"
     return ""
 
 

@@ -8,9 +8,9 @@ import logging
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from homelab import json_text, private_files
 from homelab.errors import HomelabError
-from homelab.state.folder import replace_file
+from homelab.runtime import private_files, safe_json
+from homelab.state.directory import replace_file
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ class ScanCache(NamedTuple):
 
     def load(self, os_id: str) -> CachedScan | None:
         try:
-            document = json_text.read(self._path(os_id).read_text(encoding="utf-8"))
+            document = safe_json.read(self._path(os_id).read_text(encoding="utf-8"))
             return CachedScan(float(document["fetched_at"]), document["result"])
         except (OSError, ValueError, KeyError, TypeError):
             return None

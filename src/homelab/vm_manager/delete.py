@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 
-from homelab import guards
+from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import HomelabError, InUse, NodeFailed, NotThere, StillMember
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
@@ -20,9 +20,9 @@ from homelab.model import (
     VmFacts,
     VmRecord,
 )
-from homelab.proxmox.client import Proxmox
-from homelab.state import notes
-from homelab.vm_spec import DESCRIPTION
+from homelab.planning import guards
+from homelab.planning.vm_spec import DESCRIPTION
+from homelab.state import vm_notes
 
 
 def delete_vm(
@@ -83,15 +83,15 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     config = pve.vm_config(node, vmid)
     added = guards.data_drives(config)
     volumes = {drive.volume for drive in added}
-    config = notes.save(pve, vm, _without_old_disks(notes.read(config), volumes)).config
+    config = vm_notes.save(pve, vm, _without_old_disks(vm_notes.read(config), volumes)).config
     if plugged := _plugged(added):
         config = pve.set_vm(node, vmid, {}, delete=plugged, digest=config.digest)
     if not any(drive.volume in volumes for drive in config.drives):
         pve.delete_vm(node, vmid)
         return None
     if plugged := _plugged(_own_drives(config)):
-        noted = _with_old_disks(notes.read(config), [drive for drive in _own_drives(config) if drive.key in plugged])
-        config = notes.save(pve, vm, noted).config
+        noted = _with_old_disks(vm_notes.read(config), [drive for drive in _own_drives(config) if drive.key in plugged])
+        config = vm_notes.save(pve, vm, noted).config
         config = pve.set_vm(node, vmid, {}, delete=plugged, digest=config.digest)
     if unused := [drive.key for drive in _own_drives(config)]:
         config = pve.set_vm(node, vmid, {}, delete=unused, digest=config.digest)
@@ -126,7 +126,7 @@ def _with_old_disks(record: VmRecord, drives: Iterable[Drive]) -> VmRecord:
 
 def without_own_notes(text: str) -> str:
     """A VM's notes without what homelab has written there."""
-    return notes.without_record(text).replace(DESCRIPTION, "").strip()
+    return vm_notes.without_record(text).replace(DESCRIPTION, "").strip()
 
 
 def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from homelab.context import Context
-from homelab.earlier_versions.snippets import remove_old_snippet
 from homelab.errors import (
     HomelabError,
     Interrupted,
@@ -20,15 +19,16 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.state import journal
-from homelab.vm_manager import old_disks
-from homelab.vm_manager.adding_data_disk import move_to_data_disk
-from homelab.vm_manager.making import Maker
-from homelab.vm_manager.replacing import Replacer
+from homelab.state.legacy.snippets import remove_old_snippet
+from homelab.vm_manager import disk_retention
+from homelab.vm_manager.create import Maker
+from homelab.vm_manager.os_update import install_updates
+from homelab.vm_manager.rebuild.add_data_disk import move_to_data_disk
+from homelab.vm_manager.rebuild.disk_swap import settle_restored
+from homelab.vm_manager.rebuild.workflow import Replacer
 from homelab.vm_manager.result import Result, report_kept
-from homelab.vm_manager.start_check import remove_test_vm
-from homelab.vm_manager.starting import Starter
-from homelab.vm_manager.system_disk import settle_restored
-from homelab.vm_manager.updating import install_updates
+from homelab.vm_manager.start import Starter
+from homelab.vm_manager.start_probe import remove_test_vm
 
 
 class VmManager:
@@ -93,4 +93,4 @@ class VmManager:
         """Delete the disks of earlier systems that the plan names."""
         if self.context.config.policy.keep_old_disk_days is None:
             return ()
-        return old_disks.delete_expired(self.context, node, vm)
+        return disk_retention.delete_expired(self.context, node, vm)

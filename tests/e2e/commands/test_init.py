@@ -173,8 +173,8 @@ def test_file_that_is_there_is_named_at_once_and_stays_as_it_is(lab, homelab, in
 def test_without_a_name_the_file_is_in_the_project_s_own_folder_or_in_the_home(lab, homelab, monkeypatch, is_checkout):
     project = homelab.home / "project"
     project.mkdir()
-    monkeypatch.setattr("homelab.program.IS_CHECKOUT", is_checkout)
-    monkeypatch.setattr("homelab.program.PROJECT", project)
+    monkeypatch.setattr("homelab.runtime.invocation.IS_CHECKOUT", is_checkout)
+    monkeypatch.setattr("homelab.runtime.invocation.PROJECT", project)
 
     made = homelab.without_file(around(lab), "init", lab.network.node(1), "--yes")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from homelab.ubuntu import script_runner
+from homelab.guest import script_runner
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command

@@ -1,0 +1,172 @@
+"""`python -m homelab.main create-cluster`: creates a k3s cluster on the first node's VM and joins the others to it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from homelab import context, main
+from homelab.cli.commands import kubeconfig
+from homelab.cli.parser import CREATE_CLUSTER
+from homelab.config.writer import is_in_environment, set_key
+from homelab.context import Context
+from homelab.errors import GO_ON, HomelabError, Interrupted, NodeFailed, Problem
+from homelab.k3s_manager.cluster.node_sync import address_to_reserve
+from homelab.k3s_manager.membership.bootstrap import ClusterCreation
+from homelab.model import KnownCluster, Outcome, Status, VmFacts
+from homelab.model.settings import Config, NodeConfig, Role, Via, is_address
+from homelab.report import Report
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.state import destroyed
+from homelab.state.journal import end_cluster_creation, vm_of_new_cluster
+from homelab.state.vm_notes import stamp
+
+KEY = "K3S_EXISTING_NODE_IP"
+INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", GO_ON))
+
+
+def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+    """Create the VMs and the cluster, join the other VMs, and write the servers into `.env`.
+
+    If it is interrupted, the same command continues. Once `.env` names the cluster on these VMs, it is a plain run. It
+    refuses to run if there is or was another cluster, and shows the command that gives that one up.
+    """
+    report.resumed_by = command(CREATE_CLUSTER)
+    k3s, servers = config.k3s, config.k3s.existing_servers
+    config = replace(config, k3s=k3s._replace(existing_servers=(), is_new_cluster=True))
+    with context.opened(config, via, report, clock) as opened:
+        creation = ClusterCreation(opened)
+        if not creation.is_begun and creation.has_created(servers):
+            return main.run(replace(opened, config=replace(opened.config, k3s=k3s)))
+        if not creation.is_begun and (
+            obstacles := [_configured_cluster(config, servers)] if servers else creation.obstacles()
+        ):
+            return report.refuse_to_start(obstacles)
+        destroyed.forget(opened.folder)
+        cluster = creation.known()
+        if cluster is None:
+            creation.check_release()
+            vms = main.bring_up(opened)
+            cluster = _create(opened, creation, vms)
+            if cluster is None:
+                return report.finish()
+            report.keep_only_changes()
+        joined = replace(opened, config=_with_servers(opened.config, cluster))
+        main.bring_up(joined)
+        if opened.journal.interruption.is_requested:
+            report.add([INTERRUPTED])
+            return report.finish()
+        cluster, saved = creation.known() or cluster, ""
+        try:
+            saved = save_servers(config, addresses_of(cluster), stamp(clock.now()))
+        except HomelabError as error:
+            report.add([Outcome.failed("k3s", error.problem)])
+        end_cluster_creation(opened.journal)
+        exit_code = report.finish()
+        _finish(joined, cluster, saved)
+        return exit_code
+
+
+def unfinished(context: Context) -> Iterator[Problem]:
+    """That an earlier `create-cluster` was broken off; none once `.env` names a cluster, where a run goes on."""
+    if vm_of_new_cluster(context.journal) and not context.config.k3s.is_join_wanted:
+        yield Problem("the new k3s cluster is not finished", "", command(CREATE_CLUSTER))
+
+
+def _configured_cluster(config: Config, servers: Sequence[str]) -> Problem:
+    """The problem that K3S_EXISTING_NODE_IP is set already."""
+    is_file = config.file is not None and not is_in_environment(KEY)
+    blank = rf"sed -i.old 's/^ *\(export  *\)\{{0,1\}}{KEY} *=.*/{KEY}=/' {shlex.quote(str(config.file))}"
+    cure = (
+        f"to have the VMs join that cluster: {command()}; to give that one up: {blank if is_file else f'unset {KEY}'}"
+    )
+    return Problem("no second k3s cluster is created", f"{KEY} is {', '.join(servers)}", cure)
+
+
+def _first_server_node(config: Config) -> NodeConfig:
+    """The first node whose VM may be a k3s server. Raises NodeFailed if there is none."""
+    for node in config.nodes_in_run:
+        if node.role is not Role.AGENT:
+            return node
+    raise NodeFailed(
+        "no VM may become the first k3s server", "K3S_ROLE_n=agent is set for each node", "remove one of them"
+    )
+
+
+def _create(context: Context, creation: ClusterCreation, vms: Mapping[str, VmFacts]) -> KnownCluster | None:
+    """Create the cluster on the first server's VM. Returns None if that failed, which is added to the report."""
+    report, interruption = context.report, context.journal.interruption
+    clusters: list[KnownCluster] = []
+    try:
+        interruption.check()
+        node = _first_server_node(context.config)
+        if node.name not in vms:
+            why = f"it begins on the VM of {node.name}, which does not run"
+            cure = f"fix {node.name}, or leave it out ({node.key('NODE_ENABLED')}=0); then the same command again"
+            raise NodeFailed("no k3s cluster is created", why, cure)
+        with report.at_work(node.name):
+            interruption.run_to_its_end(
+                lambda: clusters.append(creation.create_cluster(node, vms[node.name])), report.on_interrupt
+            )
+        report.add([Outcome(node.name, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
+    except Interrupted:
+        report.add([INTERRUPTED])
+        return None
+    except HomelabError as error:
+        report.add([Outcome.failed("k3s", error.problem)])
+        return None
+    return clusters[0]
+
+
+def addresses_of(cluster: KnownCluster) -> tuple[str, ...]:
+    """The first IP address of each server, or its name if it has none."""
+    return tuple(next(filter(is_address, server.addresses), server.name) for server in cluster.servers)
+
+
+def _with_servers(config: Config, cluster: KnownCluster) -> Config:
+    return replace(config, k3s=config.k3s._replace(existing_servers=addresses_of(cluster), is_new_cluster=False))
+
+
+def _finish(context: Context, cluster: KnownCluster, saved: str) -> None:
+    """Fetch the kubeconfig, and say what the user has to do; `saved` is where the servers are written."""
+    report, config = context.report, context.config
+    say = report.progress if report.is_json else report.say
+    joined = replace(context, config=_with_servers(config, cluster))
+    try:
+        for line in _addresses_to_reserve(joined, cluster):
+            say(line)
+    except HomelabError as error:
+        report.problem(error.problem, "warning")
+    next_command = kubeconfig.fetch_or_warn(joined)
+    if saved:
+        say(saved)
+    say(next_command)
+
+
+def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
+    """Write the servers into `.env`; returns a message about it. Raises NodeFailed with the line to set by hand."""
+    line = f"{KEY}={','.join(addresses)}"
+    if config.file is None or is_in_environment(KEY):
+        return f"set this where your settings are, so that later runs find the cluster: {line}"
+    try:
+        backup = set_key(config.file, KEY, ",".join(addresses), now.replace(":", "-"))
+    except (OSError, UnicodeDecodeError) as error:
+        why = (error.strerror if isinstance(error, OSError) else None) or "it is not text"
+        cure = f"set this there, so that later runs find the cluster: {line}"
+        raise NodeFailed(f"{config.file} cannot be written", why, cure) from error
+    return f"{config.file} has this line now, and is kept as it was in {backup.name}: {line}"
+
+
+def _addresses_to_reserve(context: Context, cluster: KnownCluster) -> Iterator[str]:
+    """A message for each server that gets its address by DHCP."""
+    nodes = {node.vm_name: node for node in context.config.nodes}
+    for server, address in zip(cluster.servers, addresses_of(cluster), strict=True):
+        node = nodes.get(server.name)
+        if node is None:
+            continue
+        rows = [row for row in context.pve.cluster_vms() if row.name.lower() == server.name]
+        for row in rows:
+            if told := address_to_reserve(node, context.pve.vm_config(row.node, row.vmid), address):
+                yield told

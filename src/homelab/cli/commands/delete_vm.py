@@ -1,0 +1,218 @@
+"""`delete-vm NAME` or `delete-vm NODE VMID`, also scripts/delete_vm.py: the manual override that deletes one VM."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from functools import partial
+
+from homelab.cli.common import NO_TERMINAL, Ask, can_ask, exit_code_with_vms, typed
+from homelab.cli.parser import DELETE_VM, VM_NAME, add_usual_options
+from homelab.cli.vm_names import named_vm
+from homelab.context import Context
+from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere
+from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.vm_lookup import misspelled_node_problem
+from homelab.k3s_manager import K3sManager
+from homelab.model import Guard, VmFacts
+from homelab.model.settings import NodeConfig, RequestByName, is_address
+from homelab.planning import guards
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+from homelab.state.vm_notes import stamp
+from homelab.vm_manager import recovery
+from homelab.vm_manager.decommission import Membership, delete_member, read_membership
+from homelab.vm_manager.delete import refuse_if_guarded
+from homelab.vm_manager.preflight import runner
+from homelab.vm_manager.rebuild import os_changes
+
+NOT_THERE = 3
+PROG = "scripts/delete_vm.py"
+
+
+def main(
+    argv: Sequence[str] | None = None, *, clock: Clock | None = None, ask: Ask | None = None, prog: str = PROG
+) -> int:
+    """Exit code: 0 deleted, 1 failed or refused, 2 usage or configuration, 3 not there, 4 locked, 130 interrupted."""
+    return exit_code_with_vms(
+        lambda: parse_arguments(argv, prog),
+        lambda context, given: delete(context, given, ask),
+        clock,
+        lambda given: RequestByName(data_loss=tuple(given.allow_data_loss)),
+    )
+
+
+def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
+    """Show the VM, check the guards, ask for confirmation, and delete it; returns the exit code."""
+    report, k3s = context.report, K3sManager(context)
+    node, vmid = _chosen(context, given, is_asked=not given.yes and can_ask(ask))
+    runner.refuse_changed_identity(context.pve, node.name)
+    recovery.finish_earlier_writes(context)
+    vm = None if vmid is None else _find(context, node, vmid)
+    if vm is None:
+        context.marker.note_pools(context.pve.resources().pools)  # a run that was killed at its end has left its lock
+        report.say(f"VM {node.vm_name if vmid is None else vmid} is not there: nothing to delete")
+        return NOT_THERE
+    for line in description(vm):
+        report.say(line)
+    check_guards = partial(_refuse_if_guarded, context, k3s, node, vm, is_forced=given.force)
+    seen = check_guards()
+    if data := seen.risks.data:
+        report.say(f"  data of k3s that exists only there: {len(data)} ({'; '.join(data[: guards.MAX_NAMED])})")
+    if local_files := os_changes.describe_local_files(context, k3s, vm):
+        report.say(f"  your changes on its OS disk: {local_files}")
+    if not given.yes:
+        if not _is_confirmed(vm, ask):
+            report.say("nothing was deleted")
+            return ExitCode.FAILED
+        seen = check_guards()  # things may have changed while the question was open
+    if silent := given.force and seen.cluster.problem:
+        name = vm.config.name.lower() or node.vm_name
+        report.warn(f"{silent}: its Node stays in the cluster; kubectl delete node {name}")
+
+    def delete_and_report() -> None:
+        delete_member(context, vm, None if silent else seen, check_guards)
+        report.say(f"{vm.title} on {vm.node} is deleted{_recreation_note(vm, node)}")
+
+    context.marker.acquire()  # before k3s is changed: another machine's run may be changing it
+    interruption = context.journal.interruption
+    with report.at_work(vm.node):
+        interruption.run_to_its_end(delete_and_report, report.on_interrupt)
+    return ExitCode.INTERRUPTED if interruption.is_requested else ExitCode.OK
+
+
+def _refuse_if_guarded(
+    context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts, *, is_forced: bool
+) -> Membership:
+    """Observe the cluster and check all guards. Raises NodeFailed with every reason against deleting the VM."""
+    seen = read_membership(context, k3s, vm)
+    found = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, seen.cluster)
+    if not vm.is_ours:
+        why = "it lacks the tag homelab, so somebody else may have made it"
+        found += (Guard(why, f"check that it is the right VM ({vm.vmid})"),)
+    found += tuple(guard for guard in seen.guards if guard.is_absolute)  # `found` has its own words for the others
+    lasting = tuple(dict.fromkeys((*guards.respected_by_force_delete(found), *seen.guards)))
+    if is_forced or not found:
+        found = lasting
+    elif not lasting:
+        found = (
+            *found[:-1],
+            found[-1]._replace(cure=f"{found[-1].cure}; or, to delete the VM all the same, add --force"),
+        )
+    refuse_if_guarded(vm, found)
+    return seen
+
+
+def _recreation_note(vm: VmFacts, node: NodeConfig) -> str:
+    is_wanted = node.is_enabled and vm.config.name.lower() == node.vm_name
+    if is_wanted and misspelled_node_problem(node):  # no new VM gets the name of a node that is called otherwise
+        return f"; for the next run to create it again, set {node.key('VM_NAME')}={node.vm_name}"
+    return "; the next run creates it again" if is_wanted else ""
+
+
+def description(vm: VmFacts) -> list[str]:
+    """The VM with its tags and disks, shown before the confirmation."""
+    replaced_at = {old.volume: stamp(old.replaced_at) for old in vm_notes.read(vm.config).old_systems}
+    olds = {
+        drive.key: f" (its system until {replaced_at[drive.volume]}, with the files of then)"
+        for drive in vm.config.unused_drives
+        if drive.volume in replaced_at
+    }
+    disks = ", ".join(
+        f"{drive.key}={drive.volume}{olds.get(drive.key, '')}" for drive in vm.config.drives if not drive.is_cdrom
+    )
+    return [
+        f"VM {vm.config.name or '(no name)'}  vmid={vm.vmid}  node={vm.node}  {vm.status.qmpstatus}",
+        f"  tags: {', '.join(sorted(vm.config.tags)) or 'none'}",
+        f"  disks: {disks or 'none'}",
+    ]
+
+
+def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
+    """Ask the user to type the VM's name, or its VMID if it has none. Raises NodeFailed if there is no terminal."""
+    title = f"{vm.title} is not deleted"
+    nobody = NodeFailed(title, NO_TERMINAL, "add --yes to delete it without being asked")
+    what, wanted = ("name", vm.config.name) if vm.config.name else ("VMID", str(vm.vmid))
+    return typed(f"Delete VM {vm.vmid} with its disks? Type its {what} to confirm: ", ask, nobody) == wanted
+
+
+def _chosen(context: Context, given: argparse.Namespace, *, is_asked: bool) -> tuple[NodeConfig, int | None]:
+    """The node and the VMID that the command line names; None if the node has no VM.
+
+    A node alone is enough only if the user will be asked: in a script it may be `$NODE $VMID` with an empty VMID.
+    """
+    if given.vm is not None:
+        node = _configured_node(context, given.name)
+        if given.vm.isdecimal():
+            return node, int(given.vm)
+        found = named_vm(context, DELETE_VM, given.vm)
+    else:
+        found = named_vm(context, DELETE_VM, given.name)
+        node = found.config
+        if not is_asked and given.name.lower() != node.vm_name and not given.name.isdecimal():
+            cure = f"name the VM itself: {command(DELETE_VM, node.vm_name, '--yes')}"
+            raise CannotBegin("nothing was deleted", f"{given.name} is a node, and nobody is asked to confirm", cure)
+    return node, found.vm.vmid if found.vm else None
+
+
+def _configured_node(context: Context, name: str) -> NodeConfig:
+    short = name if is_address(name) else name.partition(".")[0].lower()
+    members = context.cluster.members if context.cluster else ()
+    named = {member.name for member in members if short in (member.name.lower(), member.address)}
+    for node in context.config.nodes:
+        if name in (node.name, node.host) or node.name in named:
+            return node
+    if wrong := next((node.problems[0] for node in context.config.dropped if name == node.name), None):
+        raise NodeFailed(wrong.what, wrong.why, wrong.cure)
+    names = ", ".join(node.name for node in context.config.nodes)
+    raise NodeFailed(f"{name} is not a configured node", f"NODE_n names {names}", "use one of these names")
+
+
+def _find(context: Context, node: NodeConfig, vmid: int) -> VmFacts | None:
+    """The VM on this node; None if Proxmox says that there is none. Raises NodeFailed if it is on another node."""
+    pve = context.pve
+    row = next((row for row in pve.cluster_vms() if row.vmid == vmid), None)
+    if row and (row.node != node.name or row.is_container):
+        what = (
+            "a container"
+            if row.is_container
+            else f"VM {row.name or '(no name)'}, which is on {row.node}, not on {node.name}"
+        )
+        cure = f"look which VM you mean: on {node.name}, qm list"
+        raise NodeFailed(f"{vmid} is {what}", "only the VM that was named is deleted", cure)
+    try:
+        return pve.vm(node.name, vmid)
+    except NotThere:
+        return None
+    except HomelabError as error:
+        if problem := context.unreached.get(node.name):
+            raise NodeFailed(*problem) from error
+        raise
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = PROG) -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog,
+        description="Delete one VM with its disks, after taking it out of the k3s cluster.",
+        epilog="exit codes: 0 deleted, 1 failed or refused, 2 wrong usage or .env, 3 not there, "
+        "4 another run is going on, 130 interrupted",
+    )
+    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("vm", nargs="?", metavar="VMID", help="after a node: any VM on it, also one that .env lacks")
+    parser.add_argument("--yes", action="store_true", help="do not ask")
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="also a VM with data disks, or not created by homelab; protection and locks stay",
+    )
+    parser.add_argument(
+        "--allow-data-loss",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="give up the volumes of k3s that are on this VM",
+    )
+    add_usual_options(parser)
+    return parser.parse_intermixed_args(argv)

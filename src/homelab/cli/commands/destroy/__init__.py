@@ -1,0 +1,1 @@
+"""`homelab destroy`: removes what homelab has created."""

@@ -1,0 +1,295 @@
+"""`homelab destroy`: deletes all that homelab has made, and nothing that a person has added."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from homelab import config, context
+from homelab.cli.commands import kubeconfig
+from homelab.cli.commands.create_cluster import KEY
+from homelab.cli.commands.destroy import api_token, local_files, messages, storage_files
+from homelab.cli.commands.destroy.inventory import Inventory, take_inventory, with_known_servers
+from homelab.cli.commands.destroy.plan import without_marks
+from homelab.cli.commands.schedule.command import is_scheduled
+from homelab.cli.common import NO_TERMINAL, Ask, exit_code_of, typed
+from homelab.cli.parser import add_usual_options
+from homelab.config.writer import is_in_environment
+from homelab.context import Context
+from homelab.context.lifecycle import cache_folder
+from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Refused
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.rolling import Turn, take_turns
+from homelab.model import VmFacts
+from homelab.model.settings import ApiToken, Via
+from homelab.report import Report
+from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
+from homelab.runtime.invocation import command
+from homelab.state import destroyed
+from homelab.state.journal import end_destroying, is_being_destroyed, note_destroying, vms_of_ending_cluster
+from homelab.state.vm_notes import stamp
+from homelab.vm_manager import recovery
+from homelab.vm_manager.decommission import Membership, delete_member, read_membership
+from homelab.vm_manager.delete import next_steps, refuse_if_guarded, users_of_disks
+
+UNAUTHORIZED = 401
+"""The status with which Proxmox refuses a token that it does not know."""
+
+
+def main(
+    argv: Sequence[str] | None = None,
+    *,
+    clock: Clock | None = None,
+    ask: Ask | None = None,
+    prog: str = "homelab destroy",
+) -> int:
+    """Show what goes and what stays, have a word typed, and delete; returns the exit code."""
+    clock = clock or SystemClock()
+
+    def run(given: argparse.Namespace, via: Via, report: Report) -> int:
+        settings = config.load(given.env, via)
+        with context.opened(settings, via, report, clock, is_dry_run=given.dry_run) as opened:
+            return destroy(opened, given, ask)
+
+    def work(given: argparse.Namespace, report: Report) -> int:
+        via = Via(given.via)
+        with ended_like_ctrl_c():
+            try:
+                return run(given, via, report)
+            except Refused as refused:
+                is_unknown = refused.status == UNAUTHORIZED and via is Via.AUTO
+                if not (is_unknown and api_token.is_made_by_init(config.load(given.env, via))):
+                    raise
+            report.note("The API token that init had made is gone, as after an earlier destroy: going on by SSH")
+            return run(given, Via.SSH, report)
+
+    return exit_code_of(lambda: parse_arguments(argv, prog), work)
+
+
+def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
+    """The command, with its connections open."""
+    report, k3s = context.report, K3sManager(with_known_servers(context))
+    if given.keep_rest:
+        return _keep_rest(context, k3s)
+    if not given.dry_run:
+        recovery.finish_earlier_writes(context)
+    with report.at_work(text="looking for what homelab has made"):
+        found = take_inventory(context, k3s)
+        token = api_token.to_delete(context)
+    if found.is_empty and token is None:
+        report.say("Nothing that homelab has made is left in Proxmox.")
+        for line in (*api_token.texts_of_others(context), *local_files.kept_backups(context.config)):
+            report.say(line)
+        if given.dry_run:
+            return ExitCode.OK
+        local_files.end_schedule(context.config.file, report)
+        destroyed.note(context.folder)
+        if local_files.has_snapshots(context.folder):
+            remove = f"rm -r {shlex.quote(str(context.folder))}"
+            report.say(f"STAYS: {context.folder}, with copies of etcd; to delete it: {remove}")
+        else:
+            _forget(context)
+        return ExitCode.OK
+    shown = list(messages.of_inventory(found))
+    for line in (*shown, *_texts_of_rest(context, found, token)):
+        report.say(line)
+    for problem in found.unread:
+        report.problem(problem, "warning")
+    if given.dry_run:
+        return ExitCode.OK
+    if not found.going and (found.staying or (found.unread and not found.files)):
+        report.say("nothing can be deleted now")
+        return ExitCode.FAILED
+    if not _is_confirmed(context.config.nodes[0].name, given.yes, ask):
+        report.say("nothing was deleted")
+        return ExitCode.FAILED
+    if given.yes is None:  # the question may have been open for long
+        found = take_inventory(context, k3s)
+        if list(messages.of_inventory(found)) != shown:
+            raise HomelabError("nothing was deleted", "what is there has changed since it was shown", "run again")
+    return _carry_out(context, k3s, found, token)
+
+
+def _keep_rest(context: Context, k3s: K3sManager) -> int:
+    """Have runs go on with what an earlier `destroy` has left. Raises HomelabError if new VMs could not join it."""
+    if not is_being_destroyed(context.journal):
+        context.report.say("No destroy was broken off: there is nothing to end.")
+        return ExitCode.OK
+    if problem := k3s.observe().problem:
+        cure = problem.cure
+        if vms_of_ending_cluster(context.journal):
+            cure += f"; only if k3s has lost its quorum for good, on one of its servers that is left: {ALONE}; "
+            cure += f"then the same command again; if none is left: {command('destroy')}"
+        raise HomelabError("new VMs could not join what is left", problem.why, cure)
+    if context.is_dry_run:
+        context.report.say("What is left would stay")
+        return ExitCode.OK
+    destroyed.forget(context.folder)
+    end_destroying(context.journal)
+    context.report.say(f"What is left stays. To have what is missing made anew: {command()}")
+    context.report.say(f"To have that done by itself again: {command('schedule')}")
+    return ExitCode.OK
+
+
+ALONE = (
+    "sudo systemctl stop k3s && sudo sed -i '/^server:/d' /etc/rancher/k3s/config.yaml && "
+    "sudo k3s server --cluster-reset && sudo systemctl start k3s"
+)
+"""Has a k3s server go on by itself after the others, and with them etcd's quorum, are lost."""
+
+
+def _is_confirmed(word: str, given: str | None, ask: Ask | None) -> bool:
+    """Has the user typed the word, here or after --yes? Raises CannotBegin if there is no terminal, or it is wrong."""
+    if given is not None:
+        if given != word:
+            why = f".env begins with the node {word}, not {given}: is it the right file?"
+            raise CannotBegin("nothing was deleted", why, f"if this is what is to be deleted: --yes {word}")
+        return True
+    cure = f"to delete it without a question: {command(f'destroy --yes {word}')}"
+    nobody = CannotBegin("nothing was deleted", NO_TERMINAL, cure)
+    return typed(f"This cannot be undone. To delete it, type {word}: ", ask, nobody) == word
+
+
+# --- deleting ---------------------------------------------------------------------------------------------------------
+
+
+def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiToken | None) -> int:
+    """Delete one after the other; what fails does not stop the rest. Returns the exit code."""
+    report, interruption = context.report, context.journal.interruption
+    context.marker.acquire()
+    local_files.end_schedule(context.config.file, report)
+    destroyed.note(context.folder)  # for runs by hand, and those that are scheduled where it cannot be seen
+    note_destroying(
+        context.journal, [own.vm.config.uuid for own in found.going] if found.member_removal.is_whole_cluster else ()
+    )
+    steps = [(own.vm.node, partial(_delete_vm, context, k3s, own.vm, found)) for own in found.going]
+    steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in found.files]
+    done = _done(context, steps)
+    if done == len(steps) and not found.member_removal.is_whole_cluster:
+        end_destroying(context.journal)  # what stays goes on as it is
+    is_complete = found.is_complete and done == len(steps)
+    if is_complete:  # else a VM of somebody else may go on as a member of homelab's cluster
+        marks = [(vm.node, partial(_remove_marks, context, vm)) for vm in found.marked]
+        is_complete = _done(context, marks) == len(marks)
+    if interruption.is_requested:
+        report.say(f"To go on: {command('destroy')}")
+        return ExitCode.INTERRUPTED
+    if not is_complete:
+        report.say(f"What is left needs the API token and {context.folder}, which stay. To go on: {command('destroy')}")
+        return ExitCode.PARTLY if done else ExitCode.FAILED
+    return _finish(context, found, token)
+
+
+def _done(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
+    """Take the steps, each with its node, until the user interrupts it; returns how many have not failed."""
+    report, done = context.report, []
+
+    def take(node: str, step: Callable[[], None]) -> bool:
+        with report.at_work(node):
+            try:
+                step()
+                done.append(step)
+            except Interrupted:
+                return False
+            except HomelabError as error:
+                report.problem(error.problem)
+        return True
+
+    turns = [Turn(node, partial(take, node, step)) for node, step in steps]
+    context.journal.interruption.run_to_its_end(partial(take_turns, context, turns), report.on_interrupt)
+    return len(done)
+
+
+def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, found: Inventory) -> None:
+    """As `delete-vm`; but disks that a person has added stay, and nobody leaves a cluster that ends."""
+
+    def check_guards() -> Membership | None:
+        if found.member_removal.is_whole_cluster or not found.k3s.is_known:
+            return None
+        seen = read_membership(context, k3s, vm, [*(own.vm for own in found.own), *found.others])
+        refuse_if_guarded(vm, seen.guards)
+        return seen
+
+    left = delete_member(context, vm, check_guards(), check_guards, keeps_added_disks=True)
+    if left is None:
+        context.report.say(f"{messages.title(vm)} is deleted")
+        return
+    disks = ", ".join(drive.volume for drive in left.unused_drives)
+    users = users_of_disks(context.pve, left, vm.vmid)
+    for line in (f"{messages.title(vm)} is deleted but for {disks}, now in {left.name}", *next_steps(vm, left, users)):
+        context.report.say(line)
+
+
+def _remove_marks(context: Context, vm: VmFacts) -> None:
+    """Take homelab's tags and notes from a VM that somebody else has made."""
+    context.pve.set_vm(vm.node, vm.vmid, without_marks(vm.config), digest=vm.config.digest)
+
+
+# --- what is needed until all else has gone ---------------------------------------------------------------------------
+
+
+def _finish(context: Context, found: Inventory, token: ApiToken | None) -> int:
+    """Remove the lock of this run, the folders here and, last of all, the token with which this works."""
+    report, env_file = context.report, context.config.file
+    servers = context.config.k3s.existing_servers
+    if found.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(KEY):
+        try:
+            backup = local_files.without_servers(env_file, stamp(context.clock.now()))
+            report.say(f"{env_file} names no k3s server any more, and is kept as it was in {backup.name}")
+        except HomelabError as error:
+            report.problem(error.problem, "warning")
+    if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).remove():
+        report.say(f"{kubeconfig.KUBECTL_FILE}, which homelab wrote, is deleted")
+    _forget(context)
+    if token:
+        api_token.delete(context, token)
+        report.say(f"The API token {token.user}!{token.token_id} is deleted")
+    report.say("All that homelab has made is deleted.")
+    for line in local_files.kept(context.config, is_cluster_gone=found.member_removal.is_whole_cluster):
+        report.say(line)
+    with_token = ", with a new API token" if token else ""
+    report.say(f"Runs make nothing from now on. To begin anew{with_token}: {command('init')}")
+    return ExitCode.OK
+
+
+def _forget(context: Context) -> None:
+    context.marker.release()
+    local_files.remove_folder(cache_folder())
+    local_files.remove_folder(context.folder, but_for=destroyed.KEPT)
+
+
+def _texts_of_rest(context: Context, found: Inventory, token: ApiToken | None) -> Iterator[str]:
+    """The token, and what goes on this machine."""
+    given = context.config.api.token
+    if token:
+        yield f"API token {token.user}!{token.token_id}, which init has made"
+    elif given and not api_token.is_made_by_init(context.config):
+        yield f"STAYS: the API token {given.user}!{given.token_id}, which init has not made"
+    yield from api_token.texts_of_others(context)
+    if is_scheduled(context.config.file):
+        yield "On this machine: the schedule of homelab"
+    if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).is_ours():
+        yield f"On this machine: {kubeconfig.KUBECTL_FILE}, which homelab wrote"
+    saved = " with its copies of etcd" if local_files.has_snapshots(context.folder) else ""
+    yield f"On this machine: {context.folder}{saved}, {cache_folder()}"
+    yield from local_files.kept_backups(context.config)
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab destroy") -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog,
+        description="Delete all that homelab has made: VMs with their disks, images, the API token of init, and its "
+        "folders here. Disks that people have added stay. If it is broken off, the same command goes on.",
+        epilog="exit codes: 0 all is deleted, 1 nothing is, 2 wrong usage or .env, 3 something is left, 4 another run "
+        "is going on, 130 interrupted",
+    )
+    parser.add_argument("--dry-run", action="store_true", help="show what would be deleted, and change nothing")
+    parser.add_argument("--yes", metavar="NAME", help="do not ask; NAME is the word that the question wants typed")
+    parser.add_argument(
+        "--keep-rest", action="store_true", help="delete nothing more, after a destroy that was broken off"
+    )
+    add_usual_options(parser)
+    return parser.parse_args(argv)

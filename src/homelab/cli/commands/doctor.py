@@ -1,0 +1,153 @@
+"""`python -m homelab.main doctor`: checks everything that a run needs. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from homelab import context, vm_manager
+from homelab.cli.commands import create_cluster
+from homelab.clients.proxmox.discovery import with_node_keys
+from homelab.context import Context
+from homelab.errors import ExitCode, HomelabError, Problem
+from homelab.health_checker import VMHealthChecker, missing_storage
+from homelab.image_manager import ImageManager
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster import roles
+from homelab.k3s_manager.preflight import check_joinable, settings_problems
+from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, without_name
+from homelab.model.settings import Config, Via
+from homelab.report import Report
+from homelab.report.plan_messages import NOT_WANTED, way_to_cluster, way_to_new_cluster
+from homelab.report.report import ALL_NODES, problem_to_json
+from homelab.runtime.clock import Clock
+from homelab.runtime.thread_pool import Workers
+from homelab.vm_manager.preflight.checklist import Asker
+from homelab.vm_manager.preflight.runner import Preflight
+
+
+def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+    """Print all problems with their cures. Exit code: 0 none, 1 some, also if a node could not be checked."""
+    try:
+        with context.opened(config, via, report, clock, is_dry_run=True) as opened:
+            findings = examine(opened)
+            code = show(report, [node.name for node in opened.config.nodes_in_run], findings)
+            is_told = report.is_json or report.is_quiet or any(create_cluster.unfinished(opened))
+            is_told = is_told or NOT_WANTED in {one.problem.what for one in findings}
+            if not (config.k3s.is_join_wanted or is_told):
+                report.say(f"{NOT_WANTED}; {way_to_new_cluster()}")
+            return code
+    except HomelabError as error:
+        return show(report, [], [Finding("", error.problem)])
+
+
+def examine(context: Context) -> list[Finding]:
+    """Run all checks in parallel, on each node those for creating or replacing its VM."""
+    k3s, preflight = K3sManager(context), Preflight(context, ImageManager(context))
+    facts = VMHealthChecker(context, k3s).observe()
+    plan = vm_manager.plan(context.config, facts)
+    nodes = [node for node in plan.nodes if node.config.is_enabled]
+    with Workers(len(nodes) + 1) as pool:
+        k3s_findings = pool.submit(_check_k3s, context, k3s, facts)
+        by_node = list(pool.map(lambda node: _check_node(context, preflight, node, facts.k3s), nodes))
+        problems = [Problem(text, "", "") for text in roles.check_roles(plan).warnings]
+        warnings = [Finding("", one, Severity.WARNING) for one in (*problems, *create_cluster.unfinished(context))]
+        return [*warnings, *(finding for findings in by_node for finding in findings), *k3s_findings.result()]
+
+
+def _check_node(context: Context, preflight: Preflight, node: NodePlan, k3s: K3sFacts) -> list[Finding]:
+    name, facts = node.name, node.facts
+    if name in context.unreached:
+        return [Finding(name, context.unreached[name])]
+    new_vm = NodePlan(facts, Action.REPLACE if facts.vm else Action.CREATE, node.reason)
+    findings = preflight.check_node(new_vm, k3s, Asker.DOCTOR).findings
+    if trouble := context.pve.link(name).trouble:
+        by_ssh = Problem(f"{name}: its API is not used, but SSH", str(trouble), trouble.cure)
+        findings.insert(0, Finding(name, by_ssh, Severity.WARNING))
+    if (vm := facts.vm) and vm.is_running and (lost := missing_storage.trouble(context.pve, vm)):
+        findings.append(Finding(name, lost._replace(what=f"{name}: {vm.title} would not start again: {lost.what}")))
+    findings = [
+        one._replace(problem=one.problem._replace(cure=with_node_keys(node.config, one.problem.cure)))
+        for one in findings
+    ]
+    if facts.vm is None and facts.verdict is Verdict.UNKNOWN:
+        is_reported = any(one.problem.cure == facts.cure for one in findings if one.severity is Severity.ERROR)
+        findings[:0] = [] if is_reported else [Finding(name, Problem(f"{name}: {facts.reason}", "", facts.cure))]
+    elif node.problem and facts.verdict in (Verdict.UNKNOWN, Verdict.ABSENT):
+        findings.insert(0, Finding(name, node.problem))
+    return _without_consequences(findings)
+
+
+def _without_consequences(findings: list[Finding]) -> list[Finding]:
+    """Drop checks that could not be made for the reason of an earlier finding, recognized by the same cure."""
+    cures: set[str] = set()
+    kept = []
+    for finding in findings:
+        if finding.severity is not Severity.UNKNOWN or finding.problem.cure not in cures:
+            kept.append(finding)
+        cures.add(finding.problem.cure)
+    return kept
+
+
+def _check_k3s(context: Context, k3s: K3sManager, facts: Facts) -> list[Finding]:
+    """Check once for all nodes whether a new VM could join the cluster."""
+    if facts.k3s.problem:
+        return [Finding("", facts.k3s.problem)]
+    if facts.k3s.remembered:
+        return [Finding("", Problem(NOT_WANTED, "", way_to_cluster(facts.k3s)), Severity.WARNING)]
+    try:
+        check_joinable(context, k3s)
+        problems = (*settings_problems(context, k3s, facts.k3s), *k3s.servers.unreachable_servers())
+    except HomelabError as error:
+        return [Finding("", error.problem)]
+    return [Finding("", problem, Severity.WARNING) for problem in problems]
+
+
+# --- printing ---------------------------------------------------------------------------------------------------------
+
+
+OK = "ok"
+SEVERITY_STYLES = {OK: "green", "error": "bold red", "warning": "yellow", "unknown": "magenta"}
+
+
+def show(report: Report, nodes: Sequence[str], findings: Sequence[Finding]) -> int:
+    """Print the findings on these nodes; returns the exit code, 0 if there are no findings."""
+    left_out = [Finding(one.node, Problem(one.what, one.why, one.cure)) for one in report.outcomes]
+    shared = grouped([*left_out, *findings])
+    code = ExitCode.FAILED if shared else ExitCode.OK
+    if report.is_json:
+        told = [
+            {"nodes": affected, "severity": one.severity.value, **problem_to_json(one.problem)}
+            for one, affected in shared.items()
+        ]
+        report.say_json({"exit_code": int(code), "nodes": list(nodes), "findings": told})
+    elif not report.is_quiet or shared:
+        _print_findings(report, nodes, shared)
+    return code
+
+
+def _print_findings(report: Report, nodes: Sequence[str], findings: Mapping[Finding, Sequence[str]]) -> None:
+    """The nodes without findings, then each finding with its cure."""
+    healthy = [node for node in nodes if not any(node in affected for affected in findings.values())]
+    rows = [(node, OK, "", "") for node in healthy]
+    rows += [
+        (", ".join(affected) or ALL_NODES, one.severity.value, str(one.problem), one.problem.cure)
+        for one, affected in findings.items()
+    ]
+    width = max((len(where) for where, *_ in rows), default=0)
+    for where, severity, text, cure in rows:
+        label = (f"{severity:<7}", SEVERITY_STYLES[severity])
+        report.print_row((f"{where:<{width}}  ", ""), label, ("  ", ""), (text, ""))
+        if cure:
+            report.say(f"{'':<{width}}  try:     {cure}")
+    count = f"{len(findings)} finding{'s' * (len(findings) != 1)}" if findings else "a run has all that it needs"
+    report.say(f"{len(nodes)} node{'s' * (len(nodes) != 1)} looked at, {count}; nothing was changed")
+
+
+def grouped(findings: Iterable[Finding]) -> dict[Finding, list[str]]:
+    """The findings without the names of their nodes, each with all nodes that have it; none if it is the cluster's."""
+    shared: dict[Finding, list[str]] = {}
+    for one in findings:
+        problem = one.problem._replace(what=without_name(one.problem.what, one.node))
+        nodes = shared.setdefault(one._replace(node="", problem=problem), [])
+        nodes += [one.node] if one.node and one.node not in nodes else []
+    return shared

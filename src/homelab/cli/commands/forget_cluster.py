@@ -1,0 +1,139 @@
+"""`python -m homelab.main forget-cluster`: forgets the k3s cluster, here and in the notes and tags of its VMs."""
+
+from __future__ import annotations
+
+from homelab import context
+from homelab.clients.ssh.host_keys import UnknownHostKey
+from homelab.context import Context
+from homelab.context.trust import Questions
+from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.vm_membership import MembershipReader
+from homelab.k3s_manager.membership.live_servers import Survivors, find_survivors
+from homelab.model import MEMBER_TAGS, KnownCluster, VmConfig
+from homelab.model.settings import Config, Via
+from homelab.report import Report
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.state import restore_progress, vm_notes
+from homelab.state.trust_store import ClusterMemory
+
+NEXT = (
+    "The next run takes the k3s cluster that answers as its own. It replaces stopped VMs, with any data of the old "
+    "cluster on them; a VM that still runs k3s of the old cluster needs --replace NAME."
+)
+
+
+def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+    """Show the remembered cluster and the one that answers, ask, and forget. Exit code: 0 forgotten, 1 not.
+
+    A cluster with a server that still answers is not forgotten, unless it is the one that the next run finds again.
+    """
+    with context.opened(config, via, report, clock) as opened:
+        _require_every_node(opened)
+        memory = ClusterMemory(opened.folder)
+        known, remembered = _remembered(memory)
+        k3s = K3sManager(opened)
+        listed, answering = _answering(k3s)
+        if not report.is_json:
+            report.say(f"remembered: {remembered}")
+            report.say(f"answers now: {answering}")
+        with report.at_work(text="asking the servers of the old cluster"):
+            survivors = find_survivors(k3s.servers, known, listed)
+        if not _may_be_forgotten(survivors, known, report, is_confirmed=config.request.is_confirmed):
+            report.say("nothing was forgotten")
+            return ExitCode.FAILED
+        _remove_marks(opened, known.ca_hash if known else "")
+        memory.forget()
+        restore_progress.end(opened.journal)
+        if report.is_json:
+            report.say_json({"exit_code": 0, "remembered": remembered, "answers": answering})
+        else:
+            report.say(f"The cluster is forgotten. {NEXT}")
+        return ExitCode.OK
+
+
+def _require_every_node(context: Context) -> None:
+    """Raise NodeFailed if a node cannot be reached, since its VM would keep marks that other machines trust."""
+    problems = {node.name: node.problems[0] for node in context.config.dropped} | dict(context.unreached)
+    for name, problem in problems.items():
+        cure = f"{problem.cure}; if {name} is gone for good: remove its lines from .env"
+        raise _not_forgotten(f"the VM on {name} cannot be examined: {problem}", cure)
+
+
+def _remembered(memory: ClusterMemory) -> tuple[KnownCluster | None, str]:
+    """The cluster and its description; None if there is none or it cannot be read."""
+    try:
+        known = memory.recall()
+    except HomelabError as error:
+        return None, str(error)
+    if known is None:
+        return None, "none on this machine"
+    servers = ", ".join(server.title for server in known.servers)
+    return known, f"the k3s cluster with the CA {known.ca_hash}; its servers were {servers}"
+
+
+def _answering(k3s: K3sManager) -> tuple[KnownCluster | None, str]:
+    """The cluster at K3S_EXISTING_NODE_IP and its description; None if no server answers there."""
+    if not k3s.servers.config.is_join_wanted:
+        return None, "none (K3S_EXISTING_NODE_IP is not set)"
+    try:
+        address, cluster = k3s.servers.first_answering()
+    except HomelabError as error:
+        return None, f"none ({error})"
+    return cluster, f"the k3s cluster with the CA {cluster.ca_hash}, at {address}"
+
+
+def _may_be_forgotten(found: Survivors, known: KnownCluster | None, report: Report, *, is_confirmed: bool) -> bool:
+    """Ask the user, unless --yes is given. Raises NodeFailed if the cluster lives, or may live and nobody is asked."""
+    if found.living:
+        raise _not_forgotten(
+            f"it is still there: {', '.join(f'{name} at {address}' for address, name in found.living.items())}",
+            f"to go on with it, set K3S_EXISTING_NODE_IP={','.join(found.living)}; only if it is to go for good: "
+            "sudo systemctl disable --now k3s on each of these, then this command again",
+        )
+    questions = Questions(report)
+    if found.unclear:
+        if is_confirmed or not questions.can_be_asked:
+            raise _unclear(found)
+        word = known.ca_hash if known else "forget"
+        lines = [*(f"It may still be there: {error}" for error in found.unclear.values()), NEXT]
+        for line in lines:
+            report.note(line)
+        return questions.answer(f"If these machines are no servers of it any more, type {word}") == word
+    if is_confirmed:
+        return True
+    if not questions.can_be_asked:
+        raise _not_forgotten("nobody can be asked here", "add --yes to go on without a question")
+    return questions.agreed([NEXT], "Forget the cluster?")
+
+
+def _unclear(found: Survivors) -> NodeFailed:
+    strangers = [one for one, error in found.unclear.items() if isinstance(error, UnknownHostKey | ChangedIdentity)]
+    cures = [error.cure for address, error in found.unclear.items() if address not in strangers and error.cure]
+    if strangers:
+        cures.insert(0, f"compare the host keys: K3S_EXISTING_NODE_IP={','.join(strangers)} {command('trust')}")
+    cures.append("if these machines are no servers of it any more: the same command on a terminal, without --yes")
+    why = f"it may still be there: {'; '.join(map(str, found.unclear.values()))}"
+    return _not_forgotten(why, "; ".join(dict.fromkeys(cures)))
+
+
+def _remove_marks(context: Context, known: str) -> None:
+    """Remove the marks of the cluster from all VMs, and note there that it is forgotten, for other machines."""
+    pve = context.pve
+    for row in MembershipReader(pve, context.config.nodes).rows():
+        config = pve.vm_config(row.node, row.vmid)
+        if values := without_marks(config, known):
+            pve.set_vm(row.node, row.vmid, values, digest=config.digest)
+
+
+def without_marks(config: VmConfig, known: str) -> dict[str, str]:
+    """The changes to a VM's config. `known` is the CA hash of the remembered cluster, if the VM's notes have none."""
+    record = vm_notes.read(config)._replace(tags=config.tags - MEMBER_TAGS)
+    if ca_hash := record.cluster or known:
+        record = record._replace(cluster="", forgotten_cluster=ca_hash)
+    return vm_notes.changes(record)
+
+
+def _not_forgotten(why: str, cure: str) -> NodeFailed:
+    return NodeFailed("the k3s cluster is not forgotten", why, cure)

@@ -1,0 +1,1 @@
+"""`homelab init`: writes `.env` for a Proxmox cluster."""

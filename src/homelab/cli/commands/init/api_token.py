@@ -1,0 +1,103 @@
+"""The API token that `init` makes: for a new `.env`, and again if Proxmox no longer has it, as after `destroy`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.cli.commands.destroy.api_token import is_made_by_init
+from homelab.cli.commands.init.prompts import NotWanted, Prompts
+from homelab.clients.proxmox import api_token
+from homelab.clients.proxmox.discovery import FoundNodes
+from homelab.clients.proxmox.ssh_transport import output
+from homelab.clients.ssh.files import Root
+from homelab.config import writer
+from homelab.errors import HomelabError, Refused, Unreachable
+from homelab.model.settings import ApiToken, Config
+from homelab.report import Report
+from homelab.runtime.clock import Interruption
+from homelab.runtime.invocation import command
+
+KEY = "API_TOKEN"
+
+
+def make_and_write(root: Root, name: str, write: Callable[[ApiToken], None], report: Report) -> None:
+    """Create a token as root and have it written down. Removes it if that fails or is interrupted.
+
+    Raises HomelabError.
+    """
+    interruption = Interruption()
+
+    def work() -> None:
+        try:
+            token = api_token.add(root, name)
+            report.hide(token.secret)
+            interruption.check()
+            write(token)
+        except Refused:  # by Proxmox, so there is no token
+            raise
+        except Exception:
+            _remove(root, name, report)
+            raise
+
+    try:
+        interruption.run_to_its_end(work, report.on_interrupt)
+    except KeyboardInterrupt:
+        report.warn(f"the API token may be left; {how_to_remove(name)}")
+        raise
+
+
+def how_to_remove(name: str) -> str:
+    return f"to remove it, on a node: {shlex.join(api_token.removal(name))}"
+
+
+def _remove(root: Root, name: str, report: Report) -> None:
+    """If its creation was interrupted, it may not exist, which is no error."""
+    try:
+        output(root, api_token.removal(name))
+    except HomelabError as error:
+        if not (isinstance(error, Refused) and "no such token" in error.why):
+            report.warn(f"the API token may be left ({error}); {how_to_remove(name)}")
+
+
+class LostToken(NamedTuple):
+    """The token as `env_file` has it, and root on a node."""
+
+    token: ApiToken
+    env_file: Path
+    root: Root
+
+
+def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
+    """The token that `init` has made for this file, if root on a node sees none of its name."""
+    token, env_file = config.api.token, config.file
+    if not (token and env_file) or writer.is_in_environment(KEY) or not is_made_by_init(config):
+        return None
+    with suppress(Unreachable):  # a token that works needs no SSH
+        link = next(iter(search_by_ssh().links.values()), None)
+        if link and token.token_id not in api_token.names(link.root):
+            return LostToken(token, env_file, link.root)
+    return None
+
+
+def make_again(lost: LostToken, prompts: Prompts, backup_suffix: str) -> None:
+    """Make a token of the same name and write it into the file, if the user agrees. Raises HomelabError."""
+    report, env_file = prompts.questions.report, lost.env_file
+    name = f"{lost.token.user}!{lost.token.token_id}"
+    prompts.say(f"Proxmox no longer has the API token {name}, which init had made for {env_file}.")
+    if not prompts.can_go_on:
+        raise NotWanted(f"{env_file} is as it was. To have a new token made and written there: {command('init --yes')}")
+    prompts.confirm("Make a new one, and write it there?")
+
+    def write(token: ApiToken) -> None:
+        try:
+            backup = writer.set_key(env_file, KEY, f"{name}={token.secret.reveal()}", backup_suffix)
+        except (OSError, UnicodeDecodeError) as error:
+            cure = f"see to it that you may write there (ls -l {shlex.quote(str(env_file))}), and run init again"
+            raise HomelabError(f"{env_file} cannot be written", str(error), cure) from error
+        report.say(f"{env_file} has a new API token now, and is kept as it was in {backup.name}.")
+
+    make_and_write(lost.root, lost.token.token_id, write, report)

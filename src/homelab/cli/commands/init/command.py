@@ -1,0 +1,229 @@
+"""`init [ADDRESS]`: examines a Proxmox cluster, asks for what it cannot find out, and writes the first `.env`.
+
+Beside a `.env` that is there it adds the nodes that the cluster has got since.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from homelab import config
+from homelab.cli.commands import doctor
+from homelab.cli.commands.init.add_nodes import ExistingFile, add_new_nodes, read_existing
+from homelab.cli.commands.init.connection import Connection
+from homelab.cli.commands.init.defaults import own_vm_name
+from homelab.cli.commands.init.discovery import Inventory
+from homelab.cli.commands.init.node_keys import OtherNodes
+from homelab.cli.commands.init.prompts import NotWanted, Prompts
+from homelab.cli.commands.init.write_env import SERVERS, FirstFile, connection_block, only_in_environment, servers_block
+from homelab.cli.parser import CREATE_CLUSTER, path
+from homelab.context import lifecycle
+from homelab.context.trust import Identities, Questions
+from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Interrupted
+from homelab.model.settings import Config, RequestByName, Via
+from homelab.report import Report
+from homelab.runtime.clock import Clock, SystemClock, day_of, ended_like_ctrl_c
+from homelab.runtime.invocation import command, reading
+from homelab.state import destroyed
+
+DESCRIPTION = """\
+Write the first .env, for a home with Proxmox and nothing else yet; or add new
+nodes of the Proxmox cluster to the .env that is there.
+
+ADDRESS is that of one Proxmox node. The other nodes of its cluster, their
+storages and networks are found out, and so is a free address for each VM. The
+rest is asked; each question has its default in brackets. The file is shown
+before it is written.
+
+It needs SSH as root to the node, by which it makes an API token too; or else a
+token that you make yourself.
+
+If there is an .env with nodes, no ADDRESS is needed: the lines for each node
+that is new in the cluster are shown, and added at the end of the file if you
+agree. The rest of the file stays as it is, and a copy is kept beside it.
+Without a terminal the lines are only shown, unless --yes is given. After
+destroy, it makes the API token again, and lets runs make VMs."""
+EPILOG = """\
+Where the file is written: to the FILE of --env or of the variable HOMELAB_ENV;
+else, in a clone of the project, to its own folder, and otherwise to
+~/.config/homelab/.env.
+
+Settings in the environment count here as in every command. Those by which
+machines are reached (SSH_USER, SSH_PORT, SSH_KEY_PATH, SSH_KNOWN_HOSTS,
+PROXMOX_PORT, PROXMOX_CA_BUNDLE, CLOUD_USER, VM_SSH_PORT) are written to the
+file too. An API_TOKEN there is used, and not written. K3S_EXISTING_NODE_IP is
+the default for the cluster to join.
+
+exit codes: 0 the file is written, whatever is still amiss with the nodes, or
+has every node already; 1 it is not written; 2 the command line, the environment
+or the file that is there is wrong; 130 interrupted"""
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """What the command line asks for."""
+
+    address: str
+    env_file: Path | None
+    takes_defaults: bool
+    is_verbose: bool
+    is_example: bool
+
+
+def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab init") -> int:
+    """Run `init`; returns one of the exit codes in EPILOG."""
+    try:
+        options = parse_arguments(argv, prog)
+    except SystemExit as usage:
+        return int(usage.code or 0)
+    report, clock = Report(is_verbose=options.is_verbose), clock or SystemClock()
+    if options.is_example:
+        report.say(config.example().rstrip())
+        return ExitCode.OK
+    if_interrupted = "interrupted: nothing was written"
+    try:
+        with ended_like_ctrl_c(), reading(options.env_file):
+            if existing := read_existing(options.env_file):
+                with report.details():
+                    names = add_new_nodes(existing, options.address, prompts_for(options, report), clock)
+                if_interrupted = "interrupted"
+                if begin_anew(existing.config):
+                    run_doctor(existing.path, report, clock, existing.via)
+                    report.say(next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
+                else:
+                    end_with_new_nodes(existing, names, report, clock)
+                return ExitCode.OK
+            with report.details():
+                path, is_joining, is_found = write_first_file(options, report, clock)
+            report.say(f"{path} is written.")
+            with suppress(ConfigError):  # doctor reports it
+                begin_anew(config.load(path, Via.AUTO))
+            if_interrupted = "interrupted"
+            if report.exit_code == ExitCode.INTERRUPTED:
+                return ExitCode.INTERRUPTED
+            with reading(None if config.is_found_by_itself(path) else path):
+                run_doctor(path, report, clock)
+                report.say(next_step(is_joining=is_joining, is_found=is_found))
+            return ExitCode.OK
+    except ConfigError as error:
+        for problem in error.problems:
+            report.problem(problem)
+        return ExitCode.CONFIGURATION
+    except (KeyboardInterrupt, Interrupted):
+        report.progress("")
+        report.warn(if_interrupted)
+        return ExitCode.INTERRUPTED
+    except NotWanted as error:
+        report.progress(error.what)
+        return ExitCode.FAILED
+    except HomelabError as error:
+        return report.abort(error)
+
+
+def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Path, bool, bool]:
+    """Examine the cluster, ask the questions, and write the file the user agrees to.
+
+    Returns its path, whether the VMs are to join an existing k3s cluster, and whether homelab has made VMs before.
+    """
+    path = config.path_for_new(options.env_file)
+    prompts = prompts_for(options, report)
+    if not prompts.can_go_on:
+        given = shlex.quote(options.address) if options.address else "ADDRESS"
+        cure = f"to take every default: {command('init', given, '--yes')}"
+        raise CannotBegin("init cannot ask its questions", "there is no terminal", cure)
+    general, environment = config.without_file()
+    report.secrets = lifecycle.secrets_in(general, report)
+    identities = Identities(lifecycle.trust_store(report), None if options.takes_defaults else prompts.questions)
+    prompts.explain(
+        f"This writes {path}, from your answers and what it finds on your Proxmox nodes.",
+        "Enter accepts the default in [brackets]. Ctrl-C stops, and nothing is written.",
+    )
+    with lifecycle.shells_for(general, identities) as shells:
+        first = Connection(prompts, general, shells, identities, clock).first_node(options.address)
+        inventory = Inventory(prompts, general, shells, first)
+        nodes = inventory.nodes(first.members)
+        if len(first.members) == 1:
+            prompts.say(
+                f"  {nodes[0].name} is in no Proxmox cluster with others. To have VMs on further machines,\n"
+                "  join them to it (Datacenter, Cluster), which Proxmox allows until they have VMs, and run\n"
+                "  init again; or give each an .env of its own, with the same k3s server:\n"
+                f"  {command('--env FILE init ADDRESS')}"
+            )
+        of_nodes = inventory.blocks(nodes, OtherNodes(general))
+        found = "" if environment.get(SERVERS) else inventory.servers_of_homelab(identities.store)
+        servers = inventory.servers(nodes, environment.get(SERVERS, ""), found)
+        blocks = [
+            connection_block(environment),
+            servers_block(servers),
+            *of_nodes,
+            own_vm_name(nodes[0], first.pve.cluster_vms()) if servers and len(first.members) == 1 else [],
+        ]
+        file = FirstFile(prompts, path, day_of(clock.now()), blocks, only_in_environment(environment))
+        file.confirm_and_write(first, general)
+    return path, bool(servers), bool(servers and found)
+
+
+def begin_anew(settings: Config) -> bool:
+    """Let runs make VMs again after a `destroy`; returns whether there was one."""
+    folder = lifecycle.state_folder(settings)
+    if not destroyed.is_noted(folder):
+        return False
+    destroyed.forget(folder)
+    return True
+
+
+def prompts_for(options: Options, report: Report) -> Prompts:
+    return Prompts(Questions(report), options.takes_defaults)
+
+
+def end_with_new_nodes(existing: ExistingFile, names: Sequence[str], report: Report, clock: Clock) -> None:
+    """Say what doctor finds on the nodes that were added, and the command to run next."""
+    if not names:
+        report.say(f"Nothing to add: {existing.place} has every node of your Proxmox cluster, or leaves it out.")
+        report.say(f"For a machine that is in no cluster with them:\n  {command('init ADDRESS')}")
+        report.say(f"To make their VMs:\n  {existing.command_of_run}")
+        return
+    run_doctor(existing.path, report, clock, existing.via, names)
+    vms = "VM" if len(names) == 1 else "VMs"
+    joining = (
+        f", which join{'s' if len(names) == 1 else ''} your k3s cluster" if existing.config.k3s.is_join_wanted else ""
+    )
+    report.say(f"Next, this makes the new {vms}{joining}:\n  {existing.command_of_run}")
+
+
+def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.AUTO, nodes: Sequence[str] = ()) -> None:
+    """Run doctor with the new file, for all `nodes` if none are named. Its findings do not change the exit code."""
+    report.say("This is what doctor finds with it:")
+    try:
+        doctor.run(config.with_request(config.load(path, via), RequestByName(tuple(nodes))), via, report, clock)
+    except ConfigError as error:
+        report.refuse(error)
+
+
+def next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) -> str:
+    """A sentence with the command to run next."""
+    options = ("--via", "ssh") if via is Via.SSH else ()
+    if is_found:
+        return f"homelab has VMs here already. Next, this shows them and what a run would do:\n  {command('status')}"
+    if is_joining:
+        return f"Next, this makes the VMs, which join your k3s cluster:\n  {command(*options)}"
+    return f"Next, this makes the VMs and a k3s cluster on them:\n  {command(CREATE_CLUSTER, *options)}"
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str) -> Options:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog, description=DESCRIPTION, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help="of one Proxmox node")
+    parser.add_argument("--env", type=path, metavar="FILE", help="the file to write")
+    parser.add_argument("--yes", action="store_true", help="take every default, and ask nothing")
+    parser.add_argument("--example", action="store_true", help="only show every setting, each with its explanation")
+    parser.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
+    given = parser.parse_args(argv)
+    return Options(given.address, given.env, given.yes, given.verbose, given.example)

@@ -1,0 +1,258 @@
+"""Connects `init` to the first Proxmox node, as root over SSH or else with an API token."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from homelab.cli.commands.init.prompts import Prompts
+from homelab.cli.commands.trust import IdentityChecks
+from homelab.clients import tcp_probe
+from homelab.clients.proxmox import parsers
+from homelab.clients.proxmox.api_token import NAME, USER
+from homelab.clients.proxmox.api_transport import Api, ApiAddress, UnknownCertificate
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.ssh_transport import NOT_FOUND, Ssh
+from homelab.clients.proxmox.tls import TlsTrust, Verifier
+from homelab.clients.ssh.host_keys import KeyRefused, LoginRefused, UnknownHostKey
+from homelab.clients.ssh.shell import Shell, Shells
+from homelab.config.parsers import BadValue, api_address, api_token, host_and_port
+from homelab.context.trust import KEEP, Identities
+from homelab.errors import CannotBegin, ChangedIdentity, HomelabError, Interrupted, NodeFailed, Refused, Unreachable
+from homelab.model import ClusterStatus, Member
+from homelab.model.settings import ApiToken, Config, Via, is_address
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.runtime.urls import with_port
+
+USUAL_NAMES = ("pve", "pve.local", "proxmox", "proxmox.local")
+LOOK_UP_S = 3.0
+AGAIN, TOKEN = "again", "token"
+"""Answers."""
+UNAUTHORIZED = 401
+
+
+class FirstNode(NamedTuple):
+    """The node that `init` is connected to; `host` is its NODE_HOST_n, `pve` a client for its whole cluster.
+
+    `root` is None if the API is used; `token` is the one that the user entered, if any.
+    """
+
+    name: str
+    host: str
+    members: tuple[Member, ...]
+    pve: Proxmox
+    root: Ssh | None
+    token: ApiToken | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Connection:
+    """Finds the first node and connects to it. `config` has the ports, keys and users of the environment.
+
+    `again` is how messages tell the user to repeat the command.
+    """
+
+    prompts: Prompts
+    config: Config
+    shells: Shells
+    identities: Identities
+    clock: Clock
+    again: str = "run init again"
+
+    def first_node(self, given: str) -> FirstNode:
+        """Connect to the `given` address, or ask for one if that is empty or fails."""
+        resolved = "" if given else tcp_probe.first_resolvable(USUAL_NAMES, LOOK_UP_S)
+        if self.prompts.takes_defaults and not (given or resolved):
+            why = f"none of {', '.join(USUAL_NAMES)} is known here"
+            raise CannotBegin("no Proxmox node is named", why, f"give its address: {command('init ADDRESS --yes')}")
+        host = given_address(given) if given else self._ask_address(resolved)
+        while True:
+            try:
+                return self._connect(host)
+            except (UnknownHostKey, UnknownCertificate, ChangedIdentity, Interrupted):
+                raise
+            except HomelabError as error:
+                if self.prompts.takes_defaults:
+                    raise
+                self.prompts.show_error(error)
+            host = self._ask_address(host if is_address(host_and_port(host)[0]) else resolved)
+
+    def _ask_address(self, default: str) -> str:
+        return self.prompts.ask("Address of one of your Proxmox nodes", default, address)
+
+    def _connect(self, host: str) -> FirstNode:
+        """Connect by SSH, and if that is impossible by the API."""
+        name, port = host_and_port(host)
+        host = name if port == self.config.api_port else host
+        shell = self.shells.node(name, self.config.ssh_port)
+        while True:
+            try:
+                return self._by_ssh(host, shell)
+            except UnknownHostKey as unknown:
+                cure = (
+                    f"log in once by hand, and compare the key that it shows: {shell.login}; then {self.again}; or "
+                    "set SSH_KNOWN_HOSTS to a known_hosts file that has it"
+                )
+                raise UnknownHostKey(unknown.what, unknown.why, cure) from None
+            except ChangedIdentity:
+                if not self._accepts_new_key(shell):
+                    raise
+            except Unreachable as error:
+                if self.config.api.token or not self._wants_ssh_again(name, error):
+                    return self._by_token(host)
+
+    def _by_ssh(self, host: str, shell: Shell) -> FirstNode:
+        root = Ssh("", shell, self.config.ssh.user)
+        root.connect()
+        try:
+            status = parsers.cluster_status(root.call("GET", "/cluster/status"))
+        except Refused as refused:
+            if refused.status != NOT_FOUND:
+                raise
+            why = "it has no command pvesh"
+            raise NodeFailed(f"{shell.where} is no Proxmox node", why, "Give the address of one") from refused
+        return self._first_node(host, status, root)
+
+    def confirm_host_key(self, host: str) -> None:
+        """Log in to a further node, which asks about an unknown or changed host key. Raises one that is not trusted."""
+        shell = self.shells.node(host, self.config.ssh_port)
+        try:
+            shell.connect()
+        except ChangedIdentity:
+            if not self._accepts_new_key(shell):
+                raise
+        except UnknownHostKey:
+            raise
+        except Unreachable as error:
+            self.prompts.show_error(error)
+
+    def accepts(self, token: ApiToken, first: FirstNode) -> bool:
+        """Does that node know the token? One of the same name proves nothing. Raises HomelabError if it cannot say."""
+        name, port = host_and_port(first.host)
+        try:
+            self._api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
+        except Refused as refused:
+            if refused.status != UNAUTHORIZED:
+                raise
+            return False
+        return True
+
+    def _accepts_new_key(self, shell: Shell) -> bool:
+        """Ask whether a changed host key is right, as after a new installation, and if so remember it."""
+        if self.prompts.takes_defaults:
+            return False
+        shown = IdentityChecks(self.config, self.identities.store).host_key(shell)
+        if not self.prompts.questions.agreed(shown.lines, KEEP):
+            return False
+        shown.keep()
+        return True
+
+    def _wants_ssh_again(self, host: str, error: Unreachable) -> bool:
+        """Explain how to enable the SSH login, and ask whether to try it again (True) or to use an API token.
+
+        Raises `error` if nobody can be asked, and another one if the API does not answer either.
+        """
+        endpoint = (host, self.config.api_port)
+        api = tcp_probe.Probes()
+        api.start([endpoint])
+        api.wait_until(api.all_done)
+        if not api.is_open(endpoint):
+            raise _no_proxmox(endpoint, error, api.trouble(endpoint))
+        if self.prompts.takes_defaults:
+            raise error
+        if isinstance(error, KeyRefused):
+            commands = [f"  {line}" for line in error.commands]
+            self.prompts.explain(f"{error}", "To let this machine in, type in another terminal:", *commands)
+        else:
+            self.prompts.show_error(error)
+        question = f'Type "{AGAIN}" when that is done, or "{TOKEN}" to go on with an API token'
+        return self.prompts.ask(question, AGAIN, _is_again)
+
+    def _by_token(self, host: str) -> FirstNode:
+        """Connect by the API, with the token from the environment or one that the user creates and enters."""
+        name, own_port = host_and_port(host)
+        port = own_port or self.config.api_port
+        if token := self.config.api.token:
+            return self._with_token(host, name, port, token)
+        self.prompts.explain(
+            f"Make a token at https://{name}:{port}, under Datacenter, Permissions, API Tokens, Add:",
+            f"  User {USER}, Token ID {NAME}, Privilege Separation off",
+        )
+        while True:
+            token = self.prompts.ask("Its secret, which is not shown here", "", typed_token, is_hidden=True)
+            self.prompts.questions.report.hide(token.secret)
+            try:
+                return self._with_token(host, name, port, token)._replace(token=token)
+            except Refused as refused:
+                if refused.status != UNAUTHORIZED:
+                    raise
+                self.prompts.say(f"  Proxmox does not know {token.user}!{token.token_id} with that secret.")
+
+    def _api(self, name: str, port: int, token: ApiToken, root: Ssh | None = None) -> Api:
+        ca_bundle = self.config.api.ca_bundle
+        known = self.identities.certificate(name, port, is_confirmed=ca_bundle is not None)
+        verifier = None if ca_bundle else Verifier(self.identities, root)
+        return Api(ApiAddress(name, port, TlsTrust(ca_bundle, None, known)), token, self.clock, verifier)
+
+    def _with_token(self, host: str, name: str, port: int, token: ApiToken) -> FirstNode:
+        api = self._api(name, port, token)
+        try:
+            status = parsers.cluster_status(api.call("GET", "/cluster/status"))
+        except UnknownCertificate as unknown:
+            cure = f"compare it on the node's console, then {self.again}; or set PROXMOX_CA_BUNDLE to a copy of the "
+            cure += "cluster's /etc/pve/pve-root-ca.pem"
+            raise UnknownCertificate(unknown.what, unknown.why, cure, shown=unknown.shown) from None
+        return self._first_node(host, status, api)
+
+    def _first_node(self, host: str, status: ClusterStatus, connection: Api | Ssh) -> FirstNode:
+        local, address = next(((one.name, one.address) for one in status.members if one.is_local), ("", ""))
+        name, port = host_and_port(host)
+        if address and not is_address(name) and not tcp_probe.first_resolvable([name], LOOK_UP_S):
+            host = with_port(address, port)  # only ssh_config knows the name, which the API needs as well
+        on_fallback = self.prompts.questions.report.fallback
+        root = connection if isinstance(connection, Ssh) else None
+        api = connection if isinstance(connection, Api) else None
+        link = Link(local, api, root, Via.SSH if root else Via.API, on_fallback)
+        return FirstNode(local, host, status.members, Proxmox({local: link}, self.clock), root)
+
+
+def _no_proxmox(api: tcp_probe.Endpoint, error: Unreachable, why: str) -> Unreachable:
+    """The error that a machine answers neither by its API nor by SSH, or is another machine than was meant."""
+    host, port = api
+    cure = f"give the address at which a browser shows Proxmox: https://ADDRESS:{port}"
+    if isinstance(error, LoginRefused):
+        service = f"if {host} is right, on it: systemctl status pveproxy"
+        return Unreachable(
+            f"{host} seems to be no Proxmox node", f"port {port}: {why}; SSH: {error.why}", f"{cure}; {service}"
+        )
+    return Unreachable(f"no Proxmox node answers at {host}", f"port {port}: {why}; SSH: {error.why}", cure)
+
+
+def address(text: str) -> str:
+    """Parse a host with an optional API port, also from a browser's address bar: https://192.168.4.11:8006/."""
+    try:
+        host, port = api_address(text)
+    except BadValue as bad:
+        raise BadValue("it is neither an address nor a host name", "one such as 192.168.4.11") from bad
+    return with_port(host, port)
+
+
+def given_address(text: str) -> str:
+    """Parse the ADDRESS of the command line. Raises CannotBegin."""
+    try:
+        return address(text)
+    except BadValue as bad:
+        raise CannotBegin(f"{text} is no address of a node", bad.why, f"give {bad.wanted}") from bad
+
+
+def typed_token(text: str) -> ApiToken:
+    """Parse a whole token, USER!ID=SECRET, or the secret of a token with the user and ID that were proposed."""
+    return api_token(text if "!" in text else f"{USER}!{NAME}={text}")
+
+
+def _is_again(text: str) -> bool:
+    if text.lower() not in (AGAIN, TOKEN):
+        raise BadValue("there is no such choice", f"{AGAIN} or {TOKEN}")
+    return text.lower() == AGAIN

@@ -1,0 +1,78 @@
+"""The dialogue of `init`: a question has a default and is repeated until the answer is valid."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TypeVar
+
+from homelab.config.parsers import BadValue
+from homelab.context.trust import Questions
+from homelab.errors import CannotBegin, HomelabError
+
+Answer = TypeVar("Answer")
+
+
+class NotWanted(HomelabError):
+    """The user has declined."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prompts:
+    """Prints texts and asks questions. With `takes_defaults` (--yes) every question is answered by its default."""
+
+    questions: Questions
+    takes_defaults: bool
+
+    @property
+    def can_go_on(self) -> bool:
+        """Will questions get answers, from a terminal or by their defaults?"""
+        return self.takes_defaults or self.questions.can_be_asked
+
+    def say(self, text: str = "") -> None:
+        self.questions.report.progress(text)
+
+    def explain(self, *lines: str) -> None:
+        """Print what the user has to know for the next question, if there will be one."""
+        if not self.takes_defaults:
+            for line in lines:
+                self.say(line)
+
+    def show_error(self, error: HomelabError) -> None:
+        """Print an error that the user may fix before the next answer."""
+        self.say(f"  {error}")
+        if error.cure:
+            self.say(f"  try: {error.cure}")
+
+    def ask(self, question: str, default: str, parse: Callable[[str], Answer], *, is_hidden: bool = False) -> Answer:
+        """Ask until `parse` accepts the answer; returns its result. `parse` raises BadValue for an invalid answer.
+
+        Raises CannotBegin if nobody can be asked and the default is invalid.
+        """
+        while True:
+            answer = default
+            if not self.takes_defaults:
+                answer = self.questions.answer(question, default, is_hidden=is_hidden)
+            try:
+                return parse(answer)
+            except BadValue as bad:
+                if self.takes_defaults:
+                    raise CannotBegin(f"{question}: {default or 'nothing'}", bad.why, f"give {bad.wanted}") from bad
+                self.say(f"  That cannot be used: {bad.why}. Give {bad.wanted}.")
+
+    def confirm(self, question: str) -> None:
+        """Raise NotWanted unless the user agrees to a write."""
+        if not self.ask(question, "yes", yes_or_no):
+            raise NotWanted("nothing was written")
+
+    def show(self, heading: str, lines: Iterable[str]) -> None:
+        """Print lines that are to be written."""
+        for line in (f"\n{heading}\n", *(f"  {line}".rstrip() for line in lines), ""):
+            self.say(line)
+
+
+def yes_or_no(answer: str) -> bool:
+    """Parse yes, no, y or n."""
+    if answer.lower() not in ("y", "yes", "n", "no"):
+        raise BadValue("it is neither yes nor no", "yes or no")
+    return answer.lower() in ("y", "yes")

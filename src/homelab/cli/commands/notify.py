@@ -1,0 +1,57 @@
+"""`python -m homelab.main notify`: shows who is notified of unattended runs; with --test, sends a message now."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from homelab import config
+from homelab.cli.common import exit_code_of
+from homelab.cli.parser import path
+from homelab.errors import CannotBegin, ExitCode
+from homelab.model.settings import MessageConfig, Via
+from homelab.report import Report, notifications
+from homelab.runtime.clock import Clock
+
+TEST = "This is a test: notifications of unattended runs arrive here."
+
+
+def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab notify") -> int:  # noqa: ARG001
+    """Returns 0 if all receivers answered."""
+
+    def notify(given: argparse.Namespace, report: Report) -> int:
+        return run(report, config.load(given.env, Via.SSH).messages, is_test=given.test)
+
+    return exit_code_of(lambda: parse_arguments(argv, prog), notify)
+
+
+def run(report: Report, receivers: MessageConfig, *, is_test: bool) -> int:
+    """Show the receivers, or send each of them a message."""
+    given = {"PING_URL": receivers.ping_url, "NOTIFY_URL": receivers.notify_url}
+    urls = {key: url for key, url in given.items() if url}
+    if not urls:
+        cure = "set PING_URL (healthchecks.io, Uptime Kuma) or NOTIFY_URL (ntfy, a webhook) in .env"
+        raise CannotBegin("nobody is notified", "neither PING_URL nor NOTIFY_URL is set", cure)
+    if not is_test:
+        for line in notifications.described(receivers):
+            report.say(line)
+        return ExitCode.OK
+    code = ExitCode.OK
+    for key, url in urls.items():
+        why = notifications.ping(url, 0, TEST) if key == "PING_URL" else notifications.notify(url, "a test", TEST)
+        if why:
+            report.problem(notifications.not_delivered(key, url, why))
+            code = ExitCode.FAILED
+        else:
+            report.say(f"{notifications.host_of(url)} got a test message ({key})")
+    return code
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab notify") -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog, description="Show who is notified of runs with --cron: PING_URL and NOTIFY_URL in .env."
+    )
+    parser.add_argument("--test", action="store_true", help="send each of them a message now")
+    parser.add_argument("--env", type=path, metavar="FILE", help="read this file instead of .env")
+    return parser.parse_args(argv)

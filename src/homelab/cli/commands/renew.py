@@ -1,0 +1,243 @@
+"""`homelab renew [NAME ...]`: gives VMs a fresh Ubuntu, one after the other, and stays until the last one is done."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from functools import cache, partial
+
+from homelab.cli import backup_status
+from homelab.cli.common import exit_code_with_vms
+from homelab.cli.parser import SKIP_SETUP_SCRIPT, VM_NAME, add_usual_options
+from homelab.clients.proxmox.vm_locks import has_backup
+from homelab.context import Context
+from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
+from homelab.guest.user_data import os_scan
+from homelab.health_checker import VMHealthChecker
+from homelab.image_manager import ImageManager
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster import disruption
+from homelab.k3s_manager.cluster.rolling import Turn, take_turns
+from homelab.main import bring_up, planned, settle_earlier_runs
+from homelab.model import Outcome, Plan, Status, without_name
+from homelab.model.settings import Request, RequestByName
+from homelab.planning.data_disk import is_in_use
+from homelab.planning.renew import (
+    Step,
+    Work,
+    in_order,
+    is_due,
+    plan_updates,
+    step_for,
+    with_customizations,
+    without_fresh_system,
+)
+from homelab.runtime.clock import Clock, minute_of_day
+from homelab.runtime.invocation import command
+from homelab.runtime.thread_pool import Workers
+from homelab.vm_manager.rebuild import os_changes
+from homelab.vm_manager.rebuild.add_data_disk import check_room_with_new_system
+from homelab.vm_manager.rebuild.user_data import fetch_command
+
+
+def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab renew") -> int:
+    """Renew, or with --dry-run only say what would be done; returns the exit code of a run."""
+    return exit_code_with_vms(
+        lambda: parse_arguments(argv, prog),
+        lambda context, given: _renew(context, given.names),
+        clock,
+        lambda given: RequestByName(renewed=tuple(given.names), skips_setup_script=given.skip_setup_script),
+    )
+
+
+def _renew(context: Context, names: Sequence[str]) -> int:
+    """Say what each VM gets, then give it to them. Raises HomelabError if the cluster cannot be asked."""
+    report, k3s = context.report, K3sManager(context)
+    report.resumed_by = command("renew", *names)
+    settle_earlier_runs(context)
+    plan, steps = _find(context, k3s)
+    if plan.k3s.problem and not any(step.is_begun for step in steps):  # the VM of one may be the only server
+        raise HomelabError(*plan.k3s.problem)
+    with report.at_work(text="scanning the OS disks"), Workers() as pool:
+        steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
+        steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
+    for step in steps:
+        report.say(step.description)
+    wanted = [step for step in steps if step.work is not Work.NOTHING]
+    if wanted:
+        report.resumed_by = command("renew", *(step.name for step in wanted if step.is_named))
+        _announce(context, wanted)
+    if context.is_dry_run:
+        return ExitCode.OK
+    report.note_plan(plan)
+    for step in steps:
+        if step.node.facts.vm and step.node.facts.vm.is_running:
+            report.add_running(step.node.name, step.node.facts.vm.vmid)
+        if step.work is Work.NOTHING:
+            status = Status.FAILED if step.is_named else Status.SKIPPED if step.cure else Status.OK
+            report.add([Outcome(step.node.name, status, f"{step.name} is not renewed", step.why, step.cure)])
+    context.journal.interruption.run_to_its_end(lambda: _work_on(context, k3s, wanted), report.on_interrupt)
+    return report.finish()
+
+
+def _announce(context: Context, steps: Sequence[Step]) -> None:
+    ways = {
+        Work.FRESH: f"to the old system with {command('undo NAME')}",
+        Work.UPDATES: "after updates only a backup",
+    }
+    backup_status.announce(
+        context,
+        [step.node.facts.found for step in steps],
+        "Apps that cannot move to another VM are away for up to about 8 minutes, one VM after the other",
+        ", ".join(dict.fromkeys(ways[step.work] for step in steps)),
+    )
+
+
+def renew_one_that_is_due(context: Context) -> None:
+    """In an unattended run that found all well: renew the VM whose turn it is, if RENEW_AFTER_DAYS wants that now."""
+    policy, now = context.config.policy, context.clock.now()
+    is_time = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
+    if not (policy.renew_after_days and is_time and context.report.is_all_well):
+        return
+    k3s = K3sManager(context)
+    try:
+        plan, steps = _find(context, k3s)
+    except Interrupted:
+        raise
+    except HomelabError as error:  # such as an image server that is away: the home itself is well
+        context.report.note(f"no VM is renewed now: {error}")
+        return
+    if plan.k3s.problem:
+        return
+    for step in steps:
+        if step.work is Work.NOTHING or not is_due(step.node, now, policy.renew_after_days):
+            continue
+        if step.work is Work.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
+            continue  # the copy of its k3s data is left to a run by hand
+        if budgets := "; ".join(disruption.budgets_to_wait_for(k3s.servers, step.name)):
+            cure = "find out why these pods are not ready: kubectl get pods -A"
+            context.report.add(
+                [Outcome(step.node.name, Status.SKIPPED, f"{step.name} is not renewed yet", budgets, cure)]
+            )
+            continue
+        scanned = _with_scan(context, k3s, step)
+        if scanned.work is not Work.NOTHING:
+            _work_on(context, k3s, [scanned])
+            return
+        context.report.note(f"{step.name} is not renewed: {scanned.why}")
+
+
+# --- what is to be done -----------------------------------------------------------------------------------------------
+
+
+def _find(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
+    """What the VMs that were named get, or all of them, in order, and the plan that this is from."""
+    named = context.config.request.replaced
+    looking = _renewing(context, named or frozenset(node.number for node in context.config.nodes_in_run))
+    images = ImageManager(looking)
+    plan = planned(looking, VMHealthChecker(looking, k3s), images)
+    newest = images.newest()
+    return plan, in_order([step_for(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
+
+
+def _renewing(context: Context, numbers: frozenset[int]) -> Context:
+    """For a run that replaces the systems of these nodes' VMs, and leaves the others alone."""
+    return context.asking(Request(replaced=numbers, unnamed=numbers - context.config.request.replaced))
+
+
+def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
+    """Add what a rebuild would not keep. A customized OS gets updates instead, unless its VM was named."""
+    if step.work is not Work.FRESH or step.is_begun:
+        return step
+    try:
+        with context.report.at_work(step.node.name):
+            scan = os_changes.scan_now(context, k3s, step.node.config, step.node.facts.found)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        why = f"the changes on its OS disk are unknown: {error}"
+        return step._replace(work=Work.FRESH if step.is_named else Work.NOTHING, why=why)
+    if scan.is_customized and not step.is_named:
+        return with_customizations(step, os_scan.describe(scan))
+    if scan.is_empty:
+        return step
+    cure = f"to fetch that first: {fetch_command(step.name, scan.too_large)}" if scan.too_large else ""
+    return step._replace(why=f"not kept: {os_scan.describe(scan)}", cure=cure)
+
+
+def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
+    """No fresh system for a VM with one disk unless the copy of its k3s data and the new system can both be made."""
+    if not step.moves_data:
+        return step
+    problem = step.node.problem
+    try:
+        with context.report.at_work(step.node.name):
+            check_room_with_new_system(context, k3s, step.node)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        problem = error.problem
+    return without_fresh_system(step, without_name(str(problem), step.node.name), problem.cure) if problem else step
+
+
+# --- doing it ---------------------------------------------------------------------------------------------------------
+
+
+def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
+    """One VM after the other, until one fails or the cluster is not well. Everything is reported."""
+    report, workloads_before = context.report, cache(partial(disruption.read_ready_pods, k3s.servers))
+
+    def reasons_to_wait(step: Step) -> tuple[str, ...]:
+        vm = step.node.facts.found
+        found = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
+        return (*found, f"a backup runs on {vm.node}") if has_backup(context.pve, vm.node, vm.vmid) else found
+
+    def renew(step: Step) -> bool:
+        _renew_one(context, step)
+        if report.has_failed(step.node.name):
+            return False
+        if step.is_named and (left := steps[steps.index(step) + 1 :]):  # what is named again gets one more fresh system
+            report.resumed_by = command("renew", *(one.name for one in left))
+        return True
+
+    turns = [
+        Turn(step.node.name, partial(renew, step), None if step.is_begun else partial(reasons_to_wait, step))
+        for step in steps
+    ]
+    begun, error = take_turns(context, turns)
+    if begun == len(steps) or isinstance(error, Interrupted):
+        return
+    if error is None:
+        left = ", ".join(step.name for step in steps[begun:])
+        report.add([Outcome(steps[begun - 1].node.name, Status.SKIPPED, f"not renewed after that: {left}")])
+    elif isinstance(error, TimedOut):
+        status = Status.SKIPPED if context.config.request.is_unattended else Status.FAILED
+        cure = f"nothing, if that ends by itself: {report.resumed_by or command('renew')} goes on"
+        report.add([Outcome(turns[begun].node, status, f"{steps[begun].name} is not renewed yet", error.why, cure)])
+    else:
+        report.add([Outcome.failed(turns[begun].node, error.problem)])
+
+
+def _renew_one(context: Context, step: Step) -> None:
+    """Look at the VM once more, and give it what it is to get. What an earlier run had begun is settled first."""
+    alone = _renewing(context, frozenset({step.node.config.number}))
+    if step.is_begun and (begun := step.node.facts.past.rebuild):
+        now = bring_up(alone).get(step.node.name)
+        if now is None or now.config.volume(begun.drive) != begun.volume or context.report.has_failed(step.node.name):
+            return
+    bring_up(alone, plan_updates if step.work is Work.UPDATES else None)
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab renew") -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog,
+        description="Give each VM whose system is from an older image a fresh Ubuntu, one after the other; in k3s it "
+        "goes on as it was. A VM with packages, cron jobs or files of yours on its system disk gets updates instead, "
+        "unless you name it. If it is broken off, the same command goes on.",
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{VM_NAME}; default: all")
+    parser.add_argument("--dry-run", action="store_true", help="show what each VM would get, and change nothing")
+    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
+    add_usual_options(parser)
+    return parser.parse_args(argv)

@@ -1,0 +1,1 @@
+"""`homelab restore`: restores the cluster from a backup."""

@@ -1,0 +1,243 @@
+"""`homelab restore FILE [ADDRESS]`: brings the k3s cluster of a backup back, on its old VMs or on new ones."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from homelab import context
+from homelab.cli.commands import create_cluster, kubeconfig
+from homelab.cli.commands.restore import messages, setup_scripts, vzdump, write_env
+from homelab.cli.commands.restore.checks import NOT_RESTORED, obstacles
+from homelab.cli.commands.restore.inventory import Survey, take_survey
+from homelab.cli.commands.restore.steps import Procedure, with_vms_to_make
+from homelab.cli.common import NO_TERMINAL, Ask, agrees, exit_code_of, typed
+from homelab.cli.parser import SKIP_SETUP_SCRIPT, add_usual_options, path
+from homelab.context import Context
+from homelab.errors import GO_ON, CannotBegin, ExitCode, HomelabError, Interrupted, Problem
+from homelab.health_checker import VMHealthChecker
+from homelab.image_manager import ImageManager
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.backup import archive
+from homelab.k3s_manager.backup.manifest import Backup
+from homelab.k3s_manager.service.download import releases_for
+from homelab.main import bring_up, planned, settle_earlier_runs
+from homelab.model import Outcome
+from homelab.model.settings import Config, Role, Secret, StoppedVm, Via, is_address
+from homelab.report import Report
+from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
+from homelab.runtime.invocation import command
+from homelab.state import destroyed, restore_progress
+from homelab.state.journal import is_being_destroyed
+from homelab.state.restore_progress import Progress
+from homelab.state.trust_store import ClusterMemory
+from homelab.state.vm_notes import stamp
+from homelab.vm_manager.recovery import refusal_of_runs
+
+INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "interrupted", GO_ON))
+
+
+def main(
+    argv: Sequence[str] | None = None,
+    *,
+    clock: Clock | None = None,
+    ask: Ask | None = None,
+    prog: str = "homelab restore",
+) -> int:
+    """Say what comes back and how, ask, and restore; returns the exit code."""
+    clock = clock or SystemClock()
+
+    def work(given: argparse.Namespace, report: Report) -> int:
+        via, backup = Via(given.via), archive.read(given.file)
+        with ended_like_ctrl_c():
+            settings = write_env.settings_for(backup, given, report, clock)
+            settings = _with_setup_scripts(settings, backup, given, report)
+            with context.opened(_for_restore(settings, backup), via, report, clock, is_dry_run=given.dry_run) as opened:
+                return _restore(opened, settings, backup, given, ask)
+
+    return exit_code_of(lambda: parse_arguments(argv, prog), work)
+
+
+def _with_setup_scripts(settings: Config, backup: Backup, given: argparse.Namespace, report: Report) -> Config:
+    """Apply --skip-setup-script, or fall back to the backup's copies of missing scripts with a warning."""
+    if given.skip_setup_script:
+        return replace(settings, request=settings.request._replace(skips_setup_script=True))
+    settings, warnings = setup_scripts.with_backup_copies(settings, backup, given.file)
+    for warning in warnings:
+        report.warn(warning)
+    return settings
+
+
+def _for_restore(settings: Config, backup: Backup) -> Config:
+    """Until the first server runs, there is no cluster to join. Servers stay servers, and no VM is replaced."""
+    servers = {member.name for member in backup.manifest.members if member.is_server}
+    nodes = (
+        node._replace(role=Role.SERVER) if node.role is Role.AUTO and node.vm_name in servers else node
+        for node in settings.nodes
+    )
+    return replace(
+        settings,
+        nodes=tuple(nodes),
+        k3s=settings.k3s._replace(existing_servers=(), is_new_cluster=True, version=None),
+        policy=settings.policy._replace(stopped_vm=StoppedVm.START),
+        request=settings.request._replace(is_restore=True),
+    )
+
+
+def _restore(context: Context, settings: Config, backup: Backup, given: argparse.Namespace, ask: Ask | None) -> int:
+    """`settings` are those of `.env`, as the user has them."""
+    report, token = context.report, backup.token.reveal().strip()
+    report.hide(Secret(token), Secret(token.rpartition(":")[2]))
+    report.resumed_by = command("restore", shlex.quote(str(given.file.absolute())))
+    progress = Progress(context.journal, archive.database_sha256(given.file))
+    refusal = refusal_of_runs(replace(context, config=settings))
+    if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
+        return report.refuse_to_start([refusal])
+    if progress.server_address:
+        return _join_others(context, settings, backup, progress)
+    if restore_progress.unfinished_file(context.journal):
+        settle_earlier_runs(context)  # Proxmox may still be making or starting a VM
+    survey = take_survey(context, backup, progress)
+    if problems := obstacles(survey, settings) or tuple(_unmakeable(context, survey, progress)):
+        if survey.is_cluster_running and not given.dry_run:
+            _abandon_unfinished(context)
+        return report.refuse_to_start(problems)
+    _show_plan(context, settings, survey, progress)
+    if given.dry_run:
+        return ExitCode.OK
+    if not progress.is_begun or survey.has_old_servers:
+        if not _is_confirmed(survey, given, ask):
+            report.say("nothing was changed")
+            return ExitCode.FAILED
+        survey = take_survey(context, backup, progress)  # the question may have been open for long
+        if problems := obstacles(survey, settings):
+            return report.refuse_to_start(problems)
+    if not _start_cluster(context, survey, given, progress):
+        return report.finish()
+    return _join_others(context, settings, backup, progress)
+
+
+def _abandon_unfinished(context: Context) -> None:
+    """End an unfinished restore whose cluster came back another way, because it would block all other runs."""
+    if restore_progress.unfinished_file(context.journal):
+        restore_progress.end(context.journal)
+        context.report.say("The cluster is running, so the unfinished restore on this machine was cancelled.")
+
+
+def _show_plan(context: Context, settings: Config, survey: Survey, progress: Progress) -> None:
+    if not progress.is_begun:
+        vzdump.offer(context, survey)
+    for line in messages.of_plan(survey):
+        context.report.say(line)
+    if settings.k3s.version not in (None, survey.backup.manifest.k3s_release):
+        context.report.warn(f"K3S_VERSION={settings.k3s.version} is not used: all VMs get the k3s of the backup")
+
+
+def _unmakeable(context: Context, survey: Survey, progress: Progress) -> Iterator[Problem]:
+    """Why VMs that are gone could not be made. Raises HomelabError if the k3s of the backup cannot be had."""
+    releases = releases_for(context)
+    releases.check(survey.backup.manifest.k3s_release)
+    releases.install_script()
+    if not progress.is_begun and any(place.facts.vm is None for place in survey.places):
+        making = with_vms_to_make(context, survey)
+        plan = planned(making, VMHealthChecker(making, K3sManager(making)), ImageManager(making))
+        yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
+
+
+def _is_confirmed(survey: Survey, given: argparse.Namespace, ask: Ask | None) -> bool:
+    """Does the user agree, and say of each server that is no VM here that it is off? Raises CannotBegin."""
+    names = [name for name in survey.servers_elsewhere if name not in given.off]
+    nobody = CannotBegin(
+        NOT_RESTORED,
+        f"Proxmox cannot say whether the k3s server {' and '.join(names)} is off, and {NO_TERMINAL}",
+        f"only if it is off, and stays so, add: {' '.join(f'--off {name}' for name in names)}",
+    )
+    question = "Proxmox cannot say whether the k3s server {} is off. If it is, and stays so, type its name: "
+    if any(typed(question.format(name), ask, nobody) != name for name in names):
+        return False
+    return given.yes or agrees("Restore it?", ask)
+
+
+def _start_cluster(context: Context, survey: Survey, given: argparse.Namespace, progress: Progress) -> bool:
+    """Returns whether the first server runs the cluster; if not, the report has the reason."""
+    report = context.report
+    context.marker.acquire()
+    progress.begin(str(given.file.absolute()))
+    destroyed.forget(context.folder)
+    procedure = Procedure(context, survey, given.file, progress)
+    try:
+        settle_earlier_runs(context)
+        vms = procedure.make_vms()
+        context.journal.interruption.run_to_its_end(lambda: procedure.start_cluster(vms), report.on_interrupt)
+    except Interrupted:
+        report.add([INTERRUPTED])
+        return False
+    except HomelabError as error:
+        cure = error.cure.replace("run again", "the same command again")  # a plain run would do nothing
+        report.add([Outcome.failed("k3s", error.problem._replace(cure=cure))])
+        return False
+    report.keep_only_changes()
+    return True
+
+
+def _join_others(context: Context, settings: Config, backup: Backup, progress: Progress) -> int:
+    """The ordinary run, and what this machine needs to use the cluster. Later runs do what this one fails to."""
+    report = context.report
+    if context.is_dry_run:
+        report.say(f"The cluster runs at {progress.server_address}; the other VMs would join it.")
+        return ExitCode.OK
+    k3s = context.config.k3s._replace(existing_servers=(progress.server_address,), is_new_cluster=False)
+    context = replace(context, config=replace(context.config, k3s=k3s))
+    bring_up(context)
+    if context.journal.interruption.is_requested:
+        report.add([INTERRUPTED])
+        return report.finish()
+    report.add(_waiting_pods(context.config, backup, progress))
+    saved = ""
+    try:
+        saved = _save_servers(context, settings)
+    except HomelabError as error:
+        report.add([Outcome.failed("k3s", error.problem)])
+    exit_code = report.finish()
+    next_command = kubeconfig.fetch_or_warn(context)
+    restore_progress.end(context.journal)
+    left = f"The cluster is back; for what is left: {command()}" if exit_code else ""
+    for line in filter(None, (saved, left, next_command)):
+        report.say(line)
+    return exit_code
+
+
+def _waiting_pods(settings: Config, backup: Backup, progress: Progress) -> Iterator[Outcome]:
+    for node in settings.nodes_in_run:
+        for folder in progress.blocked_paths(node.vm_name):
+            yield from Outcome.noted(node.name, messages.waiting_for(backup.manifest, node.vm_name, folder))
+
+
+def _save_servers(context: Context, settings: Config) -> str:
+    """Write the servers into `.env` if it lists none, or an address where none is now; returns a message about it."""
+    cluster, listed = ClusterMemory(context.folder).recall(), settings.k3s.existing_servers
+    addresses = create_cluster.addresses_of(cluster) if cluster else context.config.k3s.existing_servers
+    if listed and all(one in addresses for one in listed if is_address(one)):
+        return ""
+    return create_cluster.save_servers(settings, addresses, stamp(context.clock.now()))
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab restore") -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog,
+        description="Bring the k3s cluster of a backup back, when all its servers are gone or off. Missing VMs are "
+        "made as they were; those that are there, as from Proxmox' backups, keep their volumes. If it is broken off, "
+        "the same command goes on.",
+    )
+    parser.add_argument("file", type=path, metavar="FILE", help="a file that the command backup has made")
+    write_env.add_arguments(parser)
+    parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
+    parser.add_argument("--yes", action="store_true", help="do not ask")
+    off = "this k3s server, which is no VM here, is off and stays so; repeatable"
+    parser.add_argument("--off", action="append", default=[], metavar="NAME", help=off)
+    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
+    add_usual_options(parser)
+    return parser.parse_args(argv)

@@ -1,0 +1,40 @@
+"""Lets a restore use the backup's copy of a setup script that this machine does not have."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+from homelab.config import files
+from homelab.k3s_manager.backup.archive import SETUP_SCRIPTS
+from homelab.k3s_manager.backup.manifest import Backup
+from homelab.model.settings import Config, ScriptSource
+
+
+def with_backup_copies(settings: Config, backup: Backup, backup_file: Path) -> tuple[Config, list[str]]:
+    """Return the settings with the backup's copy for each missing script, and a warning about each of them.
+
+    Scripts are matched by the path in `.env`. Nothing is written, because that path may come from the backup too.
+    """
+    saved_keys = {backup.env.get(key, "").strip(): key for key in backup.setup_scripts}
+    warnings: dict[Path, str] = {}
+
+    def with_copy(source: ScriptSource) -> ScriptSource:
+        saved_key = saved_keys.get(settings.texts.get(source.key, "").strip())
+        if saved_key is None or files.is_file(source.path):
+            return source
+        warnings[source.path] = _warning(source, backup_file, f"{SETUP_SCRIPTS}/{saved_key}")
+        return replace(source, backup_copy=backup.setup_scripts[saved_key])
+
+    nodes = tuple(node._replace(setup_scripts=tuple(map(with_copy, node.setup_scripts))) for node in settings.nodes)
+    return replace(settings, nodes=nodes), list(warnings.values())
+
+
+def _warning(source: ScriptSource, backup_file: Path, member: str) -> str:
+    path = files.as_typed(source.path)
+    extract = f"tar -xzOf {files.as_typed(backup_file.absolute())} {shlex.quote(member)} > {path}"
+    return (
+        f"the setup script {path} ({source.key}) is not on this machine, so the copy in the backup is used. "
+        f"Later rebuilds need the file. To extract it: mkdir -p {files.as_typed(source.path.parent)} && {extract}"
+    )

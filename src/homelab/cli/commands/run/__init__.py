@@ -1,0 +1,1 @@
+"""The default command: the workflow in main.py and the tasks that follow it."""

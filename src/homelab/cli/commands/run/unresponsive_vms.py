@@ -1,0 +1,38 @@
+"""At the end of a run on a terminal: asks whether to rebuild each VM that runs and does not respond."""
+
+from __future__ import annotations
+
+from homelab import main
+from homelab.context import Context
+from homelab.context.trust import Questions
+from homelab.errors import Problem
+from homelab.health_checker import VMHealthChecker
+from homelab.image_manager import ImageManager
+from homelab.k3s_manager import K3sManager
+from homelab.model import Action, NodePlan, Outcome
+from homelab.model.settings import Request
+
+
+def offer_rebuilds(context: Context) -> None:
+    """A yes does what `--replace NAME` does. Nobody is asked where a guard forbids that, nor after one has failed."""
+    report, questions = context.report, Questions(context.report)
+    for node in context.config.nodes if questions.can_be_asked else ():
+        if node.name not in report.hanging or context.journal.interruption.is_requested:
+            continue
+        asking = context.asking(Request(replaced=frozenset({node.number})))
+        (plan,) = main.planned(asking, VMHealthChecker(asking, K3sManager(asking)), ImageManager(asking)).nodes
+        if plan.action is not Action.REPLACE:
+            report.add(Outcome.failed(node.name, problem) for problem in plan.problems)
+        elif questions.agreed(_lines(plan, report.hanging[node.name]), f"Rebuild {node.vm_name}?"):
+            report.drop_failures(node.name)
+            main.bring_up(asking)
+            if report.has_failed(node.name):
+                return
+
+
+def _lines(plan: NodePlan, told: Problem) -> tuple[str, ...]:
+    vm = plan.facts.found
+    does = "switches it off and gives it a fresh Ubuntu; all its disks stay, the old system disk unplugged"
+    if plan.facts.is_half_made:
+        does = "deletes it and makes it anew: it was never finished"
+    return str(told), f"Its console may show why; on {vm.node}: qm terminal {vm.vmid}", f"A rebuild {does}."

@@ -1,0 +1,1 @@
+"""`homelab schedule`: installs and removes scheduled runs."""

@@ -1,0 +1,1 @@
+"""`homelab status`: shows the state of the VMs and the cluster."""

@@ -1,0 +1,45 @@
+"""Finds the VMs whose OS was not set up by the current version of their setup scripts, for `status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from homelab.config.setup_scripts import UnusableScript, combined_digest, read_scripts
+from homelab.model import TAG_UNFINISHED, NodeFacts
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+
+
+class OutdatedScript(NamedTuple):
+    """`has_run`: the VM's OS ran an older version, rather than no script at all."""
+
+    vm: str
+    has_run: bool
+
+
+def find(nodes: Iterable[NodeFacts]) -> tuple[list[OutdatedScript], list[str]]:
+    """Return the VMs that are outdated, and a warning for each script that cannot be read."""
+    outdated = []
+    warnings = []
+    for node in nodes:
+        if node.vm is None or not node.config.setup_scripts or TAG_UNFINISHED in node.vm.config.tags:
+            continue
+        try:
+            current = combined_digest(read_scripts(node.config.setup_scripts))
+        except UnusableScript as error:
+            warnings.append(f"{error}; this blocks rebuilds of the VMs that use it")
+            continue
+        applied = vm_notes.read(node.vm.config).setup_script
+        if applied != current:
+            outdated.append(OutdatedScript(node.config.vm_name, has_run=applied != ""))
+    return outdated, list(dict.fromkeys(warnings))
+
+
+def describe(outdated: Sequence[OutdatedScript]) -> list[str]:
+    """Return one line for the VMs with an older script, and one for those that ran none."""
+    lines = []
+    for has_run, text in ((True, "an older version of the setup script ran on"), (False, "no setup script has run on")):
+        if names := [one.vm for one in outdated if one.has_run is has_run]:
+            lines.append(f"{text} {', '.join(names)}; to rebuild with the current one: {command('renew', *names)}")
+    return lines

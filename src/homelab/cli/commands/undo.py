@@ -1,0 +1,73 @@
+"""`homelab undo NAME`: has a VM boot again from the system disk that it had before it was recreated."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from homelab.cli.common import Ask, agrees, exit_code_with_vms
+from homelab.cli.parser import VM_NAME, add_usual_options
+from homelab.context import Context
+from homelab.errors import ExitCode
+from homelab.health_checker import VMHealthChecker
+from homelab.image_manager import ImageManager
+from homelab.k3s_manager import K3sManager
+from homelab.main import planned, run
+from homelab.model import Action, NodePlan
+from homelab.model.settings import RequestByName
+from homelab.planning.data_disk import is_in_use
+from homelab.runtime.clock import Clock
+from homelab.state import vm_notes
+from homelab.state.vm_notes import stamp
+from homelab.vm_manager.rebuild import os_changes
+
+
+def main(
+    argv: Sequence[str] | None = None, *, clock: Clock | None = None, ask: Ask | None = None, prog: str = "homelab undo"
+) -> int:
+    """Ask, then run for this VM alone; returns the exit code of a run."""
+
+    def undo(context: Context, given: argparse.Namespace) -> int:
+        if not given.yes and not _is_wanted(context, ask):
+            context.report.say("nothing was changed")
+            return ExitCode.FAILED
+        return run(context)
+
+    return exit_code_with_vms(
+        lambda: parse_arguments(argv, prog), undo, clock, lambda given: RequestByName(undone=(given.name,))
+    )
+
+
+def _is_wanted(context: Context, ask: Ask | None) -> bool:
+    """Say what goes back in time, and ask. True without a question if there is nothing to be changed."""
+    k3s = K3sManager(context)
+    plan = planned(context, VMHealthChecker(context, k3s), ImageManager(context))
+    node = next((node for node in plan.nodes if node.action is Action.UNDO), None)
+    if node is None:
+        return True  # the run reports why
+    context.report.say(_description(node))
+    for line in os_changes.preview(context, k3s, node):
+        context.report.say(f"  {line}")
+    return agrees("Go on?", ask)
+
+
+def _description(node: NodePlan) -> str:
+    vm = node.facts.found
+    old = vm_notes.read(vm.config).previous_system
+    since = stamp(old.replaced_at) if old else "then"
+    what = "outside of k3s and its volumes," if is_in_use(vm.config) else "in volumes of k3s too,"
+    return (
+        f"{node.facts.vm_title} boots from the disk that it had until {since}. What was written since, {what} "
+        "stays on its present disk, which it keeps: the same command brings that back."
+    )
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab undo") -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog, description="Have a VM boot again from the system disk that it had before."
+    )
+    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("--yes", action="store_true", help="do not ask")
+    add_usual_options(parser)
+    return parser.parse_args(argv)

@@ -1,0 +1,125 @@
+"""`homelab upgrade`: brings a newer k3s to all members of the cluster, servers first, and stays until it is done."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Sequence
+
+from homelab.cli import backup_status
+from homelab.cli.common import Ask, agrees, exit_code_with_vms
+from homelab.cli.parser import add_usual_options
+from homelab.context import Context
+from homelab.errors import ExitCode, HomelabError, NodeFailed
+from homelab.health_checker import VMHealthChecker
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.server import parse_version
+from homelab.k3s_manager.cluster.versions import line_of, may_return
+from homelab.k3s_manager.upgrade.removed_flags import unchecked_lines
+from homelab.k3s_manager.upgrade.workflow import Upgrading
+from homelab.model import K3sFacts
+from homelab.runtime.clock import Clock, SystemClock
+from homelab.runtime.invocation import command
+
+
+def main(
+    argv: Sequence[str] | None = None,
+    *,
+    clock: Clock | None = None,
+    ask: Ask | None = None,
+    prog: str = "homelab upgrade",
+) -> int:
+    """Upgrade, or with --dry-run only say by which releases; returns the exit code."""
+
+    def upgrade(context: Context, given: argparse.Namespace) -> int:
+        return _upgrade(context, clock or SystemClock(), given, ask)
+
+    return exit_code_with_vms(lambda: parse_arguments(argv, prog), upgrade, clock)
+
+
+def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask | None) -> int:
+    report, k3s = context.report, K3sManager(context)
+    report.resumed_by = command(f"upgrade --to {given.to}" if given.to else "upgrade")
+    facts = VMHealthChecker(context, k3s).observe()
+    if not facts.k3s.is_wanted:
+        raise NodeFailed("there is no k3s cluster to upgrade", "K3S_EXISTING_NODE_IP is not set", "set it to a server")
+    if facts.k3s.problem:
+        raise HomelabError(*facts.k3s.problem)
+    upgrading = Upgrading(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes, clock)
+    plan = upgrading.plan(given.to or "")
+    running = min((node.version for node in facts.k3s.nodes), key=parse_version)
+    if plan.stops:
+        report.say(" -> ".join((running, *plan.stops)))
+    else:
+        report.say(f"all members have k3s {plan.goal}")
+    if plan.newer:
+        report.say(f"newer still is {plan.newer}: {command(f'upgrade --to {line_of(plan.newer)}')}")
+    if not plan.stops:
+        if not given.dry_run:
+            upgrading.uncordon()
+        return ExitCode.OK
+    if obstacles := upgrading.obstacles(plan.goal):
+        return report.refuse_to_start(obstacles)
+    if lines := unchecked_lines(running, plan.goal):
+        report.warn(
+            f"the settings of the members are not checked against what Kubernetes {', '.join(lines)} removed; a member "
+            "that does not start for one of them stops the upgrade"
+        )
+    members = {node.system_uuid for node in facts.k3s.nodes}
+    vms = [node.vm for node in facts.nodes if node.vm and node.vm.config.uuid in members]
+    backup_status.announce(context, vms, _away(running, plan.goal), _way_back(facts.k3s, running, plan.goal))
+    if given.dry_run:
+        upgrading.check()
+        return ExitCode.OK
+    if (
+        not given.yes
+        and (others := upgrading.outside())
+        and not agrees(f"This also upgrades k3s outside of the VMs in .env, on {', '.join(others)}. Go on?", ask)
+    ):
+        report.say("nothing was changed")
+        return ExitCode.FAILED
+    context.marker.acquire()
+
+    def upgrade_all() -> None:
+        for release in plan.stops:
+            upgrading.upgrade_all(release)
+        upgrading.wait_for_charts()
+
+    context.journal.interruption.run_to_its_end(upgrade_all, report.on_interrupt)
+    return ExitCode.OK
+
+
+def _away(running: str, goal: str) -> str:
+    if line_of(running) == line_of(goal):
+        return "Apps go on while k3s restarts, but for those that k3s brings, such as Traefik, which may restart too"
+    return "Apps restart; those that cannot move to another member are away for a few minutes at each new line"
+
+
+def _way_back(k3s: K3sFacts, running: str, goal: str) -> str:
+    by_itself = "a member that does not start gets its old k3s back"
+    if not any(node.is_etcd for node in k3s.nodes):
+        return f"{by_itself}; else only a backup"
+    if may_return(running, (goal,)):
+        return f"{by_itself}, and etcd is saved here first"
+    return f"{by_itself}; once all servers have the newer etcd, only the copy of etcd that is saved here first"
+
+
+def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab upgrade") -> argparse.Namespace:
+    """Parse the command line. Raises SystemExit as argparse does."""
+    parser = argparse.ArgumentParser(
+        prog=prog,
+        description="Bring a newer k3s to all members of the cluster, one after the other: by default the newest patch "
+        "of the present line, by way of any release that etcd needs. If it is broken off, the same command goes on.",
+    )
+    parser.add_argument("--to", type=_goal, metavar="v1.N", help="the newest of this line, or a release: v1.33.10+k3s1")
+    parser.add_argument("--dry-run", action="store_true", help="show by which releases it would go, and change nothing")
+    parser.add_argument("--yes", action="store_true", help="do not ask about members outside of the VMs")
+    add_usual_options(parser)
+    return parser.parse_args(argv)
+
+
+def _goal(text: str) -> str:
+    """A line of releases or one release, with or without the v. Raises ArgumentTypeError."""
+    if not re.fullmatch(r"v?1\.\d+(\.\d+\+k3s\d+)?", text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not like v1.34 or v1.33.10+k3s1")
+    return f"v{text.removeprefix('v')}"

@@ -1,0 +1,1 @@
+"""All network access: Proxmox, SSH, HTTP and Kubernetes."""

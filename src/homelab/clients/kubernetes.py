@@ -1,0 +1,86 @@
+"""Reads a cluster's Kubernetes API with the credentials of a kubeconfig. Trusts only the CA in that kubeconfig."""
+
+from __future__ import annotations
+
+import ssl
+import tempfile
+
+import urllib3
+from urllib3.exceptions import HTTPError, ReadTimeoutError, SSLError
+
+from homelab.clients.kubeconfig import Access
+from homelab.errors import HomelabError, Refused, Undecided, Unreachable
+from homelab.runtime.urls import with_port
+
+CONNECT_TIMEOUT_S = 3.0
+READ_TIMEOUT_S = 10.0
+OK = 200
+
+
+class UntrustedServer(Unreachable):
+    """The server's certificate was not issued by the CA in the kubeconfig."""
+
+
+def url_at(address: str) -> str:
+    """The API URL of the server at an address."""
+    return f"https://{with_port(address, 6443)}"
+
+
+class KubernetesApi:
+    """Sends requests to any server of the kubeconfig's cluster. Credentials are sent only after the TLS check."""
+
+    def __init__(self, access: Access) -> None:
+        """Raises HomelabError if the certificates or the key in the kubeconfig are invalid."""
+        self._source = access.source
+        self._headers = {"Authorization": f"Bearer {access.token.reveal()}"} if access.token else {}
+        self._connections = urllib3.PoolManager(ssl_context=_context(access), retries=False)
+
+    def get(self, base_url: str, path: str) -> str:
+        """The body of the response. `base_url` is https://HOST:PORT.
+
+        Raises Unreachable if there is no connection, UntrustedServer, Undecided on a timeout, and Refused on any status
+        other than 200.
+        """
+        what, timeout = f"Kubernetes API {base_url}", urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
+        try:
+            answer = self._connections.request(
+                "GET", base_url + path, headers=self._headers, timeout=timeout, redirect=False
+            )
+        except SSLError as error:
+            why = f"its certificate does not match the CA in the kubeconfig {self._source}"
+            raise UntrustedServer(what, why, "is that kubeconfig of this cluster?") from error
+        except ReadTimeoutError as error:
+            raise Undecided(what, "connected, but no answer in time", "kubectl get nodes") from error
+        except (HTTPError, ValueError) as error:  # ValueError: a token that no header can hold
+            raise Unreachable(what, "it does not answer", "is the server on, and the address right?") from error
+        if answer.status != OK:
+            why = f"it answered {answer.status} to the user of the kubeconfig {self._source}"
+            raise Refused(what, why, "kubectl get nodes; copy the file anew", status=answer.status)
+        return answer.data.decode(errors="replace")
+
+
+def _context(access: Access) -> ssl.SSLContext:
+    """Raises HomelabError if the certificates or the key in the kubeconfig are invalid.
+
+    Turns off VERIFY_X509_STRICT, the default since Python 3.13: CAs of older k3s releases lack a key identifier.
+    """
+    try:
+        context = ssl.create_default_context(cadata=access.authority_pem)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        if access.key_pem:
+            _load_client_certificate(context, access.certificate_pem, access.key_pem.reveal())
+    except (ssl.SSLError, ValueError) as error:
+        why = "it holds a certificate or key that TLS cannot read"
+        raise HomelabError(f"the kubeconfig {access.source} is not used", why, "copy the file anew") from error
+    return context
+
+
+def _load_client_certificate(context: ssl.SSLContext, certificate_pem: str, key_pem: str) -> None:
+    """Load certificate and key through a private temporary file, since `ssl` reads them only from files.
+
+    A key with a passphrase raises ssl.SSLError instead of a prompt.
+    """
+    with tempfile.NamedTemporaryFile("w", prefix="homelab-") as file:
+        file.write(f"{certificate_pem}\n{key_pem}\n")
+        file.flush()
+        context.load_cert_chain(file.name, password="")

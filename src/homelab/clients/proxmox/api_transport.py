@@ -1,0 +1,363 @@
+"""The API transport: HTTPS requests to one node, on port 8006 with an API token."""
+
+from __future__ import annotations
+
+import email.utils
+import logging
+import threading
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+from proxmoxer import ProxmoxResource
+from urllib3 import BaseHTTPResponse, Timeout
+from urllib3.exceptions import (
+    ConnectTimeoutError,
+    HTTPError,
+    NameResolutionError,
+    NewConnectionError,
+    ReadTimeoutError,
+)
+
+from homelab.clients.proxmox import api_token, tasks
+from homelab.clients.proxmox.connection import Busy, ChangedCertificate, Params, TargetUnreachable, Upload, node_of
+from homelab.clients.proxmox.errors import cure_for_refused_token, refusal
+from homelab.clients.proxmox.parsers import misunderstood, plain_text
+from homelab.clients.proxmox.tls import Connections, HandshakeFailed, TlsTrust, Verifier
+from homelab.errors import HomelabError, Refused, Undecided, Unreachable
+from homelab.model.settings import ApiToken
+from homelab.runtime import safe_json
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.runtime.urls import with_port
+
+# --- the session ------------------------------------------------------------------------------------------------------
+
+
+CONNECT_TIMEOUT_S = 5.0
+
+
+class UnknownCertificate(Unreachable):
+    """The certificate `shown` is neither stored nor signed by a trusted CA. The request was not sent."""
+
+    def __init__(self, what: str, why: str, cure: str, *, shown: str) -> None:
+        super().__init__(what, why, cure)
+        self.shown = shown
+
+
+class NoConnection(Unreachable):
+    """The connection was neither accepted nor refused in time."""
+
+
+class NotPinned(Unreachable):
+    """The certificate is not the one pinned for the expected node; it may be that of another node."""
+
+
+class ApiAddress(NamedTuple):
+    """The address of an API and its trusted certificate. `number` is the n of NODE_n, None while it is unknown."""
+
+    host: str
+    port: int
+    trust: TlsTrust
+    number: int | None = None
+
+    def __str__(self) -> str:
+        return f"https://{with_port(self.host, self.port)}"
+
+
+class Session:
+    """HTTPS requests with the API token over reused connections. Thread-safe; ignores proxy environment variables."""
+
+    def __init__(self, address: ApiAddress, token: ApiToken, verifier: Verifier | None = None) -> None:
+        """`verifier` decides about unknown certificates; without one they are rejected."""
+        self.address = address
+        self._authorization = f"PVEAPIToken={token.user}!{token.token_id}={token.secret.reveal()}"
+        self._verifier = verifier
+        self._verify_lock = threading.Lock()
+        self._is_silent = False
+        self._connections = Connections(address.host, address.port, address.trust)
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        timeout_s: float,
+        *,
+        send_timeout_s: float = CONNECT_TIMEOUT_S,
+        body: Any = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> BaseHTTPResponse:
+        """Send one request, after verifying the certificate if it is unknown.
+
+        `send_timeout_s` limits the connecting, and each write. A connection that does not come about in time is tried
+        once more, but not while the machine stays silent: one that is off costs that time only once.
+        """
+
+        def send() -> BaseHTTPResponse:
+            try:
+                response = send_once()
+            except NoConnection:
+                if self._is_silent:
+                    raise
+                try:
+                    response = send_once()
+                except NoConnection:
+                    self._is_silent = True
+                    raise
+            self._is_silent = False
+            return response
+
+        def send_once() -> BaseHTTPResponse:
+            try:
+                return self._connections.urlopen(
+                    method,
+                    path,
+                    body,
+                    {"Authorization": self._authorization, **(headers or {})},
+                    redirect=False,
+                    timeout=Timeout(connect=send_timeout_s, read=timeout_s),
+                )
+            except HTTPError as error:
+                raise self._failure(error, send_timeout_s) from error
+
+        try:
+            return send()
+        except UnknownCertificate as unknown:
+            self._verify(unknown)
+        return send()
+
+    def _verify(self, unknown: UnknownCertificate) -> None:
+        """Trust an unknown certificate from now on, or raise the reason why it is rejected."""
+        with self._verify_lock:
+            address, shown = self.address, unknown.shown
+            known = address.trust.known
+            if shown == known:
+                return
+            is_trusted = self._verifier and self._verifier.is_trusted(
+                address.host, address.port, shown, is_changed=known is not None
+            )
+            if is_trusted is False:
+                raise self._not_of_node()
+            if not is_trusted:
+                raise self._changed(shown, known) if known else unknown
+            self.address = address._replace(trust=address.trust._replace(known=shown))
+            self._connections = Connections(address.host, address.port, self.address.trust)
+
+    def _failure(self, error: HTTPError, send_timeout_s: float) -> HomelabError:
+        """Unreachable if the request was certainly not executed, Undecided if it may have been."""
+        what = f"API {self.address}"
+        if isinstance(error, HandshakeFailed):
+            if error.shown:
+                return self._untrusted(error.shown, str(error))
+            return Unreachable(what, f"SSL routines::{error}", self._tls_cure())
+        if isinstance(error, NameResolutionError):
+            return Unreachable(what, "its name is not known here", "set NODE_HOST_n to its IP address")
+        if isinstance(error, NewConnectionError):
+            why = (getattr(error.__cause__, "strerror", "") or str(error.__cause__)).lower()
+            return Unreachable(what, why, "on the node: systemctl status pveproxy; or set NODE_HOST_n, PROXMOX_PORT")
+        if isinstance(error, ConnectTimeoutError):
+            return NoConnection(what, f"no answer within {send_timeout_s:g} s", "is the node switched on?")
+        if isinstance(error, ReadTimeoutError):
+            cure = "`uptime` on the node shows whether it is busy; if it is not: systemctl restart pveproxy"
+            return Undecided(what, "connected, but no answer in time", cure)
+        return Undecided(what, f"the connection was cut off: {error.args[-1]}", "check whether it was done")
+
+    def _untrusted(self, shown: str, why: str) -> Unreachable:
+        """NotPinned instead of ChangedCertificate while it is unknown which node answers: another pin may match."""
+        pinned = self.address.trust.fingerprint
+        if pinned and self.address.number:
+            return self._changed(shown, pinned)
+        what, why = f"API {self.address}", f"SSL routines::{why}"
+        if pinned:
+            return NotPinned(what, why, self._tls_cure())
+        return UnknownCertificate(what, why, self._tls_cure(), shown=shown)
+
+    def _changed(self, shown: str, known: str) -> Unreachable:
+        why = f"its certificate has changed: it shows SHA-256 {shown}, and {known} is trusted"
+        accept = f"{command('trust')} shows both and asks"
+        if self.address.trust.fingerprint:
+            accept = f"correct PROXMOX_FINGERPRINT_{self.address.number}"
+        cure = f"compare with `pvenode cert info` on the node's own console; if that certificate is new there: {accept}"
+        return ChangedCertificate(f"API {self.address}", why, cure)
+
+    def _not_of_node(self) -> Unreachable:
+        """The error for a certificate that is not installed on the node."""
+        cure = (
+            "find out what answers there in the node's place; if it is a proxy of yours, set PROXMOX_FINGERPRINT_"
+            f"{self.address.number or 'n'} to the SHA-256 fingerprint that the proxy itself has for its certificate"
+        )
+        why = "SSL routines::certificate verify failed: it is not the node's own certificate"
+        return Unreachable(f"API {self.address}", why, cure)
+
+    def _tls_cure(self) -> str:
+        return (
+            f"{command('trust')} shows its fingerprint and asks; or set PROXMOX_CA_BUNDLE to a copy of the cluster's "
+            f"/etc/pve/pve-root-ca.pem, or PROXMOX_FINGERPRINT_{self.address.number or 'n'} to the last fingerprint "
+            "that the node's console shows for: pvenode cert info"
+        )
+
+
+# --- the API ----------------------------------------------------------------------------------------------------------
+
+
+logger = logging.getLogger(__name__)
+
+MAX_READ_S = 60.0
+SEND_TIMEOUT_S = 60.0
+"""For one write of an upload: the disk of the node may be busy."""
+MIN_UPLOAD_BYTES_PER_S = 500_000
+TARGET_NOT_REACHED = 595
+PROXY_ERRORS = (502, 503, 504, 596, 597, 598, 599)
+"""Proxmox uses 595-599 for errors while it forwards a request to another node."""
+ROOT = "/api2/json"
+MAX_CLOCK_SKEW_S = 60
+AS_FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+
+
+class Api:
+    """The API transport of one node. Thread-safe."""
+
+    def __init__(self, address: ApiAddress, token: ApiToken, clock: Clock, verifier: Verifier | None = None) -> None:
+        """See Session."""
+        self._token = token
+        self._clock = clock
+        self._session = Session(address, token, verifier)
+
+    def identify(self, number: int) -> None:
+        """Note that NODE_n answers here, so that messages name its settings."""
+        self._session.address = self._session.address._replace(number=number)
+
+    def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
+        """See Link.call. A GET is sent once more if the connection breaks, a write never.
+
+        timeout_s is capped at MAX_READ_S, because the API answers at once with a UPID instead of waiting for the task.
+        """
+        logger.debug("%s: %s %s", self._session.address.host, method, path)
+        if method != "GET":
+            return self._send(method, path, params, timeout_s)
+        try:
+            return self._send(method, path, params, timeout_s)
+        except Undecided as cut:
+            if isinstance(cut.__cause__, ReadTimeoutError):
+                kind = Busy if node_of(path) else Unreachable
+                raise kind(cut.what, cut.why, cut.cure) from cut
+        try:
+            return self._send(method, path, params, timeout_s)
+        except Undecided as cut:
+            raise Unreachable(cut.what, cut.why, "on the node: systemctl status pveproxy") from cut
+
+    def put_file(self, upload: Upload) -> str:
+        """Stream a file to a storage; Proxmox verifies its sha256. It requires the fields in this order."""
+        from requests_toolbelt import MultipartEncoder, MultipartEncoderMonitor
+
+        size = upload.source.stat().st_size
+        path = f"/nodes/{upload.node}/storage/{upload.place.storage}/upload"
+        logger.debug("%s: POST %s, %d bytes", self._session.address.host, path, size)
+        with upload.source.open("rb") as file:
+            encoder = MultipartEncoder(
+                [
+                    ("content", upload.place.content),
+                    ("checksum-algorithm", "sha256"),
+                    ("checksum", upload.sha256),
+                    ("filename", (upload.place.filename, file, "application/octet-stream")),
+                ]
+            )
+            body = MultipartEncoderMonitor(encoder, lambda sent: upload.on_progress(min(sent.bytes_read, size), size))
+            response = self._session.request(
+                "POST",
+                ROOT + path,
+                CONNECT_TIMEOUT_S + 60 + size / MIN_UPLOAD_BYTES_PER_S,
+                body=body,
+                headers={"Content-Type": body.content_type, "Content-Length": str(encoder.len)},
+                send_timeout_s=SEND_TIMEOUT_S,
+            )
+        upid = plain_text(self.data("POST", path, response), f"POST {path}")
+        tasks.wait(self, upid, clock=self._clock, timeout_s=60 + size / MIN_UPLOAD_BYTES_PER_S)
+        return upload.place.volume
+
+    def _send(self, method: str, path: str, params: Params | None, timeout_s: float) -> Any:
+        values = {key: int(value) if isinstance(value, bool) else value for key, value in (params or {}).items()}
+        exchange = _Exchange(self, self._session, path, min(timeout_s, MAX_READ_S))
+        resource = ProxmoxResource(base_url=ROOT, session=exchange, serializer=exchange)
+        return getattr(resource(path), method.lower())(**values)
+
+    def data(self, method: str, path: str, response: BaseHTTPResponse) -> Any:
+        """The answer's data. Raises if the answer is an error or does not come from Proxmox."""
+        what, status = f"{method} {path}", response.status
+        body = _json(response)
+        if status == TARGET_NOT_REACHED or (method == "GET" and status in PROXY_ERRORS):
+            error = TargetUnreachable if status == TARGET_NOT_REACHED else Busy
+            why = f"the node at {self._session.address} did not reach it: {status} {response.reason}"
+            raise error(what, why, "is the node that was meant switched on?")
+        if status in PROXY_ERRORS:
+            raise Undecided(what, f"{status} {response.reason}", "check whether it was done before doing it again")
+        if status >= 400:
+            raise self._refusal(what, response, body if isinstance(body, Mapping) else {})
+        if status >= 300 or not isinstance(body, Mapping) or "data" not in body:
+            kind = response.headers.get("Content-Type", "nothing").partition(";")[0]
+            raise misunderstood(what, f"{self._session.address} answered {status} with {kind} instead of Proxmox' JSON")
+        return body["data"]
+
+    def _refusal(self, what: str, response: BaseHTTPResponse, body: Mapping[str, Any]) -> Refused:
+        text = str(body.get("message") or response.reason or "").strip()
+        token = f"{self._token.user}!{self._token.token_id}"
+        if response.status == 401:
+            cure = cure_for_refused_token(self._token, is_known_node=self._session.address.number is not None)
+            if self._token.user == api_token.USER and api_token.is_of_init(self._token.token_id):
+                cure = f"if destroy has deleted it, {command('init')} makes it again; else {cure}"
+            why = f"401 {text}{self._clock_skew(response)}"
+            return Refused(f"Proxmox does not accept the API token {token}", why, cure, status=401)
+        errors = body.get("errors")
+        return refusal(
+            what,
+            text.replace(self._token.secret.reveal(), "***"),
+            response.status,
+            errors={str(key): str(value) for key, value in errors.items()} if isinstance(errors, Mapping) else None,
+            token=token,
+        )
+
+    def _clock_skew(self, response: BaseHTTPResponse) -> str:
+        """The clock difference, for the message, if it is large enough to be the reason for a 401."""
+        try:
+            theirs = email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp()
+        except (KeyError, ValueError):
+            return ""
+        skew_s = round(theirs - self._clock.now())
+        return f" (its clock differs from ours by {skew_s} s)" if abs(skew_s) > MAX_CLOCK_SKEW_S else ""
+
+
+class _Exchange:
+    """Sends one request that proxmoxer has put together, and reads the answer.
+
+    proxmoxer's own session is one of requests, whose loading takes a fifth of a run with nothing to do.
+    """
+
+    status_code = 200  # of any answer that has data: the others were raised
+    content = b""
+
+    def __init__(self, api: Api, session: Session, path: str, timeout_s: float) -> None:
+        self._api = api
+        self._session = session
+        self._path = path
+        self._timeout_s = timeout_s
+        self._data: Any = None
+
+    def request(self, method: str, url: str, data: Params | None = None, params: Params | None = None) -> _Exchange:
+        if method in ("GET", "DELETE"):
+            query = f"?{urlencode(params, doseq=True)}" if params else ""
+            response = self._session.request(method, url + query, self._timeout_s)
+        else:
+            body = urlencode(data or {}, doseq=True)
+            response = self._session.request(method, url, self._timeout_s, body=body, headers=AS_FORM)
+        self._data = self._api.data(method, self._path, response)
+        return self
+
+    def loads(self, _: _Exchange) -> Any:
+        return self._data
+
+
+def _json(response: BaseHTTPResponse) -> Any:
+    try:
+        return safe_json.read(response.data)
+    except ValueError:
+        return None

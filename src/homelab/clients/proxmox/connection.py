@@ -1,0 +1,208 @@
+"""The connection to one node: API or SSH transport, the fallback to SSH, and the record of writes."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from homelab.errors import FORBIDDEN, ChangedIdentity, Problem, Refused, Unreachable
+from homelab.model.settings import Via
+
+if TYPE_CHECKING:
+    from homelab.clients.proxmox.api_transport import Api
+    from homelab.clients.proxmox.ssh_transport import Ssh
+
+# --- one node ---------------------------------------------------------------------------------------------------------
+
+
+Answer = TypeVar("Answer")
+Params = Mapping[str, str | int | Sequence[str]]
+
+
+class ChangedCertificate(ChangedIdentity):
+    """The API presents a different certificate than the one stored or pinned for the node."""
+
+
+class TargetUnreachable(Unreachable):
+    """The node that got the request could not forward it to the target node (HTTP 595)."""
+
+
+class Busy(TargetUnreachable):
+    """The API took the request to read something of a node, and did not answer in time."""
+
+
+class Place(NamedTuple):
+    """Where a file is on a storage. `content` is `import` or `iso`."""
+
+    storage: str
+    content: str
+    filename: str
+    is_shared: bool = False
+
+    @property
+    def volume(self) -> str:
+        return f"{self.storage}:{self.content}/{self.filename}"
+
+
+class Upload(NamedTuple):
+    """A local file to upload. `on_progress` is called with sent and total bytes."""
+
+    source: Path
+    node: str
+    place: Place
+    sha256: str
+    on_progress: Callable[[int, int], None] = lambda _sent, _total: None
+
+
+OnFallback = Callable[[str, str], None]
+"""Called once when a node is switched to SSH, with the node and the reason."""
+
+
+class Link:
+    """Both transports to one node. Falls back from the API to SSH for good if the API is unreachable.
+
+    They have the same methods, and raise the same errors: Unreachable if the request was certainly not executed,
+    Undecided if it may have been, Refused or NotThere if Proxmox rejected it, Misunderstood if the answer cannot be
+    parsed. A request is sent again over SSH only if the API certainly did not execute it. An API that takes
+    too long for a read is left only when that happens again. After a changed certificate or host key, neither transport
+    is used any more.
+    """
+
+    def __init__(self, node: str, api: Api | None, ssh: Ssh | None, via: Via, on_fallback: OnFallback) -> None:
+        self.node = node
+        self._api = api if via is not Via.SSH else None
+        self._ssh = ssh
+        self._may_fall_back = via is Via.AUTO
+        self._on_fallback = on_fallback
+        self.uses_ssh = self._api is None
+        """Does the next request go over SSH?"""
+        self.trouble: Unreachable | None = None
+        """Why SSH is used instead of the API; None if there was no fallback."""
+        self.may_use_root_instead = False
+        """May root over SSH do what the API token may not? See find_nodes."""
+        self._was_busy = False
+        self._changed: ChangedIdentity | None = None
+        self._lock = threading.Lock()
+
+    @property
+    def root(self) -> Ssh:
+        """A root SSH connection, also while requests use the API. Raises Unreachable."""
+        with self._blocked_after_changed_identity():
+            return self._connected_ssh()
+
+    @property
+    def login(self) -> str:
+        """See Ssh.login."""
+        return self._ssh.login if self._ssh else f"ssh root@{self.node}"
+
+    def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
+        """Send one request and return the answer's data.
+
+        For a request that starts a task, the API returns the task's UPID at once; SSH waits for the task and returns
+        None.
+        """
+
+        def request(transport: Api | Ssh) -> Any:
+            return transport.call(method, path, params, timeout_s=timeout_s)
+
+        try:
+            return self._send(request, node_of(path))
+        except Refused as refused:
+            is_vm_write = method != "GET" and "/qemu" in path
+            if refused.status == FORBIDDEN and is_vm_write and self.switch_to_ssh(refused.problem):
+                return self._send(request, node_of(path))
+            raise
+
+    def switch_to_ssh(self, lacking: Problem) -> bool:
+        """Use SSH from now on if root may stand in for a token that lacks privileges; returns whether it does."""
+        if self.may_use_root_instead:
+            with suppress(Unreachable):
+                self._fall_back(Unreachable(*lacking))
+        return self.uses_ssh
+
+    def put_file(self, upload: Upload) -> str:
+        """Upload a file, verify its checksum, and return its volume ID."""
+        return self._send(lambda transport: transport.put_file(upload), upload.node)
+
+    def _send(self, request: Callable[[Api | Ssh], Answer], target: str) -> Answer:
+        """`target` is the node that the request is about; empty for cluster-wide ones."""
+        with self._blocked_after_changed_identity():
+            if self._api is not None and not self.uses_ssh:
+                try:
+                    return request(self._api)
+                except ChangedIdentity:
+                    raise
+                except TargetUnreachable as failure:
+                    if target not in ("", self.node):
+                        raise
+                    self._fall_back(failure)
+                except Unreachable as failure:
+                    self._fall_back(failure)
+            return request(self._connected_ssh())
+
+    @contextmanager
+    def _blocked_after_changed_identity(self) -> Iterator[None]:
+        """Raise a ChangedIdentity error again for each later use of the node."""
+        if self._changed is not None:
+            raise type(self._changed)(self._changed.what, self._changed.why, self._changed.cure)
+        try:
+            yield
+        except ChangedIdentity as changed:
+            self._changed = changed
+            raise
+
+    def _fall_back(self, failure: Unreachable) -> None:
+        """Use SSH from now on, or for this request alone if the API was merely slow.
+
+        Raises Unreachable if that is not allowed or SSH does not work either.
+        """
+        if not self._may_fall_back or self._ssh is None:
+            raise failure
+        with self._lock:
+            if self.uses_ssh:
+                return
+            try:
+                self._ssh.connect()
+            except Unreachable as second:
+                why = f"API: {failure.why}; SSH: {second.why}"
+                raise second.reworded(f"node {self.node}", why, f"{failure.cure}; or {second.cure}") from second
+            if isinstance(failure, Busy) and not self._was_busy:
+                self._was_busy = True
+                return
+            self.uses_ssh, self.trouble = True, failure
+        self._on_fallback(self.node, str(failure))
+
+    def _connected_ssh(self) -> Ssh:
+        if self._ssh is None:
+            cure = f"on {self.node}: systemctl status ssh; or set NODE_HOST_n or SSH_PORT_n"
+            raise Unreachable(f"SSH to node {self.node}", "no SSH address of it answers", cure)
+        self._ssh.connect()
+        return self._ssh
+
+
+# --- the record of writes ---------------------------------------------------------------------------------------------
+
+
+Record = Callable[[str, str, int], AbstractContextManager[Callable[[str], None]]]
+"""Notes a write (what, node, VMID) before the block that sends it, and its result after that; see Journal.write."""
+
+
+def unrecorded(_what: str, _node: str, _vmid: int) -> AbstractContextManager[Callable[[str], None]]:
+    """For clients that only read, and for the run marker."""
+    return nullcontext(lambda _upid: None)
+
+
+def node_of(path: str) -> str:
+    """The node in an API path; empty for cluster-wide paths."""
+    parts = path.split("/")
+    return parts[2] if parts[1] == "nodes" else ""
+
+
+def vmid_of(path: str, params: Params | None) -> int:
+    """The VMID in an API path, or in the parameters of a creation; 0 if there is none."""
+    parts = path.split("/")
+    number = parts[4] if parts[3:4] == ["qemu"] and len(parts) > 4 else str((params or {}).get("vmid", ""))
+    return int(number) if number.isdigit() else 0

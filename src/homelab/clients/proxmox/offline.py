@@ -1,0 +1,57 @@
+"""Whether this machine has no network at all, as a laptop that has just woken up. Then no node is to blame."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from contextlib import suppress
+
+from homelab.clients.proxmox.discovery import configured_hosts
+from homelab.errors import TimedOut, Unreachable
+from homelab.model.settings import Config, is_address
+from homelab.runtime.clock import Clock, Wait, wait_for
+
+WAIT_S = 60
+OUTSIDE = "203.0.113.1"
+"""Reserved for documentation: only a default route leads there."""
+NO_NETWORK = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
+"""Not EHOSTUNREACH ("No route to host"): macOS says that to programs that may not use the local network."""
+
+
+def stays_offline(config: Config, clock: Clock) -> bool:
+    """Wait until there is a route to a node or to the world; True if none comes. Sends nothing while there is one."""
+    hosts = [host for node in config.nodes for host in configured_hosts(node, config.node_domain)]
+    hosts += config.fallback_addresses
+    try:
+        wait_for(lambda: _has_network(hosts), bool, Wait(error().what, WAIT_S, clock))
+    except TimedOut:
+        return True
+    return False
+
+
+def error() -> Unreachable:
+    return Unreachable("this machine has no network", f"none came within {WAIT_S} s", "connect it, and run again")
+
+
+def _has_network(hosts: list[str]) -> bool:
+    names = [host for host in hosts if not is_address(host)]
+    addresses = [host for host in hosts if is_address(host)]
+    if any(map(_has_route, [*addresses, OUTSIDE])):
+        return True
+    return any(_has_route(address) for name in names for address in _addresses_of(name))
+
+
+def _addresses_of(name: str) -> list[str]:
+    with suppress(OSError, UnicodeError):
+        return [str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)]
+    return []
+
+
+def _has_route(address: str) -> bool:
+    """True also if that cannot be told. Connecting a UDP socket only looks the route up."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((address, 9))
+    except OSError as error:
+        return error.errno not in NO_NETWORK
+    return True

@@ -1,0 +1,350 @@
+"""The SSH transport: API requests translated to Proxmox' commands, which run as root on the node."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from homelab.clients.proxmox.connection import Params, Upload
+from homelab.clients.proxmox.errors import LOOK_THERE, cure_for, reason, refusal
+from homelab.clients.proxmox.parsers import misunderstood
+from homelab.clients.ssh.files import Root, Target, discard, put_file, put_private_file, remove_parts
+from homelab.clients.ssh.shell import Readable, Result, Shell, undecided
+from homelab.errors import HomelabError, Refused, TimedOut, Undecided, Unreachable
+from homelab.runtime import safe_json
+
+# --- files on a node --------------------------------------------------------------------------------------------------
+
+
+MIN_UPLOAD_BYTES_PER_S = 500_000
+KEYS = "/run/homelab-sshkeys"
+"""If this file is left behind, the next creation on the node or a reboot removes it. Only root can write to /run."""
+
+
+class _ProgressReader:
+    """A file that reports how much of it has been read."""
+
+    def __init__(self, file: Readable, total: int, on_progress: Callable[[int, int], None]) -> None:
+        self._file = file
+        self._total = total
+        self._on_progress = on_progress
+        self._done = 0
+
+    def read(self, size: int, /) -> bytes:
+        chunk = self._file.read(size)
+        self._done += len(chunk)
+        self._on_progress(self._done, self._total)
+        return chunk
+
+
+@contextmanager
+def temporary_key_file(root: Root, content: bytes) -> Iterator[str]:
+    """Write a file that only root can read, and delete it after the block.
+
+    Raises Undecided if the deletion fails, so that the caller checks the result of its write and a later run cleans up.
+    """
+    try:
+        put_private_file(root, KEYS, content)
+        yield KEYS
+    except HomelabError:
+        discard(root, KEYS)
+        raise
+    try:
+        output(root, ["rm", "-f", KEYS])
+    except HomelabError as error:
+        raise Undecided(f"removal of {KEYS}", str(error), error.cure) from error
+
+
+def remove_key_file(root: Root) -> None:
+    """Delete the temporary key file that an interrupted run may have left."""
+    remove_parts(root, KEYS)
+    output(root, ["rm", "-f", KEYS])
+
+
+def output(root: Root, argv: Sequence[str], *, good: tuple[int, ...] = (0,)) -> str:
+    """Run a command and return its standard output.
+
+    Raises Refused for an exit code not in `good`, or Undecided if the command was killed or failed without a message.
+    """
+    result = root.run(argv)
+    if result.exit_code not in good:
+        what, why = " ".join(argv[:3]), result.stderr.strip()
+        if result.is_inconclusive:
+            raise undecided(what, result)
+        raise Refused(what, why, cure_for(why) or LOOK_THERE, status=result.exit_code)
+    return result.stdout
+
+
+# --- API calls as commands --------------------------------------------------------------------------------------------
+
+
+Values = Mapping[str, Any]
+
+TABLE = {
+    "POST /nodes/{node}/qemu": "qm create {vmid}",
+    "PUT /nodes/{node}/qemu/{vmid}/config": "qm set {vmid}",
+    "POST /nodes/{node}/qemu/{vmid}/config": "qm set {vmid}",
+    "PUT /nodes/{node}/qemu/{vmid}/resize": "qm resize {vmid} {disk} {size}",
+    "POST /nodes/{node}/qemu/{vmid}/status/start": "qm start {vmid}",
+    "POST /nodes/{node}/qemu/{vmid}/status/stop": "qm stop {vmid}",
+    "POST /nodes/{node}/qemu/{vmid}/status/shutdown": "qm shutdown {vmid}",
+    "POST /nodes/{node}/qemu/{vmid}/status/resume": "qm resume {vmid}",
+    "DELETE /nodes/{node}/qemu/{vmid}": "qm destroy {vmid}",
+    "POST /nodes/{node}/qemu/{vmid}/agent/exec": "qm guest exec {vmid} --synchronous 0 --",
+    "DELETE /nodes/{node}/storage/{storage}/content/{volume}": "pvesm free {volume}",
+    "POST /nodes/{node}/storage/{storage}/download-url": "pvesh create {path}",
+    "POST /pools": "pvesh create {path}",
+    "PUT /pools/{poolid}": "pvesh set {path}",
+    "DELETE /pools/{poolid}": "pvesh delete {path}",
+}
+"""API calls and their commands. Remaining parameters are appended as `--name value`, or `command` after a ` --`."""
+
+
+class Command(NamedTuple):
+    """A command to run on `node`, or on any node if that is empty. With `prints_json`, its output is the answer."""
+
+    argv: tuple[str, ...]
+    node: str = ""
+    prints_json: bool = False
+
+    @property
+    def fails_silently(self) -> bool:
+        """`qm resize` exits with 0 even if it fails; only its standard error shows the failure."""
+        return self.argv[:2] == ("qm", "resize")
+
+
+def command_for(method: str, path: str, params: Values) -> Command:
+    """The command for an API call. Raises Refused if TABLE has none."""
+    if method == "GET":
+        return Command(("pvesh", "get", path, *_options(params), "--output-format", "json"), prints_json=True)
+    for call, words in TABLE.items():
+        known_method, pattern = call.split()
+        found = re.fullmatch(_expression(pattern), path)
+        if known_method == method and found:
+            return _filled(words, found.groupdict(), path, params)
+    raise Refused(f"{method} {path}", "there is no command for it", "use the API: --via auto or api", status=501)
+
+
+def _expression(pattern: str) -> str:
+    """The regular expression for a path pattern of TABLE. Only volume names may contain slashes."""
+    return re.sub(r"\{(\w+)\}", lambda name: f"(?P<{name[1]}>{'.+' if name[1] == 'volume' else '[^/]+'})", pattern)
+
+
+def _filled(words: str, parts: Mapping[str, str], path: str, params: Values) -> Command:
+    values = {**params, **parts, "path": path}
+    argv = [word.format_map(values) for word in words.split()]
+    used = set(re.findall(r"\{(\w+)\}", words))
+    if words.endswith(" --"):
+        return Command((*argv, *params["command"]), parts["node"], prints_json=True)
+    rest = {key: value for key, value in params.items() if key not in used}
+    is_pvesh = words.startswith("pvesh")
+    json_options = ("--output-format", "json") if is_pvesh else ()
+    return Command((*argv, *_options(rest), *json_options), parts.get("node", ""), prints_json=is_pvesh)
+
+
+def _options(params: Values) -> list[str]:
+    return [word for key, value in params.items() for word in (f"--{key}", _text(value))]
+
+
+def _text(value: Any) -> str:
+    return str(int(value)) if isinstance(value, bool) else str(value)
+
+
+# --- the node ---------------------------------------------------------------------------------------------------------
+
+
+NOT_FOUND = 127
+ABSOLUTE = re.compile(r"/[\x20-\x7e]+")
+READS_AT_ONCE = 3
+"""Each `pvesh` takes a second of CPU and 150 MB to start. More at once starve a small node's VMs, and time out."""
+
+
+class Ssh:
+    """The SSH transport of one node. If `user` is not root, commands run with `sudo -n`. Thread-safe."""
+
+    def __init__(self, node: str, shell: Shell, user: str) -> None:
+        """`node` is the expected host name; empty if it is not known yet."""
+        self._node = node
+        self._shell = shell
+        self._user = user
+        self._is_known = False
+        self._reading = threading.BoundedSemaphore(READS_AT_ONCE)
+
+    @property
+    def where(self) -> str:
+        return self._shell.where
+
+    @property
+    def login(self) -> str:
+        """The beginning of a command line that runs a command as root there, to be typed by hand."""
+        return self._shell.login if self._user == "root" else f"{self._shell.login} sudo"
+
+    def connect(self) -> None:
+        """Log in and, if the user is not root, check that sudo works. Raises Unreachable."""
+        self._shell.connect()
+        if self._user != "root":
+            self._check()
+
+    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+        """Run one command as root; arguments need no quoting.
+
+        Raises as Shell.run does, and Unreachable if sudo does not work or the machine has another host name: `qm` acts
+        on the local node, so at a wrong address it would change another node's VMs.
+        """
+        self._check()
+        return self._shell.run(self._as_root(command), stdin=stdin, timeout_s=timeout_s)
+
+    def jump(self) -> Shell:
+        self._check()
+        self._shell.check_forwarding()
+        return self._shell
+
+    def _check(self) -> None:
+        """Check once that commands run as root and that the host name is the expected one."""
+        if self._is_known:
+            return
+        result = self._shell.run(self._as_root(["hostname"]), timeout_s=10)
+        if result.exit_code != 0 and self._user == "root":
+            why = f"`hostname` failed there: {result.stderr.strip() or f'exit code {result.exit_code}'}"
+            raise Unreachable(f"SSH to {self._shell.where}", why, "is this a Proxmox node? set NODE_HOST_n")
+        if result.exit_code != 0:
+            raise Unreachable(
+                f"root on {self._node or self._shell.where}",
+                f"{self._user} cannot use sudo there: {result.stderr.strip()}",
+                "set SSH_USER=root; or on the node: apt install sudo; "
+                f"echo '{self._user} ALL=(root) NOPASSWD: ALL' > /etc/sudoers.d/{self._user}",
+            )
+        if len(result.stdout.split()) > 1:
+            raise Unreachable(
+                f"SSH to {self._shell.where}",
+                "~/.bashrc there prints text for every command",
+                "put this line above that: [[ $- == *i* ]] || return",
+            )
+        name = result.stdout.strip().partition(".")[0]
+        if self._node and name != self._node:
+            why = f"the machine at {self._shell.where} is {name}"
+            raise Unreachable(f"SSH to node {self._node}", why, "set NODE_HOST_n to the node's own address")
+        self._is_known = True
+
+    def _as_root(self, command: Sequence[str]) -> list[str]:
+        return list(command) if self._user == "root" else ["sudo", "-n", *command]
+
+    def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
+        """See Link.call. A GET is sent once more if the connection breaks.
+
+        Most commands wait for their task. `pvesh` does too, but its exit code does not show whether the task succeeded,
+        so its UPID is returned.
+        """
+        values = dict(params or {})
+        what = f"{method} {path} at {self._shell.where}"
+        if method == "GET":
+            with self._reading:
+                return self._read(what, command_for(method, path, values), timeout_s)
+        password = values.pop("cipassword", None)
+        is_password_only = password is not None and not values.keys() - {"digest"}
+        answer = None if is_password_only else self._write_with_keys(what, method, path, values, timeout_s)
+        if password is not None:
+            vmid = str(values.get("vmid") or path.split("/")[4])
+            seen = ("--digest", str(values["digest"])) if is_password_only and values else ()
+            typed = f"{password}\n{password}\n".encode()
+            self._write(what, Command(("qm", "set", vmid, *seen, "--cipassword"), self._node), typed, timeout_s)
+        return answer
+
+    def put_file(self, upload: Upload) -> str:
+        """Stream a file to the storage's directory under a temporary name, verify its sha256, then rename it."""
+        size = upload.source.stat().st_size
+        timeout_s = 60 + size / MIN_UPLOAD_BYTES_PER_S
+        target = Target(self.path_of(upload.place.volume), upload.sha256, "0644", timeout_s)
+        with upload.source.open("rb") as file:
+            try:
+                put_file(self, target, _ProgressReader(file, size, upload.on_progress))
+            except Refused as error:
+                raise Refused(error.what, error.why, cure_for(error.why) or error.cure, status=error.status) from error
+        return upload.place.volume
+
+    def path_of(self, volume: str) -> str:
+        result = self.run(["pvesm", "path", volume])
+        if result.exit_code != 0:
+            raise _refused(f"pvesm path {volume} at {self._shell.where}", result)
+        path = result.stdout.strip()
+        if not ABSOLUTE.fullmatch(path):
+            raise misunderstood(f"pvesm path {volume} at {self._shell.where}", f"it printed no path but {path[:80]!r}")
+        return path
+
+    def _read(self, what: str, command: Command, timeout_s: float) -> Any:
+        """Does not check the host name, since any cluster member can answer a read."""
+        self.connect()
+        words = self._as_root(command.argv)
+        try:
+            try:
+                result = self._shell.run(words, timeout_s=timeout_s)
+            except Undecided:
+                result = self._shell.run(words, timeout_s=timeout_s)
+        except (Undecided, TimedOut) as error:
+            raise Unreachable(what, error.why, error.cure) from error
+        if result.exit_code != 0:
+            raise _refused(what, result)
+        return _json(what, result.raw_stdout)
+
+    def _write_with_keys(self, what: str, method: str, path: str, values: dict[str, Any], timeout_s: float) -> Any:
+        """Run a write that may have `sshkeys`: the API takes their URL-encoded text, the command a file name."""
+        if "sshkeys" not in values:
+            return self._write(what, command_for(method, path, values), None, timeout_s)
+        with temporary_key_file(self, unquote(str(values["sshkeys"])).encode()) as file:
+            return self._write(what, command_for(method, path, {**values, "sshkeys": file}), None, timeout_s)
+
+    def _write(self, what: str, command: Command, typed: bytes | None, timeout_s: float) -> Any:
+        """Run a command that changes something. Raises Undecided if its result is unknown."""
+        if command.node not in ("", self._node):
+            why = f"only {command.node} itself can do that, and it is not reached"
+            raise Unreachable(what, why, f"set NODE_HOST_n of {command.node} to its IP address")
+        try:
+            result = self.run(command.argv, stdin=typed, timeout_s=timeout_s)
+        except TimedOut as error:
+            raise Undecided(what, error.why, error.cure) from error
+        if result.exit_code != 0 and (result.is_inconclusive or not _messages(result)):
+            raise undecided(what, result)
+        if result.exit_code != 0 or (command.fails_silently and not result.stdout.strip() and _messages(result)):
+            raise _refused(what, result)
+        return _json(what, result.raw_stdout) if command.prints_json else None
+
+
+def _json(what: str, printed: bytes) -> Any:
+    """The JSON in a command's output: all of it, or the last line after a task's log."""
+    if not printed.strip():
+        return None
+    last = printed.strip().splitlines()[-1]
+    for candidate in (printed, last):
+        with suppress(ValueError):
+            return safe_json.read(candidate)
+    raise misunderstood(what, f"it printed no JSON but {last[:80].decode(errors='replace')!r}")
+
+
+USAGE = re.compile(r"^(?:qm|pvesh|pvesm) [a-z]")
+PERL_LOCALE = re.compile(r"^(?:perl: warning: |\t|    )")
+STATUS = re.compile(r"^(?P<status>4\d\d|5\d\d) (?P<text>.*)")
+
+
+def _messages(result: Result) -> list[str]:
+    """The lines of standard error without Perl's locale warnings and the usage text."""
+    lines = [line for line in result.stderr.splitlines() if line.strip() and not PERL_LOCALE.match(line)]
+    return [line for line in dict.fromkeys(lines) if not USAGE.match(line)]
+
+
+def _refused(what: str, result: Result) -> Refused:
+    """The error for a failed command, with the same status and text as from the API."""
+    messages = _messages(result)
+    if result.exit_code == NOT_FOUND or not messages:
+        why = f"exit code {result.exit_code}: {'; '.join(messages) or 'no error message'}"
+        return Refused(what, why, "is this a Proxmox node? set NODE_HOST_n", status=result.exit_code)
+    status_line = next((found for found in map(STATUS.match, messages) if found), None)
+    if status_line is None:
+        is_unknown = any("handler defined for" in line for line in messages)
+        return refusal(what, reason("; ".join(messages), result.stdout.splitlines()), 501 if is_unknown else 500)
+    fields = (line.partition(": ") for line in messages if not STATUS.match(line))
+    errors = {name: text for name, colon, text in fields if colon}
+    return refusal(what, status_line["text"], int(status_line["status"]), errors=errors)

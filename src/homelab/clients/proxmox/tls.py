@@ -1,0 +1,227 @@
+"""TLS verification of Proxmox nodes, by CA or by certificate fingerprint."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import socket
+import ssl
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, cast
+
+from urllib3.connection import HTTPSConnection
+from urllib3.connectionpool import HTTPSConnectionPool
+from urllib3.exceptions import SSLError
+
+from homelab.clients.ssh.files import Root
+from homelab.errors import ChangedIdentity, HomelabError, Misunderstood
+
+# --- certificates without a known CA ----------------------------------------------------------------------------------
+
+
+PEM_CERTIFICATE = re.compile(f"{ssl.PEM_HEADER}.+?{ssl.PEM_FOOTER}", re.DOTALL)
+NODE_CERTIFICATES = ("/etc/pve/local/pveproxy-ssl.pem", "/etc/pve/local/pve-ssl.pem")
+"""pveproxy uses the first one if it exists (a custom or Let's Encrypt certificate), else the cluster's."""
+
+
+def is_node_certificate(fingerprint: str, root: Root) -> bool | None:
+    """Does the node use this certificate for its API? Read over SSH; None if that fails. Raises ChangedIdentity."""
+    try:
+        installed = fingerprints_in(root.run(["cat", *NODE_CERTIFICATES]).stdout)
+    except ChangedIdentity:
+        raise
+    except HomelabError:
+        return None
+    return fingerprint in installed if installed else None
+
+
+def fingerprint_of(certificate: bytes) -> str:
+    """SHA-256 of a DER certificate in Proxmox' format: upper-case hex pairs with colons."""
+    return hashlib.sha256(certificate).digest().hex(":").upper()
+
+
+def fingerprints_in(pem: str) -> frozenset[str]:
+    """Fingerprints of all certificates in a PEM text. Raises Misunderstood if one is damaged."""
+    try:
+        return frozenset(fingerprint_of(ssl.PEM_cert_to_DER_cert(found)) for found in PEM_CERTIFICATE.findall(pem))
+    except ValueError as error:
+        raise Misunderstood("a certificate of the node", f"it is damaged: {error}", "pvecm updatecerts -f") from error
+
+
+class KnownCertificates(Protocol):
+    """Stores one trusted certificate for each address, as its SHA-256 fingerprint. See trust.Identities."""
+
+    def certificate(self, host: str, port: int, *, is_confirmed: bool = False) -> str | None: ...
+
+    def learn_certificate(self, host: str, port: int, fingerprint: str) -> None: ...
+
+    def confirm_certificate(self, host: str, port: int, fingerprint: str) -> bool: ...
+
+
+class Verifier(NamedTuple):
+    """Verifies an unknown certificate: over SSH on the node itself, or if that fails by asking the user."""
+
+    known: KnownCertificates
+    root: Root | None
+
+    def is_trusted(self, host: str, port: int, shown: str, *, is_changed: bool) -> bool | None:
+        """Should the presented certificate be trusted from now on? None if that cannot be decided.
+
+        The user is not asked about a changed certificate here: the `trust` command shows old and new. Raises
+        ChangedIdentity.
+        """
+        is_nodes = is_node_certificate(shown, self.root) if self.root else None
+        if is_nodes:
+            self.known.learn_certificate(host, port, shown)
+        if is_nodes is None and not is_changed:
+            return self.known.confirm_certificate(host, port, shown) or None
+        return is_nodes
+
+
+# --- connections ------------------------------------------------------------------------------------------------------
+
+
+UPLOAD_BLOCK_BYTES = 1 << 18
+HANDSHAKE_TIMEOUT_S = 30.0
+"""A busy node accepts a connection at once, and may take long for all that follows."""
+
+
+def ca_context(ca_bundle: Path | None) -> ssl.SSLContext:
+    """A context that trusts only the given CA bundle, or without one the public CAs.
+
+    Cached until the bundle's content changes, because loading the CAs takes longer than a request. Raises OSError.
+    """
+    return _public_ca_context() if ca_bundle is None else _bundle_context(ca_bundle, ca_bundle.read_bytes())
+
+
+@cache
+def _bundle_context(ca_bundle: Path, _content: bytes) -> ssl.SSLContext:
+    """Without VERIFY_X509_STRICT, the default since Python 3.13: Proxmox' CA lacks extensions that it requires."""
+    context = ssl.create_default_context(cafile=str(ca_bundle))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+@cache
+def _public_ca_context() -> ssl.SSLContext:
+    import certifi
+
+    context = ssl.create_default_context()
+    context.load_verify_locations(certifi.where())
+    return context
+
+
+@cache
+def _unverified_context() -> ssl.SSLContext:
+    """For connections where the caller compares the certificate's fingerprint."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+class TlsTrust(NamedTuple):
+    """Which certificate to accept at one address.
+
+    If `fingerprint` (PROXMOX_FINGERPRINT_n) is set, only that one. Otherwise the `known` one, stored by an earlier run,
+    or one signed by `ca_bundle` (PROXMOX_CA_BUNDLE), or without a bundle by a public CA.
+    """
+
+    ca_bundle: Path | None = None
+    fingerprint: str | None = None
+    known: str | None = None
+
+    @property
+    def expected(self) -> str | None:
+        """The certificate to expect, which is accepted without loading the CAs."""
+        return self.fingerprint or self.known
+
+
+class HandshakeFailed(SSLError):
+    """No secure connection came about, so that no request was sent.
+
+    `shown` is the fingerprint of a certificate that is neither pinned, stored nor signed by a trusted CA.
+    """
+
+    def __init__(self, why: str, shown: str = "") -> None:
+        super().__init__(why)
+        self.shown = shown
+
+
+class _Connection(HTTPSConnection):
+    """Verifies the certificate against `trust` before anything is sent. Raises HandshakeFailed for all TLS errors."""
+
+    def __init__(self, *, trust: TlsTrust, **options: Any) -> None:
+        super().__init__(**options)
+        self._trust = trust
+
+    def _new_conn(self) -> socket.socket:
+        connected = super()._new_conn()
+        connected.settimeout(HANDSHAKE_TIMEOUT_S)
+        return connected
+
+    def connect(self) -> None:
+        try:
+            self._connect()
+        except ssl.SSLError as error:
+            raise HandshakeFailed(str(error)) from error
+
+    def _connect(self) -> None:
+        shown = ""
+        if self._trust.expected:
+            shown = self._fetch_fingerprint()
+            if shown == self._trust.expected:
+                self.is_verified = True
+                return
+            self.close()
+            if self._trust.fingerprint:
+                raise HandshakeFailed("certificate verify failed: not the pinned fingerprint", shown)
+        try:
+            authorities = ca_context(self._trust.ca_bundle)
+        except OSError as error:
+            raise HandshakeFailed(f"the CA bundle cannot be read: {error}") from error
+        try:
+            self._connect_with(authorities)
+        except ssl.SSLCertVerificationError as error:
+            self.close()
+            shown = shown or self._fetch_fingerprint()
+            self.close()
+            raise HandshakeFailed(f"certificate verify failed: {error.verify_message}", shown) from error
+
+    def _connect_with(self, context: ssl.SSLContext) -> None:
+        self.ssl_context, self.cert_reqs = context, context.verify_mode
+        super().connect()
+
+    def _fetch_fingerprint(self) -> str:
+        """Connect without verification and return the certificate's fingerprint; the connection stays open."""
+        self._connect_with(_unverified_context())
+        certificate = cast(ssl.SSLSocket, self.sock).getpeercert(binary_form=True)
+        return fingerprint_of(certificate or b"")  # a TLS server always has one
+
+
+class Connections(HTTPSConnectionPool):
+    """Reused connections to one address, each verified by TlsTrust. Thread-safe; sends every request only once."""
+
+    ConnectionCls = _Connection
+
+    def __init__(self, host: str, port: int, trust: TlsTrust) -> None:
+        super().__init__(host, port, maxsize=16, retries=False, blocksize=UPLOAD_BLOCK_BYTES, trust=trust)
+
+
+def fetch_fingerprint(host: str, port: int) -> str:
+    """The fingerprint of the certificate presented at an address. Sends no request. Raises OSError."""
+    certificate = ssl.get_server_certificate((host, port), timeout=HANDSHAKE_TIMEOUT_S)
+    return fingerprint_of(ssl.PEM_cert_to_DER_cert(certificate))
+
+
+def ca_error(host: str, port: int, ca_bundle: Path | None) -> str:
+    """Why the certificate presented at an address fails CA verification; empty if it passes. Raises OSError."""
+    try:
+        with (
+            socket.create_connection((host, port), HANDSHAKE_TIMEOUT_S) as plain,
+            ca_context(ca_bundle).wrap_socket(plain, server_hostname=host),
+        ):
+            return ""
+    except ssl.SSLCertVerificationError as error:
+        return error.verify_message

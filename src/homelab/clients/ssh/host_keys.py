@@ -1,0 +1,311 @@
+"""Verifies SSH host keys, by known_hosts files as OpenSSH does, or by pinned keys."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import logging
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from pathlib import Path
+from shlex import quote
+from typing import NamedTuple, Protocol
+
+from homelab.errors import ChangedIdentity, HomelabError, Unreachable
+from homelab.runtime.invocation import command
+
+# --- keys -------------------------------------------------------------------------------------------------------------
+
+
+class UnknownHostKey(Unreachable):
+    """The host key is not known yet. `shown` is set if the user may be asked to trust it."""
+
+    def __init__(self, what: str, why: str = "", cure: str = "", *, shown: ShownKey | None = None) -> None:
+        super().__init__(what, why, cure)
+        self.shown = shown
+
+
+class ChangedHostKey(ChangedIdentity):
+    """The machine presents a different host key than the known one."""
+
+
+class RevokedHostKey(ChangedHostKey):
+    """The host key is marked @revoked in known_hosts."""
+
+
+class LoginRefused(Unreachable):
+    """The host key is trusted, but the authentication failed."""
+
+
+class KeyRefused(LoginRefused):
+    """The machine accepts none of the keys offered for `user`; after these `commands` it accepts one.
+
+    `public_key` is the file of the first, quoted for a shell; empty if there is no key file.
+    """
+
+    def __init__(self, what: str, why: str, cure: str, *, user: str, public_key: str, commands: Sequence[str]) -> None:
+        super().__init__(what, why, cure)
+        self.user = user
+        self.public_key = public_key
+        self.commands = commands
+
+
+class ForwardingRefused(Unreachable):
+    """The machine's sshd forbids port forwarding, so that it cannot be a jump host."""
+
+
+FILE_KINDS = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa"}
+
+
+class HostKey(NamedTuple):
+    """A public host key as in known_hosts: its type, such as `ssh-ed25519`, and its base64 data."""
+
+    kind: str
+    text: str
+
+    @classmethod
+    def parse(cls, line: str) -> HostKey:
+        """Parse `ssh-ed25519 AAAA... comment`, the content of an ssh_host_*_key.pub. Raises ValueError."""
+        kind, text = line.split()[:2]
+        blob = base64.b64decode(text, validate=True)
+        if blob[4 : 4 + int.from_bytes(blob[:4], "big")] != kind.encode():
+            raise ValueError(f"it is no public key of type {kind}")
+        return cls(kind, text)
+
+    @property
+    def fingerprint(self) -> str:
+        """The fingerprint as `ssh-keygen -lf` prints it: `SHA256:...`."""
+        digest = hashlib.sha256(base64.b64decode(self.text)).digest()
+        return "SHA256:" + base64.b64encode(digest).decode().rstrip("=")
+
+    @property
+    def file(self) -> str:
+        """Where the machine itself has this public key."""
+        return f"/etc/ssh/ssh_host_{FILE_KINDS.get(self.kind, 'ecdsa')}_key.pub"
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.text}"
+
+
+class ShownKey(NamedTuple):
+    """A host key presented by a machine, with the machine's `name` in known_hosts and its `known` keys there."""
+
+    host: str
+    port: int
+    name: str
+    key: HostKey
+    known: tuple[HostKey, ...] = ()
+
+
+class Trust(Protocol):
+    """Verifies host keys."""
+
+    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
+        """The types of the machine's known keys. They are preferred, so that it presents one that can be compared."""
+        ...
+
+    def check(self, host: str, port: int, key: HostKey) -> None:
+        """Raise UnknownHostKey or ChangedHostKey if the key is not trusted."""
+        ...
+
+
+class PinnedKey(NamedTuple):
+    """Accepts only these keys, for example those read through the guest agent."""
+
+    keys: tuple[HostKey, ...]
+
+    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:  # noqa: ARG002 - the same keys for every address
+        return tuple(key.kind for key in self.keys)
+
+    def check(self, host: str, port: int, key: HostKey) -> None:
+        if key not in self.keys:
+            known = " or ".join(pinned.fingerprint for pinned in self.keys)
+            raise ChangedHostKey(
+                f"SSH to {host} port {port}",
+                f"it shows host key {key.fingerprint}, and {known} is pinned",
+                "if its keys are new, start qemu-guest-agent in it and run again; else another machine has its address",
+            )
+
+
+@dataclass(slots=True)
+class LearnOnce:
+    """Trust on first use: accepts the first key, stores it in `learned`, and from then on accepts only that one."""
+
+    learned: HostKey | None = None
+
+    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:  # noqa: ARG002 - the same key for every address
+        return (self.learned.kind,) if self.learned else ()
+
+    def check(self, host: str, port: int, key: HostKey) -> None:
+        if self.learned is None:
+            self.learned = key
+        PinnedKey((self.learned,)).check(host, port, key)
+
+
+# --- known_hosts ------------------------------------------------------------------------------------------------------
+
+
+logger = logging.getLogger(__name__)
+
+SSH_PORT = 22
+
+
+class Entry(NamedTuple):
+    """One line of a known_hosts file."""
+
+    patterns: tuple[str, ...]
+    key: HostKey
+    is_revoked: bool
+
+    def is_for(self, name: str) -> bool:
+        """Does the line match this name (`host` or `[host]:port`)? A matching negated pattern excludes it."""
+        matches = False
+        for pattern in self.patterns:
+            if pattern.startswith("|1|"):
+                matches = matches or _is_hash_of(pattern, name)
+            elif pattern.startswith("!"):
+                if fnmatchcase(name, _glob(pattern[1:])):
+                    return False
+            else:
+                matches = matches or fnmatchcase(name, _glob(pattern))
+        return matches
+
+
+def _glob(pattern: str) -> str:
+    """Escape brackets for fnmatch: in known_hosts only * and ? are wildcards."""
+    return pattern.lower().replace("[", "[[]")
+
+
+def _is_hash_of(pattern: str, name: str) -> bool:
+    salt, _, wanted = pattern.removeprefix("|1|").partition("|")
+    try:
+        digest = hmac.new(base64.b64decode(salt), name.encode(), hashlib.sha1).digest()
+        return hmac.compare_digest(digest, base64.b64decode(wanted))
+    except ValueError:
+        return False
+
+
+def read_entries(path: Path) -> Iterator[Entry]:
+    """The host keys in a known_hosts file; none if it cannot be read. Skips @cert-authority lines."""
+    try:
+        text = path.read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return
+    for line in text.splitlines():
+        fields = line.split()
+        marker = fields.pop(0) if fields and fields[0].startswith("@") else ""
+        if len(fields) >= 3 and not fields[0].startswith("#") and marker in ("", "@revoked"):
+            yield Entry(tuple(fields[0].split(",")), HostKey(fields[1], fields[2]), marker == "@revoked")
+
+
+def host_name(host: str, port: int) -> str:
+    """The machine's name in known_hosts: `host`, or `[host]:port` if the port is not 22."""
+    return host.lower() if port == SSH_PORT else f"[{host.lower()}]:{port}"
+
+
+@dataclass(frozen=True, slots=True)
+class KnownHosts:
+    """Verifies host keys by the user's known_hosts files and the one that the `trust` command writes.
+
+    `alias` is HostKeyAlias. With `accepts_new`, keys of unknown machines are added to `writable`.
+    """
+
+    files: tuple[Path, ...]
+    writable: Path
+    alias: str = ""
+    accepts_new: bool = False
+    _lock: threading.Lock = field(default_factory=threading.Lock, compare=False, repr=False)
+
+    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(entry.key.kind for entry in self._entries(host, port) if not entry.is_revoked))
+
+    def known(self, host: str, port: int) -> tuple[HostKey, ...]:
+        """The machine's known keys, without revoked ones."""
+        return tuple(dict.fromkeys(entry.key for entry in self._entries(host, port) if not entry.is_revoked))
+
+    def shown(self, host: str, port: int, key: HostKey) -> ShownKey:
+        return ShownKey(host, port, self._names(host, port)[0], key, self.known(host, port))
+
+    def check(self, host: str, port: int, key: HostKey) -> None:
+        entries = self._entries(host, port)
+        if any(entry.is_revoked and entry.key == key for entry in entries):
+            raise RevokedHostKey(
+                f"SSH to {host} port {port}",
+                f"its host key {key.fingerprint} is marked @revoked in known_hosts",
+                "give that machine a new host key, or remove the @revoked line if it is there by mistake",
+            )
+        known = [entry.key for entry in entries if not entry.is_revoked]
+        if key in known:
+            return
+        if any(other.kind == key.kind for other in known):
+            raise self._changed(host, port, key)  # with StrictHostKeyChecking=no too: the API's certificate rests on it
+        if self.accepts_new:
+            self._add(host, port, key)
+            return
+        raise self._unknown(host, port, key, known)
+
+    def _names(self, host: str, port: int) -> tuple[str, ...]:
+        """The names to look up in turn, as OpenSSH does: only the alias, or `[host]:port` and then `host`."""
+        if self.alias:
+            return (self.alias.lower(),)
+        return tuple(dict.fromkeys((host_name(host, port), host.lower())))
+
+    def _entries(self, host: str, port: int) -> list[Entry]:
+        everything = [entry for path in self.files for entry in read_entries(path)]
+        for name in self._names(host, port):
+            found = [entry for entry in everything if entry.is_for(name)]
+            if found:
+                return found
+        return []
+
+    def _add(self, host: str, port: int, key: HostKey) -> None:
+        line = f"{self._names(host, port)[0]} {key}\n"
+        try:
+            with self._lock:
+                self.writable.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                last = self.writable.read_bytes()[-1:] if self.writable.is_file() else b""
+                with self.writable.open("a", encoding="utf-8") as file:
+                    file.write(line if last in (b"", b"\n") else f"\n{line}")
+        except OSError as error:
+            logger.warning("the host key of %s could not be added to %s: %s", host, self.writable, error)
+
+    def _changed(self, host: str, port: int, key: HostKey) -> ChangedHostKey:
+        name = self._names(host, port)[0]
+        old = quote(str(self._holder(name)))
+        return ChangedHostKey(
+            f"SSH to {host} port {port}",
+            f"its host key has changed: it shows {key.fingerprint}",
+            f"compare with `ssh-keygen -lf {key.file}` on that machine's own console; if it was reinstalled: "
+            f"{command('trust')} shows old and new and asks; or ssh-keygen -R '{name}' -f {old}; "
+            f"{_scan(host, port)} >> {quote(str(self.writable))}",
+        )
+
+    def _holder(self, name: str) -> Path:
+        """The file with the machine's old key."""
+        holders = [path for path in self.files if any(entry.is_for(name) for entry in read_entries(path))]
+        return next(iter(holders), self.writable)
+
+    def _unknown(self, host: str, port: int, key: HostKey, known: Sequence[HostKey]) -> UnknownHostKey:
+        but = f" (known: {', '.join(other.kind for other in known)})" if known else ""
+        return UnknownHostKey(
+            f"SSH to {host} port {port}",
+            f"its {key.kind} host key {key.fingerprint} is not in known_hosts{but}",
+            f"{command('trust')} asks; or compare that with `ssh-keygen -lf {key.file}` on the machine's own console, "
+            f"and if it is the same: {_scan(host, port)} >> {quote(str(self.writable))}",
+            shown=self.shown(host, port, key),
+        )
+
+
+def _scan(host: str, port: int) -> str:
+    return f"ssh-keyscan -p {port} {host}"
+
+
+def cures_of(errors: Sequence[HomelabError]) -> list[str]:
+    """The cures without duplicates; several unknown host keys get one common cure."""
+    unknown = [error for error in errors if isinstance(error, UnknownHostKey)]
+    others = [error for error in errors if len(unknown) == 1 or error not in unknown]
+    trust = [f"{command('trust')} shows these host keys and asks"] if len(unknown) > 1 else []
+    return list(dict.fromkeys([*trust, *(error.cure for error in others if error.cure)]))

@@ -1,0 +1,87 @@
+"""The SSH keys with which this machine can log in to others."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.clients.ssh.agent import public_keys_in
+from homelab.clients.ssh.host_keys import SSH_PORT
+from homelab.clients.ssh.openssh import has_config
+from homelab.clients.ssh.options import SshSettings, host_options
+
+_OPENSSH = "-----BEGIN OPENSSH PRIVATE KEY-----"
+_MAGIC = b"openssh-key-v1\0"
+PUBLIC = ".pub"
+ANY_ADDRESS = "192.0.2.1"
+"""It is reserved for documentation, so that no machine has it."""
+
+
+class LoginKeys(NamedTuple):
+    """The public keys (base64, as in authorized_keys) that a login would offer, and the files that were asked for.
+
+    `is_complete` is False if there may be more: a file could not be read, the agent did not answer, or ssh_config may
+    name others for the address that the machine will have.
+    """
+
+    public: frozenset[str]
+    files: tuple[Path, ...]
+    is_complete: bool
+
+
+def login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKeys:
+    """The keys for a machine; its address is None if it is not known yet. Raises Unreachable as host_options does."""
+    try:
+        home = Path.home()
+    except RuntimeError:
+        home = Path("/")
+    settings = SshSettings(user, key_path, None, home)
+    options = host_options(address or ANY_ADDRESS, SSH_PORT, settings)
+    private_files = [path for path in options.key_files if path.suffix != PUBLIC]  # the agent has the rest
+    in_files = [public_key_of(path) for path in private_files]
+    in_agent = public_keys_in(options.agent)
+    offered = in_agent if options.asks_agent else in_agent & public_keys_of(options.key_files)
+    needs_agent = len(private_files) < len(options.key_files) or (options.asks_agent and options.agent != "")
+    may_depend_on_address = address is None and key_path is None and has_config(home)
+    is_complete = None not in in_files and (bool(in_agent) or not needs_agent) and not may_depend_on_address
+    return LoginKeys(frozenset(filter(None, in_files)) | offered, options.key_files, is_complete)
+
+
+def public_key_of(path: Path) -> str | None:
+    """The public key of a key file, in base64; None if it cannot be read.
+
+    OpenSSH's own format of private keys contains it unencrypted, even if the key has a passphrase.
+    """
+    import paramiko
+
+    try:
+        text = path.read_text(encoding="utf-8").strip()
+        if path.suffix == PUBLIC:
+            return text.split()[1]
+        if not text.startswith(_OPENSSH):
+            return str(paramiko.PKey.from_path(path).get_base64())
+        content = paramiko.Message(b64decode("".join(text.splitlines()[1:-1])).removeprefix(_MAGIC))
+        for _ in ("cipher", "key derivation", "its options"):
+            content.get_string()
+        content.get_int()
+        return b64encode(content.get_string()).decode() or None
+    except Exception:  # noqa: BLE001 # paramiko passes on whatever its cryptography raises
+        return None
+
+
+def opens_without_passphrase(path: Path) -> bool:
+    """Is it a private key that can be used without an SSH agent?"""
+    import paramiko
+
+    try:
+        paramiko.PKey.from_path(path)
+    except Exception:  # noqa: BLE001 # as above
+        return False
+    return True
+
+
+def public_keys_of(files: Iterable[Path]) -> frozenset[str | None]:
+    """By these files, and by the .pub beside each: an old private key with a passphrase tells nothing."""
+    return frozenset(public_key_of(one) for path in files for one in (path, Path(f"{path}{PUBLIC}")))

@@ -1,0 +1,477 @@
+"""Runs commands on other machines over SSH, with timeouts, verified host keys and one connection per machine."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from io import BytesIO
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from homelab.clients.ssh.connect import (
+    CONNECT_TIMEOUT_S,
+    GUEST_KEYS,
+    HANDSHAKE_TIMEOUT_S,
+    LOOK_AT_SSHD,
+    Machine,
+    log_in,
+)
+from homelab.clients.ssh.host_keys import ForwardingRefused, HostKey, KnownHosts, ShownKey, Trust, UnknownHostKey
+from homelab.clients.ssh.options import HostOptions, SshSettings, host_options
+from homelab.errors import TimedOut, Undecided, Unreachable
+from homelab.runtime.thread_pool import Workers
+
+if TYPE_CHECKING:
+    import paramiko
+
+
+# --- checking a host key without logging in ---------------------------------------------------------------------------
+
+
+class CheckedKey(NamedTuple):
+    """The host key that a machine presents, and why it is not trusted; `trouble` is None if it is."""
+
+    shown: ShownKey
+    trouble: Unreachable | None
+
+
+class _KeyCollector(NamedTuple):
+    """Stores the presented host key, then rejects it to end the connection."""
+
+    known_hosts: KnownHosts
+    seen: list[CheckedKey]
+
+    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
+        return self.known_hosts.key_kinds(host, port)
+
+    def check(self, host: str, port: int, key: HostKey) -> None:
+        self.seen.append(CheckedKey(self.known_hosts.shown(host, port, key), self._trouble(host, port, key)))
+        raise UnknownHostKey(host)
+
+    def _trouble(self, host: str, port: int, key: HostKey) -> Unreachable | None:
+        try:
+            self.known_hosts.check(host, port, key)
+        except Unreachable as trouble:
+            return trouble
+        return None
+
+
+# --- one connection ---------------------------------------------------------------------------------------------------
+
+
+logger = logging.getLogger(__name__)
+
+SESSIONS_AT_ONCE = 8
+"""OpenSSH allows 10 sessions per connection by default (MaxSessions)."""
+CHUNK_BYTES = 1 << 18
+PROHIBITED = 1
+"""SSH_OPEN_ADMINISTRATIVELY_PROHIBITED of RFC 4254: the server forbids port forwarding."""
+KILLED = range(129, 193)
+"""Exit codes of commands that were killed by a signal: 128 plus its number."""
+IN_ENGLISH = "LANG=C.UTF-8 LC_MESSAGES=C"
+"""Precedes every command, because some messages are recognized by their English wording. sudo passes both on.
+
+The Rust coreutils read only LANG, and sshd lets /etc/default/locale override a LANG that is sent with the session.
+"""
+
+
+class Readable(Protocol):
+    """A binary file or similar; `read` returns an empty value at the end."""
+
+    def read(self, size: int, /) -> bytes: ...
+
+
+class Result(NamedTuple):
+    """The result of a command. `stdout` and `stderr` are decoded as UTF-8 with replacements; `raw_stdout` is not."""
+
+    exit_code: int
+    stdout: str
+    stderr: str
+    raw_stdout: bytes = b""
+
+    @property
+    def is_inconclusive(self) -> bool:
+        """Was the command killed, or did it fail without a message? Then it may have been executed in part."""
+        return self.exit_code in KILLED or (self.exit_code != 0 and not self.stderr.strip())
+
+
+def undecided(what: str, result: Result) -> Undecided:
+    why = f"it ended with exit code {result.exit_code}: {result.stderr.strip() or 'no message'}"
+    return Undecided(what, why, "check whether it was done before doing it again")
+
+
+Sink = Callable[[bytes], object]
+"""Takes output piece by piece."""
+ConfirmKey = Callable[[ShownKey], bool]
+"""Asks whether to trust an unknown host key from now on."""
+
+
+class Shell:
+    """An SSH connection to one machine. Connects when needed and reconnects after a failure. Thread-safe."""
+
+    def __init__(
+        self,
+        options: Callable[[], HostOptions],
+        machine: Machine,
+        trust: Trust | None = None,
+        confirm_key: ConfirmKey = lambda _: False,
+        jump: Shell | None = None,
+    ) -> None:
+        """`options` is called for each login. `jump` is the connection to the jump host, if one is needed.
+
+        Host keys are verified by `trust`, or if that is None by known_hosts and then `confirm_key`.
+        """
+        self.machine = machine
+        self.where = machine.where
+        self._options = options
+        self._trust = trust
+        self._confirm_key = confirm_key
+        self._jump = jump
+        self._unknown_key: ShownKey | None = None
+        self._connection: tuple[paramiko.SSHClient, paramiko.Transport] | None = None
+        self._lock = threading.Lock()
+        self._sessions = threading.BoundedSemaphore(SESSIONS_AT_ONCE)
+
+    @property
+    def login(self) -> str:
+        return self.machine.login
+
+    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+        """Run a program; arguments need no quoting. A non-zero exit code does not raise.
+
+        Raises Unreachable if the program was certainly not started, Undecided if the connection was lost before its
+        exit code arrived, and TimedOut after timeout_s of real time, when it may still be running.
+        """
+        stdout = bytearray()
+        result = self.stream(command, stdout.extend, stdin=stdin, timeout_s=timeout_s)
+        return result._replace(stdout=stdout.decode(errors="replace"), raw_stdout=bytes(stdout))
+
+    def stream(
+        self, command: Sequence[str], take: Sink, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> Result:
+        """As `run`, but standard output goes to `take` as it arrives, and is not in the result."""
+        line = shlex.join(command)
+        logger.debug("%s: %s", self.where, line)
+        with self._sessions:
+            channel = self._open()  # which may ask about the host key
+            try:
+                return _Run(channel, self.where, time.monotonic() + timeout_s, take).execute(line, stdin)
+            finally:
+                close(channel)
+
+    def connect(self) -> None:
+        """Log in if that has not been done yet. Raises Unreachable."""
+        self._transport()
+
+    def tunnel(self, host: str, port: int) -> paramiko.Channel:
+        """A TCP connection to another host through this machine, like `ssh -W`.
+
+        Raises ForwardingRefused if sshd forbids forwarding, Unreachable if the other host does not answer.
+        """
+        import paramiko
+
+        what = f"SSH to {host} through {self.where}"
+        if "%" in host and self.run(["ping", "-c", "1", "-W", "1", host]).exit_code:
+            # connecting to an unused link-local address would take two minutes to fail
+            raise Unreachable(what, "nobody answers there", "is the machine on?")
+        transport, _ = self._transport()
+        try:
+            return transport.open_channel("direct-tcpip", (host, port), ("127.0.0.1", 0), timeout=CONNECT_TIMEOUT_S)
+        except paramiko.ChannelException as error:
+            if error.code == PROHIBITED:
+                cure = f"in /etc/ssh/sshd_config of {self.machine.host}: AllowTcpForwarding yes; systemctl reload ssh"
+                raise ForwardingRefused(what, "its sshd forbids port forwarding", cure) from error
+            raise Unreachable(what, f"no connection: {error.text}", "is the machine on?") from error
+        except (paramiko.SSHException, EOFError, OSError) as error:
+            why = str(error) or f"no answer within {CONNECT_TIMEOUT_S:.0f} s"
+            raise Unreachable(what, why, LOOK_AT_SSHD) from error
+
+    def check_forwarding(self) -> None:
+        """Raise ForwardingRefused if sshd forbids forwarding, so that `tunnel` cannot work."""
+        try:
+            close(self.tunnel("127.0.0.1", self.machine.port))
+        except ForwardingRefused:
+            raise
+        except Unreachable as error:
+            logger.debug("%s", error)
+
+    def close(self) -> None:
+        """Close the connection. Does not wait for a login in progress, as after Ctrl-C; it ends with the program."""
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            if self._connection is not None:
+                self._connection[0].close()
+                self._connection = None
+        finally:
+            self._lock.release()
+
+    def _open(self) -> paramiko.Channel:
+        """Open a session. If an existing connection turns out to be dead, reconnect and try once more."""
+        import paramiko
+
+        transport, is_reused = self._transport()
+        try:
+            return transport.open_session(timeout=HANDSHAKE_TIMEOUT_S)
+        except (paramiko.SSHException, EOFError, OSError) as error:
+            if is_reused and not isinstance(error, paramiko.ChannelException):
+                transport.close()
+                return self._open()
+            raise Unreachable(f"SSH to {self.where}", f"no session could be opened: {error}", LOOK_AT_SSHD) from error
+
+    def _transport(self) -> tuple[paramiko.Transport, bool]:
+        """The connection, opened if necessary, and whether it existed before."""
+        with self._lock:
+            if self._connection is not None:
+                client, transport = self._connection
+                if transport.is_active():
+                    return transport, True
+                client.close()
+            self._connection = None
+            self._connection = self._log_in()
+            return self._connection[1], False
+
+    def _log_in(self) -> tuple[paramiko.SSHClient, paramiko.Transport]:
+        """Log in. If the host key is unknown, ask the user first and then connect again."""
+        if self._jump:
+            host, port = self.machine.host, self.machine.port
+            options = self._options()._replace(host=host, port=port)
+            return log_in(options, self.machine, self._trust, self._jump.tunnel(host, port))
+        try:
+            self._check_last_unknown_key()
+            return log_in(self._options(), self.machine, self._trust)
+        except UnknownHostKey as unknown:
+            self._unknown_key = unknown.shown
+            if unknown.shown is None or not self._confirm_key(unknown.shown):
+                raise
+        return log_in(self._options(), self.machine, self._trust)
+
+    def _check_last_unknown_key(self) -> None:
+        """Raise without connecting while the key that the machine has shown is not trusted.
+
+        OpenSSH 9.8 and later (Proxmox VE 9) shuts an address out after some 15 connections without a login.
+        """
+        if shown := self._unknown_key:
+            (self._trust or self._options().known_hosts).check(shown.host, shown.port, shown.key)
+
+    def host_key(self) -> CheckedKey:
+        """The machine's host key; connects only until it is known. Raises Unreachable."""
+        options = self._options()
+        collector = _KeyCollector(options.known_hosts, [])
+        try:
+            log_in(options, self.machine, collector)
+        except Unreachable:
+            if not collector.seen:
+                raise
+        return collector.seen[0]
+
+
+def close(channel: paramiko.Channel) -> None:
+    """Close a channel, ignoring errors if the connection is already lost."""
+    with suppress(OSError, EOFError):
+        channel.close()
+
+
+class Runner(Protocol):
+    """A machine that runs commands, such as a Shell."""
+
+    def run(self, command: Sequence[str]) -> Result: ...
+
+
+def run_all(machine: Runner, commands: Sequence[Sequence[str]]) -> list[Result]:
+    """Run independent commands in parallel; returns their results in the same order."""
+    with Workers(SESSIONS_AT_ONCE) as pool:
+        return list(pool.map(machine.run, commands))
+
+
+class _EventBefore(threading.Event):
+    """An event whose `wait` raises TimeoutError at a deadline (in time.monotonic)."""
+
+    def __init__(self, deadline: float) -> None:
+        super().__init__()
+        self._deadline = deadline
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if not super().wait(self._deadline - time.monotonic() if timeout is None else timeout):
+            raise TimeoutError
+        return True
+
+
+class _Input:
+    """Lends the caller's file to the thread that sends it, which may outlive the command."""
+
+    def __init__(self, source: bytes | Readable) -> None:
+        self._source: Readable | None = BytesIO(source) if isinstance(source, bytes) else source
+        self._lock = threading.Lock()
+
+    def read(self, size: int, /) -> bytes:
+        """Read from the file. Raises EOFError after `release`, so that partial input never looks complete."""
+        with self._lock:
+            if self._source is None:
+                raise EOFError("the command has ended")
+            return self._source.read(size)
+
+    def release(self) -> None:
+        """Wait for a read in progress and prevent further reads, so that the caller can close the file."""
+        with self._lock:
+            self._source = None
+
+
+class _Run:
+    """Runs one command on a channel."""
+
+    def __init__(self, channel: paramiko.Channel, where: str, deadline: float, take: Sink) -> None:
+        self._channel = channel
+        self._take = take
+        self._where = where
+        self._deadline = deadline
+        self._stderr = bytearray()
+
+    def execute(self, line: str, stdin: bytes | Readable | None) -> Result:
+        import paramiko
+
+        source = None if stdin is None else _Input(stdin)
+        try:
+            self._start(line)
+            if source is None:
+                self._end_input()
+            else:
+                threading.Thread(target=self._feed, args=(source,), daemon=True).start()
+            self._drain()
+            return self._ended()
+        except (paramiko.SSHException, EOFError, OSError) as error:
+            if time.monotonic() < self._deadline:
+                raise self._dropped(str(error) or type(error).__name__) from error
+            words = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
+            what = f"{self._where}: {' '.join(words[:2])} ..."
+            raise TimedOut(what, "no end within its time", "see what it is doing on that machine") from error
+        finally:
+            if source is not None:
+                source.release()
+
+    def _start(self, line: str) -> None:
+        """Paramiko waits for the server's word that the command has begun without any limit; its event gets one."""
+        self._channel.event = _EventBefore(self._deadline)
+        self._channel.exec_command(f"{IN_ENGLISH} {line}")
+
+    def _end_input(self) -> None:
+        """Send end-of-file for standard input.
+
+        Not with paramiko's shutdown_write, which sends outside the channel's lock: if the command ends at that moment,
+        the message follows our close, and the server drops the whole connection.
+        """
+        channel: Any = self._channel
+        with channel.lock:
+            message = channel._send_eof()
+            if message is not None:
+                channel.transport._send_user_message(message)
+
+    def _ended(self) -> Result:
+        if not self._channel.status_event.wait(self._left_s()):
+            raise TimeoutError
+        code = self._channel.exit_status
+        if code < 0:
+            raise self._dropped("it ended without an exit code")
+        return Result(code, "", self._stderr.decode(errors="replace"))
+
+    def _dropped(self, why: str) -> Undecided:
+        return Undecided(f"SSH to {self._where}", f"the connection ended before the command did: {why}", LOOK_AT_SSHD)
+
+    def _left_s(self) -> float:
+        left_s = self._deadline - time.monotonic()
+        if left_s <= 0:
+            raise TimeoutError
+        return left_s
+
+    def _drain(self) -> None:
+        """Read stdout and stderr together; if one were not read, its full window would block the command."""
+        channel, arrived = self._channel, threading.Event()
+        channel.in_buffer.set_event(arrived)
+        channel.in_stderr_buffer.set_event(arrived)
+        while True:
+            left_s = self._left_s()
+            is_last = channel.eof_received or channel.closed
+            if channel.recv_ready():
+                self._take(channel.recv(CHUNK_BYTES))
+            elif channel.recv_stderr_ready():
+                self._stderr += channel.recv_stderr(CHUNK_BYTES)
+            elif is_last:
+                return
+            else:
+                arrived.wait(left_s)
+
+    def _feed(self, source: Readable) -> None:
+        """Send standard input, in a thread. It is no error if the command exits without reading all of it."""
+        import paramiko
+
+        try:
+            while chunk := source.read(CHUNK_BYTES):
+                self._channel.sendall(chunk)
+            self._end_input()
+        except (paramiko.SSHException, OSError, EOFError) as error:
+            logger.debug("%s: input not taken: %s", self._where, error)
+            close(self._channel)
+
+
+# --- all connections of a run -----------------------------------------------------------------------------------------
+
+
+class Shells:
+    """All SSH connections of a run: a shared one for each node and existing k3s server, a new one for each guest.
+
+    Thread-safe. The end of the `with` block closes them.
+    """
+
+    def __init__(self, settings: SshSettings, confirm_key: ConfirmKey = lambda _: False) -> None:
+        self._settings = settings
+        self._confirm_key = confirm_key
+        self._shells: dict[Machine, Shell] = {}
+        self._guests: list[Shell] = []
+        self._lock = threading.Lock()
+
+    def node(self, host: str, port: int) -> Shell:
+        """A Proxmox node, as SSH_USER. Its host key is verified by known_hosts."""
+        return self._shared(Machine(host, port, self._settings.user, key_path=self._settings.key_path))
+
+    def server(self, host: str, port: int, user: str) -> Shell:
+        """An existing k3s server. Its host key is verified by known_hosts."""
+        return self._shared(Machine(host, port, user, GUEST_KEYS, key_path=self._settings.key_path))
+
+    def guest(self, host: str, port: int, user: str, trust: Trust, jump: Shell | None = None) -> Shell:
+        """A VM of ours. Its host key is verified by `trust`; `jump` is its node, if only that can reach it."""
+        through = jump.machine if jump else None
+        machine = Machine(host, port, user, GUEST_KEYS, through, self._settings.key_path)
+        guest = self._opened(machine, trust, jump)
+        with self._lock:
+            self._guests.append(guest)
+        return guest
+
+    def close(self) -> None:
+        with self._lock:
+            shells = [*self._guests, *self._shells.values()]
+            self._guests.clear()
+            self._shells.clear()
+        for shell in shells:
+            shell.close()
+
+    def __enter__(self) -> Shells:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self.close()
+
+    def _shared(self, machine: Machine) -> Shell:
+        with self._lock:
+            if machine not in self._shells:
+                self._shells[machine] = self._opened(machine)
+            return self._shells[machine]
+
+    def _opened(self, machine: Machine, trust: Trust | None = None, jump: Shell | None = None) -> Shell:
+        settings = self._settings._replace(user=machine.user)
+        options = partial(host_options, machine.host, machine.port, settings)
+        return Shell(options, machine, trust, self._confirm_key, jump)

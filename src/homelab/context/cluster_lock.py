@@ -1,0 +1,135 @@
+"""A lock between runs on different machines: a resource pool whose comment says who runs, and until when."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.errors import HomelabError, Locked, Misunderstood, Refused, TimedOut, Undecided, Unreachable
+from homelab.runtime.clock import Clock
+from homelab.state.journal import Journal
+from homelab.state.vm_notes import read_stamp, stamp
+
+POOL = "homelab-run"
+VALID_S = 1800
+RENEW_AFTER_S = 600
+COMMENT = re.compile(r"run of (?P<owner>\S+) until (?P<until>[0-9TZ:-]+)")
+
+
+@dataclass(slots=True)
+class RunMarker:
+    """The lock of this run. `owner` identifies the state directory.
+
+    `pve` must be a client that does not record its writes in the journal, since `write` takes the lock for those.
+    """
+
+    pve: Proxmox
+    clock: Clock
+    owner: str
+    progress: Callable[[str], None]
+    journal: Journal
+    _renewed_at: float | None = None
+    _is_held: bool = False
+    _was_seen: bool = False
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def acquire(self) -> None:
+        """Take or renew the lock; called before every write. Raises Locked while a run on another machine holds it.
+
+        If the pool cannot be created, the run continues without the lock and says so.
+        """
+        with self._lock:
+            if self._renewed_at is None:
+                self._take()
+            elif self._is_held and self.clock.now() > self._renewed_at + RENEW_AFTER_S:
+                self._renew()
+
+    def write(self, what: str, node: str, vmid: int) -> AbstractContextManager[Callable[[str], None]]:
+        """As Journal.write, under the lock."""
+        self.acquire()
+        return self.journal.write(what, node, vmid)
+
+    def note_pools(self, pools: frozenset[str]) -> None:
+        """Remember whether the pool exists already; a killed run may have left it."""
+        self._was_seen = POOL in pools
+
+    def release(self) -> None:
+        """Remove the pool, also one that a killed run left, unless another machine still holds the lock."""
+        if not (self._is_held or self._was_seen):
+            return
+        self._is_held = False
+        with suppress(HomelabError):
+            if self._is_free(self.pve.pool_comment(POOL) or ""):
+                self.pve.delete_pool(POOL)
+
+    def _take(self) -> None:
+        try:
+            self._write()
+            self._is_held = True
+        except Locked:
+            raise
+        except HomelabError as error:
+            self.progress(f"runs from other machines cannot be locked out: {error}")
+        self._renewed_at = self.clock.now()
+
+    def _write(self) -> None:
+        if self.pve.pool_comment(POOL) is None and self._create():
+            self._require_visible()
+            return
+        comment = self.pve.pool_comment(POOL) or ""
+        if not self._is_free(comment):
+            raise Locked(
+                "another run is going on",
+                f"from another machine: pool {POOL} says: {comment or '(not visible)'}",
+                f"wait until it has ended; if it was killed, the lock expires, or: pvesh delete /pools/{POOL}",
+            )
+        self.pve.set_pool_comment(POOL, self._comment())
+
+    def _create(self) -> bool:
+        """Create the pool. Returns False if it exists now: another run created it, or the answer to ours was lost."""
+        try:
+            self.pve.create_pool(POOL, self._comment())
+        except Refused as error:
+            if "already exists" not in error.why:
+                raise
+            return False
+        except (Undecided, Misunderstood):
+            if self.pve.pool_comment(POOL) is None:
+                raise
+            return False
+        return True
+
+    def _require_visible(self) -> None:
+        """Raise Refused if the token cannot read the pool, since it could not recognize its own lock then."""
+        if self.pve.pool_comment(POOL) is None:
+            self.pve.delete_pool(POOL)
+            raise Refused(
+                f"pool {POOL}", "the token may create it, but not read it", "give it Pool.Audit on /pool", status=403
+            )
+
+    def _renew(self) -> None:
+        """Raises Locked if the lock expired during a long wait and another machine has taken it."""
+        with suppress(Refused, Unreachable, Undecided, Misunderstood, TimedOut):
+            self._write()
+            self._renewed_at = self.clock.now()
+
+    def _comment(self) -> str:
+        return f"homelab: run of {self.owner} until {stamp(self.clock.now() + VALID_S)}"
+
+    def _is_ours(self, comment: str) -> bool:
+        found = COMMENT.search(comment)
+        return found is not None and found["owner"] == self.owner
+
+    def _is_free(self, comment: str) -> bool:
+        """Is the lock expired or our own? An unreadable comment counts as held by another machine."""
+        found = COMMENT.search(comment)
+        if found is None:
+            return False
+        if self._is_ours(comment):
+            return True
+        until = read_stamp(found["until"])
+        return until is not None and self.clock.now() > until

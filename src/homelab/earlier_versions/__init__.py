@@ -1,4 +1,0 @@
-"""Reads what earlier versions of homelab left, and turns it into what this version would have left.
-
-VMs with one disk are the exception: they have to be changed, which vm_manager/one_disk.py does.
-"""

@@ -1,0 +1,90 @@
+"""Installs Ubuntu's updates in a VM, and reboots it from inside. Both can be repeated after they were killed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import HomelabError, Misunderstood, Refused, TimedOut, Undecided
+from homelab.guest.apt import AS_ROOT, apt_get, reason
+from homelab.runtime.clock import Clock
+
+TIMEOUT_S = 1800
+"""For the updates, and for Ubuntu's own ones before, which hold apt's lock."""
+KEEP_SETTINGS = "--force-confold"
+"""dpkg asks nobody whether a settings file that people have changed stays as it is."""
+UPGRADE = ("-o", f"Dpkg::Options::={KEEP_SETTINGS}", "--with-new-pkgs", "upgrade")
+REPAIR = ("-o", f"Dpkg::Options::={KEEP_SETTINGS}", "--fix-broken", "install")
+FETCHED = re.compile(r"^(Hit|Get):", re.MULTILINE)
+COUNTS = re.compile(r"^(\d+) upgraded, (\d+) newly installed", re.MULTILINE)
+REBOOT_REQUIRED = "/run/reboot-required"
+"""Written by packages such as the kernel's; gone after a reboot."""
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+
+
+class Patched(NamedTuple):
+    """What became of a system: was anything installed now, and does it wait for a reboot, maybe for longer?"""
+
+    has_changed: bool
+    needs_reboot: bool
+
+
+def patch(shell: Shell, clock: Clock, say: Callable[[str], None]) -> Patched:
+    """Install all updates, and finish those that were cut off. Raises HomelabError."""
+    apt = partial(apt_get, shell, clock, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S, say=say)
+    say(f"{shell.where}: looking for updates of Ubuntu")
+    updated = apt("update")
+    if not FETCHED.search(updated.stdout):
+        cure = f"see whether it reaches the internet: {shell.login} 'sudo apt-get update'; then run again"
+        raise HomelabError(f"{shell.where}: the list of updates cannot be fetched", reason(updated), cure)
+    if "Failed to fetch" in updated.stderr or updated.exit_code:
+        say(f"{shell.where}: not all sources of packages answer: {reason(updated)}")
+    say(f"{shell.where}: installing updates of Ubuntu")
+    result = apt(*UPGRADE)
+    is_repaired = result.exit_code != 0
+    if is_repaired:
+        shell.run([*AS_ROOT, "dpkg", KEEP_SETTINGS, "--configure", "-a"], timeout_s=TIMEOUT_S)
+        apt(*REPAIR)
+        result = apt(*UPGRADE)
+    if result.exit_code:
+        cure = f"look at it: {shell.login} 'df -h / /boot; sudo apt-get check'; then run again"
+        raise HomelabError(f"{shell.where}: updates cannot be installed", reason(result), cure)
+    counts = COUNTS.search(result.stdout)
+    return Patched(is_repaired or counts is None or counts.groups() != ("0", "0"), needs_reboot(shell))
+
+
+def needs_reboot(shell: Shell) -> bool:
+    """Does the system run on something that an update has replaced? Raises HomelabError."""
+    result = shell.run([*AS_ROOT, "ls", REBOOT_REQUIRED])
+    if result.exit_code and "No such file" not in result.stderr:
+        cure = f"look at it: {shell.login} ls {REBOOT_REQUIRED}; then run again"
+        raise Refused(f"{shell.where}: whether it needs a reboot is unknown", reason(result), cure, status=1)
+    return result.exit_code == 0
+
+
+def reboot(shell: Shell) -> str:
+    """Have the system reboot itself, for Proxmox without a stop of the VM. Returns the boot ID that it has until then.
+
+    Does not wait: the system is back when a new login finds another boot ID. Raises HomelabError.
+    """
+    before = boot_id(shell)
+    try:
+        result = shell.run([*AS_ROOT, "systemctl", "reboot"])
+    except (TimedOut, Undecided):  # the connection ends with the system
+        return before
+    if result.exit_code and not result.is_inconclusive:
+        cure = f"{shell.login} sudo reboot; then run again"
+        raise Refused(f"{shell.where} does not reboot", reason(result), cure, status=result.exit_code)
+    return before
+
+
+def boot_id(shell: Shell) -> str:
+    """An ID that is new at each boot. Raises HomelabError."""
+    found = shell.run(["cat", BOOT_ID]).stdout.strip()
+    if not re.fullmatch(r"[0-9a-f-]{36}", found):
+        cure = f"look at it: {shell.login} cat {BOOT_ID}; then run again"
+        raise Misunderstood(f"{shell.where}: its boot ID is unknown", f"{BOOT_ID} holds {found[:80]!r}", cure)
+    return found

@@ -1,0 +1,129 @@
+"""Installs packages in VMs: the guest agent, what pods need for their volumes, and those of CLOUD_PACKAGES."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+from homelab.clients.ssh.shell import Shell
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted
+from homelab.guest.apt import AGENT, install
+from homelab.guest.cloud_init import keep_host_keys
+from homelab.guest.login import Guests
+from homelab.guest.qemu_agent import AgentAnswer, ask_agent, has_agent_enabled
+from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Status, VmFacts
+from homelab.model.settings import NodeConfig, each_package_once
+from homelab.runtime.thread_pool import Workers
+from homelab.state import vm_notes
+from homelab.state.journal import Journal
+
+FOR_VOLUMES = ("nfs-common", "open-iscsi")
+"""For volumes by NFS and iSCSI, and for Longhorn, which needs both."""
+NOT_INSTALLED = "no-packages"
+"""The journal's event for a VM that could not have all its packages."""
+
+
+def has_new_system(vm: VmFacts) -> bool:
+    """Has the VM a system that no run has finished yet, and that is not an old one which came back?"""
+    rebuild = vm_notes.read(vm.config).rebuild
+    if TAG_UNFINISHED not in vm.config.tags:
+        return False
+    if rebuild is None:
+        return True
+    has_new_disk = rebuild.is_lost or vm.config.volume(rebuild.drive) != rebuild.volume
+    return rebuild.is_new and has_new_disk
+
+
+def needs_packages(context: Context, vm: VmFacts, agent: AgentAnswer) -> bool:
+    """Is the VM's system new, or its guest agent missing? With --cron, a failure is tried again after a day."""
+    if has_new_system(vm):
+        return True
+    is_waiting = context.config.request.is_unattended and _has_failed_today(context.journal, vm)
+    return not is_waiting and agent.is_missing
+
+
+def _has_failed_today(journal: Journal, vm: VmFacts) -> bool:
+    entry = journal.latest((NOT_INSTALLED,), uuid=vm.config.uuid)
+    return entry is not None and 0 <= journal.now - entry["at"] < DAILY_S
+
+
+class PackageInstaller:
+    """Installs packages in VMs, in each at most once per run. Thread-safe."""
+
+    def __init__(self, context: Context, guests: Guests) -> None:
+        self._context = context
+        self._guests = guests
+        self._say = context.report.progress
+        self._missing: dict[str, tuple[Outcome, ...]] = {}
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def installing(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> Iterator[None]:
+        """Install the packages of a new OS, unless provisioning did, while the block works on k3s; wait for both."""
+        if not has_new_system(vm) or vm.config.uuid in self._missing:
+            yield
+            return
+        with Workers(1) as pool:
+            installed = pool.submit(self._install, plan.config, vm, shell)
+            yield
+            if not installed.done():
+                self._say(f"{vm.config.name}: waiting until its packages are installed")
+        with suppress(Interrupted):
+            installed.result()
+
+    def finish(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Install the packages unless this run has done so. Returns what cannot be had. Raises Interrupted."""
+        if vm.config.uuid not in self._missing:
+            try:
+                shell = self._guests.login(plan.config, vm)
+                agent = ask_agent(self._context.pve, vm)  # it may have started meanwhile
+                if needs_packages(self._context, vm, agent):
+                    self.install(plan, vm, shell)
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                self.skip(plan, vm, error)
+        return self._missing.get(vm.config.uuid, ())
+
+    def install(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
+        """Install the packages now. `finish` reports those that are unavailable. Raises Interrupted."""
+        self._say(f"{vm.config.name}: installing packages")
+        self._install(plan.config, vm, shell)
+
+    def skip(self, plan: NodePlan, vm: VmFacts, error: HomelabError) -> None:
+        """Give up on the VM's packages for this run because the login failed. `finish` reports the error."""
+        title = vm.title
+        why = str(error).replace(f"{title}: ", "").replace(f"{title} ", "it ")
+        what = f"{title} did not get its packages"
+        self._note(vm, Outcome(plan.name, Status.SKIPPED, what, why, error.cure or "run again"))
+
+    def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
+        agent = [AGENT] if has_agent_enabled(vm) else []
+        packages = each_package_once([*FOR_VOLUMES, *agent, *node.packages])
+        try:
+            keep_host_keys(shell)
+            missing = install(shell, packages, self._context.clock)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            missing = dict.fromkeys(packages, str(error))
+        self._note(vm, *([_outcome(node, vm, missing, shell.login)] if missing else []))
+
+    def _note(self, vm: VmFacts, *missing: Outcome) -> None:
+        with self._lock:
+            self._missing[vm.config.uuid] = missing
+        if missing:
+            with suppress(HomelabError):
+                self._context.journal.note(NOT_INSTALLED, uuid=vm.config.uuid)
+
+
+def _outcome(node: NodeConfig, vm: VmFacts, missing: Mapping[str, str], login: str) -> Outcome:
+    """What to say of packages that cannot be had, by their reasons."""
+    what = f"{vm.title} lacks {', '.join(missing)}"
+    by_hand = f"{login} 'sudo apt-get update; sudo apt-get install {' '.join(missing)}'"
+    cure = f"run again; or: {by_hand}" if AGENT in missing else by_hand
+    if set(missing) <= set(node.packages):
+        cure = f"if a name or version is wrong, correct CLOUD_PACKAGES; in this VM: {by_hand}"
+    return Outcome(node.name, Status.SKIPPED, what, "; ".join(dict.fromkeys(missing.values())), cure)

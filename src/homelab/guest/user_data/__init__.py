@@ -1,0 +1,1 @@
+"""Scans, saves and restores the user's data in a VM."""

@@ -1,0 +1,134 @@
+"""Runs the scan of an OS disk in a VM, and reads and describes its result. The scan itself is files/scan_os_disk.py."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from homelab.clients.ssh.files import Sudo
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import Misunderstood, Refused
+from homelab.guest.files import read_file
+from homelab.guest.files.scan_os_disk import condense
+from homelab.guest.files.select_home_files import MAX_ENTRY_MIB, MAX_TOTAL_MIB, to_lines
+from homelab.model import KnownImage
+from homelab.model.os_changes import Change, ChangeKind, OsScan
+from homelab.runtime import safe_json
+
+TIMEOUT_S = 300
+"""Enough for several million files."""
+HOME_LIMITS = f"{MAX_ENTRY_MIB} MiB for each entry of a home directory and {MAX_TOTAL_MIB // 1024} GiB in total"
+MAX_LISTED_PATHS = 20
+"""Above this number, a message names parent directories instead."""
+
+
+def write_marker(shell: Shell) -> None:
+    """Record that provisioning has ended, unless that is done. Later changes are the user's. Raises HomelabError."""
+    _run_program(shell, "scan_os_disk.py", "mark")
+
+
+def scan_running_os(shell: Shell, image: KnownImage | None, preserved: Collection[str] = ()) -> OsScan:
+    """Scan the disk without writing to the VM. Raises HomelabError if the scan does not finish.
+
+    `image` is the one that the OS was made from. `preserved` are directories that will move to the data disk.
+    """
+    output = _run_program(shell, "scan_os_disk.py", "print", _options("", image, preserved))
+    scan = parse(output)
+    if scan is None:
+        raise Misunderstood("the OS disk could not be scanned", f"unexpected output {output[:80]!r}", "run again")
+    too_large = [path for path in find_too_large_in_home(shell) if path not in preserved]
+    return scan._replace(too_large=tuple(too_large))
+
+
+def scan_mounted_os(shell: Shell, root: str, image: KnownImage | None, preserved: Collection[str], now: float) -> None:
+    """Scan an old OS that is mounted at `root`, and save the result on the data disk. Raises HomelabError."""
+    _run_program(shell, "scan_os_disk.py", "save", _options(root, image, preserved, now))
+
+
+def find_too_large_in_home(shell: Shell, root: str = "/") -> list[str]:
+    """Return the parts of /home that its copy would leave out. Raises HomelabError."""
+    output = _run_program(shell, "select_home_files.py", "print", root)
+    try:
+        return [str(path) for path in safe_json.read(output)]
+    except (ValueError, TypeError) as error:
+        raise Misunderstood("/home could not be measured", f"unexpected output {output[:80]!r}", "run again") from error
+
+
+def _options(root: str, image: KnownImage | None, preserved: Collection[str], now: float | None = None) -> str:
+    image_time = image.published_at if image else None
+    return json.dumps({"root": root, "image_time": image_time, "preserved": sorted(preserved), "time": now})
+
+
+def _run_program(shell: Shell, name: str, *arguments: str) -> str:
+    """Send a program to the VM's Python, so that it need not be installed, and return its output."""
+    command = ["timeout", str(TIMEOUT_S), "python3", "-I", "-", *arguments]
+    result = Sudo(shell).run(command, stdin=read_file(name).encode(), timeout_s=TIMEOUT_S + 30)
+    if result.exit_code:
+        last_line = result.stderr.strip().rpartition("\n")[2][-300:]
+        why = last_line or f"it was stopped or took more than {TIMEOUT_S} s (exit code {result.exit_code})"
+        cure = f"check the disk: {shell.login} 'df -hT /; sudo dmesg | tail'; then run again"
+        raise Refused("the OS disk could not be scanned", why, cure, status=result.exit_code)
+    return result.stdout
+
+
+# --- the stored format ------------------------------------------------------------------------------------------------
+
+
+def parse(text: str) -> OsScan | None:
+    """Read the output of a scan. Return None if it is incomplete or in an unknown format."""
+    try:
+        return from_json(safe_json.read(text))
+    except ValueError:
+        return None
+
+
+def from_json(document: Any) -> OsScan | None:
+    """Return None unless the document is a complete result."""
+    try:
+        return OsScan(
+            scanned_at=float(document["scanned_at"]),
+            changes=tuple(Change(ChangeKind(row["kind"]), str(row["name"])) for row in document["changes"]),
+            too_large=tuple(map(str, document.get("too_large", ()))),
+            has_home_files=bool(document["has_home_files"]),
+            archived_files=int(document.get("archived_files", 0)),
+        )
+    except (KeyError, TypeError, ValueError):
+        return None
+
+
+def to_json(scan: OsScan) -> Mapping[str, object]:
+    return {
+        "scanned_at": scan.scanned_at,
+        "changes": [{"kind": change.kind.value, "name": change.name} for change in scan.changes],
+        "too_large": list(scan.too_large),
+        "has_home_files": scan.has_home_files,
+        "archived_files": scan.archived_files,
+    }
+
+
+# --- messages ---------------------------------------------------------------------------------------------------------
+
+
+def describe(scan: OsScan) -> str:
+    """Return a list such as `packages htop, jq; file /etc/sysctl.conf`. Every change is named or covered by a path."""
+    phrases = []
+    for kind in ChangeKind:
+        names = [change.name for change in scan.changes if change.kind is kind]
+        if kind is ChangeKind.FILE:
+            names = condense(names, MAX_LISTED_PATHS)
+        if names:
+            phrases.append(f"{kind.value}{'s' if len(names) > 1 else ''} {join_names(names)}")
+    if scan.too_large:
+        phrases.append(f"{join_names(scan.too_large)} (the limit is {HOME_LIMITS})")
+    return "; ".join(phrases)
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Join names with commas. Characters that a terminal would interpret are escaped."""
+    return ", ".join(name if name.isprintable() else name.encode("unicode_escape").decode() for name in names)
+
+
+def printable_paths(paths: Iterable[str]) -> list[str]:
+    """Return a short list of paths that covers the given ones and can be pasted into a shell."""
+    return condense(to_lines(paths).splitlines(), MAX_LISTED_PATHS)

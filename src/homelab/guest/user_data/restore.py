@@ -1,0 +1,224 @@
+"""Restores the mounts and the files in /home that a VM's previous OS saved, and records what came of it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.shell import Shell
+from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
+from homelab.guest.fstab import (
+    DATA,
+    DATA_ID,
+    FSTAB,
+    LONGHORN,
+    folders_in,
+    host_paths_in,
+    misplaced_host_paths,
+    with_host_paths,
+)
+from homelab.guest.login import InstallPackage
+from homelab.guest.mounts import mounted_devices, restrict_fstab, warn_of_removed_mount, write_fstab
+from homelab.guest.paths import is_below
+from homelab.guest.user_data import os_scan
+from homelab.guest.user_data.mounts import checked, missing_lines, owners_lines, with_mounts
+from homelab.guest.user_data.save import COPY, SAVE_TIMEOUT_S, read_scan
+from homelab.model.os_changes import OsScan
+from homelab.planning.data_disk import FOLDERS
+from homelab.runtime import safe_json
+from homelab.state.vm_notes import stamp
+
+RESULT_FILE = "/var/lib/homelab/belongings.json"
+"""Holds a Restored, since the run that reports it may be a later one."""
+KEPT_ARCHIVES = f"{DATA}/os-changes"
+MOUNT_TIMEOUT_S = 100
+"""More than systemd's own 90 s for a share that does not answer."""
+UNREADABLE = "/home/"
+"""Among the paths that are left out: the copy has failed for some files."""
+ROOM_TO_SPARE = 2
+"""So many times the size of the copy has to be free on the system disk."""
+
+
+class Restored(NamedTuple):
+    """What an OS has received from the previous one."""
+
+    saved_at: float | None = None
+    """The Unix time of the copy, or None if there was none."""
+    is_final: bool = False
+    """The previous OS has not run since the copy."""
+    came: tuple[str, ...] = ()
+    """The mount points and directories that were restored."""
+    not_mounted: Mapping[str, str] = {}
+    """The reason for each mount point that was not restored."""
+    left_out: tuple[str, ...] = ()
+    """The parts of /home that were not copied."""
+    beside: tuple[str, ...] = ()
+    """Files from the copy that were given another name, because this OS has a different file of that name."""
+    scan: OsScan | None = None
+    """The last scan of the previous OS disk, or None if it is unknown what changed there."""
+    archive: str = ""
+    """The path of the archive with the small files that the scan found, if there is one."""
+
+    @property
+    def is_scan_final(self) -> bool:
+        """True if the previous OS has not run since the scan."""
+        return self.is_final and self.scan is not None and self.scan.scanned_at >= (self.saved_at or 0)
+
+    @property
+    def is_old_disk_redundant(self) -> bool:
+        """True if it is certain that nothing exists only on the previous OS disk."""
+        return self.is_scan_final and self.scan is not None and not (self.scan.changes or self.left_out)
+
+
+def restore_belongings(shell: Shell, install: InstallPackage) -> None:
+    """Restore what the data disk has from the previous OS. This can be repeated until the OS takes over the disk.
+
+    What cannot be restored is only recorded. Raises HomelabError if the VM does not answer or its disk is full.
+    """
+    root = Sudo(shell)
+    result = Restored()
+    saved_at = (get_text(shell, f"{COPY}/saved-at") or "").strip()
+    if saved_at.isdigit():
+        is_final = root.run(["cmp", "-s", f"{COPY}/final", DATA_ID]).exit_code == 0
+        result = _restore_home(shell, Restored(float(saved_at), is_final))  # first: it may have a share's credentials
+    result = _restore_mounts(shell, install, result)
+    scan = read_scan(shell)
+    result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
+    put_short_files(root, {RESULT_FILE: json.dumps(_to_json(result))})
+
+
+def _keep_archive(root: Sudo, scan: OsScan) -> str:
+    """Copy the scan's archive to where this OS will not overwrite it. Return its path, or "" if there is none."""
+    path = f"{KEPT_ARCHIVES}/{stamp(scan.scanned_at).replace(':', '')}.tar.gz"
+    commands = (["mkdir", "-p", KEPT_ARCHIVES], ["cp", "-p", ARCHIVE_FILE, path])
+    return path if scan.archived_files and all(root.run(command).exit_code == 0 for command in commands) else ""
+
+
+# --- /home ------------------------------------------------------------------------------------------------------------
+
+
+def _restore_home(shell: Shell, result: Restored) -> Restored:
+    """Copy what this system lacks. A system that `undo` brings back also gets newer files, and keeps its own beside."""
+    root, saved = Sudo(shell), f"{COPY}/home"
+    suffix = f".homelab-{stamp(result.saved_at or 0).replace(':', '')}"
+    result = result._replace(left_out=tuple(root.run(["cat", f"{COPY}/left-out"]).stdout.splitlines()))
+    if not _has_room(root, saved):
+        return result._replace(left_out=("/home",))
+    # files such as .profile are never replaced, nor the modes of folders: either can keep everybody from logging in
+    own = _found(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
+    differing = [path for path in own if root.run(["cmp", "-s", f"{COPY}{path}", path]).exit_code == 1]
+    commands = [
+        ["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"],
+        *(["cp", "-p", f"{COPY}{path}", f"{path}{suffix}"] for path in differing),
+        [
+            *("rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"),
+            *(f"--exclude={path.removeprefix('/home')}" for path in differing),
+            *(f"{saved}/", "/home/"),
+        ],
+    ]
+    if any(root.run(words, timeout_s=SAVE_TIMEOUT_S).exit_code for words in commands):
+        return result._replace(left_out=(UNREADABLE,))
+    has_files = _found(root, saved, "-type", "f", "!", "-path", f"{saved}/*/.*", last="-quit")
+    beside = tuple(f"{path}{suffix}" for path in differing)
+    return result._replace(came=("/home",) if has_files else (), beside=beside)
+
+
+def _has_room(root: Sudo, saved: str) -> bool:
+    """False too if there is no such folder."""
+    size = root.run(["du", "-sxB1", saved], timeout_s=SAVE_TIMEOUT_S).stdout.partition("\t")[0]
+    free = root.run(["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
+    return size.isdigit() and free.isdigit() and int(size) * ROOM_TO_SPARE < int(free)
+
+
+def _found(root: Sudo, folder: str, *tests: str, last: str = "") -> list[str]:
+    listed = root.run(["find", folder, "-xdev", *tests, "-print0", *filter(None, [last])], timeout_s=SAVE_TIMEOUT_S)
+    return listed.stdout.split("\0")[:-1]
+
+
+# --- mounts -----------------------------------------------------------------------------------------------------------
+
+
+def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> Restored:
+    root, saved = Sudo(shell), get_text(shell, f"{COPY}/fstab") or ""
+    if saved:  # before any line with a password is written
+        restrict_fstab(shell, like=f"{COPY}/fstab")
+    for path in misplaced_host_paths(saved):
+        warn_of_removed_mount(shell, path)
+    if host_paths := host_paths_in(saved):  # they are mounted with the folders of k3s
+        write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
+        result = result._replace(came=(*host_paths, *result.came))
+    theirs = {line.place for line in owners_lines(saved)}
+    if not theirs:
+        return result
+    rows = (row.split() for row in root.run(["cat", f"{COPY}/uuids"]).stdout.splitlines())
+    fstab = get_text(shell, FSTAB) or ""
+    lines = missing_lines(saved, fstab, {row[0]: row[1] for row in rows if len(row) == 2})
+    mounts = list(checked(root, lines, install))
+    if mounts:
+        fstab = with_mounts(fstab, mounts)
+        write_fstab(shell, fstab)
+    devices = mounted_devices(shell)
+    if LONGHORN not in folders_in(fstab) and devices.get(LONGHORN) == devices.get(DATA):
+        root.run(["umount", LONGHORN])  # an earlier system has mounted it at its boot
+    wanted = (line for line in owners_lines(fstab) if line.kind != "swap" and not line.has("noauto"))
+    places = [line.place for line in wanted if line.place in theirs]
+    root.run(["systemctl", "daemon-reload"], timeout_s=MOUNT_TIMEOUT_S)
+    if places:
+        root.run(["timeout", str(MOUNT_TIMEOUT_S), "systemctl", "start", *places], timeout_s=MOUNT_TIMEOUT_S + 30)
+    devices = mounted_devices(shell)
+    comments = {one.line.place: f"{one.obstacle}, so its line is a comment" for one in mounts if one.obstacle}
+    failed = {place: "the mount has failed" for place in places if place not in devices}
+    came = tuple(place for place in places if place in devices)
+    return result._replace(came=(*came, *result.came), not_mounted=comments | failed)
+
+
+# --- the report -------------------------------------------------------------------------------------------------------
+
+
+def restored_in(shell: Shell) -> Restored:
+    """Nothing if the system has no data disk or is the first on it, or if the file is damaged. Raises HomelabError."""
+    try:
+        return _from_json(safe_json.read(get_text(shell, RESULT_FILE) or ""))
+    except (ValueError, TypeError, KeyError):
+        return Restored()
+
+
+def _to_json(result: Restored) -> dict[str, object]:
+    return {
+        "saved_at": result.saved_at,
+        "is_final": result.is_final,
+        "came": result.came,
+        "not_mounted": result.not_mounted,
+        "left_out": result.left_out,
+        "beside": result.beside,
+        "scan": result.scan and os_scan.to_json(result.scan),
+        "archive": result.archive,
+    }
+
+
+def _from_json(document: Any) -> Restored:
+    return Restored(
+        saved_at=document["saved_at"],
+        is_final=bool(document["is_final"]),
+        came=tuple(document["came"]),
+        not_mounted=dict(document["not_mounted"]),
+        left_out=tuple(document["left_out"]),
+        beside=tuple(document["beside"]),
+        scan=os_scan.from_json(document.get("scan")),
+        archive=str(document.get("archive", "")),
+    )
+
+
+def missing_mounts(shell: Shell, folders: Collection[str]) -> dict[str, str]:
+    """The mounts that have not come along and hold one of these folders or a part of it, each with the reason."""
+
+    def is_needed(place: str) -> bool:
+        return is_below(place, folders) or any(is_below(one, [place]) for one in folders)
+
+    on_data_disk = set(FOLDERS) - {LONGHORN}
+    left = restored_in(shell).not_mounted
+    needed = [place for place in left if place not in on_data_disk and is_needed(place)]
+    devices = mounted_devices(shell) if needed else {}  # the owner may have mounted it since
+    return {place: left[place] for place in needed if devices.get(place) in (None, devices.get(DATA))}

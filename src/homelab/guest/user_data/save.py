@@ -1,0 +1,60 @@
+"""Installs and runs a VM's hourly job, which saves the user's data on the data disk and scans the OS disk.
+
+The VM runs the job on its own, every hour and at shutdown, because homelab cannot read a VM that is off or paused.
+"""
+
+from __future__ import annotations
+
+from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import Refused
+from homelab.guest.files import read_file
+from homelab.guest.files.scan_os_disk import IMAGE_TIME_FILE, RESULT_FILE
+from homelab.guest.fstab import DATA
+from homelab.guest.user_data import os_scan, system_files
+from homelab.model import KnownImage
+from homelab.model.os_changes import OsScan
+
+COPY = f"{DATA}/belongings"
+RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=.ssh/authorized_keys*", "--from0")
+SCRIPT_FILE = "/var/lib/homelab/save-belongings.sh"
+SAVE = ("flock", "/run/homelab-belongings.lock", "sh", SCRIPT_FILE)
+SAVE_TIMEOUT_S = 1800
+UNIT = "homelab-belongings.service"
+SOURCES = {
+    SCRIPT_FILE: "save-belongings.sh",
+    "/var/lib/homelab/record_pod_mounts.py": "record_pod_mounts.py",
+    "/var/lib/homelab/scan_os_disk.py": "scan_os_disk.py",
+    "/var/lib/homelab/select_home_files.py": "select_home_files.py",
+    "/etc/cron.d/homelab-belongings": "homelab-belongings.cron",
+    f"/etc/systemd/system/{UNIT}": UNIT,
+}
+"""The job's files in ubuntu/files, by their paths in the VM. After a change, raise HOURLY_JOB_VERSION."""
+
+
+def save(shell: Shell, image: KnownImage | None = None) -> None:
+    """Install the current version of the job and run it. Raises HomelabError.
+
+    `image` is the one that the OS was made from. Its date matters only to an OS that has no provisioning marker.
+    """
+    root = Sudo(shell)
+    files = {path: read_file(name) for path, name in SOURCES.items()} | system_files.SCRIPTS
+    if image and image.published_at:
+        files[IMAGE_TIME_FILE] = f"{image.published_at:.0f}\n"
+    put_short_files(root, files)
+    for step in (
+        ["sync", "-f", SCRIPT_FILE],
+        ["systemctl", "daemon-reload"],
+        ["systemctl", "enable", "--now", UNIT],
+        SAVE,
+    ):
+        result = root.run(step, timeout_s=SAVE_TIMEOUT_S)
+        if result.exit_code:
+            why = result.stderr.strip()[-300:] or f"{step[0]} exited with code {result.exit_code}"
+            cure = f"to see why, run: {shell.login} sudo sh -x {SCRIPT_FILE}"
+            raise Refused("the hourly job failed", why, cure, status=result.exit_code)
+
+
+def read_scan(shell: Shell) -> OsScan | None:
+    """Return the last scan that was saved on the data disk, or None if there is none. Raises HomelabError."""
+    return os_scan.parse(get_text(shell, RESULT_FILE) or "")

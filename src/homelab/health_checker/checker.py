@@ -1,0 +1,503 @@
+"""Finds each node's VM and judges it: does it run, is it in the cluster, what is at stake with it? Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from homelab.clients.proxmox.errors import QEMU_FAILED, cure_for_token, is_outside_vm
+from homelab.clients.proxmox.errors import reason as failure_of
+from homelab.clients.proxmox.queries import OfflineVms, creation_task, with_name
+from homelab.context import Context
+from homelab.errors import HomelabError, NotThere, Problem, or_none
+from homelab.health_checker import missing_storage
+from homelab.health_checker.power_history import (
+    PAST_TASKS,
+    boot_time,
+    clock_trouble,
+    failed_start,
+    has_complete_task_list,
+    has_old_disks,
+    is_fault_of_host,
+    last_power_task,
+    last_start,
+)
+from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.vm_lookup import (
+    Inventory,
+    is_from_homelab,
+    is_parked,
+    misspelled_node_problem,
+    unassigned_vms,
+    vm_of_node,
+    wrong_name_problem,
+)
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S
+from homelab.model import (
+    BACKUP_TASK,
+    CREATE_TASKS,
+    DELETE_TASK,
+    RESTORING_TASKS,
+    START_TASK,
+    START_TEST_VM,
+    TAG_KEEP,
+    TAG_UNFINISHED,
+    DataDisk,
+    Facts,
+    K3sFacts,
+    NodeFacts,
+    Past,
+    PowerHistory,
+    StartFailure,
+    TaskRow,
+    Verdict,
+    VmConfig,
+    VmFacts,
+    VmRow,
+    VmStatus,
+)
+from homelab.model.settings import ApiToken, NodeConfig, StoppedVm
+from homelab.planning import data_disk, guards
+from homelab.runtime.invocation import OPENED, shows_call
+from homelab.runtime.thread_pool import Workers
+from homelab.state import vm_notes
+from homelab.state.journal import past_of
+from homelab.state.trust_store import GuestKeys
+
+# --- whether it runs --------------------------------------------------------------------------------------------------
+
+
+NEW_VM_TASKS = {DELETE_TASK, *CREATE_TASKS}
+STOPPED_BY_BACKUP = "stopping virtual guest"
+"""In the log of a backup in stop mode. Source: PVE/VZDump.pm."""
+
+
+def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
+    """Verdict, reason and cure by the VM's power state alone, without its k3s membership."""
+    status = vm.status
+    if TAG_UNFINISHED in vm.config.tags and not data_disk.is_rebuild_mark_stale(vm.config):
+        return Verdict.UNFINISHED, f"left unfinished by an earlier run ({status.qmpstatus})", ""
+    if vm.is_running:
+        return Verdict.HEALTHY, "running", ""
+    if is_parked(vm) or (not status.lock and status.status == status.qmpstatus == "stopped"):
+        if (twice := next(guards.plugged_in_twice(vm), None)) and not is_parked(vm):
+            return Verdict.UNKNOWN, f"VM is stopped, and cannot start: {twice.sentence}", twice.cure
+        return Verdict.STOPPED, "VM is stopped", ""
+    if status.lock:
+        return Verdict.UNKNOWN, f"it is locked ({status.lock})", guards.unlocking(vm)
+    if (status.status, status.qmpstatus) == ("running", "paused"):
+        return Verdict.PAUSED, "VM is paused", ""
+    if status.qmpstatus == "io-error":
+        disks = sorted({drive.volume.partition(":")[0] for drive in vm.config.drives if not drive.is_cdrom})
+        cure = f"free space on {' and '.join(disks)} (pvesm status shows it), then on {vm.node}: qm resume {vm.vmid}"
+        return Verdict.UNKNOWN, "its state is io-error: it was paused when it could not write to its disk", cure
+    restart = f"if nothing is working on it, restart it: qm stop {vm.vmid}; qm start {vm.vmid}"
+    cure = f"on {vm.node}: qm status {vm.vmid} --verbose shows more; {restart}"
+    return Verdict.UNKNOWN, f"its state is {status.qmpstatus or status.status}", cure
+
+
+# --- everything about each node ---------------------------------------------------------------------------------------
+
+
+PARALLEL_READS = 64
+RESTARTED_S = 300
+"""k3s may have been away if a VM has been up for less than this: Nodes may be Ready from before."""
+NO_QUORUM = Problem(
+    "the Proxmox cluster has no quorum",
+    "nothing may be written until most of its members are back",
+    "bring them up: pvecm status on a node shows which are missing; if they are gone for good, there: pvecm expected 1",
+)
+
+
+class VMHealthChecker:
+    """Gives each configured node's VM a verdict with its reason."""
+
+    @shows_call(f"{OPENED}VMHealthChecker(context, K3sManager(context))")
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._k3s = k3s
+        self._stakes = StakesReader(context, k3s)
+        self._pve = context.pve
+        self._config = context.config
+        self._cluster = context.cluster
+        self._unreached, self._silent = context.unreached, context.silent
+
+    @shows_call("health.observe()")
+    def observe(self) -> Facts:
+        """Read the state of all nodes and of the k3s cluster in parallel."""
+        with (
+            self._context.report.at_work(text="looking at the VMs and the k3s cluster"),
+            Workers(PARALLEL_READS) as pool,
+        ):
+            asked = pool.submit(self._k3s.observe)
+            inventory = self.inventory()
+            seen = list(pool.map(lambda node: self.observe_node(node, inventory), self._config.nodes))
+            seen = [
+                _unless_changed(node._replace(past=self._past_of(node), test_vms=_leftover_test_vms(node, inventory)))
+                for node in seen
+            ]
+            k3s_facts = wait_for_node_status(
+                self._context, self._k3s, asked.result(), lambda facts: self._seemingly_ready(seen, facts)
+            )
+            judged = list(pool.map(lambda node: self._judge(node, k3s_facts, inventory), seen))
+        self._context.marker.note_pools(inventory.pools)
+        return Facts(tuple(judged), k3s_facts)
+
+    def _past_of(self, node: NodeFacts) -> Past:
+        config = node.vm.config if node.vm else None
+        past = past_of(self._context.journal, node.config.vm_name, config)
+        if config is None or past.data_disk or data_disk.drive_of(config):
+            return past
+        return replace(past, data_disk=GuestKeys(self._context.folder).data_disk(config.uuid))
+
+    # --- which VMs are there ---------------------------------------------------------------------------------
+
+    def inventory(self) -> Inventory:
+        """All VMs of the cluster; names still missing in the cluster's list are read from the configs."""
+        try:
+            resources = self._pve.resources()
+        except HomelabError as error:
+            return Inventory((), error.problem)
+        rows, unread = [], None
+        offline: OfflineVms = {}
+        for row in resources.guests:
+            try:
+                rows.append(with_name(self._pve, row, offline))
+            except HomelabError as error:
+                rows.append(row)
+                unread = unread or Problem("the names of some VMs cannot be read", str(error), error.cure)
+        return Inventory(tuple(rows), unread=unread, pools=resources.pools)
+
+    # --- one node --------------------------------------------------------------------------------------------
+
+    def observe_node(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
+        """The node's VM and whether it runs, without asking k3s."""
+        if problem := self._unreached.get(node.name):
+            is_off = node.is_often_off and node.name in self._silent
+            reason = f"the node is off, as {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)
+            vm = or_none(lambda: self._vm_elsewhere(node, inventory))
+            reason += f"; its VM {'runs' if vm.is_running else 'is down'} on {vm.node}" if vm else ""
+            return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, vm, may_be_off=is_off)
+        if inventory.problem:
+            return _unknown(node, Problem("the VMs cannot be listed", str(inventory.problem), inventory.problem.cure))
+        try:
+            row = vm_of_node(node, inventory)
+            if row and (problem := self._unreached.get(row.node)):
+                return _unknown(node, Problem(f"its VM is on {row.node}, which is not reached", "", problem.cure))
+            return self._observe_vm(node, row) if row else self._observe_absence(node, inventory)
+        except HomelabError as error:
+            return _unknown(node, error.problem)
+
+    def _vm_elsewhere(self, node: NodeConfig, inventory: Inventory) -> VmFacts | None:
+        """The VM of a node that is not reached, if it has been migrated to one that is."""
+        row = vm_of_node(node, inventory)
+        if row is None or row.node in self._unreached:
+            return None
+        return VmFacts(row.node, row.vmid, *self._status_and_config(row), row.pool)
+
+    def _observe_absence(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
+        """A VM that is not listed counts as absent only if the list is complete and the cluster has quorum.
+
+        A VM that is being created has no name yet, and may be this one.
+        """
+        if not self._is_quorate():
+            return _unknown(node, NO_QUORUM)
+        if inventory.unread:
+            return _unknown(node, inventory.unread)
+        if not self._pve.sees_all_vms():
+            return _unknown(node, _token_problem(self._config.api.token))
+        if making := creation_task(self._pve, node.name, inventory.rows):
+            return _unknown(node, _being_made(*making))
+        if self._is_cut_off(node):  # last, since an error of the node itself tells more
+            return _unknown(node, _cut_off(node))
+        return NodeFacts(node, Verdict.ABSENT, f"no VM named {node.vm_name} in Proxmox")
+
+    def _observe_vm(self, node: NodeConfig, row: VmRow) -> NodeFacts:
+        vm = VmFacts(row.node, row.vmid, *self._status_and_config(row), row.pool)
+        verdict, reason, cure = power_verdict(vm)
+        facts = NodeFacts(node, verdict, reason, cure, vm)
+        is_left_alone = verdict is Verdict.HEALTHY or (verdict is Verdict.STOPPED and is_parked(vm))
+        is_due = verdict is Verdict.HEALTHY and vm_notes.read(vm.config).is_due(self._context.journal.now)
+        if is_left_alone and not (is_due or self._is_replacement_requested(node)):
+            return facts
+        if row.node != node.name:
+            return _on_another_node(facts, row.node)
+        return self._observe_for_change(facts, vm)
+
+    def _status_and_config(self, row: VmRow) -> tuple[VmStatus, VmConfig]:
+        """At the same time where each takes seconds; else one connection is enough."""
+        if not self._pve.is_slow():
+            return self._pve.vm_status(row.node, row.vmid), self._pve.vm_config(row.node, row.vmid)
+        with Workers() as pool:
+            status = pool.submit(self._pve.vm_status, row.node, row.vmid)
+            config = pool.submit(self._pve.vm_config, row.node, row.vmid)
+        return status.result(), config.result()
+
+    def _observe_for_change(self, facts: NodeFacts, vm: VmFacts) -> NodeFacts:
+        """Add what is needed to decide on starting or deleting: quorum, running tasks, uptimes."""
+        if not self._is_quorate():
+            return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}; {NO_QUORUM}", cure=NO_QUORUM.cure)
+        if running := self._pve.tasks(vm.node, vmid=vm.vmid, is_active=True):
+            reason = f"a Proxmox task is running on it ({running[0].kind})"
+            cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --vmid {vm.vmid} --source active"
+            return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
+        if facts.verdict not in (Verdict.PAUSED, Verdict.UNKNOWN) and (lost := missing_storage.trouble(self._pve, vm)):
+            return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}, but {lost}", cure=lost.cure)
+        return facts._replace(power=self.power_history(vm), is_changeable=True)
+
+    def _is_replacement_requested(self, node: NodeConfig) -> bool:
+        """Is the node named by --replace or --force-replace?"""
+        return node.number in self._config.request.replaced
+
+    def _is_quorate(self) -> bool:
+        return self._cluster is not None and self._cluster.is_quorate
+
+    def _is_cut_off(self, node: NodeConfig) -> bool:
+        """Does the cluster call a node offline that answers us?"""
+        members = self._cluster.members if self._cluster else ()
+        return any(member.name == node.name and not member.is_online for member in members)
+
+    def power_history(self, vm: VmFacts) -> PowerHistory:
+        """Raises HomelabError if the host's tasks cannot be read."""
+        with Workers() as pool:
+            uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
+            clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
+            tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
+        uptime_s, now, our_now = uptime.result(), clock.result(), self._context.clock.now()
+        started = last_start(vm, now, tasks)
+        booted_at = boot_time(now, uptime_s, our_now)
+        trouble = clock_trouble(vm, tasks, now, booted_at, our_now)
+        return PowerHistory(
+            host_uptime_s=uptime_s,
+            host_boot_time=booted_at,
+            last_vm_start_time=started,
+            has_never_run=started is None and not trouble and has_complete_task_list(vm, tasks),
+            last_power_task=self._started_by_backup(vm.node, last_power_task(vm, tasks)),
+            is_unused=started is None and any(task.succeeded and task.kind in NEW_VM_TASKS for task in tasks),
+            start_failure=self._start_failure(vm.node, None if trouble else failed_start(vm, tasks, booted_at)),
+            clock_trouble=trouble,
+            has_old_disks=has_old_disks(tasks, started),
+        )
+
+    def _start_failure(self, node: str, failed: TaskRow | None) -> StartFailure | None:
+        if failed is None:
+            return None
+        log = or_none(lambda: self._pve.task_log(node, failed.upid)) if QEMU_FAILED in failed.exit_status else ()
+        starts = or_none(lambda: self._pve.tasks(node, kind=START_TASK))
+        why = failure_of(failed.exit_status, log or ())
+        is_unclear = log is None or starts is None or is_fault_of_host(failed, starts)
+        return StartFailure(why, is_unclear or is_outside_vm(why))
+
+    def _started_by_backup(self, node: str, task: TaskRow | None) -> TaskRow | None:
+        """A backup in stop mode stops the VM, and starts it again without a task: then that start is the last task."""
+        if task is None or (task.kind, task.user, task.token_id) != ("qmshutdown", "root@pam", ""):
+            return task
+        backups = self._pve.tasks(node, kind=BACKUP_TASK, limit=PAST_TASKS)
+        is_of_backup = any(
+            one.start_time <= task.start_time <= (one.end_time or 0)
+            and one.vmid in ("", task.vmid)
+            and self._has_stopped_vms(node, one)
+            for one in backups
+        )
+        return task._replace(kind="qmstart") if is_of_backup else task
+
+    def _has_stopped_vms(self, node: str, backup: TaskRow) -> bool:
+        """Was it in stop mode? Somebody may switch a VM off during any other. False if its log cannot be read."""
+        log = or_none(lambda: self._pve.task_log(node, backup.upid)) or ()
+        return any(STOPPED_BY_BACKUP in line for line in log)
+
+    # --- with what k3s says ----------------------------------------------------------------------------------
+
+    def _live_copy(self, node: NodeFacts, k3s: K3sFacts) -> str:
+        """See live_copy; empty also for a VM that this run will neither start nor replace."""
+        if not node.is_down or not node.config.is_enabled or not self._may_delete(node):
+            return ""
+        is_named = self._is_replacement_requested(node.config)
+        if not is_named and (TAG_KEEP in node.found.config.tags or self._config.policy.stopped_vm is StoppedVm.KEEP):
+            return ""
+        return live_copy(node.found, k3s)
+
+    def _seemingly_ready(self, nodes: Sequence[NodeFacts], k3s: K3sFacts) -> list[str]:
+        """The Nodes that are Ready although their VM is off, or hangs since the VMs were restarted."""
+        running = [node.vm for node in nodes if node.vm and node.vm.is_running]
+        uuids = {vm.config.uuid for vm in running} - {""}
+        is_restarted = any(vm.status.uptime_s < RESTARTED_S for vm in running)
+        ready = [one.name for one in k3s.nodes if is_restarted and one.is_ready and one.system_uuid in uuids]
+        silent = [name for name in ready if self._is_silent(name)]
+        return [*(self._live_copy(node, k3s) for node in nodes), *silent]
+
+    def _is_silent(self, name: str) -> bool:
+        """Has the Node's machine stopped reporting to k3s? False if unknown."""
+        with suppress(HomelabError, ValueError):
+            return self._k3s.servers.is_silent(name)
+        return False
+
+    def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
+        if copy := self._live_copy(node, k3s):
+            reason = f"{node.reason}, but its Node is Ready: it went off just now, or a copy of it runs elsewhere"
+            cure = f"run again in a minute; if it stays so, kubectl get node {copy} -o wide shows where the copy runs"
+            return node._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure, is_changeable=False)
+        if node.vm and node.past.data_disk and data_disk.came_back(node.vm.config, node.past.data_disk, None):
+            node = node._replace(has_stale_etcd_data=k3s.is_shared_by(node.vm))
+        if node.vm and node.past.data_disk and (problem := self._trouble_with_data(node, node.past.data_disk, k3s)):
+            return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure)
+        if node.verdict is Verdict.HEALTHY and (reason := why_not_member(node.found, k3s)):
+            node = node._replace(verdict=Verdict.JOINING, reason=reason)
+        if node.verdict is Verdict.ABSENT and self._may_create(node):
+            return self._judge_absent(node, k3s, inventory)
+        if node.vm and self._may_delete(node):
+            node = self._stakes.of_node(node, k3s)
+            return node._replace(stakes=node.stakes and node.stakes._replace(unread_names=inventory.unread))
+        return node
+
+    def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
+        """See data_disk.trouble; None for a VM that this run has to rebuild, and for one whose k3s is well again.
+
+        Unless that one came back without its data disk: untold, it would be kept off after its next stop.
+        """
+        vm, is_shared = node.found, k3s.is_shared_by(node.found)
+        is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
+        is_resumed = node.verdict is Verdict.UNFINISHED and (node.past.rebuild or not node.has_stale_etcd_data)
+        if is_resumed or is_named or node.config.number in self._config.request.forced:
+            return None
+        is_well = vm.is_running and not why_not_member(vm, k3s) and not is_shared
+        has_trouble = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None
+        if not has_trouble or (is_well and data_disk.drive_of(vm.config)):
+            return None
+        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)) or ()
+        restored_at = max((one.start_time for one in tasks if one.kind in RESTORING_TASKS), default=None)
+        if is_well and not data_disk.came_back(vm.config, known, restored_at):
+            return None
+        return data_disk.trouble(vm, known, restored_at, is_shared=is_shared)
+
+    def _judge_absent(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
+        """Unless the node has a VM of homelab under another name, or `.env` has another name for the node."""
+        try:
+            found = self._misnamed_vm(node, k3s, inventory)
+        except HomelabError as error:
+            return node._replace(verdict=Verdict.UNKNOWN, reason=str(error), cure=error.cure)
+        if found is None:
+            is_new = node.past.replacing is None and k3s.node(node.config.vm_name) is None
+            misspelled = misspelled_node_problem(node.config) if is_new else None
+            return _unknown(node.config, misspelled) if misspelled else node
+        problem = wrong_name_problem(node.config, found, k3s)
+        return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure, vm=found)
+
+    def _misnamed_vm(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> VmFacts | None:
+        """A VM of homelab on the node whose name is not in `.env`.
+
+        If a replacement is to be resumed, only the VM to be replaced: somebody may have renamed it.
+        """
+        replaced = node.past.replacing
+        for row in unassigned_vms(node.name, self._config.nodes, inventory):
+            with suppress(NotThere):
+                config = self._pve.vm_config(row.node, row.vmid)
+                if replaced and config.uuid != replaced.uuid:
+                    continue
+                is_joined = any(member.system_uuid == config.uuid != "" for member in k3s.nodes)
+                if is_joined or is_from_homelab(config):
+                    vm = VmFacts(row.node, row.vmid, self._pve.vm_status(row.node, row.vmid), config, row.pool)
+                    if is_joined or not is_parked(vm):
+                        return vm
+        return None
+
+    def _may_create(self, node: NodeFacts) -> bool:
+        """Could this run create a VM here without following a VMID_n?"""
+        wanted = node.config
+        is_meant = wanted.is_enabled and self._config.request.is_worked_on(wanted.number)
+        return is_meant and wanted.vmid is None
+
+    def _may_delete(self, node: NodeFacts) -> bool:
+        if not self._config.request.is_worked_on(node.config.number):
+            return False
+        return (
+            node.is_down
+            or node.verdict is Verdict.UNFINISHED
+            or (node.is_changeable and (node.past.is_due or self._is_replacement_requested(node.config)))
+        )
+
+
+def _unless_changed(node: NodeFacts) -> NodeFacts:
+    """Forget that the VM did not start if somebody has changed its configuration since, perhaps to repair it."""
+    failed_with = node.past.config_not_started
+    if not failed_with or node.vm is None or node.vm.config.digest == failed_with:
+        return node
+    return node._replace(power=node.power._replace(start_failure=None))
+
+
+def _leftover_test_vms(node: NodeFacts, inventory: Inventory) -> tuple[int, ...]:
+    return tuple(row.vmid for row in inventory.named(START_TEST_VM) if row.node == node.name)
+
+
+def live_copy(vm: VmFacts, k3s: K3sFacts) -> str:
+    """The Ready Node of a VM that is off: a copy of it runs elsewhere. Restored backups keep the system UUID."""
+    nodes = () if vm.is_running else k3s.nodes
+    return next((one.name for one in nodes if one.is_ready and one.system_uuid == vm.config.uuid != ""), "")
+
+
+def wait_for_node_status(
+    context: Context, k3s: K3sManager, facts: K3sFacts, seemingly_ready: Callable[[K3sFacts], Sequence[str]]
+) -> K3sFacts:
+    """The facts when k3s has noticed which VMs are down: for up to a minute their Nodes are still Ready."""
+    deadline = context.clock.now() + NOTICED_WITHIN_S
+    told: list[str] = []
+    while (seen := sorted(filter(None, seemingly_ready(facts)))) and context.clock.now() < deadline:
+        if seen != told:
+            context.report.progress(f"waiting until k3s has noticed the state of {' and '.join(seen)}")
+            told = seen
+        context.clock.sleep(10.0)
+        facts = k3s.observe()
+    return facts
+
+
+def why_not_member(vm: VmFacts, k3s: K3sFacts) -> str:
+    """Why a running VM is not a Ready Node; empty if it is one, by its UUID, or if no cluster is configured."""
+    if not k3s.is_wanted:
+        return ""
+    if k3s.problem:
+        return f"running; {k3s.problem.what}"
+    node = k3s.node(vm.config.name.lower())
+    if node is None:
+        return "running, not in k3s yet"
+    if node.system_uuid != vm.config.uuid:
+        return f"running; the Node {node.name} belongs to another machine"
+    return "" if node.is_ready else f"running; its Node {node.name} is not Ready"
+
+
+def _on_another_node(facts: NodeFacts, where: str) -> NodeFacts:
+    reason = f"{facts.reason}, but it is on {where}, not on {facts.name}: left alone"
+    online = " --online" if facts.found.status.status == "running" else ""
+    move = f"on {where}, qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
+    system, storage = facts.found.config.system_drive, facts.config.disk_storage
+    move += f" --targetstorage {storage}" if system and not system.volume.startswith(f"{storage}:") else ""
+    cure = f"move it back ({move}){'' if online else ' or start it there'}"
+    return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
+
+
+def _cut_off(node: NodeConfig) -> Problem:
+    return Problem(
+        f"{node.name} has lost the Proxmox cluster",
+        "it answers, but the cluster calls it offline; a VM made there now would not belong to the cluster",
+        f"check that this is the right machine; on {node.name}: systemctl status corosync; if it was installed anew, "
+        "it has to join the cluster again, as Proxmox' manual says under Remove a Cluster Node",
+    )
+
+
+def _being_made(place: str, task: TaskRow) -> Problem:
+    return Problem(
+        f"a VM is being created on {place}",
+        f"task {task.kind} of VM {task.vmid}, which may be this node's VM",
+        f"wait for it to end: pvesh get /nodes/{place}/tasks --source active; then run again",
+    )
+
+
+def _token_problem(token: ApiToken | None) -> Problem:
+    cure = cure_for_token(token.user, token.token_id) if token else "set API_TOKEN"
+    why = "the API token is not allowed to see all VMs (VM.Audit on /vms)"
+    return Problem("no VM of that name is visible", why, cure)
+
+
+def _unknown(node: NodeConfig, problem: Problem) -> NodeFacts:
+    return NodeFacts(node, Verdict.UNKNOWN, str(problem), problem.cure)

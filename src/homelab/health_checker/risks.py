@@ -1,0 +1,208 @@
+"""Finds out what is at stake if a VM is deleted or gets another system. Read-only; guards judges it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from homelab.context import Context
+from homelab.errors import HomelabError, or_none
+from homelab.guest.address import known_address
+from homelab.guest.qemu_agent import does_agent_answer
+from homelab.health_checker.power_history import PAST_TASKS, has_old_disks
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S
+from homelab.model import (
+    MOST_CLOCK_DIFFERENCE_S,
+    TAG_AGENT,
+    TAG_SERVER,
+    TAG_UNFINISHED,
+    Attachments,
+    Guard,
+    K3sFacts,
+    NodeFacts,
+    Stakes,
+    VmFacts,
+)
+from homelab.model.settings import NodeConfig, Role
+from homelab.planning import guards
+from homelab.planning.data_disk import is_in_use, is_restored
+from homelab.planning.vm_spec import own_address, static_address
+from homelab.runtime.invocation import command
+from homelab.runtime.thread_pool import Workers
+from homelab.state.journal import past_of, vm_of_new_cluster
+
+
+class StakesReader:
+    """For the plan, and once more just before a VM is changed."""
+
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._pve = context.pve
+        self._request = context.config.request
+        self._k3s = k3s
+
+    def of_node(self, node: NodeFacts, cluster: K3sFacts) -> NodeFacts:
+        """The node with its stakes: a VM that was never finished would be deleted, any other get a new system."""
+        if node.is_half_made:
+            return node._replace(stakes=self._of_deleting(node.found, node.config.vm_name, cluster))
+        moves_data = self._may_move_data(node, cluster)
+        stakes = self._of_new_system(node.found, node.config, cluster, moves_data=moves_data)
+        return node._replace(stakes=stakes, moves_data=moves_data)
+
+    def reasons_against_deleting(self, vm: VmFacts, expected_name: str, cluster: K3sFacts) -> tuple[Guard, ...]:
+        """The guards of Proxmox and k3s that no command-line option overrides."""
+        consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {expected_name}")
+        stakes = self._of_deleting(vm, expected_name, cluster)
+        number = next((one.number for one in self._context.config.nodes if one.vm_name == expected_name), None)
+        found = guards.against_deleting(vm, expected_name, cluster, stakes, consent)
+        return guards.not_overridden(found, self._request, number)
+
+    def reasons_against_rebuilding(
+        self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool = False
+    ) -> tuple[Guard, ...]:
+        """Likewise; see NodeFacts for `moves_data`."""
+        stakes = self._of_new_system(vm, node, cluster, moves_data=moves_data)
+        found = guards.against_new_system(vm, node, cluster, stakes, self._request)
+        return guards.not_overridden(found, self._request, node.number)
+
+    # --- the VM ----------------------------------------------------------------------------------------------
+
+    def _of_deleting(self, vm: VmFacts, name: str, cluster: K3sFacts) -> Stakes:
+        is_begun = self._is_begun(vm, name)
+        with Workers() as pool:
+            snapshots = pool.submit(or_none, lambda: self._pve.has_snapshots(vm.node, vm.vmid))
+            firewall = pool.submit(or_none, lambda: self._pve.own_firewall(vm.node, vm.vmid))
+            acl_paths = pool.submit(or_none, lambda: self._pve.vm_acl_paths(vm.vmid))
+            jobs = pool.submit(or_none, lambda: self._pve.replication_jobs(vm.node, vm.vmid))
+            attached = self._attached(vm, is_begun=is_begun)
+        attached = replace(
+            attached,
+            has_snapshots=snapshots.result(),
+            firewall=firewall.result(),
+            acl_paths=acl_paths.result(),
+            replication_jobs=jobs.result(),
+        )
+        risks = self._k3s.risks.of_deleting(vm, cluster)
+        return Stakes(attached, risks, is_begun=is_begun, has_new_cluster=self._has_new_cluster(vm, cluster))
+
+    def _of_new_system(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> Stakes:
+        is_begun, has_new_cluster = self._is_begun(vm, node.vm_name), self._has_new_cluster(vm, cluster)
+        attached, keeps_member = self._attached(vm, is_begun=is_begun), moves_data or self.stays_member(node, vm)
+        may_read = keeps_member and attached.missing_disks == () and self._may_read_old_disk(vm, node)
+        if is_in_use(vm.config) or (moves_data and not has_new_cluster):
+            risks = self._k3s.risks.of_new_system(vm, cluster, may_read_old_disk=may_read)
+        else:
+            risks = self._k3s.risks.of_deleting(vm, cluster)
+        return Stakes(attached, risks, keeps_member, is_begun, has_new_cluster, may_read)
+
+    def _may_read_old_disk(self, vm: VmFacts, node: NodeConfig) -> bool:
+        config = vm.config
+        may_plug = config.takes_disks_while_running and not (config.is_protected or config.has_unusual_hardware)
+        return may_plug and is_in_use(config) and node.number not in self._request.undone
+
+    def _attached(self, vm: VmFacts, *, is_begun: bool) -> Attachments:
+        """The VM's disks and its config without pending changes."""
+        with Workers() as pool:
+            current = pool.submit(or_none, lambda: self._pve.vm_config(vm.node, vm.vmid, is_current=True))
+            missing_disks = pool.submit(or_none, lambda: () if is_begun else self._missing_disks(vm))
+        return Attachments(
+            current_config=current.result(),
+            missing_disks=missing_disks.result(),
+            runs_homelab=bool(self._context.own_macs & set(vm.config.macs.values())),
+        )
+
+    def _missing_disks(self, vm: VmFacts) -> tuple[str, ...] | None:
+        """The disks that their storage does not list; none for a VM that was never finished, None if unknown."""
+        if TAG_UNFINISHED in vm.config.tags:
+            return ()
+        volumes = [drive.volume for drive in vm.config.drives if not drive.is_cdrom and ":" in drive.volume]
+        on_storages = [volume for volume in volumes if not volume.startswith("/")]  # else it is a disk of the host
+        return self._pve.missing_disks(vm.node, vm.vmid, on_storages)
+
+    def _is_begun(self, vm: VmFacts, name: str) -> bool:
+        past = past_of(self._context.journal, name, vm.config)
+        begun = past.replacing
+        return past.rebuild is not None or (begun is not None and begun.uuid == vm.config.uuid)
+
+    def _has_new_cluster(self, vm: VmFacts, cluster: K3sFacts) -> bool:
+        return not cluster.is_wanted and vm.config.uuid == vm_of_new_cluster(self._context.journal) != ""
+
+    # --- its member ------------------------------------------------------------------------------------------
+
+    def stays_member(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Does the VM go on as the member that it is when it gets another system? That takes a data disk."""
+        return is_in_use(vm.config) and self._keeps_its_place(node, vm)
+
+    def _may_move_data(self, node: NodeFacts, cluster: K3sFacts) -> bool:
+        """Has the VM one disk, and could it go on as the member that it is if its data got another?
+
+        Not if an earlier run has begun to make a new member, or --force-replace asks for one that lacks nothing. A
+        server whose disk is from a backup is not started once more: it would undo what the others have written since.
+        """
+        vm, number = node.found, node.config.number
+        is_begun = node.past.rebuild is not None or node.is_being_replaced
+        if is_in_use(vm.config) or number in self._request.undone or is_begun:
+            return False
+        if not (cluster.has_member(vm) or self._may_be_silent_server(node, cluster)):
+            return False
+        if number in self._request.forced and not self._has_data_to_save(node, cluster):
+            return False
+        may_be_shared = cluster.is_shared_by(vm) or not (cluster.is_known or cluster.known_servers)
+        has_old_data = may_be_shared and (node.power.has_old_disks or self._may_have_gone_back(vm, cluster))
+        return not has_old_data and self._keeps_its_place(node.config, vm)
+
+    def _may_be_silent_server(self, node: NodeFacts, cluster: K3sFacts) -> bool:
+        """May it be because of this VM that k3s does not answer?
+
+        If no run has ever seen the cluster, that may be so of a VM that shows no life, and that its owner has named.
+        """
+        vm = node.found
+        if cluster.problem is None:
+            return False
+        if node.is_down or node.past.is_due:
+            return cluster.knows_as_server(vm) or (node.past.is_due and not cluster.known_servers)
+        may_be_one = cluster.knows_as_server(vm) or not (cluster.known_servers or cluster.role_tag(vm) == TAG_AGENT)
+        return may_be_one and node.config.number in self._request.replaced and not does_agent_answer(self._pve, vm)
+
+    def _has_data_to_save(self, node: NodeFacts, cluster: K3sFacts) -> bool:
+        """Have pods data on the VM's disk that nobody has given up, and may the VM be started to fetch it?"""
+        if node.is_kept_off or node.config.number in self._request.data_loss:
+            return False
+        has_data = self._k3s.risks.of_deleting(node.found, cluster).data != ()
+        return has_data and not self._attached(node.found, is_begun=False).missing_disks
+
+    def _may_have_gone_back(self, vm: VmFacts, cluster: K3sFacts) -> bool:
+        """Was the VM restored or rolled back since its Node last reported, even if somebody has started it since?"""
+        member = cluster.node(vm.config.name.lower())
+        if not cluster.problem and (member is None or member.is_ready):
+            return False
+        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS))
+        reported_at = ((member.not_ready_since if member else None) or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
+        return tasks is None or has_old_disks(tasks, int(reported_at))
+
+    def _keeps_its_place(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Would the cluster take the VM back on another system, if that had its k3s data?
+
+        It joins anew if `.env` gives it another role. So does a server whose address changes, which etcd would not let
+        back in, or whose data is from a backup, which would undo what the others have written since.
+        """
+        cluster = self._k3s.last_facts
+        tag = cluster.role_tag(vm) or (TAG_AGENT if cluster.has_member(vm) else "")
+        role = {TAG_SERVER: Role.SERVER, TAG_AGENT: Role.AGENT}.get(tag, node.role)
+        if node.role not in (Role.AUTO, role):
+            return False
+        if role is not Role.SERVER:
+            return True
+        has_old_data = is_restored(vm.config) and self._k3s.observe().is_shared_by(vm)
+        return not (has_old_data or self._has_moved(node, vm))
+
+    def _has_moved(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Has a server another address than its Node, or will it have one? False if that is unknown."""
+        if own_address(node, vm.config) != static_address(node.ip_config):
+            return True
+        with suppress(HomelabError):
+            member = self._k3s.servers.node_of(vm.config.uuid)
+            address = known_address(self._pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
+            return member is not None and address not in ("", *member.addresses)
+        return False

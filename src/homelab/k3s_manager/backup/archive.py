@@ -1,0 +1,256 @@
+"""Writes, checks and reads a backup: one .tar.gz with these members.
+
+    manifest.json                 `format`, the keys of manifest_to_json, and `sha256` of every other member
+    etcd.snapshot or state.db     the cluster's database
+    token                         the servers' token, without which k3s cannot decrypt the database
+    env.json                      the settings of homelab, without secrets
+    setup-scripts/KEY             the script that VM_SETUP_SCRIPT or VM_SETUP_SCRIPT_n names
+    servers/NAME/unit             the systemd unit of k3s on that server
+    servers/NAME/files/PATH       its files, with their modes
+
+Nothing is extracted on this machine. A server gets only those files that its settings lead to.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import io
+import json
+import posixpath
+import re
+import tarfile
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from homelab.errors import CannotBegin, Misunderstood
+from homelab.k3s_manager.backup.manifest import (
+    Backup,
+    Manifest,
+    ServerFiles,
+    manifest_from_json,
+    manifest_to_json,
+    string_map,
+)
+from homelab.k3s_manager.cluster.shared_config import CopiedFile
+from homelab.model import GIB, MIB
+from homelab.model.settings import Secret
+from homelab.runtime import private_files, safe_json
+
+FORMAT = 1
+"""Goes up only if an older homelab would restore the file wrongly: it ignores unknown keys and members."""
+MANIFEST, TOKEN, ENV = "manifest.json", "token", "env.json"
+SNAPSHOT, STATE_DB = "etcd.snapshot", "state.db"
+SETUP_SCRIPTS = "setup-scripts"
+UNIT = re.compile(r"servers/([^/]+)/unit")
+LARGEST_DATABASE_BYTES = 8 * GIB
+"""What etcd allows itself at most."""
+LARGEST_REST_BYTES = 64 * MIB
+"""Of all other members together, which are held in memory."""
+MOST_MEMBERS = 2000
+GZIP, SQLITE = b"\x1f\x8b", b"SQLite format 3\x00"
+HASH_BYTES = 32
+OLDER_ONE = "copy it again from where it came, or take an older backup"
+
+
+class BadBackup(CannotBegin):
+    """The file cannot be read, is no backup, or is not whole."""
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+
+
+def write(path: Path, backup: Backup, database: IO[bytes]) -> None:
+    """Write PATH.part with mode 0600, read it back, then rename it. `database` must be seekable.
+
+    Raises OSError, or BadBackup if `read` would refuse the file; then no file is left.
+    """
+    manifest = backup.manifest
+    parts = {
+        _database_name(manifest): (database, 0o600),
+        TOKEN: (io.BytesIO(backup.token.reveal().encode()), 0o600),
+        ENV: (_json(backup.env), 0o600),
+    }
+    for key, script in backup.setup_scripts.items():
+        parts[f"{SETUP_SCRIPTS}/{key}"] = (io.BytesIO(script), 0o600)
+    for server in backup.servers:
+        parts[f"servers/{server.name}/unit"] = (io.BytesIO(server.unit.reveal().encode()), 0o600)
+        for file in server.files:
+            parts[f"servers/{server.name}/files{file.path}"] = (io.BytesIO(file.content), int(file.mode, 8))
+    hashes = {name: _scan(_rewound(content)).sha256 for name, (content, _) in parts.items()}
+    parts = {MANIFEST: (_json({"format": FORMAT, **manifest_to_json(manifest), "sha256": hashes}), 0o600), **parts}
+    part = path.with_name(f"{path.name}.part")
+    with (
+        private_files.replacing(path, part, check=read) as out,
+        tarfile.open(None, "w:gz", out, compresslevel=6) as tar,
+    ):
+        for name, (content, mode) in parts.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode, entry.mtime = content.seek(0, io.SEEK_END), mode, manifest.made_at
+            tar.addfile(entry, _rewound(content))
+
+
+def _rewound(content: IO[bytes]) -> IO[bytes]:
+    content.seek(0)
+    return content
+
+
+def _json(document: Mapping[str, object]) -> IO[bytes]:
+    return io.BytesIO(f"{json.dumps(dict(document), indent=2)}\n".encode())
+
+
+def _database_name(manifest: Manifest) -> str:
+    return SNAPSHOT if manifest.has_etcd else STATE_DB
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+def read(path: Path) -> Backup:
+    """Check the whole file, and return all but the database. Raises BadBackup."""
+    scans: dict[str, _Scan] = {}
+    files: dict[str, CopiedFile] = {}
+    with _members(path) as members:
+        left_bytes = LARGEST_REST_BYTES
+        for entry, content in members:
+            is_database = entry.name in (SNAPSHOT, STATE_DB)
+            if entry.size > (LARGEST_DATABASE_BYTES if is_database else left_bytes):
+                raise _no_backup(path, f"{entry.name!r} in it is larger than a backup may have it")
+            if not is_database:
+                left_bytes -= entry.size
+                files[entry.name] = CopiedFile(entry.name, f"{entry.mode & 0o777:o}", content.read())
+            scans[entry.name] = _scan(content if is_database else io.BytesIO(files[entry.name].content))
+    try:
+        return _checked(path, files, scans)
+    except (ValueError, Misunderstood) as error:
+        raise _damaged(path, str(error)) from error
+
+
+@contextmanager
+def open_database(path: Path) -> Iterator[IO[bytes]]:
+    """The etcd snapshot or state.db of a file that `read` has accepted, to be read once. Raises BadBackup."""
+    with _members(path) as members:
+        content = next((content for entry, content in members if entry.name in (SNAPSHOT, STATE_DB)), None)
+        if content is None:
+            raise _damaged(path, "it has no database")
+        yield content
+
+
+def database_sha256(path: Path) -> str:
+    """To compare a copy of the database with. Raises BadBackup."""
+    with open_database(path) as content:
+        return _scan(content).sha256
+
+
+@contextmanager
+def _members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, IO[bytes]]]]:
+    """The regular files in the archive, in their order. Errors of reading become BadBackup."""
+
+    def members(tar: tarfile.TarFile, unpacked: gzip.GzipFile) -> Iterator[tuple[tarfile.TarInfo, IO[bytes]]]:
+        for count, entry in enumerate(tar):
+            if count == MOST_MEMBERS:
+                raise _no_backup(path, f"it has more than {MOST_MEMBERS} members")
+            if entry.isfile() and (content := tar.extractfile(entry)):
+                entry.name = entry.name.removeprefix("./")
+                yield entry, content
+        unpacked.read(MIB)  # gzip's length and checksum come after the end of the tar
+
+    try:
+        with path.open("rb") as file:
+            start = file.read(len(GZIP))
+            if start != GZIP:
+                raise _no_backup(path, "it is not a .tar.gz" if start else "it is empty")
+            with gzip.GzipFile(fileobj=_rewound(file)) as unpacked, tarfile.open(None, "r|", unpacked) as tar:
+                yield members(tar, unpacked)
+    except EOFError as error:
+        raise BadBackup(f"{path} is cut off", "its end is missing", OLDER_ONE) from error
+    except (gzip.BadGzipFile, zlib.error, tarfile.TarError) as error:
+        raise _damaged(path, f"it cannot be unpacked ({error})") from error
+    except OSError as error:
+        raise BadBackup(f"{path} cannot be read", error.strerror or str(error), "check its path and owner") from error
+
+
+def _checked(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _Scan]) -> Backup:
+    """Raises ValueError with what is damaged, and BadBackup for a file of another kind."""
+    document = safe_json.read(files[MANIFEST].content) if MANIFEST in files else None
+    if not isinstance(document, dict) or not isinstance(document.get("format"), int):
+        raise _no_backup(path, f"it has no {MANIFEST} with a format")
+    if document["format"] > FORMAT:
+        why = f"it has format {document['format']}, and this homelab reads format {FORMAT}"
+        raise BadBackup(f"{path} was made by a newer homelab", why, "upgrade homelab")
+    manifest = manifest_from_json(document)
+    hashes = string_map(document.get("sha256"), "sha256")
+    for name in (_database_name(manifest), TOKEN, ENV, f"servers/{manifest.taken_on}/unit", *hashes):
+        if name not in scans:
+            raise ValueError(f"{name!r} is missing")
+        if scans[name].sha256 != hashes.get(name):
+            raise ValueError(f"{name!r} does not have the checksum that it was saved with")
+    _check_database(scans[_database_name(manifest)], is_etcd=manifest.has_etcd)
+    listed = {name: file for name, file in files.items() if name in hashes}
+    return Backup(
+        manifest,
+        Secret(files[TOKEN].content.decode()),
+        tuple(_server(found[1], listed) for name in listed if (found := UNIT.fullmatch(name))),
+        string_map(safe_json.read(files[ENV].content), ENV),
+        {posixpath.basename(name): listed[name].content for name in listed if posixpath.dirname(name) == SETUP_SCRIPTS},
+    )
+
+
+def _server(name: str, files: Mapping[str, CopiedFile]) -> ServerFiles:
+    root = f"servers/{name}/files"
+    own = tuple(
+        CopiedFile(member.removeprefix(root), file.mode, file.content)
+        for member, file in files.items()
+        if member.startswith(f"{root}/")
+    )
+    if odd := [file.path for file in own if posixpath.normpath(file.path) != file.path]:
+        raise ValueError(f"{odd[0]!r} is no plain path")
+    server = ServerFiles(name, Secret(files[f"servers/{name}/unit"].content.decode()), own)
+    if unnamed := server.unnamed():
+        raise ValueError(f"it has the file {unnamed[0]!r}, which no setting of k3s on {name} names")
+    return server
+
+
+def _damaged(path: Path, why: str) -> BadBackup:
+    return BadBackup(f"{path} is damaged", why, OLDER_ONE)
+
+
+def _no_backup(path: Path, why: str) -> BadBackup:
+    return BadBackup(f"{path} is no backup of homelab", why, "name a file that `homelab backup` has made")
+
+
+# --- checking the database --------------------------------------------------------------------------------------------
+
+
+class _Scan(NamedTuple):
+    """What one pass over a member shows. `ends_with_hash`: its last 32 bytes are the SHA-256 of all before them."""
+
+    size_bytes: int
+    sha256: str
+    start: bytes
+    ends_with_hash: bool
+
+
+def _scan(content: IO[bytes]) -> _Scan:
+    digest, size_bytes, start, end = hashlib.sha256(), 0, b"", b""
+    while chunk := content.read(MIB):
+        size_bytes, start, pending = size_bytes + len(chunk), start or chunk[:100], end + chunk
+        digest.update(pending[:-HASH_BYTES])
+        end = pending[-HASH_BYTES:]
+    ends_with_hash = digest.digest() == end
+    digest.update(end)
+    return _Scan(size_bytes, digest.hexdigest(), start, ends_with_hash)
+
+
+def _check_database(scan: _Scan, *, is_etcd: bool) -> None:
+    """Raises ValueError. Sources: etcd, etcdutl/snapshot/v3_snapshot.go; sqlite.org/fileformat.html, section 1.3."""
+    if is_etcd:
+        if scan.size_bytes % 512 != HASH_BYTES or not scan.ends_with_hash:
+            raise ValueError("the snapshot does not end with its checksum, so etcd would refuse it")
+        return
+    page_bytes, pages = int.from_bytes(scan.start[16:18]), int.from_bytes(scan.start[28:32])
+    if not scan.start.startswith(SQLITE) or scan.size_bytes != pages * (65536 if page_bytes == 1 else page_bytes):
+        raise ValueError(f"{STATE_DB} is not a whole SQLite database")

@@ -1,0 +1,204 @@
+"""Takes a backup: reads the cluster and its servers, and writes the file."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from homelab.clients.ssh.files import Sudo
+from homelab.clients.ssh.shell import Shell
+from homelab.config.setup_scripts import UnusableScript, read_script
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, NodeFailed
+from homelab.guest.login import Guests
+from homelab.guest.path_inspection import Finding, inspect_paths
+from homelab.k3s_manager.backup import archive, directory, retention
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, Member, ServerFiles, Vm, Volume
+from homelab.k3s_manager.backup.volumes import volumes_in
+from homelab.k3s_manager.cluster import ca, datastore, k3s_config
+from homelab.k3s_manager.cluster.node_login import log_in_to_member
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.shared_config import read_setup
+from homelab.k3s_manager.cluster.tokens import read_tokens
+from homelab.k3s_manager.cluster.versions import etcd_in
+from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS
+from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
+from homelab.model.settings import Secret
+
+MEASURE_TIMEOUT_S = 60
+
+
+class Taking:
+    """One backup of the cluster that `facts` show. `gaps` says what could not be read, and so is not in it."""
+
+    def __init__(self, context: Context, facts: Facts, cluster: KnownCluster) -> None:
+        self._context = context
+        self._facts = facts
+        self._cluster = cluster
+        self._series = retention.series_of(context, cluster)
+        self._vms = {one.vm.config.uuid: one for one in facts.nodes if one.vm and one.vm.config.uuid}
+        self._guests = Guests(context, mount_data, is_read_only=True)
+        self.gaps: list[str] = []
+
+    def take(self) -> tuple[Path, Backup]:
+        """Write the file, except in a dry run. Raises HomelabError."""
+        retention.prepare(self._context, self._series)
+        (node, shell, files), *others = self._read_servers()
+        server, settings = K3sServer(shell, shell.machine.host), files.settings()
+        if settings.get(k3s_config.DATASTORE):
+            why, cure = "k3s has its data in a database of yours (datastore-endpoint)", "use that database's own backup"
+            raise NodeFailed("homelab cannot save this cluster", why, cure)
+        token = self._token(server, settings)
+        manifest = Manifest(
+            made_at=int(self._context.clock.now()),
+            taken_on=node.name,
+            k3s_release=node.version,
+            etcd_version=".".join(map(str, etcd_in(node.version))) if node.is_etcd else "",
+            authorities=self._cluster.authorities,
+            cluster_uid=self._cluster.uid,
+            members=self._members(),
+            volumes=self._measured(
+                volumes_in(
+                    server.objects("pv"),
+                    server.objects("pods", "-A"),
+                    self._facts.k3s.nodes,
+                    server.objects(WORKLOAD_KINDS, "-A"),
+                    self._inspect,
+                )
+            ),
+        )
+        servers = (files, *(one for _, _, one in others))
+        backup = Backup(manifest, token, servers, self._context.config.texts, self._read_setup_scripts())
+        path = self._series.path_at(manifest.made_at)
+        if not self._context.is_dry_run:
+            self._write(path, backup, shell, settings)
+        return path, backup
+
+    def prune(self, made_at: float) -> list[Path]:
+        """Delete the backups that the new one makes too old, and return them. A failure is a warning."""
+        files = {*self._series.files(), retention.Kept(made_at, self._series.path_at(made_at))}  # a dry run has no file
+        old = [one.path for one in retention.expired(list(files), made_at)]
+        for path in () if self._context.is_dry_run else list(old):
+            try:
+                path.unlink(missing_ok=True)
+            except OSError as error:
+                old.remove(path)
+                self._context.report.warn(f"the old backup {path} cannot be deleted: {error.strerror}")
+        return old
+
+    def _write(self, path: Path, backup: Backup, shell: Shell, settings: k3s_config.Settings) -> None:
+        self._context.report.progress(f"{backup.manifest.taken_on}: saving the cluster's database")
+        try:
+            with tempfile.TemporaryFile(dir=self._context.folder) as database:  # /tmp may be in memory
+                if backup.manifest.has_etcd:
+                    datastore.fetch_etcd(shell, settings, database.write, datastore.TEMPORARY)
+                else:
+                    datastore.fetch_sqlite(shell, settings, database.write)
+                archive.write(path, backup, database)
+        except OSError as error:
+            raise directory.unusable(path.parent, error) from error
+        except archive.BadBackup as error:
+            cure = f"run again; if it stays so, check the disks that have {path.parent} and the data of k3s"
+            raise NodeFailed("the new backup failed its check, and is not kept", error.why, cure) from error
+
+    def _read_setup_scripts(self) -> dict[str, bytes]:
+        """Return the content of the setup scripts by key. One that cannot be read is added to `gaps`."""
+        scripts = {}
+        for source in dict.fromkeys(source for node in self._context.config.nodes for source in node.setup_scripts):
+            try:
+                scripts[source.key] = read_script(source).content
+            except UnusableScript as error:
+                self.gaps.append(f"{source.key} ({error})")
+        return scripts
+
+    # --- the servers -----------------------------------------------------------------------------------------
+
+    def _log_in(self, node: K3sNode) -> Shell:
+        if not node.is_ready:
+            raise NodeFailed(f"{node.name} is not Ready", cure=f"see why: kubectl describe node {node.name}")
+        return log_in_to_member(self._context, self._guests, node, self._vms.get(node.system_uuid))
+
+    def _read_servers(self) -> list[tuple[K3sNode, Shell, ServerFiles]]:
+        """The one to take the database from comes first: a VM of ours if possible, since a restore can make that."""
+        servers = [node for node in self._facts.k3s.nodes if node.is_server or node.is_etcd]
+        found, errors = [], []
+        for node in sorted(servers, key=lambda one: (not one.is_etcd, one.system_uuid not in self._vms, one.name)):
+            try:
+                shell = self._log_in(node)
+                server = K3sServer(shell, shell.machine.host)
+                unit = server.unit()
+                files, missing = read_setup(server, unit)
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                errors.append(error)
+                self.gaps.append(f"the settings of {node.name} ({error})")
+            else:
+                found.append((node, shell, ServerFiles(node.name, Secret(unit), files)))
+                self.gaps += missing
+        if not found or found[0][0].is_etcd != any(node.is_etcd for node in servers):
+            raise errors[0] if errors else NodeFailed("no Node of the cluster is a server", cure="kubectl get nodes")
+        return found
+
+    def _token(self, server: K3sServer, settings: k3s_config.Settings) -> Secret:
+        """Raises HomelabError unless both server and token are of this cluster."""
+        pem = server.authority_pem()
+        if not self._cluster.is_same_as(KnownCluster(ca.cluster_ids(pem))):
+            cure = "compare its address with those in: kubectl get nodes -o wide"
+            raise NodeFailed(f"{server.where} is not saved", "it shows the CA of another cluster", cure)
+        return read_tokens(server, pem, self._context.report.hide, k3s_config.data_folder(settings)).server
+
+    # --- members and volumes ---------------------------------------------------------------------------------
+
+    def _members(self) -> tuple[Member, ...]:
+        vms = self._unseen_vms() | {uuid: _vm(node) for uuid, node in self._vms.items()}
+        unseen = {node.config.vm_name.lower() for node in self._unseen()}
+        members = tuple(
+            Member(
+                node.name, node.is_server or node.is_etcd, node.addresses, node.system_uuid, vms.get(node.system_uuid)
+            )
+            for node in self._facts.k3s.nodes
+        )
+        lacking = [one.name for one in members if one.vm is None and one.name in unseen]
+        self.gaps += [f"what made the VM {name} (Proxmox does not show it now)" for name in lacking]
+        return members
+
+    def _unseen(self) -> list[NodeFacts]:
+        return [node for node in self._facts.nodes if node.vm is None and node.verdict is not Verdict.ABSENT]
+
+    def _unseen_vms(self) -> dict[str, Vm]:
+        """The VMs on nodes that are off, as the last backup has them, by system UUID."""
+        numbers = {node.config.number for node in self._unseen()}
+        with suppress(HomelabError):
+            if numbers and (last := self._series.last(self._context.clock.now())):
+                members = archive.read(last.path).manifest.members
+                return {one.system_uuid: one.vm for one in members if one.vm and one.vm.number in numbers}
+        return {}
+
+    def _inspect(self, node: K3sNode, paths: Collection[str]) -> dict[str, Finding]:
+        """Examine host paths in one of our VMs. Return nothing if that fails, so that all of them are listed."""
+        if node.system_uuid in self._vms:
+            with suppress(HomelabError):
+                return inspect_paths(self._log_in(node), paths)
+        return {}
+
+    def _measured(self, volumes: Sequence[Volume]) -> tuple[Volume, ...]:
+        """With what those in our VMs take up. Unattended runs show no sizes, and spare the disks that walk."""
+        used: dict[tuple[str, str], int] = {}
+        for node in () if self._context.config.request.is_unattended else self._facts.k3s.nodes:
+            paths = sorted({one.path for one in volumes if one.node == node.name and one.path.startswith("/")})
+            if paths and node.system_uuid in self._vms:
+                with suppress(HomelabError):
+                    shown = Sudo(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
+                    rows = (line.partition("\t") for line in shown.splitlines())
+                    used |= {(node.name, path): int(size) for size, _, path in rows if size.isdecimal()}
+        return tuple(one._replace(used_bytes=used.get((one.node, one.path))) for one in volumes)
+
+
+def _vm(node: NodeFacts) -> Vm:
+    vm = node.found
+    values = {key: text for key, text in vm.config.values.items() if key != "cipassword"}
+    return Vm(node.config.number, vm.node, vm.vmid, values, vm.pool)

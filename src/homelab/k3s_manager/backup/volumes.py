@@ -1,0 +1,76 @@
+"""Lists the data that a backup does not hold: PersistentVolumes, and the host paths of pods."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from homelab.guest.path_inspection import Finding
+from homelab.guest.paths import is_below
+from homelab.k3s_manager.backup.manifest import OF_POD, Volume
+from homelab.k3s_manager.cluster import k3s_config
+from homelab.k3s_manager.cluster.local_data import (
+    STORES,
+    Labels,
+    PlacedPod,
+    may_hold_data,
+    only_node_of,
+    path_of,
+    placed_pods,
+)
+from homelab.k3s_manager.cluster.parsers import Document, understanding
+from homelab.model import K3sNode
+
+SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
+NOT_OF_PODS = ("/etc/rancher", "/var/lib/rancher", "/var/lib/homelab", *STORES)
+"""A file in place of a folder there would break k3s, or a store whose volumes are listed by themselves."""
+
+
+def volumes_in(
+    documents: Sequence[Document],
+    pods: Sequence[Document],
+    nodes: Sequence[K3sNode],
+    workloads: Sequence[Document] = (),
+    inspect: Callable[[K3sNode, Collection[str]], Mapping[str, Finding]] | None = None,
+) -> list[Volume]:
+    """List the data of all PersistentVolumes, pods and pod templates. Raises Misunderstood.
+
+    `inspect` examines host paths on a node, and returns nothing if it cannot.
+    """
+    labels = {node.name: node.labels for node in nodes}
+    left_out = {*NOT_OF_PODS, *(k3s_config.data_folder(node.settings or {}) for node in nodes)}
+    with understanding("the list of volumes"):
+        placed = placed_pods(labels, pods, documents, workloads)
+        volumes = [_volume(one, labels, placed) for one in documents]
+    for node in nodes:
+        uses = [
+            (pod, path)
+            for pod in placed
+            for path in pod.folders
+            if pod.node == node.name and not any(is_below(path, [one]) or is_below(one, [path]) for one in left_out)
+        ]
+        findings = inspect(node, {path for _, path in uses}) if inspect and uses else {}
+        volumes += [
+            Volume(path, pod.name, OF_POD, pod.node, path, size="", may_move=not pod.is_pinned)
+            for pod, path in uses
+            if may_hold_data(findings.get(path), is_presumed=bool(pod.template_of))
+        ]
+    return volumes
+
+
+def _volume(document: Document, labels: Mapping[str, Labels], pods: Sequence[PlacedPod]) -> Volume:
+    """A hostPath volume that may be on several Nodes is taken to be where its pod runs."""
+    spec, path = document["spec"], path_of(document)
+    claim = spec.get("claimRef")
+    volume = Volume(
+        name=str(document["metadata"]["name"]),
+        claim=f"{claim['namespace']}/{claim['name']}" if claim else "",
+        kind=next((kind for kind in SOURCES if kind in spec), "other"),
+        node=only_node_of(document, labels),
+        path=path and posixpath.normpath(path),
+        size=str(spec.get("capacity", {}).get("storage", "")),
+    )
+    if volume.node or volume.kind != "hostPath" or not claim:
+        return volume
+    user = next((pod for pod in pods if volume.claim in pod.claims and (pod.is_pinned or not pod.template_of)), None)
+    return volume._replace(node=user.node if user else "", may_move=not (user and user.is_pinned))

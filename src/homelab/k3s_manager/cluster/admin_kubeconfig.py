@@ -1,0 +1,37 @@
+"""Fetches the administrator's kubeconfig from a server, and finds the address at which it works from here."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from homelab.clients import kubeconfig
+from homelab.clients.kubernetes import KubernetesApi, url_at
+from homelab.context import Context
+from homelab.errors import HomelabError
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.model.settings import Secret
+
+
+def admin_access(context: Context, servers: Servers) -> tuple[Secret, str]:
+    """The administrator's kubeconfig, and the API URL to use with it from this machine.
+
+    The URL is the first that answers: K3S_SERVER_URL, then the servers. If none does, warns and returns the first.
+    """
+    text = servers.ask(K3sServer.kubeconfig)
+    context.report.hide(text)
+    access = kubeconfig.access_in(text.reveal(), Path("k3s.yaml"))
+    context.report.hide(*(secret for secret in (access.key_pem, access.token) if secret))
+    addresses = [address for node in servers.nodes() if node.is_server for address in node.addresses]
+    server_urls = [url_at(address) for address in (*context.config.k3s.existing_servers, *addresses)]
+    urls = list(dict.fromkeys([*filter(None, [context.config.k3s.server_url]), *server_urls]))
+    failures = []
+    for url in urls:
+        try:
+            KubernetesApi(access).get(url, "/version")
+        except HomelabError as error:
+            failures.append(error)
+        else:
+            return text, url
+    context.report.warn(f"the cluster does not answer from here: {failures[0]}; {failures[0].cure}")
+    return text, urls[0]

@@ -1,0 +1,110 @@
+"""Updates VMs that are Ready members already: uncordons their Nodes and sets labels from `.env`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from homelab.errors import HomelabError
+from homelab.k3s_manager.cluster import roles
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, Status, VmConfig, VmFacts
+from homelab.model.settings import NodeConfig, Role
+from homelab.planning.vm_spec import own_address
+from homelab.state.journal import TAKEN_OVER, UNCORDONED, Journal, former_node, is_cordoned_by_us
+
+
+def is_member(node: K3sNode | None, vm: VmFacts) -> bool:
+    """Is this the VM's own Node, Ready, and a healthy etcd voter if it is an etcd member?"""
+    if node is None or not node.is_ready or node.system_uuid != vm.config.uuid:
+        return False
+    return not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy)
+
+
+def address_to_reserve(node: NodeConfig, config: VmConfig, address: str) -> str:
+    """What the user has to do about a k3s server that gets its address by DHCP; empty for a static one."""
+    if own_address(node, config) or not address:
+        return ""
+    name, mac = config.name.lower(), config.macs.get("net0", "")
+    return f"{name} has to keep its address, as a k3s server: reserve {address} for {mac} in your router"
+
+
+class Members:
+    """Reports on members, and undoes what an earlier run left behind or `.env` has changed."""
+
+    def __init__(self, servers: Servers, journal: Journal) -> None:
+        self._servers = servers
+        self._journal = journal
+
+    def keep(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
+        """Uncordon the Node if homelab cordoned it. Returns the outcomes to report."""
+        name = plan.config.vm_name
+        line = Outcome(plan.name, Status.OK, f"{name} already in cluster, skipping")
+        if not node.is_cordoned:
+            if is_cordoned_by_us(self._journal, node.system_uuid):  # somebody uncordoned it: the next one is not ours
+                self._journal.note(UNCORDONED, uuid=node.system_uuid)
+            return (line,)
+        if self.uncordon(node):
+            return (line, Outcome(plan.name, Status.CHANGED, f"{name} takes pods again: an earlier run had drained it"))
+        cure = f"if it is to take pods again: kubectl uncordon {name}"
+        return (line, Outcome(plan.name, Status.SKIPPED, f"{name} is cordoned", "no new pods go there", cure))
+
+    def uncordon(self, node: K3sNode) -> bool:
+        """Uncordon the Node, unless a person has cordoned it. Returns whether it is uncordoned now."""
+        if not is_cordoned_by_us(self._journal, node.system_uuid):
+            return False
+        try:
+            self._servers.ask(lambda server: server.kubectl("uncordon", node.name))
+        except HomelabError:
+            return False
+        self._journal.note(UNCORDONED, uuid=node.system_uuid)
+        return True
+
+    def uncordon_machine(self, uuid: str) -> None:
+        """Let the Node of a machine that was paused take pods again. What fails here, the next run does."""
+        with suppress(HomelabError):
+            if node := self._servers.node_of(uuid):
+                self.uncordon(node)
+
+    def take_over(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Give a VM's new Node the labels and taints that people had given to the one before, once."""
+        before = former_node(self._journal, plan.config.vm_name, vm.config)
+        if before is None or not (before.labels or before.taints):
+            return ()
+        name, configured = plan.config.vm_name, dict(plan.config.labels)
+        labels = [one for one in before.labels if one.partition("=")[0] not in configured]
+        has_become_agent = before.role == TAG_SERVER and plan.config.role is Role.AGENT
+        taints = [one for one in before.taints if not (has_become_agent and roles.TAINT_OF_SERVERS.match(one))]
+        given = {"label": labels, "taint": taints}
+        commands = [[verb, "node", name, *words, "--overwrite"] for verb, words in given.items() if words]
+        what = f"the labels and taints of its previous Node: {', '.join([*labels, *taints])}"
+
+        def give(server: K3sServer) -> None:
+            for words in commands:
+                server.kubectl(*words)
+
+        try:
+            if commands:
+                self._servers.ask(give)
+        except HomelabError as error:
+            cure = "; ".join(f"kubectl {' '.join(words)}" for words in commands)
+            return (Outcome(plan.name, Status.SKIPPED, f"{name} lacks {what}", str(error), cure),)
+        self._journal.note(TAKEN_OVER, uuid=vm.config.uuid)
+        return (Outcome(plan.name, Status.CHANGED, f"{name} has {what}"),) if commands else ()
+
+    def follow_settings(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
+        """Set labels that were added to `.env` since the VM joined. A changed role is only reported."""
+        role = Outcome.noted(plan.name, roles.unchanged_role(plan, roles.role_of(node)))
+        return (*role, *self.add_labels(plan, node))
+
+    def add_labels(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
+        """Set labels that `.env` has and the Node lacks."""
+        if not (missing := roles.missing_labels(plan.config, node)):
+            return ()
+        labels = ", ".join(missing)
+        try:
+            self._servers.ask(lambda server: server.label_node(node.name, missing))
+        except HomelabError as error:
+            what = f"{node.name} lacks the labels {labels}"
+            return (Outcome(plan.name, Status.FAILED, what, str(error), error.cure or "run again"),)
+        return (Outcome(plan.name, Status.CHANGED, f"{node.name} has the labels {labels} now"),)

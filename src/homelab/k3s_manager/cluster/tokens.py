@@ -1,0 +1,121 @@
+"""Reads, makes and deletes the tokens with which machines join the cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from homelab.errors import Misunderstood, Refused
+from homelab.k3s_manager.cluster import ca, k3s_config
+from homelab.k3s_manager.cluster.server import API, K3S, K3sServer, last_line
+from homelab.model.settings import Secret
+
+TOKEN_FILES = ("server/node-token", "server/agent-token")
+"""Relative to k3s's data folder: the setting data-dir, else k3s_config.DATA_FOLDER."""
+FULL_TOKEN = re.compile(r"K10([0-9a-f]{64})::\S+")
+BOOTSTRAP_TTL = "75m"
+"""Longer than it takes to install an agent on a small machine and wait until it is Ready."""
+BOOTSTRAP_FROM = (1, 28)
+"""The first k3s version whose agents can restart after their token has expired, by their kubelet certificate.
+Source: k3s pull request 6663, issue 7797."""
+NO_SUCH_COMMAND = "No help topic for 'token'"
+"""What a k3s says that is too old to make temporary tokens."""
+
+
+Hide = Callable[[Secret], None]
+"""Registers a secret that must not appear in any output."""
+
+
+class Tokens(NamedTuple):
+    """Full join tokens (`K10<CA hash>::...`). The server token controls the whole cluster: keep it off agents."""
+
+    server: Secret
+    agent: Secret
+
+    @property
+    def agent_password(self) -> Secret | None:
+        """The value of agent-token, which all servers must share; None if agents use the server token.
+
+        Taken from the token file, since k3s may have it from its config, another file or its environment.
+        """
+        if self.agent.reveal() == self.server.reveal():
+            return None
+        return Secret(self.agent.reveal().partition("::")[2].partition(":")[2])
+
+
+def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: str = k3s_config.DATA_FOLDER) -> Tokens:
+    """Read both permanent tokens, and check their CA hash against `authority_pem`.
+
+    Releases before August 2022 write no agent-token: agents get the server token then.
+    """
+    files = tuple(f"{data_folder}/{name}" for name in TOKEN_FILES)
+    result = server.attempt(["sudo", "-n", "cat", *files])
+    _hide(result.stdout, hide)
+    lacks_agent_token = result.stdout != "" and f"{files[1]}: No such file" in result.stderr
+    if result.exit_code and not lacks_agent_token:
+        raise Refused(
+            "the k3s join token cannot be read",
+            f"{server.where}: {last_line(result.stderr)}",
+            f"{server.remote.login} 'sudo -n cat {' '.join(files)}'; "
+            "the user needs sudo without a password, and K3S_EXISTING_NODE_IP has to be a k3s server",
+            status=result.exit_code,
+        )
+    lines = result.stdout.splitlines()[:1] * 2 if lacks_agent_token else [*result.stdout.splitlines(), "", ""]
+    hashes = ca.hashes(authority_pem)
+    for_servers, for_agents = (
+        _checked_token(server, file, line, hashes) for file, line in zip(files, lines, strict=False)
+    )
+    return Tokens(for_servers, for_agents)
+
+
+def create_token(server: K3sServer, name: str, permanent: Tokens, hide: Hide) -> Secret:
+    """Create a temporary join token for one agent. Its CA hash has to be that of the `permanent` tokens."""
+    command = [*K3S, "token", "create", "--ttl", BOOTSTRAP_TTL, "--description", _description(name)]
+    output = server.run(command).stdout
+    _hide(output, hide)
+    return _checked_token(server, "k3s token create", output, frozenset({permanent.server.reveal()[3:67]}))
+
+
+def delete_token(server: K3sServer, name: str) -> None:
+    """Delete the tokens that `create_token` has made for this agent, in earlier runs too."""
+    try:
+        listed = server.run([*K3S, "token", "list"])
+    except Refused as refused:
+        if NO_SUCH_COMMAND in refused.why:  # no failure of this server
+            return
+        raise
+    for line in listed.stdout.splitlines():
+        token_id, *words = line.split() or [""]
+        if _description(name) in words:
+            server.run([*K3S, "token", "delete", token_id])
+
+
+def _description(name: str) -> str:
+    return f"homelab-{name}"
+
+
+def _hide(printed: str, hide: Hide) -> None:
+    """Hide each token, and its password part, which works without the rest."""
+    for line in printed.split():
+        for secret in (line, line.rpartition(":")[2] or line):
+            hide(Secret(secret))
+
+
+def _checked_token(server: K3sServer, source: str, line: str, hashes: frozenset[str]) -> Secret:
+    """The token in a line. Raises if it is malformed, or its CA hash is not one of `hashes`."""
+    match = FULL_TOKEN.fullmatch(line.strip())
+    if not match:
+        raise Misunderstood(
+            "the k3s join token is not understood",
+            f"{server.where}: {source} does not hold a token of the form K10<hash>::...",
+            "look at the file on the server; a full token is needed, so that the cluster's CA can be checked",
+        )
+    if match[1] not in hashes:
+        raise Refused(
+            "the k3s join token belongs to another cluster",
+            f"{server.where}: the token's CA hash is not that of the CA at {API}",
+            "check K3S_EXISTING_NODE_IP; if it is right, on that server: sudo systemctl restart k3s",
+            status=0,
+        )
+    return Secret(match[0])

@@ -1,0 +1,64 @@
+"""Notes in Proxmox, on the VM itself, which k3s cluster it is in and as what: that outlasts its Node."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.context import Context
+from homelab.errors import HomelabError
+from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.model import MEMBER_TAGS, TAG, TAG_AGENT, TAG_SERVER, TAG_UNFINISHED, K3sNode, VmFacts, VmRecord
+from homelab.model.settings import Role
+from homelab.state import vm_notes
+
+ROLE_TAGS = {Role.SERVER: TAG_SERVER, Role.AGENT: TAG_AGENT}
+
+
+def role_tag(node: K3sNode | None) -> str:
+    """Empty without a Node."""
+    return "" if node is None else TAG_SERVER if node.is_server else TAG_AGENT
+
+
+def note_member(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
+    """Write a member's cluster and role to the VM's notes and tags, and mark the VM finished."""
+    record = _finished(vm_notes.load(pve, vm))
+    vm_notes.save(pve, vm, record._replace(cluster=ca_hash, tags=(record.tags - MEMBER_TAGS) | ({role} - {""})))
+
+
+def note_finished(pve: Proxmox, vm: VmFacts) -> None:
+    """Mark the VM finished that is to join no cluster."""
+    vm_notes.save(pve, vm, _finished(vm_notes.load(pve, vm)))
+
+
+def complete_notes(context: Context, servers: Servers, vm: VmFacts, *, is_server: bool) -> bool:
+    """Add a member's cluster and role if they are missing. Returns whether it was tagged as an agent, and no longer is.
+
+    They are missing if a run was killed after the join, or if somebody joined the VM by hand. `is_server`: it is known
+    as one. Errors are left to the next run.
+    """
+    is_mistagged = is_server and TAG_AGENT in vm.config.tags
+    if vm.status.lock or (vm_notes.read(vm.config).cluster == servers.ca_hash and not is_mistagged):
+        return False
+    with suppress(HomelabError):
+        needs_role = is_mistagged or (vm.is_ours and not MEMBER_TAGS & vm.config.tags)
+        role = role_tag(servers.node(vm.config.name.lower())) if needs_role else ""
+        record = vm_notes.load(context.pve, vm)
+        tags = (record.tags - MEMBER_TAGS) | {role} if role else record.tags
+        vm_notes.save(context.pve, vm, record._replace(cluster=servers.ca_hash, tags=tags))
+        return is_mistagged and role == TAG_SERVER
+    return False
+
+
+def release_claim(context: Context, vm: VmFacts) -> None:
+    """Let runs from other machines go on with a VM that this one leaves unfinished; else they wait half an hour."""
+    with suppress(HomelabError):
+        record = vm_notes.load(context.pve, vm)
+        if record.claim and record.claim.owner == context.journal.owner:
+            vm_notes.save(context.pve, vm, record._replace(claim=None))
+
+
+def _finished(record: VmRecord) -> VmRecord:
+    """That of a VM whose system is in use. One with a new system is homelab's, whoever has made the VM."""
+    given = {TAG} if record.rebuild and record.rebuild.is_new else set()
+    return record.finished()._replace(tags=(record.tags | given) - {TAG_UNFINISHED})

@@ -1,0 +1,93 @@
+"""Asks the cluster what it would lose with a VM, or with its system, and remembers which folders have to move."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted
+from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.model import DeletionRisks, K3sFacts, VmFacts
+from homelab.planning.data_disk import FOLDERS, is_in_use
+from homelab.state import vm_notes
+
+if TYPE_CHECKING:
+    from homelab.guest.path_inspection import Finding
+
+
+class Risks:
+    """bound_data is imported late: a run with nothing to do does not need it."""
+
+    def __init__(self, context: Context, servers: Servers) -> None:
+        self._context = context
+        self._servers = servers
+        # The keys are the system UUIDs of VMs.
+        self._to_move: dict[str, set[str]] = defaultdict(set)
+        self._dismissed: dict[str, set[str]] = defaultdict(set)
+        self._mounted: dict[str, set[str]] = defaultdict(set)
+
+    def of_deleting(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
+        """What the cluster would lose if this VM were deleted: local data, its vote in etcd."""
+        from homelab.k3s_manager.cluster.local_data import read_deletion_risks
+
+        return read_deletion_risks(self._servers, vm, facts, inspect=partial(self._inspect, vm, facts))
+
+    def of_new_system(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
+        """What the cluster would miss if this VM kept only its data disk: local data elsewhere.
+
+        `folders_to_move` do not count. To move them takes a system that runs, or one whose disk the next can read;
+        one without a data disk is started.
+        """
+        from homelab.k3s_manager.cluster.local_data import Survival, read_deletion_risks
+
+        record = vm_notes.read(vm.config)
+        will_run = vm.is_running or not is_in_use(vm.config)
+        may_move = will_run or may_read_old_disk
+        kept = FOLDERS if may_move else (*FOLDERS, *sorted(record.host_paths))
+        # Without a way to move directories, the hint is to start the VM, after which it would be drained.
+        is_drained = (will_run and record.rebuild is None) or not may_move
+        survival = Survival(kept, may_move, is_drained)
+        risks = read_deletion_risks(self._servers, vm, facts, survival, partial(self._inspect, vm, facts))
+        self._mounted[vm.config.uuid].update(risks.mounted)
+        if not may_move:
+            return risks
+        self._to_move[vm.config.uuid].update(risks.movable)
+        return risks._replace(movable=())
+
+    def folders_to_move(self, vm: VmFacts) -> tuple[str, ...]:
+        """Return the host paths that `of_new_system` has counted on moving to the data disk in this run."""
+        return tuple(sorted(self._to_move[vm.config.uuid] - self._dismissed[vm.config.uuid]))
+
+    def dismiss(self, vm: VmFacts, paths: Iterable[str]) -> None:
+        """Remember that the VM's disk has shown these paths not to be workload data that has to move."""
+        self._dismissed[vm.config.uuid].update(paths)
+
+    def dismissed(self, vm: VmFacts) -> frozenset[str]:
+        return frozenset(self._dismissed[vm.config.uuid])
+
+    def mounted_paths(self, vm: VmFacts) -> tuple[str, ...]:
+        """Return the host paths that `of_new_system` has seen in use in this run, including read-only ones."""
+        return tuple(sorted(self._mounted[vm.config.uuid]))
+
+    def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, Finding]:
+        """Examine the paths in the VM without changing it. Return nothing if the VM cannot be asked."""
+        from homelab.guest.login import Guests
+        from homelab.guest.path_inspection import inspect_paths
+        from homelab.k3s_manager.data_disk.mount import mount_data
+
+        node = next((one for one in self._context.config.nodes if one.vm_name == vm.config.name), None)
+        is_mid_rebuild = vm_notes.read(vm.config).rebuild is not None  # the data may be on the other OS disk
+        if node is None or is_mid_rebuild or not (vm.is_running and facts.has_ready(vm)):
+            return {}
+        try:
+            findings = inspect_paths(Guests(self._context, mount_data, is_read_only=True).login(node, vm), paths)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            self._context.report.progress(f"{vm.config.name}: assuming that all host paths hold data: {error}")
+            return {}
+        self.dismiss(vm, [path for path, found in findings.items() if not found.has_to_move])
+        return findings

@@ -1,0 +1,196 @@
+"""Ends the work on a VM, whether it has joined or not, and on the cluster: notes what is so now, and tells it."""
+
+from __future__ import annotations
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted
+from homelab.guest.disk_usage import full_disks
+from homelab.guest.packages import needs_packages
+from homelab.guest.qemu_agent import ask_agent
+from homelab.k3s_manager.cluster import vm_tags
+from homelab.k3s_manager.cluster.node_sync import address_to_reserve
+from homelab.k3s_manager.cluster.roles import even_voters, making_third, possible_servers
+from homelab.k3s_manager.manager import K3sManager
+from homelab.model import (
+    TAG_AGENT,
+    TAG_SERVER,
+    TAG_UNFINISHED,
+    Action,
+    K3sFacts,
+    K3sNode,
+    NodePlan,
+    Outcome,
+    Status,
+    VmFacts,
+    without_name,
+)
+from homelab.model.settings import is_address
+from homelab.planning.data_disk import drive_of, is_in_use, is_use_noted
+from homelab.report.plan_messages import NOT_WANTED, way_to_cluster
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+from homelab.state.journal import vm_of_new_cluster
+from homelab.state.legacy import disk_names
+from homelab.state.trust_store import GuestKeys
+
+
+class Completion:
+    """The last steps of one run. Thread-safe."""
+
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._config = context.config.k3s
+        self._k3s = k3s
+        self._members_seen: set[str] = set()
+
+    def give_up(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts, error: HomelabError) -> tuple[Outcome, ...]:
+        """Say why the VM is no member, and let other VMs and runs go on without it."""
+        vm_tags.release_claim(self._context, vm)
+        hanging = None if isinstance(error, Interrupted) else self._k3s.guests.hanging.get(vm.config.uuid)
+        if hanging and facts.problem:  # k3s may not answer because this is its server
+            error = hanging
+        if error is hanging and (plan.was_running or plan.action is Action.START):  # else it has a new system already
+            self._context.report.hanging[plan.name] = error.problem
+        what, name = error.what, plan.config.vm_name
+        if vm.config.uuid not in self._members_seen:
+            self._k3s.joining.pass_role_on(plan, vm)
+            state = plan.unknown_membership if facts.problem else f"{name} is not joined"
+            what = f"{state}: {_without_name(name, what)}"
+        cure, may_be_server = error.cure or "run again", not facts.known_servers and TAG_AGENT not in vm.config.tags
+        if facts.problem and may_be_server and plan.action is Action.START and error is not hanging:
+            cure += f"; if this VM is that server, and no longer boots: {command('--replace', name)}"
+        return (Outcome(plan.name, Status.FAILED, what, error.why, cure),)
+
+    def note_member(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Note in Proxmox which cluster the VM is in, and give its Node what people had given to the one before it."""
+        lines = self._k3s.members.take_over(plan, vm)
+        self._members_seen.add(vm.config.uuid)
+        joining = self._k3s.loaded_joining
+        has_joined_now = joining is not None and vm.config.uuid in joining.started_uuids
+        if has_joined_now or TAG_UNFINISHED in vm.config.tags:
+            self._k3s.joining.orders.delete_token_of(plan.config.vm_name)
+            return (*lines, *self._note_role(plan, vm))
+        if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
+            self._look_at_data_disk(plan, vm)
+        is_server = self._k3s.last_facts.knows_as_server(vm)
+        if vm_tags.complete_notes(self._context, self._k3s.servers, vm, is_server=is_server):
+            what = f"{plan.config.vm_name} is a k3s server, and is tagged {TAG_SERVER} now, not {TAG_AGENT}"
+            return (*lines, Outcome(plan.name, Status.CHANGED, what))
+        return lines
+
+    def _look_at_data_disk(self, plan: NodePlan, vm: VmFacts) -> None:
+        """Log in to a member, which sets its data disk up, and notes the use of that.
+
+        The note is missing after the disk was moved to another storage, and if `data-disk` was killed at its end, which
+        raises HomelabError.
+        """
+        name, is_by_name = plan.config.vm_name, disk_names.may_mount_by_name(vm_notes.read(vm.config))
+        try:
+            self._k3s.guests.login(plan.config, vm)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            if not is_in_use(vm.config):
+                raise
+            if is_by_name:
+                self._context.report.warn(disk_names.warning_without_login(name, error))
+            return
+        if is_by_name:
+            self._context.report.note(disk_names.note_after_login(name))
+
+    def _note_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Write cluster and role to the VM's notes and tags, where they outlast its Node, and mark it finished.
+
+        Returns what the user has to know: an error, or the address of a new server, which must not change.
+        """
+        try:
+            member = self._k3s.servers.node(vm.config.name.lower())
+            installed = self._k3s.joining.joined_as.get(vm.config.uuid)
+            role = vm_tags.ROLE_TAGS[installed] if installed else vm_tags.role_tag(member)
+            if member and member.is_server:
+                self._k3s.guests.trust_by_address(vm, member.addresses)
+            vm_tags.note_member(self._context.pve, vm, role, self._k3s.servers.ca_hash)
+        except HomelabError as error:
+            what = f"VM {vm.config.name} has joined, but lacks the tag of its role"
+            return (Outcome(plan.name, Status.FAILED, what, str(error), error.cure or "run again"),)
+        told = self._address_to_reserve(plan, vm, member) if member and member.is_server else ""
+        return (Outcome(plan.name, Status.OK, told),) if told else ()
+
+    def _address_to_reserve(self, plan: NodePlan, vm: VmFacts, server: K3sNode) -> str:
+        """Empty if the server before it had the same address, and during create-cluster, which tells them all."""
+        address = next(filter(is_address, server.addresses), "")
+        if address in self._k3s.addresses.remembered(server) or vm_of_new_cluster(self._context.journal):
+            return ""
+        return address_to_reserve(plan.config, vm.config, address)
+
+    def finish(self, plan: NodePlan, vm: VmFacts, before: K3sFacts) -> tuple[Outcome, ...]:
+        """Install the packages that are missing, and tell of full disks. Without a cluster, mark the VM finished."""
+        try:
+            self._context.journal.interruption.check()
+            agent = ask_agent(self._context.pve, vm)
+            lines = self._k3s.joining.packages.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
+        except Interrupted:
+            return ()
+        member = before.node(plan.config.vm_name) if plan.was_running else None
+        lines += tuple(full_disks(plan.name, vm, agent.file_systems, member))
+        return lines if self._config.is_join_wanted else (*lines, *self._mark_finished(plan.name, vm))
+
+    def _mark_finished(self, node: str, vm: VmFacts) -> tuple[Outcome, ...]:
+        if TAG_UNFINISHED not in vm.config.tags:
+            return ()
+        try:
+            vm_tags.note_finished(self._context.pve, vm)
+        except HomelabError as error:
+            what = f"VM {vm.config.name} runs, but still has the tag {TAG_UNFINISHED}"
+            return (Outcome(node, Status.FAILED, what, str(error), error.cure or "run again"),)
+        return ()
+
+    def summary(self, before: K3sFacts) -> tuple[Outcome, ...]:
+        """Outcomes about the cluster as a whole, once all nodes are done."""
+        if not before.is_wanted:
+            skipped = Outcome("k3s", Status.SKIPPED, NOT_WANTED, way_to_cluster(before))
+            return () if self._config.is_new_cluster else (skipped,)
+        voters = self._check_voters() if self._k3s.roles.has_new_server else ()
+        return (*voters, *self._remember_cluster())
+
+    def _remember_cluster(self) -> tuple[Outcome, ...]:
+        """Store the cluster, its servers and our VMs for later runs. They work without, so a failure only warns."""
+        if self._members_seen and not self._k3s.addresses.seen:  # no server answered before this run started one
+            self._k3s.observe()
+        if not (self._members_seen and self._k3s.addresses.seen and self._k3s.servers.cluster):
+            return ()
+        try:
+            GuestKeys(self._context.folder).note_seen(sorted(self._members_seen))
+            self._k3s.memory.keep(self._k3s.servers.cluster._replace(servers=self._k3s.addresses.seen))
+        except HomelabError as error:
+            what = "the addresses of the k3s servers could not be saved"
+            return (Outcome("k3s", Status.SKIPPED, what, str(error), error.cure),)
+        return ()
+
+    def _check_voters(self) -> tuple[Outcome, ...]:
+        """Report an even number of etcd voters. Two is a failure, since etcd then stops if either goes down."""
+        facts = self._k3s.observe()
+        count = len(facts.voters)
+        if not facts.is_known or not count or count % 2:
+            return ()
+        names = " and ".join(sorted(voter.name for voter in facts.voters))
+        agents = possible_servers(self._context.config.nodes, facts)
+        if count > 2:
+            cure = "make one of them an agent, or another node a server (K3S_ROLE_n)"
+            return (Outcome("k3s", Status.SKIPPED, f"the cluster has {even_voters(count, agents)}", names, cure),)
+        return (
+            Outcome(
+                "k3s",
+                Status.FAILED,
+                "the cluster has only two voting servers",
+                f"{names}: if either fails, it stops working",
+                f"make a third VM a server ({making_third(agents)}); if a node has failed, run again once it is well",
+            ),
+        )
+
+
+def _without_name(name: str, what: str) -> str:
+    """`what` for a message that has named the VM already: `NAME is off` becomes `it is off`, `NAME: text` `text`."""
+    if what.startswith(f"{name} "):
+        return f"it{what.removeprefix(name)}"
+    return without_name(what, name)

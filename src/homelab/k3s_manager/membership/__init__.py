@@ -1,0 +1,1 @@
+"""Bootstraps the cluster, and lets nodes join and leave it."""

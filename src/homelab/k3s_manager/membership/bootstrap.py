@@ -1,0 +1,197 @@
+"""Creates a k3s cluster on one VM, with embedded etcd, so that more servers can join it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from functools import partial
+from ipaddress import ip_address, ip_network
+
+from homelab.clients.ssh.shell import Shell
+from homelab.clients.tcp_probe import Probes
+from homelab.context import Context
+from homelab.errors import HomelabError, NodeFailed, Problem
+from homelab.guest.address import known_address
+from homelab.guest.cloud_init import wait_for_cloud_init
+from homelab.guest.login import Guests
+from homelab.k3s_manager.cluster import ca, roles
+from homelab.k3s_manager.cluster.api_reader import host_in
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.vm_membership import MembershipReader, membership_of
+from homelab.k3s_manager.cluster.vm_tags import note_member
+from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
+from homelab.k3s_manager.membership.join_checks import ROUTES
+from homelab.k3s_manager.service import install
+from homelab.k3s_manager.service.download import releases_for
+from homelab.k3s_manager.service.install import JoinOrder, LocalK3s, look_at_k3s
+from homelab.k3s_manager.service.readiness import Awaited, wait_until_member
+from homelab.model import TAG_SERVER, K3sNode, KnownCluster, KnownServer, VmFacts
+from homelab.model.settings import NodeConfig, Role, Secret
+from homelab.planning.vm_spec import static_address
+from homelab.runtime.invocation import command
+from homelab.state.journal import FOUNDING, end_cluster_creation, vm_of_new_cluster
+from homelab.state.trust_store import ClusterMemory
+
+K3S_PORT = 6443
+USUAL_RANGES = ip_network("10.42.0.0/15")
+"""k3s's own networks for pods (10.42.0.0/16) and services (10.43.0.0/16)."""
+OTHER_RANGES = {"cluster-cidr": "10.52.0.0/16", "service-cidr": "10.53.0.0/16"}
+
+
+class ClusterCreation:
+    """Creates the first cluster. The journal notes the VM meanwhile, so that a later run can finish a killed one."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._progress = context.report.progress
+        self._memory = ClusterMemory(context.folder)
+        self._guests = Guests(context, mount_data)
+        self._releases = releases_for(context)
+
+    @property
+    def is_begun(self) -> bool:
+        """Has an earlier run started to create the cluster, and not finished?"""
+        return vm_of_new_cluster(self._context.journal) != ""
+
+    def obstacles(self) -> tuple[Problem, ...]:
+        """Signs of an existing cluster, each with the command that gives that cluster up.
+
+        What deletes the volumes in a VM is shown only once no cluster is known any more.
+        """
+        answering = self._answering_servers()
+        known = self._known_cluster(",".join(answering.values()) or "ADDRESS")
+        return (known,) if known else tuple(map(self._k3s_in_vm, answering, answering.values()))
+
+    def check_release(self) -> None:
+        """Raise HomelabError unless k3s can be downloaded. Call before a VM is created."""
+        self._releases.check(self._releases.wanted_for_new_cluster())
+        self._releases.install_script()
+
+    def known(self) -> KnownCluster | None:
+        """The cluster remembered on this machine; None until it has been created."""
+        return self._memory.recall()
+
+    def has_created(self, servers: Collection[str]) -> bool:
+        """Is one of these the address of the remembered cluster, and is that one on the VMs of `.env` alone?"""
+        try:
+            known = self.known()
+        except HomelabError:
+            return False
+        own = {node.vm_name for node in self._context.config.nodes}
+        return (
+            known is not None
+            and all(server.name in own for server in known.servers)
+            and any(address in servers for server in known.servers for address in server.addresses)
+        )
+
+    def create_cluster(self, node: NodeConfig, vm: VmFacts) -> KnownCluster:
+        """Install k3s in the running VM and wait until it is a Ready server. May be repeated. Raises HomelabError."""
+        name = vm.config.name.lower()
+        shell = self._guests.login(node, vm)
+        local = look_at_k3s(shell, name)
+        if not local.unit:
+            self._progress(f"{name}: waiting for cloud-init to end")
+            wait_for_cloud_init(name, shell, self._context.clock)
+        if vm_of_new_cluster(self._context.journal) != vm.config.uuid:
+            _refuse_other_k3s(name, shell, local)
+            self._context.marker.acquire()
+            end_cluster_creation(self._context.journal)  # an earlier one, on another VM
+            self._context.journal.note(FOUNDING, uuid=vm.config.uuid)
+        version = self._releases.wanted_for_new_cluster()
+        self._progress(f"{name}: creating the k3s cluster, with k3s {version}")
+        order = self._order(node, vm, version, shell.run(ROUTES[0]).stdout)
+        since = install.install_k3s(shell, order, self._releases)
+        server = K3sServer(shell, shell.machine.host)
+
+        def look() -> K3sNode | None:
+            return next((one for one in server.nodes() if one.name == name), None)
+
+        self._progress(f"{name}: waiting until its Node is Ready")
+        log = partial(install.service_log, shell, order.unit, since)
+        awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=True, is_etcd=True)
+        wait_until_member(look, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+        return self._remember(server, vm)
+
+    def _order(self, node: NodeConfig, vm: VmFacts, version: str, route: str) -> JoinOrder:
+        url = self._context.config.k3s.server_url
+        names = {"tls-san": [host_in(url)]} if url else {}
+        labels = roles.zone(node, vm.node)
+        name, script = vm.config.name.lower(), self._releases.install_script()
+        return JoinOrder(name, Role.SERVER, "", Secret(""), version, script, {**names, **ranges_beside(route)}, labels)
+
+    def _remember(self, server: K3sServer, vm: VmFacts) -> KnownCluster:
+        """Store the cluster's identity on this machine and on the VM, and the VM's host key under its address."""
+        self._guests.trust_by_address(vm)
+        first = KnownServer(vm.config.name.lower(), vm.config.uuid, (server.address,))
+        cluster = KnownCluster(ca.cluster_ids(server.authority_pem()), (first,), server.uid())
+        self._memory.keep(cluster)
+        note_member(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
+        return cluster
+
+    # --- existing clusters -----------------------------------------------------------------------------------
+
+    def _known_cluster(self, answering: str) -> Problem | None:
+        """A cluster that this machine remembers or the VMs note. `answering`: addresses of k3s servers in them."""
+        try:
+            known = self._memory.recall()
+        except HomelabError as error:
+            return error.problem
+        if known:
+            where = ", ".join(one.title for one in known.servers)
+            return existing_cluster_problem(
+                f"this machine remembers the cluster with the CA {known.ca_hash}, of {where}",
+                servers=",".join(address for one in known.servers for address in one.addresses[:1]),
+            )
+        pve = self._context.pve
+        rows = MembershipReader(pve, self._context.config.nodes).rows()
+        members = [row.name for row in rows if membership_of(pve.vm_config(row.node, row.vmid)).is_member]
+        if not members:
+            return None
+        are_members = "is a member" if len(members) == 1 else "are members"
+        return existing_cluster_problem(f"{', '.join(members)} {are_members} of one", servers=answering)
+
+    def _k3s_in_vm(self, name: str, address: str) -> Problem:
+        context = self._context
+        login = context.shells.server(address, context.config.ssh.guest_port, context.config.guest.user).login
+        why = f"a k3s server answers in VM {name}, and its volumes would go with it"
+        return existing_cluster_problem(why, f"{login} sudo k3s-uninstall.sh", servers=address)
+
+    def _answering_servers(self) -> dict[str, str]:
+        """The addresses of the VMs in which a k3s server answers on port 6443, by name."""
+        probes, addresses = Probes(), {name: address for name, address in self._addresses() if address}
+        probes.start((address, K3S_PORT) for address in addresses.values())
+        probes.wait_until(probes.all_done)
+        return {name: address for name, address in addresses.items() if probes.is_open((address, K3S_PORT))}
+
+    def _addresses(self) -> Iterator[tuple[str, str]]:
+        """Name and address of each running VM, at last from `.env`; the address is empty if it is not known."""
+        pve, nodes = self._context.pve, self._context.config.nodes
+        static = {node.vm_name: static_address(node.ip_config) for node in nodes}
+        for row in MembershipReader(pve, nodes).rows():
+            if row.is_running:
+                known = known_address(pve, row.node, row.vmid, pve.vm_config(row.node, row.vmid))
+                yield row.name, known or static.get(row.name.lower()) or ""
+
+
+def ranges_beside(route: str) -> dict[str, str]:
+    """Other networks for pods and services if the VM's default route is in those of k3s, and would be cut off."""
+    addresses = map(ip_address, re.findall(r"\d+(?:\.\d+){3}", route))
+    return OTHER_RANGES if any(address in USUAL_RANGES for address in addresses) else {}
+
+
+def existing_cluster_problem(why: str, instead: str = "", *, servers: str = "") -> Problem:
+    """`instead` is the command that gives that cluster up, if it is not forget-cluster.
+
+    `servers` are the addresses by which the VMs can join it, or ADDRESS if they are not known.
+    """
+    use = f"to have the VMs join it, set K3S_EXISTING_NODE_IP={servers} and run without a command; " if servers else ""
+    return Problem(
+        "no second k3s cluster is created", why, f"{use}to give that one up: {instead or command('forget-cluster')}"
+    )
+
+
+def _refuse_other_k3s(name: str, shell: Shell, local: LocalK3s) -> None:
+    if local.unit:
+        why = f"k3s is installed in VM {name} already, and its volumes would go with it"
+        raise NodeFailed(*existing_cluster_problem(why, f"{shell.login} sudo {local.unit}-uninstall.sh"))

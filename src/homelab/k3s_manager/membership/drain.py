@@ -1,0 +1,145 @@
+"""Drains a k3s node without separating a pod from its local data. Every command that evicts pods uses `drain`."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from homelab.errors import HomelabError, Interrupted, StillMember
+from homelab.k3s_manager.cluster.budgets import budgets_of, is_terminating, needs_eviction, refuses
+from homelab.k3s_manager.cluster.disruption import BUDGETS, reasons_to_wait
+from homelab.k3s_manager.cluster.local_data import local_data, placed_pods
+from homelab.k3s_manager.cluster.parsers import Document, understanding
+from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
+from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, Servers
+from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS, name_of
+
+DRAIN_TIMEOUT_S = 300
+COMMAND_MARGIN_S = 30
+KEEP_LABEL = "homelab/skip-drain"
+"""kubectl can exclude pods from a drain only by label. Each drain uses a new value, so a leftover label is harmless."""
+
+
+class Drained(NamedTuple):
+    """The pods, as NAMESPACE/NAME, that a successful drain has left on the node."""
+
+    with_local_data: tuple[str, ...] = ()
+    held_by_budget: tuple[str, ...] = ()
+
+
+def drain(servers: Servers, name: str, *, comes_back: bool) -> Drained:
+    """Cordon the node and evict its pods, except those that would restart elsewhere without their local data.
+
+    If the node `comes_back`, pods whose disruption budget can never allow an eviction may stay as well. Raises
+    StillMember if any other pod remains, or if that is unknown. The node may be cordoned by then.
+    """
+    try:
+        return _drain(servers, name, comes_back=comes_back)
+    except (Interrupted, StillMember):
+        raise
+    except HomelabError as error:
+        raise StillMember(f"{name} cannot be drained", str(error), error.cure) from error
+
+
+def _drain(servers: Servers, name: str, *, comes_back: bool) -> Drained:
+    before = _read_pods(servers, name)
+    kept = _pods_to_keep(servers, name, before)
+    failure = servers.ask(lambda server: _run_kubectl_drain(server, name, kept))
+    if not failure:
+        return Drained(kept)
+    after = _read_pods(servers, name)
+    budgets = servers.ask(lambda server: server.objects(BUDGETS, "-A"))
+    with understanding("a pod or disruption budget"):
+        remaining = remaining_pods(before, after, kept)
+        is_only_budgets = all(_is_held_by_budget(pod, budgets) for pod in remaining)
+        if remaining and not (comes_back and is_only_budgets and not reasons_to_wait(servers, name)):
+            raise drain_error(name, remaining, budgets, failure)
+        return Drained(kept, tuple(map(name_of, remaining)))
+
+
+def _read_pods(servers: Servers, name: str) -> list[Document]:
+    return servers.ask(lambda server: server.objects("pods", "-A", "--field-selector", f"spec.nodeName={name}"))
+
+
+def _pods_to_keep(servers: Servers, name: str, pods: Sequence[Document]) -> tuple[str, ...]:
+    """Return the pods that have data on this node and whose replacement could be scheduled on another."""
+    labels = {node.name: node.labels for node in servers.nodes()}
+    with understanding(f"{name}: one of its pods"):
+        running = [pod for pod in pods if needs_eviction(pod) and not is_terminating(pod)]
+        if all(pod.is_pinned or not (pod.folders or pod.claims) for pod in placed_pods(labels, running)):
+            return ()  # volumes and workloads could only show that more pods are pinned
+        volumes = servers.ask(lambda server: server.objects("pv"))
+        workloads = servers.ask(lambda server: server.objects(WORKLOAD_KINDS, "-A"))
+        data = local_data(name, labels, volumes, placed_pods(labels, running, volumes, workloads))
+        return tuple(dict.fromkeys(one.unpinned_pod for one in data if one.unpinned_pod))
+
+
+def _run_kubectl_drain(server: K3sServer, name: str, kept: Sequence[str]) -> str:
+    """Evict all pods except `kept`. Return the last line of kubectl's output if it failed, or an empty string."""
+    words = ["drain", name, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={DRAIN_TIMEOUT_S}s"]
+    value = secrets.token_hex(4)
+    for pod in kept:
+        _label(server, pod, f"{KEEP_LABEL}={value}")
+    if kept:
+        words.append(f"--pod-selector={KEEP_LABEL}!={value}")
+    result = server.attempt([*K3S, "kubectl", *words], timeout_s=DRAIN_TIMEOUT_S + COMMAND_MARGIN_S)
+    for pod in kept:
+        with suppress(*SERVER_FAILURES):
+            _label(server, pod, f"{KEEP_LABEL}-")
+    return last_line(result.stderr or result.stdout) if result.exit_code else ""
+
+
+def _label(server: K3sServer, pod: str, change: str) -> None:
+    namespace, _, name = pod.partition("/")
+    server.kubectl("label", "pod", name, change, "-n", namespace, "--overwrite")
+
+
+def remaining_pods(before: Sequence[Document], after: Sequence[Document], kept: Collection[str]) -> list[Document]:
+    """Return the pods that a drain should have stopped and that are still on the node.
+
+    A replacement that its nodeName has put on the cordoned node does not count, as it does not for kubectl.
+    """
+    known = {pod["metadata"]["uid"] for pod in before}
+    return [
+        pod
+        for pod in after
+        if needs_eviction(pod) and name_of(pod) not in kept and (pod["metadata"]["uid"] in known or is_terminating(pod))
+    ]
+
+
+def drain_error(name: str, remaining: Sequence[Document], budgets: Sequence[Document], failure: str) -> StillMember:
+    """Explain why the `remaining` pods are there. Quote kubectl's `failure` if their state shows no reason."""
+    what = f"{name} cannot be drained"
+    if bare := [pod for pod in remaining if not _has_controller(pod) and not is_terminating(pod)]:
+        commands = "; ".join("kubectl delete pod -n {namespace} {name}".format_map(pod["metadata"]) for pod in bare)
+        why = f"no controller would recreate {_names(bare)} on another node"
+        return StillMember(what, why, f"save any data that you need, delete the pod, and run again: {commands}")
+    for pod in remaining:
+        if len(own := budgets_of(pod, budgets)) > 1:
+            why = f"Kubernetes cannot evict {name_of(pod)}, because several disruption budgets select it: {_names(own)}"
+            listing = f"kubectl get pdb -n {pod['metadata']['namespace']}"
+            return StillMember(what, why, f"delete or narrow all but one of them, and run again: {listing}")
+    if stopping := [pod for pod in remaining if is_terminating(pod)]:
+        listing = f"kubectl get pods -A --field-selector spec.nodeName={name}"
+        why = f"{_names(stopping)} did not stop within {DRAIN_TIMEOUT_S} s"
+        return StillMember(what, why, f"run again when no pod is Terminating: {listing}")
+    if all(_is_held_by_budget(pod, budgets) for pod in remaining):
+        why = f"a disruption budget forbids evicting {_names(remaining)}"
+        return StillMember(what, why, "add a ready replica or relax the budget, and run again: kubectl get pdb -A")
+    manually = f"kubectl drain {name} --ignore-daemonsets --delete-emptydir-data --dry-run=server"
+    return StillMember(what, f"{_names(remaining)} was not evicted: {failure}", f"to see what blocks it: {manually}")
+
+
+def _is_held_by_budget(pod: Document, budgets: Sequence[Document]) -> bool:
+    own = budgets_of(pod, budgets)
+    return _has_controller(pod) and len(own) == 1 and refuses(own[0], pod)
+
+
+def _has_controller(pod: Document) -> bool:
+    return any(owner.get("controller") for owner in pod["metadata"].get("ownerReferences", []))
+
+
+def _names(items: Sequence[Document]) -> str:
+    return ", ".join(map(name_of, items))

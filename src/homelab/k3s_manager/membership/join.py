@@ -1,0 +1,456 @@
+"""Makes running VMs Ready members of the cluster: those that were members before, and new ones."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+
+from homelab.clients.kubernetes import url_at
+from homelab.clients.ssh.files import get_text
+from homelab.clients.ssh.host_keys import UnknownHostKey
+from homelab.clients.ssh.shell import Shell
+from homelab.context import Context
+from homelab.errors import (
+    ChangedIdentity,
+    HomelabError,
+    Interrupted,
+    Misunderstood,
+    NodeFailed,
+    Problem,
+    UnusableDisk,
+)
+from homelab.guest.cloud_init import wait_for_cloud_init
+from homelab.guest.login import Guests
+from homelab.guest.packages import PackageInstaller, has_new_system
+from homelab.guest.provisioning import Provisioner
+from homelab.k3s_manager.cluster import k3s_config, roles
+from homelab.k3s_manager.cluster.node_sync import Members, is_member
+from homelab.k3s_manager.cluster.roles import RoleAssignment
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S, SERVER_FAILURES, Servers
+from homelab.k3s_manager.data_disk.mount import mount_data, start_k3s
+from homelab.k3s_manager.membership import join_checks
+from homelab.k3s_manager.membership.join_config import JoinOrders
+from homelab.k3s_manager.membership.leave import MembershipChanges, remove_leftovers
+from homelab.k3s_manager.membership.name_conflicts import check_name
+from homelab.k3s_manager.service import install, known_errors
+from homelab.k3s_manager.service.download import releases_for
+from homelab.k3s_manager.service.install import UNITS, JoinOrder, LocalK3s, check_same_cluster, look_at_k3s
+from homelab.k3s_manager.service.readiness import PACE, Awaited, NotReady, wait_until_member
+from homelab.k3s_manager.service.stop import is_stopped_for_shutdown
+from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
+from homelab.model.settings import Role
+from homelab.planning.data_disk import is_in_use
+
+OLDER_MINORS = 3
+"""So many minor versions may a member be older than the servers. Source: Kubernetes' version skew policy."""
+BACK_TIMEOUT_S = 300
+"""For a VM that has a Node already to become Ready again."""
+REPEATED_S = 30
+"""For a k3s that is refused by its server to log that once more."""
+RESTART_S = 30
+"""For a server whose k3s is just restarting, as after etcd had no quorum for a while."""
+REBOOT_S = 90
+"""For a VM that may just be rebooting, which its uptime in Proxmox does not show."""
+READY_TIMEOUT_S = {Role.AGENT: 300, Role.SERVER: 600}
+"""For a VM that has just been joined."""
+
+
+class Joining:
+    """The joins of one run. Thread-safe.
+
+    `started_uuids` are the system UUIDs of the VMs in which an installation was started, `joined_as` the roles that
+    were installed in those that have joined.
+    Each of `server_vms_done` is set once a server's VM is up, or has failed.
+    """
+
+    def __init__(self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment) -> None:
+        self._context = context
+        self._servers = servers
+        self._members = members
+        self._progress = context.report.progress
+        self._roles = assigned
+        self.changes = MembershipChanges(
+            servers,
+            context.clock,
+            self._progress,
+            context.journal,
+            context.config.k3s.is_join_wanted,
+            assigned.note_role,
+            context.report.warn,
+        )
+        self.guests = Guests(context, mount_data)
+        self.packages = PackageInstaller(context, self.guests)
+        self.provisioner = Provisioner(context, self.guests, self.packages)
+        self.releases = releases_for(context)
+        self.orders = JoinOrders(context, servers, self.releases)
+        self.started_uuids: set[str] = set()
+        self.joined_as: dict[str, Role] = {}
+        self.server_vms_done: list[threading.Event] = []
+        self._has_started_k3s = False
+        self._looked_at: set[str] = set()
+
+    # --- a VM that has a Node ------------------------------------------------------------------------------------
+
+    def keep_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
+        """Wait until the VM's Node is Ready again, and start its k3s service if that is stopped. Raises HomelabError.
+
+        Returns nothing if the VM has to join: it has no Node, or k3s has been removed from it. Its name is free then.
+        """
+        name = plan.config.vm_name
+        if _has_kept_running(plan, vm):
+            plan = plan._replace(action=Action.KEEP)
+        try:
+            started = self._bring_up_k3s(plan, vm) if is_in_use(vm.config) else ()
+        finally:
+            self._looked_at.add(plan.name)
+        nodes = self._wait_for_nodes(facts)
+        node = next((node for node in nodes if node.name == name), None)
+        if node and node.system_uuid == vm.config.uuid:
+            if lines := self._wait_for_member(plan, vm, node, facts):
+                self._members.uncordon(node)
+                return (*started, *lines, *self._members.follow_settings(plan, node))
+            self._progress(f"{name}: it is no longer in the cluster, so it joins anew")
+        else:
+            _check_not_under_another_name(plan, vm, nodes)
+            if node:
+                check_name(self._context, plan.facts._replace(vm=vm), node)
+        self.orders.credentials()  # nothing is removed before it is known that the VM can join
+        if node:
+            self._note_start(vm)
+            with self.changes.one_at_a_time() if node.is_etcd else nullcontext():
+                self.changes.remove(name, node.system_uuid)
+        return ()
+
+    def _bring_up_k3s(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Start the k3s on the VM's data disk if it did not come up with the VM: others may wait for this server.
+
+        Raises UnusableDisk. A VM that cannot be logged in to may become Ready all the same.
+        """
+        try:
+            was_off = start_k3s(self.guests.login(plan.config, vm), plan.facts.vm_title)
+        except (ChangedIdentity, Interrupted, UnusableDisk):
+            raise
+        except HomelabError as error:
+            self._progress(f"{plan.config.vm_name}: it cannot be seen whether its k3s starts: {error}")
+            return ()
+        if not was_off and vm.config.uuid not in self.guests.found_late:
+            return ()
+        self._has_started_k3s = True
+        what = f"{plan.config.vm_name} runs k3s again, which did not come up with the VM"
+        return (Outcome(plan.name, Status.CHANGED, what),) if plan.was_running else ()
+
+    def _wait_for_nodes(self, facts: K3sFacts) -> tuple[K3sNode, ...]:
+        """The current Nodes. Waits for a server that may just be starting, longer if it may be a VM of this run."""
+        clock = self._context.clock
+        began = clock.now()
+        while True:
+            try:
+                return self._servers.nodes()
+            except UnknownHostKey:  # it answers, and no wait makes it known
+                raise
+            except (*SERVER_FAILURES, Misunderstood):  # one that is just starting may answer in part
+                for done in [one for one in self.server_vms_done if not one.is_set()]:
+                    self._progress("waiting for a k3s server to answer")
+                    done.wait()
+                    began = clock.now()
+                may_be_started = not facts.is_known and bool(self._roles.with_data_disk - self._looked_at)
+                is_starting = may_be_started or self._roles.has_started_vms or self._has_started_k3s
+                if clock.now() >= began + (self._context.config.guest.start_timeout_s if is_starting else RESTART_S):
+                    raise
+            self._progress("waiting for a k3s server to answer")
+            clock.sleep(PACE.longest_s)
+
+    def _wait_for_member(self, plan: NodePlan, vm: VmFacts, node: K3sNode, facts: K3sFacts) -> tuple[Outcome, ...]:
+        """Wait until the Node is Ready again; start the k3s service if it is stopped. Empty if k3s is not installed."""
+        if not facts.is_known:
+            node = self._once_judged(node)
+        stale_boot_id = _stale_boot_id(plan, facts)
+        ready = (Outcome(plan.name, Status.CHANGED, f"{node.name} is Ready again"),)
+        if is_member(node, vm) and node.boot_id != stale_boot_id:
+            return ready if plan.action in (Action.REPLACE, Action.UNDO) else self._members.keep(plan, node)
+        self._progress(f"{node.name}: waiting until its Node is Ready again")
+        timeout_s = BACK_TIMEOUT_S
+        if not plan.was_running or node.is_ready:
+            with suppress(NotReady):
+                self._wait(node.name, vm, BACK_TIMEOUT_S, lambda: "", stale_boot_id)
+                return ready
+            timeout_s = REPEATED_S
+        return ready if self._start_service(plan, vm, node, timeout_s) else ()
+
+    def _once_judged(self, node: K3sNode) -> K3sNode:
+        """The Node once its machine has reported, or k3s has noticed that it does not.
+
+        For a cluster that could not be asked until now: its Nodes are still as they were before.
+        """
+        name, clock = node.name, self._context.clock
+        deadline = clock.now() + NOTICED_WITHIN_S
+        while node.is_ready and clock.now() < deadline:
+            with suppress(*SERVER_FAILURES, ValueError):
+                if not self._servers.is_silent(name):
+                    break
+                node = self._servers.node(name) or node
+            self._progress(f"{name}: waiting until k3s has noticed whether it runs")
+            clock.sleep(PACE.longest_s)
+        return node
+
+    def _start_service(self, plan: NodePlan, vm: VmFacts, node: K3sNode, timeout_s: float) -> bool:
+        """Start the k3s service if it is stopped, and wait for the Node.
+
+        False if k3s is not installed, or is a server that etcd no longer has, as after a restore: it joins anew.
+
+        `timeout_s` applies if the service is running already; after a start it is BACK_TIMEOUT_S.
+        """
+        shell = self.guests.login(plan.config, vm, least_s=REBOOT_S)
+        unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)
+        local = look_at_k3s(shell, node.name)
+        if not local.unit:
+            if node.is_server and local.authorities:
+                raise NodeFailed(
+                    f"{node.name}: the unit of k3s is gone from the VM",
+                    "its data is still there, and the cluster still counts on it",
+                    f"bring /etc/systemd/system/{unit}.service back; or to have it join anew: {shell.login} "
+                    "'sudo k3s-uninstall.sh' (deletes the volumes in /var/lib/rancher/k3s/storage), then run again",
+                )
+            return False
+        is_unattended = self._context.config.request.is_unattended
+        if is_unattended and local.state == "inactive" and not is_stopped_for_shutdown(shell):
+            start = f"{shell.login} 'sudo systemctl start {unit}'"
+            raise NodeFailed(f"{node.name}: {unit} is stopped in the VM", "somebody may be working on it", start)
+        if node.is_etcd and self._has_left_etcd(node.name, local.etcd_name):
+            return False
+        if local.state == "activating":  # if it starts again and again, it repeats what is wrong, unless that is over
+            since = install.time_in(shell)
+        elif local.is_running:
+            since = f"@{int(self._context.clock.now() - BACK_TIMEOUT_S)}"
+        else:
+            self._progress(f"{node.name}: starting {unit}")
+            since, timeout_s = install.restart_service(shell, unit), BACK_TIMEOUT_S
+        try:
+            self._wait(node.name, vm, timeout_s, lambda: install.service_log(shell, unit, since))
+        except NotReady as error:
+            if not self._helps_to_renew(error, node, shell):
+                raise
+            if error.known is known_errors.OTHER_PASSWORD:
+                self._servers.ask(lambda server: server.delete_password(node.name))
+            self._renew_token(plan, vm, shell, local)
+        return True
+
+    def _has_left_etcd(self, name: str, etcd_name: str) -> bool:
+        """False if etcd cannot be asked: it may need this very server for its quorum."""
+        try:
+            return not self._is_still_server(name, etcd_name)
+        except SERVER_FAILURES:
+            return False
+
+    def _helps_to_renew(self, error: NotReady, node: K3sNode, shell: Shell) -> bool:
+        """Is it the token or the server's address that keeps k3s from the cluster? False if that cannot be told."""
+        try:
+            is_outdated = (error.known and error.known.is_renewable) or self._was_sent_elsewhere(shell)
+            return is_outdated and not self._is_alone(node)
+        except Interrupted:
+            raise
+        except HomelabError:
+            return False
+
+    def _is_alone(self, node: K3sNode) -> bool:
+        """Is it a server without another one to join at? Named in its own config.yaml, it would wait for itself."""
+        others = any(one.is_etcd and one.name != node.name for one in self._servers.nodes())
+        own = {url_at(address) for address in node.addresses}
+        return node.is_server and (not others or self.orders.credentials().server_url in own)
+
+    def _was_sent_elsewhere(self, shell: Shell) -> bool:
+        """Does no server of the cluster answer where k3s in the VM looks for one, as after a change of address?"""
+        url = k3s_config.document(install.CONFIG, get_text(shell, install.CONFIG) or "").get("server")
+        if not url or url == self.orders.credentials().server_url:  # what it would be told again
+            return False
+        return not self.orders.leads_to_cluster(shell, str(url))
+
+    def _renew_token(self, plan: NodePlan, vm: VmFacts, shell: Shell, local: LocalK3s) -> None:
+        """For a member whose token was rotated, or whose certificate has expired. Restarts k3s."""
+        name, role = plan.config.vm_name, UNITS[local.unit]
+        check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
+        self._progress(f"{name}: restarting k3s with a new token")
+        self._note_start(vm)
+        with (
+            self.changes.one_at_a_time() if role is Role.SERVER else nullcontext(),
+            self.orders.order_for(plan, vm, role, self.orders.server_url(name, shell)) as order,
+        ):
+            since = install.renew_token(shell, order)
+            self._wait(name, vm, BACK_TIMEOUT_S, lambda: install.service_log(shell, order.unit, since))
+
+    def _wait(self, name: str, vm: VmFacts, timeout_s: float, log: Callable[[], str], stale_boot_id: str = "-") -> None:
+        """Wait for a member that is back."""
+        awaited = Awaited(name, vm, log, stale_boot_id)
+        wait_until_member(lambda: self._servers.node(name), awaited, self._context.clock, timeout_s)
+
+    # --- a VM without a Node -------------------------------------------------------------------------------------
+
+    def wait_for_cloud_init(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
+        """Returns errors that leave the VM usable. Raises HomelabError."""
+        name = plan.config.vm_name
+        if has_new_system(vm):  # provisioning has waited already
+            return ()
+        if install.unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
+            return ()
+        self._progress(f"{name}: waiting for cloud-init to end")
+        return Outcome.noted(plan.name, wait_for_cloud_init(name, shell, self._context.clock))
+
+    def join(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
+        """Install k3s, or only renew the token if the VM was a member before. Servers join one at a time."""
+        name = plan.config.vm_name
+        local = look_at_k3s(shell, name)
+        check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
+        role, role_problem = self._role(plan, local)
+        again = "again " if local.has_joined_as(role) else ""
+        if role is Role.SERVER:
+            self._progress(f"{name}: waiting for its turn, since servers join one after the other")
+        with self.changes.one_at_a_time() if role is Role.SERVER else nullcontext():
+            self._progress(f"{name}: joining the cluster {again}as {role.value}")
+            self._install_and_wait(plan, vm, shell, role, local)
+        self.joined_as[vm.config.uuid] = role
+        joined = Outcome(plan.name, Status.CHANGED, f"{name} joined cluster {again}as {role.value}")
+        settings: tuple[Outcome, ...] = ()
+        with suppress(HomelabError):  # the next run sets the labels
+            node = self._servers.node(name)
+            follow = self._members.add_labels if role_problem else self._members.follow_settings
+            settings = follow(plan, node) if node else ()
+        not_yet_running = self.orders.credentials().inherited.not_yet_running if role is Role.SERVER else None
+        notes = (*Outcome.noted(plan.name, role_problem), *Outcome.noted(plan.name, not_yet_running))
+        return (joined, *settings, *notes)
+
+    def pass_role_on(self, plan: NodePlan, vm: VmFacts) -> None:
+        """Let another VM become a server in place of this one, which has failed, unless this one is in the cluster."""
+        if not self._may_be_in_cluster(plan.config.vm_name, vm):
+            self._roles.reassign_failed(plan)
+
+    def _role(self, plan: NodePlan, local: LocalK3s) -> tuple[Role, Problem | None]:
+        """The role that the VM has joined with before, if it still applies; else the assigned one.
+
+        A new server that would lack settings of the others becomes an agent; the second value says why. A former server
+        keeps its role only if the cluster has no etcd, or etcd still has it as a member: else it would add a voter.
+        """
+        role = self._roles.begin(plan, self._servers.nodes)
+        if local.has_joined_as(role):
+            return role, None
+        if local.has_joined_as(Role.AGENT) or (
+            local.has_joined and self._is_still_server(plan.config.vm_name, local.etcd_name)
+        ):
+            role = UNITS[local.unit]
+            self._roles.keep(plan, role)
+            return role, None
+        obstacle = self.orders.credentials().inherited.obstacle
+        if role is Role.AGENT or obstacle is None:
+            return role, None
+        self._roles.settle_for_agent(plan)
+        _, why, cure = obstacle.problem
+        if obstacle.can_be_removed:
+            cure = f"{cure}; then, to make it a server: {roles.making_servers([plan.config], 1)}"
+        elif plan.config.role is Role.SERVER:
+            cure = f"set {plan.config.key('K3S_ROLE')}=agent; {cure}"
+        return Role.AGENT, Problem(f"{plan.config.vm_name} is an agent, not a server", why, cure)
+
+    def _is_still_server(self, name: str, etcd_name: str) -> bool:
+        """Is the former server still a member of etcd? Always true for a cluster without etcd."""
+        if not any(node.is_etcd for node in self._servers.nodes()):
+            return True
+        members = self._servers.ask(K3sServer.etcd_members)
+        return any(etcd_name == member.name or name == member.node for member in members)
+
+    def _install_and_wait(self, plan: NodePlan, vm: VmFacts, shell: Shell, role: Role, local: LocalK3s) -> None:
+        """Run the last checks, install k3s and wait until the Node is Ready, has its role, and votes if it is to.
+
+        If a server fails before it is in the cluster, its service is disabled: it must not join later, when another VM
+        has its place. Once it is in the cluster it is left running, since stopping it could cost etcd the quorum.
+        """
+        name, clock = vm.config.name.lower(), self._context.clock
+        server_url, credentials = self.orders.server_url(name, shell), self.orders.credentials()
+        join_checks.check_vm(shell, join_checks.Expected(name, server_url, credentials.authorities), clock)
+        if credentials.inherited.has_vpn:
+            join_checks.check_vpn(shell, name)
+        is_server = role is Role.SERVER
+        is_etcd = is_server and self._check_etcd(plan, shell, local)
+        self._note_start(vm)
+        remove_leftovers(self._servers, name, role, local.etcd_name)
+        with self.orders.order_for(plan, vm, role, server_url) as order:
+            try:
+                since = self._install(shell, order, local)
+                self._progress(f"{name}: waiting until its Node is Ready")
+                log = partial(install.service_log, shell, order.unit, since)
+                awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=is_server, is_etcd=is_etcd)
+                wait_until_member(lambda: self._servers.node(name), awaited, clock, READY_TIMEOUT_S[role])
+            except HomelabError:
+                if is_server and not self._may_be_in_cluster(name, vm):
+                    with suppress(HomelabError):
+                        install.disable_service(shell, order.unit)
+                raise
+
+    def _note_start(self, vm: VmFacts) -> None:
+        """Call before the first change to the VM. Raises Interrupted, or Locked during a run of another machine."""
+        self._context.journal.interruption.check()
+        self._context.marker.acquire()
+        self.started_uuids.add(vm.config.uuid)
+
+    def _check_etcd(self, plan: NodePlan, shell: Shell, local: LocalK3s) -> bool:
+        """Raise unless etcd can take another server now, and the VM and the servers reach each other's etcd ports.
+
+        Returns whether the cluster has etcd.
+        """
+        nodes, name, clock = self._servers.nodes(), plan.config.vm_name, self._context.clock
+        if problem := roles.without_etcd(plan, nodes):
+            raise NodeFailed(*problem)
+        if not any(node.is_etcd for node in nodes):
+            return False
+        self.changes.wait_for_votes(name)
+        other_nodes = {node.name for node in nodes} - {name}
+        members = self._servers.ask(K3sServer.etcd_members)
+        others = [member for member in members if member.name != local.etcd_name and member.node in other_nodes]
+        if local.has_joined_as(Role.SERVER) and all(member.name != local.etcd_name for member in members):
+            join_checks.check_release(name, K3sServer(shell, shell.machine.host).version(), nodes)
+        join_checks.check_peers(shell, name, others, clock)
+        join_checks.check_reached_by_peers(self._servers, shell, name, clock)
+        return True
+
+    def _install(self, shell: Shell, order: JoinOrder, local: LocalK3s) -> str:
+        """Install and start k3s, or restart it with a new token. Returns the start time, as `restart_service` does."""
+        if local.has_joined_as(order.role):
+            has_left_etcd = local.etcd_name != "" and not self._is_still_server(order.name, local.etcd_name)
+            return install.renew_token(shell, order, has_left_etcd=has_left_etcd)
+        if local.unit not in ("", order.unit):
+            install.remove_service(shell, local.unit)
+        return install.install_k3s(shell, order, self.releases)
+
+    def _may_be_in_cluster(self, name: str, vm: VmFacts) -> bool:
+        """Does the VM have a Node, or an etcd member, which a server gets first? True if no server answers."""
+        try:
+            nodes = self._servers.nodes()
+            members = self._servers.ask(K3sServer.etcd_members) if any(node.is_etcd for node in nodes) else ()
+        except HomelabError:
+            return True
+        has_node = any(node.system_uuid == vm.config.uuid for node in nodes)
+        return has_node or any(member.node == name for member in members)
+
+
+def _has_kept_running(plan: NodePlan, now: VmFacts) -> bool:
+    """Has the VM run without a restart since it was planned? True for one whose replacement was given up early."""
+    found = plan.facts.vm
+    if found is None or not found.is_running or found.config.uuid != now.config.uuid:
+        return False
+    return now.status.uptime_s >= found.status.uptime_s
+
+
+def _check_not_under_another_name(plan: NodePlan, vm: VmFacts, nodes: tuple[K3sNode, ...]) -> None:
+    if own := next((node for node in nodes if node.system_uuid == vm.config.uuid), None):
+        raise NodeFailed(
+            f"the VM is in the cluster already, under the name {own.name}",
+            f"the Node {own.name} has its system UUID {own.system_uuid}",
+            f"set {plan.config.key('VM_NAME')}={own.name}, and on {vm.node}: qm set {vm.vmid} --name {own.name}",
+        )
+
+
+def _stale_boot_id(plan: NodePlan, facts: K3sFacts) -> str:
+    """The boot ID of a Node that was still Ready although its VM was off; `-` if there is none."""
+    node = None if plan.was_running else facts.node(plan.config.vm_name)
+    return node.boot_id if node and node.is_ready else "-"

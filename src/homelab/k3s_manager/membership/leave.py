@@ -1,0 +1,350 @@
+"""Removes a VM from the cluster: saves etcd, drains the Node, deletes Node and etcd member."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+
+from homelab.errors import HomelabError, NodeFailed, StillMember
+from homelab.k3s_manager.cluster.datastore import SAVE_BY_HAND, save_etcd
+from homelab.k3s_manager.cluster.local_data import members_without_node
+from homelab.k3s_manager.cluster.roles import as_former
+from homelab.k3s_manager.cluster.server import K3sServer, last_line
+from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, Servers
+from homelab.k3s_manager.cluster.vm_tags import role_tag
+from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, drain
+from homelab.k3s_manager.service.readiness import PACE
+from homelab.model import K3sFacts, K3sNode
+from homelab.model.settings import Role
+from homelab.runtime.clock import Clock, Wait, wait_for
+from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, note_leaving
+
+# --- one server at a time ---------------------------------------------------------------------------------------------
+
+
+MARGIN_S = 15
+"""Between two changes of etcd's membership; a server that restarts sooner may undo a removal (k3s issue 12908)."""
+MEMBER_REMOVAL_TIMEOUT_S = 120
+NOT_SUPPORTED = ("No help topic", "not defined", "unknown command")
+VOTES_TIMEOUT_S = 180
+"""For the other servers to become healthy: they may have just been started."""
+
+
+@dataclass(slots=True)
+class MembershipChanges:
+    """Takes VMs out of the cluster, and lets servers join and leave one at a time, with a pause in between.
+
+    `journal` notes which Nodes homelab has cordoned. `note_role` is told the role of a VM that is about to leave, by
+    its UUID; `removed` are those that have left. Unless a cluster `is_wanted`, no VM is a member.
+    """
+
+    servers: Servers
+    clock: Clock
+    progress: Callable[[str], None]
+    journal: Journal
+    is_wanted: bool = True
+    note_role: Callable[[str, str], None] = lambda _uuid, _role: None
+    warn: Callable[[str], None] = lambda _text: None
+    removed: set[str] = field(default_factory=set)
+    _turn: threading.Lock = field(default_factory=threading.Lock)
+    _last_at: float | None = None
+
+    @contextmanager
+    def one_at_a_time(self) -> Iterator[None]:
+        """Hold this while a server joins or leaves. Waits for other changes in this run, and MARGIN_S after each."""
+        with self._turn:
+            if self._last_at is not None:
+                self.clock.sleep(min(max(self._last_at + MARGIN_S - self.clock.now(), 0), MARGIN_S))
+            self._wait_for_new_voter()
+            try:
+                yield
+            finally:
+                self._last_at = self.clock.now()
+
+    def wait_for_votes(self, name: str) -> None:
+        """Wait until all other etcd members vote and are healthy: until then, etcd accepts no new member.
+
+        Raises TimedOut with the names of those that are not. Servers that `k3s server --cluster-reset` has left out of
+        etcd still have their Nodes, and are not waited for.
+        """
+
+        def without_vote() -> tuple[str, ...]:
+            try:
+                silent = [node.name for node in self.servers.nodes() if node.name != name and not _votes(node)]
+                members = self.servers.ask(K3sServer.etcd_members) if silent else ()
+            except SERVER_FAILURES as error:
+                return (f"a k3s server that answers ({error})",)
+            return tuple(one for one in silent if one in {member.node for member in members})
+
+        if not (seen := without_vote()):
+            return
+        self.progress(f"{name}: waiting for {', '.join(seen)}, without which etcd lets no further server in")
+        wait = Wait(
+            f"{name} cannot join as a server now",
+            VOTES_TIMEOUT_S,
+            self.clock,
+            "start the other servers (kubectl get nodes); only those that are gone for good: kubectl delete node NAME; "
+            "then run again",
+            PACE,
+        )
+        reason = "these do not vote, or are not Ready: "
+        wait_for(without_vote, lambda names: not names, wait, lambda names: reason + ", ".join(names))
+        self._wait_for_new_voter()
+
+    def _wait_for_new_voter(self) -> None:
+        """Wait until the newest etcd voter, of this run or another, has voted for MARGIN_S; that long if unknown."""
+        try:
+            newest = max((node.voting_since or 0.0 for node in self.servers.nodes()), default=0.0)
+            left_s = newest + MARGIN_S - self.servers.ask(K3sServer.time_s) if newest else 0.0
+        except (HomelabError, ValueError):
+            left_s = MARGIN_S
+        self.clock.sleep(min(max(left_s, 0.0), MARGIN_S))
+
+    # --- before a VM is deleted ------------------------------------------------------------------------------
+
+    @contextmanager
+    def prepared(self, uuid: str, *, is_running: bool) -> Iterator[bool]:
+        """Drain the Node of the VM with this system UUID if it runs, and save an etcd snapshot if it is a server.
+
+        Meanwhile no other server joins or leaves; after an error the Node takes pods again. Yields whether this took
+        time, so that the guards have to be checked again. Raises StillMember.
+        """
+        node = None
+        if self.is_wanted:
+            self.journal.interruption.check()
+            node = self._node_of(uuid)
+            self.note_role(uuid, role_tag(node))
+        if node is None:
+            yield False
+            return
+        with self.one_at_a_time() if node.is_etcd else nullcontext():
+            if node.is_etcd:
+                self._save_etcd(node)
+            if not (is_running and node.is_ready):
+                yield node.is_etcd
+                return
+            with self._drained(node):
+                yield True
+
+    @contextmanager
+    def paused(self, uuid: str, *, is_running: bool) -> Iterator[bool]:
+        """For a member that gets a new system, and keeps its data: move its pods away if other Nodes can take them.
+
+        Yields whether this took time. Its Node takes pods again once it is back, or after an error. Raises StillMember.
+        """
+        if self.is_wanted:
+            self.journal.interruption.check()
+        try:
+            nodes = self.servers.nodes() if is_running and self.is_wanted else ()
+        except SERVER_FAILURES:
+            nodes = ()  # it may be the only server
+        node = next((one for one in nodes if one.system_uuid == uuid != ""), None)
+        others = [one for one in nodes if one != node and one.is_ready and not one.is_cordoned]
+        if node is None or not node.is_ready or not others:
+            yield False
+            return
+        check_quorum_meanwhile(node, nodes)
+        with self.one_at_a_time() if node.is_etcd else nullcontext(), self._drained(node, comes_back=True):
+            yield True
+
+    def _node_of(self, uuid: str) -> K3sNode | None:
+        try:
+            return next(iter(nodes_of(uuid, self.servers.nodes())), None)
+        except SERVER_FAILURES as error:
+            raise StillMember(error.what, error.why, error.cure) from error
+
+    def _save_etcd(self, node: K3sNode) -> None:
+        """Save an etcd snapshot on the current server, if its k3s release supports that."""
+        self.progress(f"{node.name}: saving etcd before this server is taken out")
+        try:
+            where, text = self.servers.ask(lambda server: (server.where, save_etcd(server, server.settings())))
+        except SERVER_FAILURES as error:
+            raise _not_saved(str(error)) from error
+        if text and any(words in text for words in NOT_SUPPORTED):
+            self.progress(f"{node.name}: k3s on {where} cannot save etcd, so nothing is saved")
+        elif text:
+            raise _not_saved(f"{where}: {last_line(text)}")
+
+    @contextmanager
+    def _drained(self, node: K3sNode, *, comes_back: bool = False) -> Iterator[None]:
+        """Keep the Node drained. On an error, uncordon it again, unless it was cordoned before.
+
+        One that `comes_back` stays cordoned by us until then.
+        """
+        self.progress(f"{node.name}: moving its pods away, {DRAIN_TIMEOUT_S} s at most")
+        if not node.is_cordoned:
+            self.journal.note(CORDONED, uuid=node.system_uuid)
+        try:
+            self._drain(node.name, comes_back=comes_back)
+            yield
+            if not comes_back:
+                self.journal.note(UNCORDONED, uuid=node.system_uuid)
+        except HomelabError:
+            if not node.is_cordoned:
+                with suppress(HomelabError):
+                    self.servers.ask(lambda server: server.kubectl("uncordon", node.name))
+                    self.journal.note(UNCORDONED, uuid=node.system_uuid)
+            raise
+
+    def _drain(self, name: str, *, comes_back: bool) -> None:
+        """Drain the node and report the pods that stay on it. Raises StillMember."""
+        drained = drain(self.servers, name, comes_back=comes_back)
+        if drained.held_by_budget:
+            pods = ", ".join(drained.held_by_budget)
+            self.progress(f"{name}: not evicting {pods}: the disruption budget never allows it")
+        for pod in drained.with_local_data:
+            if comes_back:
+                self.warn(
+                    f"{name}: pod {pod} was not evicted, because it has data on this node. If the node stays down "
+                    "for five minutes, Kubernetes will start the pod on another node without that data. To prevent "
+                    f"this, add the nodeSelector kubernetes.io/hostname: {name} to its workload."
+                )
+            else:
+                self.progress(f"{name}: not evicting {pod}, because it has data on this node")
+
+    # --- removing Node and etcd member -----------------------------------------------------------------------
+
+    def remove(self, name: str, uuid: str, *, is_off: bool = True) -> None:
+        """Remove etcd member, Node and node-password secret of the machine with this system UUID.
+
+        A Node of the same name with another UUID is kept, with its secret. Raises StillMember if nothing was removed,
+        because no server answers or etcd would lose its quorum. `is_off` says whether the machine is switched off.
+        """
+        if self.is_wanted:
+            self.journal.interruption.check()
+            self._remove(name, uuid, is_off=is_off)
+            self.removed.add(uuid)
+
+    def _remove(self, name: str, uuid: str, *, is_off: bool) -> None:
+        try:
+            nodes = self.servers.nodes()
+            to_remove = nodes_of(uuid, nodes)
+            for node in to_remove:
+                self._check_quorum(node, nodes, is_off=is_off)
+        except SERVER_FAILURES as error:
+            raise StillMember(error.what, error.why, error.cure) from error
+        for node in to_remove:
+            self._remove_node(node)
+        namesake = next((node for node in nodes if node.name == name and node.system_uuid != uuid), None)
+        if namesake:
+            self.progress(f"{name}: the Node of this name stays, it is another machine ({namesake.system_uuid})")
+            return
+        self.servers.ask(lambda server: server.delete_password(name))
+
+    def _check_quorum(self, node: K3sNode, nodes: tuple[K3sNode, ...], *, is_off: bool) -> None:
+        if not node.is_etcd_voter:
+            return
+        facts = K3sFacts(is_wanted=True, nodes=nodes)
+        extra_voters = len(members_without_node(self.servers.ask(K3sServer.etcd_members), nodes))
+        has_quorum_now = facts.has_quorum_while_off(node, extra_voters=extra_voters) or not is_off
+        if not (has_quorum_now and facts.has_quorum_after_removal(node, extra_voters=extra_voters)):
+            healthy = ", ".join(voter.name for voter in facts.healthy_voters if voter != node) or "none"
+            voters = len(facts.voters) + extra_voters
+            raise StillMember(
+                f"{node.name} cannot be taken out of etcd now",
+                f"the others would have no quorum: of {voters} voters these are well: {healthy}",
+                "bring the other servers to Ready: kubectl get nodes; then run again",
+            )
+
+    def _remove_node(self, node: K3sNode) -> None:
+        self.progress(f"{node.name}: removing its Node from the cluster")
+        note_leaving(self.journal, node.system_uuid, as_former(node))
+        try:
+            self.servers.ask(lambda server: server.delete_node(node.name))
+        except SERVER_FAILURES as error:
+            if not self._is_gone(node):
+                self.journal.note(TAKEN_OVER, uuid=node.system_uuid)  # it still has all that it had
+                raise StillMember(error.what, error.why, error.cure) from error
+        if node.is_etcd:
+            self._wait_for_member_removal(node.name)
+        self.servers.ask(lambda server: server.delete_password(node.name))
+
+    def _is_gone(self, node: K3sNode) -> bool:
+        """Is the Node gone, although nothing answered its deletion? Raises HomelabError for a server if unknown.
+
+        An agent counts as still there then, since it registers again when its VM is started.
+        """
+        try:
+            return all(one.name != node.name or one.is_being_deleted for one in self.servers.nodes())
+        except SERVER_FAILURES:
+            if node.is_etcd:
+                raise
+            return False
+
+    def _wait_for_member_removal(self, name: str) -> None:
+        """A failed look is repeated: the server that is asked may be busy with the removal."""
+
+        def left() -> tuple[str, ...]:
+            try:
+                return tuple(one.name for one in self.servers.ask(K3sServer.etcd_members) if one.node == name)
+            except SERVER_FAILURES as error:
+                return (str(error),)
+
+        wait_for(
+            left,
+            lambda found: not found,
+            Wait(
+                f"{name}: its etcd member is still there",
+                MEMBER_REMOVAL_TIMEOUT_S,
+                self.clock,
+                "look at the members: curl -sk https://127.0.0.1:6443/db/info on a server",
+                PACE,
+            ),
+            ", ".join,
+        )
+
+
+def check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
+    """Raise StillMember if etcd stops while this server is down, and would not if all others were well."""
+    down = [other.name for other in nodes if other != node and not _votes(other)]
+    if node.is_etcd_voter and down and not K3sFacts(is_wanted=True, nodes=nodes).has_quorum_while_off(node):
+        why = f"{', '.join(down)} is down already, and k3s stops working without both"
+        cure = (
+            "start it first (kubectl get nodes); only if it is gone for good: kubectl delete node NAME; then run again"
+        )
+        raise StillMember(f"{node.name} cannot be restarted now", why, cure)
+
+
+def _votes(node: K3sNode) -> bool:
+    return not node.is_etcd or (node.is_ready and node.is_etcd_voter and node.is_etcd_healthy)
+
+
+def _not_saved(why: str) -> StillMember:
+    return StillMember("etcd cannot be saved before a server is taken out", why, SAVE_BY_HAND)
+
+
+def nodes_of(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
+    """The Nodes with this system UUID. Raises StillMember if it is empty and several machines could be meant."""
+    own = [node for node in nodes if node.system_uuid == uuid]
+    if own and not uuid:
+        raise StillMember(
+            "a machine without system UUID is not taken out of the cluster",
+            f"these Nodes have none either, and any of them may be it: {', '.join(node.name for node in own)}",
+            "see which one it is (kubectl get nodes -o wide), and delete that Node; then give the VM one: "
+            "qm set VMID --smbios1 uuid=$(uuidgen)",
+        )
+    return own
+
+
+def remove_leftovers(servers: Servers, name: str, role: Role, own_etcd_name: str = "") -> None:
+    """Delete the node password of an earlier machine of this name, so that a new one can join.
+
+    Before a server joins, also raises NodeFailed if etcd has a member without a Node: that one counts for the quorum
+    but does not vote, so another server would weaken it. `own_etcd_name` is ignored in that check: the etcd name of the
+    machine that joins, if it is a member already.
+    """
+    nodes = servers.nodes()
+    names = {node.name for node in nodes}
+    if name not in names:
+        servers.ask(lambda server: server.delete_password(name))
+    if role is not Role.SERVER or not any(node.is_etcd for node in nodes):
+        return
+    without_node = members_without_node(servers.ask(K3sServer.etcd_members), nodes)
+    if stale := [member for member in without_node if member != own_etcd_name or not member]:
+        raise NodeFailed(
+            f"etcd has a member without a Node: {', '.join(name or 'one without a name' for name in stale)}",
+            "a server of that name went away and was not taken out; another server would weaken the quorum",
+            "if that machine is gone for good, remove the member with etcdctl on a server (RUNBOOK.md has the command)",
+        )

@@ -1,0 +1,91 @@
+"""What the cluster and this machine must have before a VM is made, or gets a new system, so that it can be a member."""
+
+from __future__ import annotations
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem
+from homelab.k3s_manager.cluster import k3s_config
+from homelab.k3s_manager.manager import K3sManager
+from homelab.model import (
+    K3sFacts,
+    K3sNode,
+    Plan,
+)
+
+
+def check_joinable(context: Context, k3s: K3sManager) -> None:
+    """Raise HomelabError unless a VM could join: one cluster, a valid token, and k3s can be downloaded."""
+    if context.config.k3s.is_join_wanted:
+        for version in k3s.joining.orders.versions():
+            k3s.joining.releases.check(version)
+
+
+def note_obstacles(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
+    """Add a warning if VMs are to be made that could not join now. They are made all the same."""
+    if not plan.k3s.is_known or not any(node.makes_vm and not node.facts.keeps_member for node in plan.nodes):
+        return plan
+    try:
+        with context.report.at_work(text="checking that new VMs can join k3s"):
+            check_joinable(context, k3s)
+    except HomelabError as error:
+        k3s.joining.orders.forget_credentials()  # it may be fixed by the time that the VMs run
+        k3s.joining.releases.try_again()
+        cure = f"; try: {error.cure}" if error.cure else ""
+        return plan._replace(warnings=(*plan.warnings, f"new VMs cannot join k3s: {error}{cure}"))
+    return plan
+
+
+def settings_problems(context: Context, k3s: K3sManager, facts: K3sFacts) -> tuple[Problem, ...]:
+    """What the settings of the k3s servers lead to: they differ, or a new server would lack some of them."""
+    if not context.config.k3s.is_join_wanted:
+        return ()
+    differing = k3s_config.differences({node.name: node.settings for node in facts.nodes if node.is_server})
+    inherited = k3s.joining.orders.credentials().inherited
+    obstacle = inherited.obstacle.problem if inherited.obstacle else None
+    found = tuple(problem for problem in (inherited.not_yet_running, obstacle) if problem)
+    if not differing:
+        return found
+    names = " and ".join(sorted({name for others in differing.values() for name in others}))
+    first = next(node.name for node in facts.nodes if node.is_server)
+    unequal = Problem(
+        f"the k3s servers differ in {', '.join(differing)}",
+        f"each applies its own settings to the whole cluster, and those of {names} are not those of {first}",
+        f"make {k3s_config.CONFIG_FILE} alike on them, and restart k3s there, one after the other",
+    )
+    return (unequal, *found)
+
+
+def check_replaceable(context: Context, k3s: K3sManager, name: str) -> None:
+    """Raise HomelabError unless a new VM could join in place of the one with this name, and in its role."""
+    if context.config.k3s.is_join_wanted:
+        context.report.progress(f"{name}: checking that a replacement could join")
+        k3s.keep_away_from(name)
+        check_joinable(context, k3s)
+        k3s.joining.orders.check_inheritance(name)
+        for version in k3s.joining.orders.versions():
+            k3s.joining.releases.bring(version)
+
+
+def check_same_member(context: Context, k3s: K3sManager, name: str) -> None:
+    """Raise NodeFailed if the VM with this name could not go on as the same member on a new system.
+
+    The cluster need not answer: the VM may be its only server.
+    """
+    node = None
+    try:
+        node = k3s.servers.node(name) if context.config.k3s.is_join_wanted else None
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        context.report.progress(f"{name}: goes on without an answer of the cluster: {error}")
+    if node and any(setting.startswith("vpn-auth") for setting in node.settings or ()):
+        raise k3s.joining.orders.lacking_vpn(name)
+    check_data_folder(name, node)
+
+
+def check_data_folder(name: str, node: K3sNode | None) -> None:
+    """Raise NodeFailed if k3s has its data where no data disk is mounted."""
+    folder = k3s_config.data_folder(node.settings or {}) if node else k3s_config.DATA_FOLDER
+    if folder != k3s_config.DATA_FOLDER:
+        cure = "keep the VM as it is; or move that data by hand, and take data-dir out of its k3s settings"
+        raise NodeFailed(f"{name} keeps its k3s data in {folder}", "a data disk would not have it", cure)

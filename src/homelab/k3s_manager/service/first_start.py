@@ -1,0 +1,93 @@
+"""Watches k3s start on a VM's new OS, and decides whether that OS is unable to run it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from homelab.clients.ssh.shell import Shell
+from homelab.k3s_manager.service import known_errors
+from homelab.k3s_manager.service.install import service_log, unit_states
+from homelab.runtime.clock import Clock
+
+POLL_S = 5
+STABLE_S = 10
+"""k3s reports that it is up before all of its components are, so it has to stay up for this long."""
+QUIET_S = 45
+"""A k3s that has neither come up nor exited within this time is waiting for something, such as quorum."""
+LIMIT_S = 240
+EXITS = 3
+"""After this many exits, k3s is not failing by chance."""
+WAITS_FOR_OTHERS = re.compile(
+    r"deadline exceeded|context canceled|timed out|i/o timeout|connection refused|no route to host"
+    r"|leaderelection lost|etcdserver: |panic: unreachable"
+)
+"""Reasons to exit that lie with other servers or an external datastore."""
+ROUTINE = re.compile(r"Consumed |Scheduled restart job|^(Failed to start|Starting|Stopped) k3s")
+"""What systemd logs about any failed start."""
+REASON_LINES = 3
+
+
+class Service(NamedTuple):
+    """The state of k3s' unit. `invocation` changes with each start, and `restarts` counts the automatic ones."""
+
+    state: str
+    invocation: str
+    restarts: int
+
+
+def start_failure(shell: Shell, title: str, since: str, clock: Clock) -> str:
+    """Return the end of k3s' log if the OS cannot run k3s. Return "" if k3s runs, waits, or fails for another reason.
+
+    `since` is the time of the start, in the format of `journalctl --since`. Raises HomelabError.
+    """
+    for unit in unit_states(shell, title):
+        if shell.run(["systemctl", "is-enabled", f"{unit}.service"]).exit_code:
+            continue
+        if keeps_exiting(partial(_read_service, shell, unit), clock):
+            return os_failure(service_log(shell, unit, since))
+    return ""
+
+
+def keeps_exiting(read: Callable[[], Service | None], clock: Clock) -> bool:
+    """Poll the unit until it is stable or has exited repeatedly. `read` returns None if the state is unknown."""
+    began = clock.now()
+    changed = began
+    first: Service | None = None
+    previous: Service | None = None
+    while clock.now() - began < LIMIT_S:
+        service = read()
+        first = first or service
+        if service != previous:
+            previous = service
+            changed = clock.now()
+        if service and first and (service.state == "failed" or service.restarts - first.restarts >= EXITS):
+            return True
+        if clock.now() - changed >= (STABLE_S if service and service.state == "active" else QUIET_S):
+            return False
+        clock.sleep(POLL_S)
+    return False
+
+
+def os_failure(journal: str) -> str:
+    """Return the lines that end the log of a k3s which keeps exiting, or "" if another OS would not help."""
+    lines = [line.strip() for line in journal.splitlines() if line.strip() and not line.startswith("-- ")]
+    exits = [line for line in lines if known_errors.is_exit(line)]
+    recognized = exits or [line for line in lines if known_errors.error_in(line)]
+    if not recognized:  # k3s was not even run, as when an ExecStartPre command fails
+        telling = [line for line in lines if not ROUTINE.search(line)]
+        return "; ".join(map(known_errors.message_in, telling[-REASON_LINES:]))
+    error = known_errors.error_in(recognized[-1])
+    if error is None or not (error.is_crash or error.depends_on_os) or WAITS_FOR_OTHERS.search(recognized[-1]):
+        return ""
+    return known_errors.message_in(recognized[-1])
+
+
+def _read_service(shell: Shell, unit: str) -> Service | None:
+    shown = shell.run(["systemctl", "show", "-p", "ActiveState,InvocationID,NRestarts", f"{unit}.service"])
+    values = dict(line.partition("=")[::2] for line in shown.stdout.splitlines())
+    if not values.get("NRestarts", "").isdecimal():
+        return None
+    return Service(values.get("ActiveState", ""), values.get("InvocationID", ""), int(values["NRestarts"]))

@@ -1,0 +1,312 @@
+"""Installs k3s in a VM, and finds out whether it is installed already."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import yaml
+
+from homelab.clients.ssh.files import Sudo, Target, get_text, put_file, put_private_file
+from homelab.clients.ssh.shell import Shell
+from homelab.errors import NodeFailed
+from homelab.guest.files import k3s_files
+from homelab.k3s_manager.cluster import ca, k3s_config
+from homelab.k3s_manager.cluster.server import REGISTRIES
+from homelab.k3s_manager.cluster.shared_config import MANIFESTS, CopiedFile, Inheritance
+from homelab.k3s_manager.service.download import ARCHITECTURES, COPY_TIMEOUT_S, Releases, release_files
+from homelab.model.settings import Role, Secret
+from homelab.report.redact import without_tokens
+
+# --- an existing installation -----------------------------------------------------------------------------------------
+
+
+UNITS = {"k3s": Role.SERVER, "k3s-agent": Role.AGENT}
+CA_FILES = ("/var/lib/rancher/k3s/agent/server-ca.crt", "/var/lib/rancher/k3s/server/tls/server-ca.crt")
+ETCD_NAME_FILE = "/var/lib/rancher/k3s/server/db/etcd/name"
+RUNNING_STATES = frozenset({"active", "activating", "reloading"})
+
+
+@dataclass(frozen=True, slots=True)
+class LocalK3s:
+    """The k3s installation in a VM.
+
+    `unit` is its service (empty if there is none) and `state` the ActiveState of that, `authorities` the fingerprints
+    of its cluster's CA, `etcd_name` its name as an etcd member (empty if it has no etcd).
+    """
+
+    unit: str
+    state: str
+    authorities: frozenset[str]
+    etcd_name: str = ""
+
+    @property
+    def has_joined(self) -> bool:
+        """Has it ever received a cluster's CA?"""
+        return bool(self.unit and self.authorities)
+
+    def has_joined_as(self, role: Role) -> bool:
+        return self.has_joined and UNITS[self.unit] is role
+
+    @property
+    def is_running(self) -> bool:
+        """Is the service running or starting?"""
+        return self.state in RUNNING_STATES
+
+
+def look_at_k3s(shell: Shell, name: str, data_folder: str = k3s_config.DATA_FOLDER) -> LocalK3s:
+    """Raises NodeFailed if both units are installed (they would use the same ports), or if systemd does not answer."""
+    states = unit_states(shell, name)
+    if len(states) > 1:
+        raise NodeFailed(
+            f"{name}: k3s is there as server and as agent",
+            "both units are installed, and would fight for the same ports",
+            f"if it is an agent: {shell.login} 'sudo systemctl disable --now k3s; "
+            "sudo rm /etc/systemd/system/k3s.service; sudo systemctl daemon-reload'; "
+            "if it is a server, the same with k3s-agent",
+        )
+    unit, state = next(iter(states.items()), ("", ""))
+    name_file, *ca_files = (path.replace(k3s_config.DATA_FOLDER, data_folder) for path in (ETCD_NAME_FILE, *CA_FILES))
+    authority_pem = shell.run(["sudo", "-n", "cat", *ca_files]).stdout
+    etcd_name = shell.run(["sudo", "-n", "cat", name_file]).stdout.strip() if unit == "k3s" else ""
+    return LocalK3s(unit, state, ca.fingerprints(authority_pem), etcd_name)
+
+
+def unit_states(shell: Shell, name: str) -> dict[str, str]:
+    """The ActiveState of each installed unit."""
+    shown = shell.run(["systemctl", "show", "-p", "Id,LoadState,ActiveState", *(f"{unit}.service" for unit in UNITS)])
+    if shown.exit_code:
+        raise NodeFailed(
+            f"{name}: systemd in the VM does not say whether k3s is there",
+            shown.stderr.strip()[-300:] or f"systemctl show: exit code {shown.exit_code}",
+            f"{shell.login} 'systemctl status'; then run again",
+        )
+    blocks = [
+        dict(line.partition("=")[::2] for line in block.splitlines()) for block in shown.stdout.strip().split("\n\n")
+    ]
+    return {
+        block["Id"].removesuffix(".service"): block["ActiveState"]
+        for block in blocks
+        if block.get("LoadState", "not-found") != "not-found"
+    }
+
+
+def check_same_cluster(local: LocalK3s, name: str, authorities: frozenset[str], login: str) -> None:
+    """Raise NodeFailed if k3s in the VM belongs to another cluster than the one with these CA fingerprints."""
+    if local.authorities & authorities:
+        return
+    if local.authorities:
+        belongs, why = "belongs", "it has the CA of a cluster that is not the one at K3S_EXISTING_NODE_IP"
+    elif local.state == "active":
+        belongs, why = "may belong", "it runs, and has no CA file to tell which"
+    else:
+        return
+    raise NodeFailed(
+        f"{name}: k3s in the VM {belongs} to another cluster",
+        why,
+        f"if it is to join this one: {login} 'sudo k3s-agent-uninstall.sh || sudo k3s-uninstall.sh', then run again "
+        "(this deletes the volumes in /var/lib/rancher/k3s/storage); if it belongs to the other one: NODE_ENABLED_n=0",
+    )
+
+
+# --- installing -------------------------------------------------------------------------------------------------------
+
+
+SCRIPT = "/var/lib/homelab/install-k3s.sh"
+CONFIG = "/etc/rancher/k3s/config.yaml"
+ENVIRONMENT_FILES = ("/etc/default/{unit}", "/etc/sysconfig/{unit}", "/etc/systemd/system/{unit}.service.env")
+"""The EnvironmentFile entries of the k3s unit. Source: install.sh of k3s."""
+LOG_LINES = 400
+"""More than the stack of a panic, some 150 lines."""
+STACK_LINE = re.compile(r"\s|goroutine \d+ |created by |\S+\(.*\)$|r\w+ +0x[0-9a-f]+$")
+"""Goroutines, calls with their files, registers."""
+JOIN_VARIABLE = re.compile(r"\s*(?:export\s+)?K3S_(?:URL|TOKEN|TOKEN_FILE)\s*=")
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+INSTALL_TIMEOUT_S = 600
+VARIABLES = ("INSTALL_K3S_SKIP_DOWNLOAD=true", "INSTALL_K3S_SKIP_START=true", "INSTALL_K3S_SKIP_SELINUX_RPM=true")
+"""Limit the install script to creating the systemd unit. Source: install.sh of k3s."""
+
+
+class JoinOrder(NamedTuple):
+    """The parameters of an installation. `labels` are key=value; `inherited` comes from a server of the cluster.
+
+    Without `server_url`, a server shares the datastore in `shared_flags`; if there is no token either, k3s starts a new
+    cluster.
+    """
+
+    name: str
+    role: Role
+    server_url: str
+    token: Secret
+    version: str
+    script: str
+    shared_flags: dict[str, object]
+    labels: tuple[str, ...] = ()
+    inherited: Inheritance = Inheritance()
+
+    @property
+    def files(self) -> tuple[CopiedFile, ...]:
+        """The files that the settings of this role name."""
+        own = self.inherited.server_files if self.role is Role.SERVER else ()
+        return (*self.inherited.member_files, *own)
+
+    @property
+    def unit(self) -> str:
+        return "k3s" if self.role is Role.SERVER else "k3s-agent"
+
+
+def install_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> str:
+    """Install k3s and start it. Returns the start time, as `restart_service` does."""
+    put_k3s(shell, order, releases)
+    return restart_service(shell, order.unit)
+
+
+def put_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> None:
+    """Write config.yaml, copy the k3s binary, and run the install script, which enables the service.
+
+    The token is only in config.yaml (mode 0600), not in a command line or the unit.
+    """
+    _remove_partial_files(shell)
+    put_private_file(Sudo(shell), CONFIG, config_text(order).encode())
+    if (registries := order.inherited.registries.reveal()) and not get_text(shell, REGISTRIES):
+        put_private_file(Sudo(shell), REGISTRIES, registries.encode())
+    _put_inherited_files(shell, order)
+    put_private_file(Sudo(shell), SCRIPT, order.script.encode())
+    releases.copy_to(shell, order.name, order.version)
+    # an empty environment, since the script copies K3S_* and proxy variables into the unit's environment file
+    command = ["sudo", "-n", "env", "-i", f"PATH={PATH}", f"INSTALL_K3S_EXEC={order.role.value}", *VARIABLES]
+    command += ["sh", SCRIPT]
+    result = shell.run(command, timeout_s=INSTALL_TIMEOUT_S)
+    if result.exit_code:
+        raise NodeFailed(
+            f"{order.name}: the k3s install script failed",
+            f"exit code {result.exit_code}: {without_tokens(result.stderr or result.stdout).strip()[-400:]}",
+            f"check K3S_INSTALL_URL; to run it by hand: {shell.machine.login} {shlex.quote(shlex.join(command))}",
+        )
+
+
+def _put_inherited_files(shell: Shell, order: JoinOrder) -> None:
+    """Write the files that settings name, and for a server those that keep k3s from deploying a component."""
+    for file in _without_os_files(shell, order.files):
+        sha256 = hashlib.sha256(file.content).hexdigest()
+        put_file(Sudo(shell), Target(file.path, sha256, file.mode, COPY_TIMEOUT_S), file.content)
+    if order.role is Role.SERVER:
+        for name in order.inherited.skipped:
+            put_private_file(Sudo(shell), f"{k3s_config.DATA_FOLDER}/{MANIFESTS}/{name}", b"")
+
+
+def _without_os_files(shell: Shell, files: Sequence[CopiedFile]) -> list[CopiedFile]:
+    """Leave out the files that the VM's OS generates or has from a package: its own are the right ones."""
+    spellings = {file.path: k3s_files.package_spellings(file.path) for file in files}
+    paths = sorted(set().union(*spellings.values()))
+    listed = shell.run(["dpkg-query", "-S", *paths]).stdout if paths else ""
+    owned = {line.partition(": ")[2] for line in listed.splitlines()}
+    return [file for file in files if not k3s_files.is_generated(file.path) and owned.isdisjoint(spellings[file.path])]
+
+
+def _remove_partial_files(shell: Shell) -> None:
+    """Remove the `.new` files that early versions of homelab left behind when they were killed."""
+    paths = [file.path for kind in ARCHITECTURES.values() for file in release_files(kind, has_images=True)]
+    shell.run(["sudo", "-n", "rm", "-f", *(f"{path}.new" for path in sorted({CONFIG, SCRIPT, *paths}))])
+
+
+def time_in(shell: Shell) -> str:
+    """The present time by the VM's clock, in the format of `journalctl --since`."""
+    return shell.run(["date", "+@%s.%N"]).stdout.strip()
+
+
+def restart_service(shell: Shell, unit: str) -> str:
+    """Enable and restart a service. Does not wait for it, since k3s blocks until a server answers.
+
+    Returns the start time by the VM's clock, in the format of `journalctl --since`.
+    """
+    since = time_in(shell)
+    for words in (["enable", unit], ["restart", "--no-block", unit]):
+        result = shell.run(["sudo", "-n", "systemctl", *words], timeout_s=60)
+        if result.exit_code:
+            raise NodeFailed(
+                f"{shell.where}: {unit} cannot be started",
+                without_tokens(result.stderr).strip()[-400:],
+                f"{shell.machine.login} 'systemctl status {unit}'",
+            )
+    return since
+
+
+def renew_token(shell: Shell, order: JoinOrder, *, has_left_etcd: bool = False) -> str:
+    """Write token and server address into the config.yaml of a former member, and restart k3s.
+
+    Keeps other settings; raises NodeFailed if they cannot be read. Returns the start time, as `restart_service` does.
+    With `has_left_etcd`, k3s joins etcd as a new member. It is told so only when it knows where to join: without a
+    server in config.yaml it would found a new cluster.
+    """
+    settings = k3s_config.document(CONFIG, get_text(shell, CONFIG) or "")
+    settings.update({"server": order.server_url, "token": order.token.reveal(), "node-name": order.name})
+    settings.pop("token-file", None)
+    if not order.server_url:
+        del settings["server"]
+    put_private_file(Sudo(shell), CONFIG, yaml.safe_dump(settings, sort_keys=False).encode())
+    _remove_join_variables(shell, order.unit)
+    if has_left_etcd:
+        forget_etcd(shell)
+    return restart_service(shell, order.unit)
+
+
+def forget_etcd(shell: Shell) -> None:
+    """Have k3s put its old etcd data aside at its next start, and join as a new member. Volumes stay."""
+    shell.run(["sudo", "-n", "touch", "/var/lib/rancher/k3s/server/db/etcd/tombstone"])
+
+
+def _remove_join_variables(shell: Shell, unit: str) -> None:
+    """Remove K3S_URL, K3S_TOKEN and K3S_TOKEN_FILE from the service's environment files.
+
+    K3S_TOKEN_FILE would override the token in config.yaml.
+    """
+    for path in (file.format(unit=unit) for file in ENVIRONMENT_FILES):
+        lines = (get_text(shell, path) or "").splitlines(keepends=True)
+        kept = [line for line in lines if not JOIN_VARIABLE.match(line)]
+        if kept != lines:
+            put_private_file(Sudo(shell), path, "".join(kept).encode())
+
+
+def disable_service(shell: Shell, unit: str) -> None:
+    """Stop a service and disable it. Errors are ignored, so it need not be installed."""
+    shell.run(["sudo", "-n", "systemctl", "disable", "--now", unit], timeout_s=60)
+
+
+def remove_service(shell: Shell, unit: str) -> None:
+    """Remove the service of the other role, left by an unfinished installation: both would use the same ports."""
+    disable_service(shell, unit)
+    file = f"/etc/systemd/system/{unit}.service"
+    for words in (["rm", "-f", file, f"{file}.env"], ["systemctl", "daemon-reload"]):
+        shell.run(["sudo", "-n", *words], timeout_s=60)
+
+
+def service_log(shell: Shell, unit: str, since: str) -> str:
+    """The service's last log lines since that time, without stacks and with tokens removed."""
+    lines = ["-u", unit, "--since", since, "-n", str(LOG_LINES), "--no-pager", "-o", "cat"]
+    return without_tokens(without_stacks(shell.run(["sudo", "-n", "journalctl", *lines]).stdout))
+
+
+def without_stacks(journal: str) -> str:
+    """The log without the calls that a program in Go lists after the reason of its panic."""
+    return "".join(line for line in journal.splitlines(keepends=True) if not STACK_LINE.match(line))
+
+
+def config_text(order: JoinOrder) -> str:
+    """The config.yaml for an installation. Only servers get `shared_flags`."""
+    token = order.token.reveal()
+    document: dict[str, object] = {"token": token} if token else {"cluster-init": True}
+    if order.server_url:
+        document = {"server": order.server_url, "token": token}
+    document["node-name"] = order.name
+    if order.labels:
+        document["node-label"] = list(order.labels)
+    document.update(order.inherited.for_members)
+    if order.role is Role.SERVER:
+        for key, value in order.shared_flags.items():
+            document[key] = value.reveal() if isinstance(value, Secret) else value
+    return yaml.safe_dump(document, sort_keys=False)

@@ -1,0 +1,293 @@
+"""Known errors in the log of a k3s service that does not join, with their causes and cures."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from homelab.errors import Problem
+from homelab.runtime.invocation import command
+
+RECENT_LINES = 30
+"""Only so many lines at the end of a log tell of the present, unless k3s ends again and again."""
+RESTARTS = re.compile(r"restart counter is at (\d+)")
+"""What systemd says before it starts k3s again, 5 s after its end."""
+SETTLED = re.compile(r"^(?:Started|Stopped) k3s(?:-agent)?\..*$", re.MULTILINE)
+"""What systemd says once k3s is up, or was stopped on purpose."""
+REJOINS = "tombstone file has been detected, removing"
+"""What a server says that etcd has taken out, when it joins anew: what it said before is over."""
+AT_EVERY_START = 3
+"""After so many restarts k3s does not end by chance."""
+HARMLESS = ("panic: unreachable", "panic: context canceled", "Shutdown request received: context canceled")
+"""How a server ends that is no longer the leader, as on a busy host, and one that is stopped while it starts."""
+OF_SYSTEMD = re.compile(
+    r"-- |k3s(-agent)?\.service: |(Started|Starting|Stopped|Stopping|Failed to start) k3s(-agent)?\."
+)
+FATAL = ("level=fatal", 'level=error msg="Shutdown request received')
+"""How k3s logs the reason for its exit. From 1.33.6 and 1.34.2 on it also uses the second form, with exit code 0."""
+PANIC = ("panic: ", "fatal error: ", "SIGILL")
+MESSAGE = re.compile(r'msg="((?:[^"\\]|\\.)*)"')
+
+
+@dataclass(frozen=True, slots=True)
+class KnownError:
+    """An error that is recognized by one of the texts in the log.
+
+    `is_temporary`: it may go away by itself. Any other is final once k3s has logged it for `lasts_s`, over several of
+    its starts. `is_crash`: it counts only if k3s ends at every start, and the line in the log is the reason.
+    `is_renewable`: a restart with a new token ends it. Certificates are valid for a year, and renewed when k3s starts.
+    `depends_on_os`: the cause lies in the OS and not in the cluster or its data, so a rollback can end it.
+    """
+
+    texts: tuple[str, ...]
+    cause: str
+    cure: str
+    is_temporary: bool = False
+    lasts_s: float = 20
+    is_crash: bool = False
+    is_renewable: bool = False
+    depends_on_os: bool = False
+
+    def problem(self, name: str, line: str) -> Problem:
+        """For the machine with this name; `line` is that of the log."""
+        cure = self.cure.format(name=name, replace=command(f"--replace {name}"))
+        return Problem(self.cause, message_in(line) if self.is_crash else "", cure)
+
+
+EXPIRED = "a certificate has expired, or the clocks differ"
+OTHER_PASSWORD = KnownError(
+    ("Node password rejected",),
+    "the cluster still holds the password of an earlier machine of this name",
+    "on a server: sudo k3s kubectl -n kube-system delete secret {name}.node-password.k3s, then run again",
+    is_renewable=True,
+)
+"""Also that of a VM's own Node after a snapshot was rolled back; its secret has to go before a restart."""
+KNOWN_ERRORS = (
+    OTHER_PASSWORD,
+    KnownError(
+        ("duplicate node name found",),
+        "etcd still has a member of an earlier machine of this name",
+        "kubectl get nodes shows whether that machine is there; only if it is gone for good, on a server: sudo k3s "
+        "kubectl delete node {name}; then run again",
+    ),
+    KnownError(
+        ("token CA hash does not match",),
+        "the token and the server belong to different clusters",
+        "check K3S_EXISTING_NODE_IP",
+    ),
+    KnownError(
+        ("etcd disabled", "server-bootstrap: 400"),
+        "the cluster has no etcd of its own, and takes agents only",
+        "set K3S_ROLE_n=agent; a cluster on SQLite, and no other, can be converted to etcd (cluster-init)",
+    ),
+    KnownError(
+        ("preparing server: forbidden", "server-bootstrap: 403"),
+        "the token is one of agents, and it was to become a server",
+        "on the server: sudo ls -l /var/lib/rancher/k3s/server/node-token; it has to lead to the file token beside it",
+    ),
+    KnownError(
+        ("not authorized", "401 Unauthorized"),
+        "the server refuses the token",
+        "on the server: sudo cat /var/lib/rancher/k3s/server/node-token; was it rotated? then run again",
+        is_renewable=True,
+    ),
+    KnownError(
+        ("critical configuration",),
+        "this server's settings differ from those of the others",
+        "compare /etc/rancher/k3s/config.yaml and the unit's flags on all servers",
+    ),
+    KnownError(
+        ("bootstrap data already found and encrypted with different token",),
+        "the token is not the one the cluster was made with",
+        "use the cluster's own server token on every server",
+        is_renewable=True,
+    ),
+    KnownError(
+        ("tocommit(",),
+        "its etcd data is older than the cluster's, as after a restored backup",
+        "on another server: sudo k3s kubectl delete node {name}; then run again, and it joins anew with its volumes",
+    ),
+    KnownError(
+        ("no space left on device",),
+        "its disk is full",
+        "in the VM: df -h / /var/lib/rancher; to give it more, on its node: qm disk resize VMID DISK +50G, where DISK "
+        "is scsi0, or for /var/lib/rancher the one with serial=homelab-data; then reboot the VM",
+    ),
+    KnownError(
+        ("failed to find memory cgroup",),
+        "its kernel runs without the memory cgroup",
+        "in the VM: cat /proc/cmdline; boot without cgroup_disable=memory",
+        depends_on_os=True,
+    ),
+    KnownError(
+        ("containerd exited",),
+        "containerd ends whenever k3s starts it",
+        "in the VM: sudo tail /var/lib/rancher/k3s/agent/containerd/containerd.log",
+        is_temporary=True,
+        depends_on_os=True,
+    ),
+    KnownError(
+        ("has been permanently removed", "has been removed from the cluster", "etcdserver: server stopped"),
+        "etcd has taken it out of the cluster, and k3s has not been started again since",
+        "run again; or in the VM: sudo systemctl restart k3s. It joins again with its volumes",
+    ),
+    KnownError(
+        ("not a member of the etcd cluster",),
+        "its address is not the one under which it joined etcd",
+        "give it that address again by a reservation in DHCP, or make it anew: {replace}",
+        is_temporary=True,
+    ),
+    KnownError(
+        ("must share the same IP version",),
+        "the cluster has IPv4 and IPv6, and the VM only one of them",
+        "set CLOUD_IP_CONFIG_n=ip=dhcp,ip6=auto (or your ip= and gw=), and make the VM anew: {replace}",
+        depends_on_os=True,
+    ),
+    KnownError(
+        ("no default routes found",),
+        "the VM has no default route",
+        "check DHCP; or set CLOUD_IP_CONFIG_n with gw=, and make the VM anew: {replace}",
+        depends_on_os=True,
+    ),
+    KnownError(
+        ("failed to find interface with specified node ip",),
+        "the VM does not have the address that k3s is configured with as node-ip",
+        "give the VM that address again, or correct node-ip in /etc/rancher/k3s/config.yaml and restart k3s",
+        depends_on_os=True,
+    ),
+    KnownError(
+        ("certificate has expired or is not yet valid",),
+        EXPIRED,
+        "check the time on the VM and the server; on the server: sudo systemctl restart k3s, which renews its own",
+        is_renewable=True,
+    ),
+    KnownError(
+        ("Unauthorized", "asked for the client to provide credentials"),
+        EXPIRED,
+        "in the VM: sudo systemctl restart k3s-agent (on a server: k3s), which renews its certificates",
+        is_temporary=True,
+        is_renewable=True,
+    ),
+    KnownError(
+        ("x509: certificate is valid for",),
+        "the server's certificate does not name the address at which it is reached",
+        "on every server: add that address to tls-san in /etc/rancher/k3s/config.yaml and restart k3s; "
+        "or name a server by an address of its own in K3S_EXISTING_NODE_IP",
+    ),
+    KnownError(
+        ("incompatible down-level server",),
+        "its k3s is newer than that of a server",
+        "set K3S_VERSION to the version of the oldest server (kubectl get nodes) or remove it, then make the VM anew",
+    ),
+    KnownError(
+        ("nodes is forbidden", "open /run/flannel/subnet.env"),
+        "its k3s is too old for the servers, so that it gets no network",
+        "set K3S_VERSION to the version of the servers (kubectl get nodes) or remove it, then make the VM anew",
+        is_temporary=True,
+    ),
+    KnownError(
+        ("labels specified with --node-labels",),
+        "it is given a label that no Node may give itself",
+        "take it out of node-label in /etc/rancher/k3s/config.yaml; then: kubectl label node {name} KEY=VALUE",
+    ),
+    KnownError(
+        ("too many learner members",),
+        "another server is still joining",
+        "wait five minutes and run again; kubectl get nodes shows which one",
+        is_temporary=True,
+    ),
+    KnownError(
+        ("etcdserver: unhealthy cluster",),
+        "etcd takes no new server while one of its members is down",
+        "on a server: curl -sk https://127.0.0.1:6443/db/info lists them; bring that server back; only if it is gone "
+        "for good: sudo k3s kubectl delete node with its name",
+        is_temporary=True,
+    ),
+    KnownError(
+        ("local etcd status for learner management",),
+        "the VM and etcd on the other servers do not reach one another",
+        "open ports 2379 and 2380 between the servers, in both directions (Proxmox firewall, ufw)",
+        is_temporary=True,
+    ),
+    KnownError(
+        ("503 Service Unavailable",),
+        "the server it asked has no working datastore: etcd has lost its quorum, or that server is just starting",
+        "kubectl get nodes; bring the other servers back, then run again",
+        is_temporary=True,
+    ),
+    KnownError(
+        ('/cacerts\\": dial tcp: lookup',),
+        "the VM cannot look up the server's name",
+        "give K3S_EXISTING_NODE_IP as an address, or set CLOUD_NAMESERVER and make the VM anew",
+        is_temporary=True,
+    ),
+    KnownError(
+        ("failed to get CA certs",),
+        "the VM cannot reach the server on port 6443",
+        "check the bridge in NETWORK_IFACES_n, and firewalls between the VM and K3S_EXISTING_NODE_IP",
+        is_temporary=True,
+    ),
+    KnownError(
+        PANIC,
+        "k3s crashes at every start",
+        "check the VM's memory, its disk and VM_CPU_TYPE; in the VM: journalctl -u k3s -u k3s-agent",
+        lasts_s=0,
+        is_crash=True,
+    ),
+    KnownError(
+        FATAL,
+        "k3s ends at every start",
+        "in the VM: journalctl -u k3s -u k3s-agent -n 100",
+        lasts_s=60,
+        is_crash=True,
+    ),
+)
+"""If a line contains the texts of several errors, the first of them counts."""
+
+
+def diagnose(name: str, journal: str) -> Problem | None:
+    """The latest known error in the log as a problem of this machine; None if there is none."""
+    found = latest_error(journal)
+    return found[0].problem(name, found[1]) if found else None
+
+
+def latest_error(journal: str) -> tuple[KnownError, str] | None:
+    """The latest known error in the log, with its line."""
+    journal = journal.rpartition(REJOINS)[2]
+    since_it_ran = SETTLED.split(journal)[-1]
+    is_ending = any(int(number) >= AT_EVERY_START for number in RESTARTS.findall(since_it_ran))
+    errors = [error for error in KNOWN_ERRORS if is_ending or not error.is_crash]
+    for line in reversed(since_it_ran.splitlines() if is_ending else journal.splitlines()[-RECENT_LINES:]):
+        if not any(text in line for text in HARMLESS):
+            for error in errors:
+                if any(text in line for text in error.texts):
+                    return error, line
+    return None
+
+
+def error_in(line: str) -> KnownError | None:
+    """Return the known error that a line of the log shows."""
+    return next((error for error in KNOWN_ERRORS if any(text in line for text in error.texts)), None)
+
+
+def is_exit(line: str) -> bool:
+    """Return whether a line of the log gives the reason why k3s exits."""
+    return any(text in line for text in (*FATAL, *PANIC, "containerd exited"))
+
+
+def last_log_line(journal: str) -> str:
+    """The last line that k3s itself has written, and not systemd about it; empty if there is none."""
+    lines = [line.strip() for line in journal.splitlines() if line.strip() and not OF_SYSTEMD.match(line)]
+    return lines[-1][-300:] if lines else ""
+
+
+def words_before_restart(journal: str) -> str:
+    """What k3s said last before systemd first started it again; empty if that has not happened."""
+    before, *restarts = RESTARTS.split(journal, maxsplit=1)
+    return (message_in(last_log_line(before)) or "nothing") if restarts else ""
+
+
+def message_in(line: str) -> str:
+    """What a line of the log says, without its time and level."""
+    found = MESSAGE.search(line)
+    return (found[1].replace('\\"', '"') if found else line.strip())[:300]

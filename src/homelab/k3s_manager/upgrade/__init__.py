@@ -1,0 +1,1 @@
+"""Upgrades k3s on the whole cluster."""

@@ -1,0 +1,193 @@
+"""Settings that newer releases of k3s and Kubernetes refuse to start with.
+
+The tables name what was removed in the first release of a line. Pure functions. Sources: the release notes of
+Kubernetes 1.23 to 1.37 (github.com/kubernetes/sig-release) and its page "Feature Gates (removed)"; for flags of k3s
+itself its pull requests 6069, 6574 and 7311, and the release notes of v1.29.0+k3s1. Those of the first releases of
+later lines name none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from types import MappingProxyType
+
+from homelab.errors import Problem
+from homelab.k3s_manager.cluster.server import parse_version
+from homelab.k3s_manager.cluster.versions import line_of
+from homelab.model import K3sNode
+
+FIRST_KNOWN = "v1.23"
+"""What older lines removed is not in the tables."""
+COMPONENTS = (
+    "kubelet-arg",
+    "kube-apiserver-arg",
+    "kube-controller-manager-arg",
+    "kube-scheduler-arg",
+    "kube-proxy-arg",
+)
+OF_KLOG = (
+    "add-dir-header alsologtostderr log-backtrace-at log-dir log-file log-file-max-size logtostderr one-output "
+    "skip-headers skip-log-headers stderrthreshold"
+)
+FLAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
+    {
+        "v1.23": {
+            "kubelet-arg": "experimental-bootstrap-kubeconfig seccomp-profile-root",
+            "kube-scheduler-arg": "policy-config-file policy-configmap policy-configmap-namespace "
+            "use-legacy-policy-config",
+        },
+        "v1.24": {
+            "kubelet-arg": "cni-bin-dir cni-cache-dir cni-conf-dir docker-endpoint "
+            "experimental-check-node-capabilities-before-mount experimental-dockershim-root-directory "
+            "image-pull-progress-deadline network-plugin network-plugin-mtu non-masquerade-cidr",
+            "kube-apiserver-arg": "address deserialization-cache-size experimental-encryption-provider-config "
+            "insecure-bind-address insecure-port port target-ram-mb",
+            "kube-controller-manager-arg": "address deployment-controller-sync-period port",
+            "kube-scheduler-arg": "address port",
+        },
+        "v1.25": {
+            **dict.fromkeys(("no-deploy", "no-flannel", "cluster-secret"), ""),
+            "kubelet-arg": "experimental-kernel-memcg-notification",
+            "kube-apiserver-arg": "service-account-api-audiences",
+            "kube-controller-manager-arg": "deleting-pods-burst deleting-pods-qps "
+            "experimental-cluster-signing-duration register-retry-count",
+        },
+        "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard", **dict.fromkeys(COMPONENTS, OF_KLOG)},
+        "v1.27": {
+            "flannel-backend": "ipsec",
+            "kubelet-arg": "container-runtime master-service-namespace",
+            "kube-apiserver-arg": "master-service-namespace",
+            "kube-controller-manager-arg": "enable-taint-manager pod-eviction-timeout",
+        },
+        "v1.28": {"kube-scheduler-arg": "lock-object-name lock-object-namespace"},
+        "v1.29": {"multi-cluster-cidr": ""},
+        "v1.31": {
+            "kubelet-arg": "iptables-drop-bit iptables-masquerade-bit keep-terminated-pod-volumes",
+            "kube-controller-manager-arg": "horizontal-pod-autoscaler-downscale-delay "
+            "horizontal-pod-autoscaler-upscale-delay volume-host-allow-local-loopback volume-host-cidr-denylist",
+            "kube-proxy-arg": "proxy-port-range",
+        },
+        "v1.32": {"kubelet-arg": "runonce"},
+        "v1.33": {"kube-apiserver-arg": "cloud-config cloud-provider"},
+        "v1.34": {"kubelet-arg": "cloud-config register-schedulable"},
+        "v1.35": {"kubelet-arg": "pod-infra-container-image"},
+        "v1.37": {
+            "kubelet-arg": "application-metrics-count-limit boot-id-file container-hints containerd "
+            "containerd-namespace enable-load-reader event-storage-age-limit event-storage-event-limit "
+            "global-housekeeping-interval log-cadvisor-usage machine-id-file storage-driver-buffer-duration "
+            "storage-driver-db storage-driver-host storage-driver-password storage-driver-secure storage-driver-table "
+            "storage-driver-user",
+            "kube-controller-manager-arg": "concurrent-service-syncs",
+        },
+    }
+)
+"""By line and k3s flag the arguments, or values, that are refused. Without any, the flag itself is."""
+
+FEATURE_GATES: Mapping[str, str] = MappingProxyType(
+    {
+        "v1.23": "AllowInsecureBackendProxy BoundServiceAccountTokenVolume NodeLease ServiceAccountIssuerDiscovery "
+        "StartupProbe SupportNodePidsLimit SupportPodPidsLimit",
+        "v1.24": "ImmutableEphemeralVolumes NamespaceDefaultLabelName SetHostnameAsFQDN StreamingProxyRedirects "
+        "ValidateProxyRedirects WarningHeaders",
+        "v1.25": "CSIServiceAccountToken ConfigurableFSGroupPolicy EndpointSlice EndpointSliceNodeName "
+        "EndpointSliceProxying GenericEphemeralVolume IPv6DualStack IngressClassNamespacedParams "
+        "StorageObjectInUseProtection TTLAfterFinished VolumeSubpath WindowsEndpointSliceProxying",
+        "v1.26": "CSIMigrationOpenStack CSIVolumeFSGroupPolicy CSRDuration DefaultPodTopologySpread "
+        "DynamicKubeletConfig IndexedJob NonPreemptingPriority PodAffinityNamespaceSelector PodDisruptionBudget "
+        "PodOverhead PreferNominatedNode SelectorIndex ServiceLBNodePortControl ServiceLoadBalancerClass SuspendJob",
+        "v1.27": "CSIInlineVolume CSIMigration CSIMigrationAWS CSIMigrationAzureDisk ControllerManagerLeaderMigration "
+        "DaemonSetUpdateSurge EphemeralContainers ExpandCSIVolumes ExpandInUsePersistentVolumes "
+        "ExpandPersistentVolumes IdentifyPodOS LocalStorageCapacityIsolation NetworkPolicyEndPort "
+        "StatefulSetMinReadySeconds",
+        "v1.28": "AdvancedAuditing CSIMigrationGCE CSIStorageCapacity DelegateFSGroupToCSIDriver DevicePlugins "
+        "DisableAcceleratorUsageMetrics EndpointSliceTerminatingCondition KubeletCredentialProviders "
+        "MixedProtocolLBService PodSecurity ServiceIPStaticSubrange ServiceInternalTrafficPolicy "
+        "WindowsHostProcessContainers",
+        "v1.29": "CSIMigrationvSphere CronJobTimeZone DownwardAPIHugePages GRPCContainerProbe "
+        "JobMutableNodeSchedulingDirectives JobTrackingWithFinalizers LegacyServiceAccountTokenNoAutoGeneration "
+        "OpenAPIV3 ProbeTerminationGracePeriod RetroactiveDefaultStorageClass SeccompDefault TopologyManager",
+        "v1.30": "APISelfSubjectReview ExpandedDNSConfig ExperimentalHostUserNamespaceDefaulting "
+        "IPTablesOwnershipCleanup KubeletPodResources KubeletPodResourcesGetAllocatable "
+        "LegacyServiceAccountTokenTracking MinimizeIPTablesRestore ProxyTerminatingEndpoints RemoveSelfLink",
+        "v1.31": "APIPriorityAndFairness CSINodeExpandSecret ConsistentHTTPGetHandlers "
+        "CustomResourceValidationExpressions DefaultHostNetworkHostPortsInPodTemplates InTreePluginAWSUnregister "
+        "InTreePluginAzureDiskUnregister InTreePluginAzureFileUnregister InTreePluginGCEUnregister "
+        "InTreePluginOpenStackUnregister InTreePluginvSphereUnregister JobReadyPods ReadWriteOncePod "
+        "ServiceNodePortStaticSubrange SkipReadOnlyValidationGCE",
+        "v1.32": "AllowServiceLBStatusOnNonLB CloudDualStackNodeIPs ComponentSLIs DRAControlPlaneController "
+        "HPAContainerMetrics KMSv2 KMSv2KDF LegacyServiceAccountTokenCleanUp MinDomainsInPodTopologySpread "
+        "NewVolumeManagerReconstruction NodeOutOfServiceVolumeDetach PodHostIPs ServerSideApply "
+        "ServerSideFieldValidation StableLoadBalancerNodeSet ValidatingAdmissionPolicy "
+        "ZeroLimitedNominalConcurrencyShares",
+        "v1.33": "AppArmor AppArmorFields CPUManager DisableCloudProviders DisableKubeletCloudCredentialProviders "
+        "JobPodFailurePolicy KubeProxyDrainingTerminatingNodes PDBUnhealthyPodEvictionPolicy "
+        "PersistentVolumeLastPhaseTransitionTime VolumeCapacityPriority",
+        "v1.34": "DevicePluginCDIDevices LegacySidecarContainers PodDisruptionConditions",
+        "v1.35": "ComponentSLIs SizeMemoryBackedVolumes StrictCostEnforcementForVAP "
+        "StrictCostEnforcementForWebhooks UserNamespacesPodSecurityStandards",
+        "v1.36": "CSIMigrationPortworx HonorPVReclaimPolicy InTreePluginPortworxUnregister "
+        "WatchFromStorageWithoutResourceVersion",
+        "v1.37": "APIServerTracing AnyVolumeDataSource BtreeWatchCache ConsistentListFromCache GangScheduling "
+        "OrderedNamespaceDeletion PreventStaticPodAPIReferences RelaxedDNSSearchValidation "
+        "ResilientWatchCacheInitialization RetryGenerateName SidecarContainers StreamingCollectionEncodingToJSON "
+        "StreamingCollectionEncodingToProtobuf WorkloadAwarePreemption",
+    }
+)
+ADMISSION_PLUGINS: Mapping[str, str] = MappingProxyType({"v1.25": "PodSecurityPolicy", "v1.30": "SecurityContextDeny"})
+LISTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
+    {
+        "feature-gates": FEATURE_GATES,
+        "enable-admission-plugins": ADMISSION_PLUGINS,
+        "disable-admission-plugins": ADMISSION_PLUGINS,
+    }
+)
+"""Arguments that take a list of names, with the names that each line removed."""
+
+
+def refused_settings(settings: Mapping[str, object], running: str, goal: str) -> tuple[str, ...]:
+    """The settings of a member with the release `running` that `goal` refuses, such as `kubelet-arg runonce`."""
+    found = []
+    for line in sorted({*FLAGS, *FEATURE_GATES}, key=parse_version):
+        if parse_version(line_of(running)) < parse_version(line) <= parse_version(goal):
+            found += [f"{text} (removed in {line})" for text in _refused_in(line, settings)]
+    return tuple(dict.fromkeys(found))
+
+
+def _refused_in(line: str, settings: Mapping[str, object]) -> Iterator[str]:
+    flags = FLAGS.get(line, {})
+    for flag, value in settings.items():
+        if flag in flags and not flags[flag] and value not in (None, False):
+            yield flag
+        for one in value if isinstance(value, list) else [value]:
+            argument, _, given = str(one).lstrip("-").partition("=")
+            if argument in flags.get(flag, "").split():
+                yield f"{flag} {argument}"
+            if flag.endswith("-arg") and argument in LISTS:
+                names = [item.partition("=")[0].strip() for item in given.split(",")]
+                removed = LISTS[argument].get(line, "").split()
+                yield from (f"{flag} {argument}={name}" for name in names if name in removed)
+
+
+def unchecked_lines(running: str, goal: str) -> tuple[str, ...]:
+    """The lines on the way from the release `running` to `goal` whose removals are not in the tables."""
+    first, last = parse_version(FIRST_KNOWN)[1], max(parse_version(line)[1] for line in FEATURE_GATES)
+    minors = range(parse_version(running)[1] + 1, parse_version(goal)[1] + 1)
+    return tuple(f"v1.{minor}" for minor in minors if not first <= minor <= last)
+
+
+def refusals(nodes: Sequence[K3sNode], goal: str) -> tuple[Problem, ...]:
+    """At most one problem: the settings with which members would not start after an upgrade to `goal`."""
+    members: dict[str, list[str]] = {}
+    for node in nodes:
+        for text in refused_settings(node.settings or {}, node.version, goal):
+            members.setdefault(text, []).append(node.name)
+    if not members:
+        return ()
+    return (
+        Problem(
+            f"k3s {goal} refuses settings that members have, and would not start there",
+            "; ".join(f"{text} on {', '.join(names)}" for text, names in members.items()),
+            "take them out of config.yaml and config.yaml.d in /etc/rancher/k3s there, or out of the unit "
+            "(systemctl cat k3s); restart k3s there, one member after the other; then run again",
+        ),
+    )

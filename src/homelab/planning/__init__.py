@@ -1,0 +1,1 @@
+"""Decisions as pure functions: the planner, the guards, the VM specification and renewal."""

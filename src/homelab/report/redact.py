@@ -1,0 +1,119 @@
+"""Removes secrets and control characters from text before it is printed. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64encode, urlsafe_b64encode
+from collections.abc import Collection, Iterable, Iterator
+from functools import lru_cache
+from urllib.parse import quote, quote_plus
+
+from homelab.model.settings import Secret
+
+# --- secrets ----------------------------------------------------------------------------------------------------------
+
+
+LOOKS_SECRET = re.compile(
+    r"K10[0-9a-f]{64}::\S+|(?<=PVEAPIToken=)[^\s'\"]+|(?<=Bearer )[^\s'\"]+|(?<=://)[^/\s:@]+:[^/\s@]+(?=@)"
+)
+"""k3s join tokens, credentials in HTTP headers, and user and password in a URL."""
+SHORT = 8
+"""Secrets shorter than this are only redacted as whole words, since a password such as `0` is part of many numbers."""
+
+
+def redacted(text: str, secrets: Collection[Secret]) -> str:
+    """Replace every secret, in any encoding of _encodings(), by `***`."""
+    for form in _forms(frozenset(secrets)):
+        if form in text:
+            text = text.replace(form, "***") if len(form) >= SHORT else _whole_word(form).sub("***", text)
+    return LOOKS_SECRET.sub("***", text)
+
+
+def redacted_data(value: object, secrets: Collection[Secret]) -> object:
+    """Redact every string in nested JSON data."""
+    if isinstance(value, str):
+        return redacted(value, secrets)
+    if isinstance(value, dict):
+        return {key: redacted_data(item, secrets) for key, item in value.items()}
+    if isinstance(value, list):
+        return [redacted_data(item, secrets) for item in value]
+    return value
+
+
+@lru_cache(maxsize=8)
+def _forms(secrets: frozenset[Secret]) -> tuple[str, ...]:
+    """All encodings of all secrets, longest first, since one may contain another.
+
+    They are not joined into one regular expression: compiling that takes too long.
+    """
+    forms = {form for secret in secrets for form in _encodings(secret.reveal()) if form}
+    return tuple(sorted(forms, key=len, reverse=True))
+
+
+def _whole_word(form: str) -> re.Pattern[str]:
+    return re.compile(rf"(?<!\w){re.escape(form)}(?!\w)")
+
+
+def _encodings(secret: str) -> Iterator[str]:
+    """The secret and each of its lines: plain, URL-encoded, quoted for a shell, JSON or Python, and in base64."""
+    for part in (secret, *_lines(secret)):
+        yield part
+        yield from (quote(part, safe=""), quote(part), quote_plus(part))
+        yield part.replace("'", "'\"'\"'")
+        yield from (json.dumps(part)[1:-1], repr(part)[1:-1])
+        if len(part) >= SHORT:
+            yield from _in_base64(part.encode())
+
+
+def _lines(secret: str) -> Iterable[str]:
+    """The lines of a multi-line secret such as a PEM key, without the BEGIN and END lines."""
+    return (line for line in secret.splitlines() if len(line) >= SHORT and not line.startswith("-----"))
+
+
+def _in_base64(secret: bytes) -> Iterator[str]:
+    """The secret in base64, alone and as part of longer data.
+
+    Inside longer data the result depends on the offset modulo 3. The first and last characters also encode neighbouring
+    bytes, and are cut off.
+    """
+    for encode in (b64encode, urlsafe_b64encode):
+        yield encode(secret).decode()
+        for offset, start in ((0, 0), (1, 2), (2, 3)):
+            end = (offset + len(secret)) // 3 * 4
+            yield encode(b"\0" * offset + secret).decode()[start:end]
+
+
+# --- control characters -----------------------------------------------------------------------------------------------
+
+
+MAX_LINE_LENGTH = 4000
+TAB = "\t"
+
+
+def printable(text: str) -> str:
+    """Escape control characters and surrogates, as in `\\x1b` and `\\ud800`, and cut long lines."""
+    if text.isprintable() and len(text) <= MAX_LINE_LENGTH:
+        return text
+    return "\n".join(map(_printable_line, text.split("\n")))
+
+
+def _printable_line(line: str) -> str:
+    left_out = len(line) - MAX_LINE_LENGTH
+    line = "".join(_escaped(one) for one in line[:MAX_LINE_LENGTH])
+    return f"{line}... ({left_out} more characters)" if left_out > 0 else line
+
+
+def _escaped(one: str) -> str:
+    return one if one.isprintable() or one == TAB else one.encode("unicode_escape").decode()
+
+
+# --- join tokens ------------------------------------------------------------------------------------------------------
+
+
+TOKEN_LIKE = re.compile(r"K10[0-9a-f]{64}::\S+|\b[a-z0-9]{6}\.[a-z0-9]{16}\b|(?<=-token[ =])\S+")
+
+
+def without_tokens(text: str) -> str:
+    """Replace join tokens of k3s by `***`, without knowing them."""
+    return TOKEN_LIKE.sub("***", text)

@@ -1,0 +1,588 @@
+"""All output of the program: progress and errors on stderr, results on stdout as text or JSON. Secrets are redacted."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from shutil import get_terminal_size
+from textwrap import wrap
+
+from homelab.errors import GO_ON, ConfigError, ExitCode, HomelabError, Problem
+from homelab.model import Action, NodePlan, Notice, Outcome, Plan, Size, Status, without_name
+from homelab.model.settings import Config, Secret
+from homelab.report import cron_filter, plan_messages, redact
+from homelab.report.progress import Steps
+from homelab.report.redact import printable
+from homelab.report.terminal import Output, styled
+
+# --- log records ------------------------------------------------------------------------------------------------------
+
+
+OWN_LOGGER = "homelab"
+logger = logging.getLogger(__name__)
+
+
+class _Handler(logging.Handler):
+    """Passes level and text to `print_record`; log records of libraries only with `is_verbose`, and as DEBUG."""
+
+    def __init__(self, print_record: Callable[[int, str], None], *, is_verbose: bool) -> None:
+        super().__init__()
+        self._print_record = print_record
+        self._is_verbose = is_verbose
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.name.partition(".")[0] == OWN_LOGGER:
+            self._print_record(record.levelno, self.format(record))
+        elif self._is_verbose:
+            self._print_record(logging.DEBUG, f"{record.name}: {self.format(record)}")
+
+
+def unexpected(error: Exception) -> Problem:
+    """The problem to report for an exception that only a bug can cause. Logs its traceback, which --verbose shows."""
+    logger.debug("%s", "".join(traceback.format_exception(error)))
+    cure = "run again with -v and report what it prints"
+    return Problem("defect in homelab", f"{type(error).__name__}: {error}", cure)
+
+
+# --- the report -------------------------------------------------------------------------------------------------------
+
+
+ALL_NODES = "all"
+STATUS_LABELS = {Status.OK: "ok", Status.CHANGED: "changed", Status.SKIPPED: "skipped", Status.FAILED: "FAILED"}
+DRY_RUN_LABELS = {**STATUS_LABELS, Status.CHANGED: "change"}
+STATUS_STYLES = {Status.OK: "green", Status.CHANGED: "cyan", Status.SKIPPED: "dim", Status.FAILED: "bold red"}
+
+News = Callable[[Sequence[Notice], Collection[str]], Sequence[Notice]]
+"""Returns the notices that were not reported before. Takes all current notices, and the nodes that were examined."""
+
+Row = tuple[tuple[str, str], ...]
+"""The cells of a line, each with its style."""
+
+DEFAULT_COLUMNS = 100
+"""Line width if standard output is no terminal."""
+MIN_LAST_CELL_COLUMNS = 20
+
+
+@dataclass(slots=True)
+class Report:
+    """Prints progress, and collects the outcomes of all nodes for the report at the end of the run.
+
+    With `is_cron` it prints only changes and what `news` returns as new.
+    """
+
+    is_json: bool = False
+    is_quiet: bool = False
+    is_verbose: bool = False
+    is_dry_run: bool = False
+    is_cron: bool = False
+    secrets: tuple[Secret, ...] = ()
+    news: News | None = None
+    resumed_by: str = ""
+    """The command that goes on with this work if it is interrupted; empty: the same run."""
+    hanging: dict[str, Problem] = field(default_factory=dict)
+    """By node, the VMs that seem to hang, and that a new system may cure."""
+    _plan: Plan | None = None
+    _outcomes: list[Outcome] = field(default_factory=list)
+    _warnings: list[str] = field(default_factory=list)
+    _running: dict[str, int | None] = field(default_factory=dict)
+    _left_out: set[str] = field(default_factory=set)
+    _is_interrupted: bool = False
+    _broken_off_by: tuple[Problem, ...] = ()
+    _printed: list[str] = field(default_factory=list)
+    _output: Output = field(default_factory=Output)
+    _steps: Steps = field(init=False)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def __post_init__(self) -> None:
+        self._steps = Steps(self.note, lambda lines: self._output.draw([self._redacted(line) for line in lines]))
+
+    # --- while it runs ---------------------------------------------------------------------------------------
+
+    def show_steps(self, now: Callable[[], float]) -> AbstractContextManager[None]:
+        """Show inside the block what is being done for each node, and for how long. `now` returns seconds."""
+        if self.is_json or self.is_quiet or self.is_cron:
+            return nullcontext()
+        return self._steps.shown(now, is_drawn=not self.is_verbose and self._output.can_draw())
+
+    def refresh_steps(self) -> None:
+        """Update the elapsed times on the terminal, or print a reminder for steps that take over a minute."""
+        self._steps.refresh()
+
+    @contextmanager
+    def at_work(self, node: str = "", text: str = "") -> Iterator[None]:
+        """Attribute calls of `progress` inside the block to this node.
+
+        Without a node, `text` describes work for all nodes; without a terminal it is printed only if that takes long.
+        """
+        vm_names = [one.config.vm_name for one in self._planned if one.name == node]
+        with self._steps.started(node, vm_names, text) as step:
+            yield
+            step.text = step.text and ("failed" if self.has_failed(node) else "done")
+
+    def progress(self, text: str) -> None:
+        """Say what is being done now, on a terminal in the node's own line. Silent with --quiet and --cron."""
+        self._steps.update(text)
+
+    def hide_steps(self) -> AbstractContextManager[None]:
+        """Draw no progress lines inside the block, while the user types an answer."""
+        return self._output.drawing_paused()
+
+    def note(self, text: str) -> None:
+        """Print a line to stderr that stays on the screen. Silent with --quiet and --cron."""
+        if not self.is_quiet and not self.is_cron:
+            self._error_line(text)
+
+    @contextmanager
+    def details(self) -> Iterator[None]:
+        """Print log records inside the block: warnings, and with --verbose each request.
+
+        An unexpected exception in the block is raised again as HomelabError, with its traceback logged.
+        """
+        root, own = logging.getLogger(), logging.getLogger(OWN_LOGGER)
+        handler = _Handler(self._print_record, is_verbose=self.is_verbose)
+        own.setLevel(logging.DEBUG if self.is_verbose else logging.WARNING)
+        root.addHandler(handler)
+        try:
+            yield
+        except HomelabError:
+            raise
+        except Exception as error:
+            problem = unexpected(error)
+            raise HomelabError(problem.what, problem.why, problem.cure) from error
+        finally:
+            root.removeHandler(handler)
+            own.setLevel(logging.NOTSET)
+
+    def _print_record(self, level: int, text: str) -> None:
+        if level >= logging.WARNING:
+            self.warn(text)
+        else:
+            self._error_line(text)
+
+    def hide(self, *secrets: Secret) -> None:
+        """Redact these from now on, too."""
+        with self._lock:
+            self.secrets = tuple(dict.fromkeys((*self.secrets, *secrets)))
+
+    def fallback(self, node: str, reason: str) -> None:
+        """Say that a node is used over SSH because its API cannot be used."""
+        self.note(f"{node}: using CLI fallback ({reason})")
+
+    @property
+    def printed(self) -> str:
+        """All that was printed, but for JSON and what only a terminal shows."""
+        return "\n".join(self._printed)
+
+    def say(self, text: str) -> None:
+        """Print a line to stdout."""
+        text = self._redacted(text)
+        self._printed.append(text)
+        self._output.to_stdout(text)
+
+    def say_secret(self, text: str) -> None:
+        """Print to stdout, as it is, a secret that the user has asked for."""
+        self._output.to_stdout(text)
+
+    @property
+    def columns(self) -> int:
+        """The width of the terminal."""
+        return get_terminal_size((DEFAULT_COLUMNS, 0)).columns
+
+    def say_row(self, *cells: tuple[str, str]) -> None:
+        """Print (text, style) cells as one line to stdout; the caller pads them. The last cell is wrapped."""
+        texts = [self._redacted(text) for text, _ in cells]
+        self._printed.append("".join(texts).rstrip())
+        indent = sum(map(len, texts[:-1]))
+        width = max(self.columns - indent, MIN_LAST_CELL_COLUMNS)
+        lines = wrap(texts[-1], width, break_long_words=False, break_on_hyphens=False) or [""]
+        texts[-1] = f"\n{'':<{indent}}".join(lines)
+        styles = [style if self._output.has_colours() else "" for _, style in cells]
+        self._output.to_stdout("".join(map(styled, texts, styles)).rstrip())
+
+    def print_row(self, *cells: tuple[str, str]) -> None:
+        """As say_row on a terminal; elsewhere one line without wrapping, so that grep finds it."""
+        if sys.stdout.isatty():
+            self.say_row(*cells)
+        else:
+            self.say("".join(text for text, _ in cells).rstrip())
+
+    def say_json(self, data: dict[str, object]) -> None:
+        self._output.to_stdout(json.dumps(redact.redacted_data(data, self.secrets), indent=2))
+
+    def warn(self, text: str) -> None:
+        """Print a warning now, or with --cron at the end and only if it is new. It also goes into the JSON."""
+        self._warnings.append(text)
+        if not self.is_cron:
+            self._error_line(f"warning: {text}")
+
+    def problem(self, problem: Problem, kind: str = "error") -> None:
+        """Print a problem and its cure to stderr."""
+        self._error_line(f"{kind}: {problem}")
+        if problem.cure:
+            self._error_line(f"  try: {problem.cure}")
+
+    def exit_code_of(self, work: Callable[[], int]) -> int:
+        """Do the work of a command; an error that ends it is reported, and becomes its exit code."""
+        try:
+            return work()
+        except ConfigError as error:
+            return self.refuse(error)
+        except HomelabError as error:
+            return self.abort(error)
+        except KeyboardInterrupt:
+            return self.interrupted()
+
+    def refuse(self, error: ConfigError) -> int:
+        """Report all problems of the configuration or the command line; returns the exit code."""
+        for problem in error.problems:
+            self.problem(problem)
+        count = len(error.problems)
+        self._error_line(f"{count} problem{'s' * (count != 1)}; nothing was contacted")
+        return self._end_without_report(ExitCode.CONFIGURATION, error.problems)
+
+    def refuse_to_start(self, problems: Sequence[Problem]) -> int:
+        """Report why nothing is done; returns the exit code."""
+        for problem in problems:
+            self.problem(problem)
+        return self._end_without_report(ExitCode.FAILED, problems)
+
+    def abort(self, error: HomelabError) -> int:
+        """Report the error that ended the run, with the results so far if there are any; returns the exit code."""
+        code = ExitCode.INTERRUPTED if self._is_interrupted else error.exit_code
+        if self._has_results and code is ExitCode.FAILED:
+            self.add([Outcome.failed(ALL_NODES, error.problem)])
+            self._broken_off_by = (error.problem,)
+            return self.finish()
+        problem = error.problem._replace(cure=self._with_command(error.cure))
+        if not self.is_cron or self._unreported([Notice("", str(error))], ()):
+            self.problem(problem)
+        return self._end_without_report(code, [problem])
+
+    def on_interrupt(self) -> None:
+        """Handle the first Ctrl-C or SIGTERM while nodes are worked on."""
+        self._is_interrupted = True
+        self.warn("interrupted: what is being written is finished, nothing else; press Ctrl-C again to end at once")
+
+    def interrupted(self) -> int:
+        """End the run at once: at a second Ctrl-C, or at the first before any work has begun. Returns the exit code.
+
+        Threads that are still working cannot print any more.
+        """
+        problem = Problem("interrupted", "", f"to go on: {self.resumed_by}" if self.resumed_by else GO_ON)
+        try:
+            if self._is_interrupted and self._plan:
+                self._broken_off_by = (problem,)
+                return self.finish()
+            self._error_line(f"warning: {problem}; {problem.cure}")
+            return self._end_without_report(ExitCode.INTERRUPTED, [problem])
+        finally:
+            self._output.close()
+
+    def _end_without_report(self, code: ExitCode, problems: Sequence[Problem]) -> ExitCode:
+        """With --json, print the exit code and the problems, which are on stderr already."""
+        self._broken_off_by = tuple(problems)
+        if self.is_json:
+            self.say_json({"exit_code": int(code), **_broken_off(problems)})
+        return code
+
+    # --- results ---------------------------------------------------------------------------------------------
+
+    def add(self, outcomes: Iterable[Outcome]) -> None:
+        with self._lock:
+            new = [self._with_vmid(outcome._replace(cure=self._with_command(outcome.cure))) for outcome in outcomes]
+            self._outcomes += new
+        for outcome in new:
+            if outcome.status is Status.CHANGED and not self.is_dry_run:
+                self.progress(f"{outcome.node}: {outcome.what}")
+
+    def _with_command(self, cure: str) -> str:
+        """Name the command that goes on, if another run does not."""
+        return cure.replace(GO_ON, self.resumed_by) if self.resumed_by else cure
+
+    def _with_vmid(self, outcome: Outcome) -> Outcome:
+        """Fill in VMID: the cures of Proxmox' and k3s's errors have it, since those errors do not name the VM."""
+        vmid = next((self._vmid(node) for node in self._planned if node.name == outcome.node), None)
+        return outcome._replace(cure=re.sub(r"\bVMID\b", str(vmid), outcome.cure)) if vmid else outcome
+
+    @property
+    def outcomes(self) -> tuple[Outcome, ...]:
+        """Those that were added so far."""
+        with self._lock:
+            return tuple(self._outcomes)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(self._warnings))
+
+    @property
+    def plan(self) -> Plan | None:
+        return self._plan
+
+    @property
+    def _planned(self) -> tuple[NodePlan, ...]:
+        return self._plan.nodes if self._plan else ()
+
+    def _vmid(self, node: NodePlan) -> int | None:
+        """Of the VM that runs now, else of the one that was there before."""
+        return self._running.get(node.name) or (node.facts.vm.vmid if node.facts.vm else None)
+
+    def keep_only_changes(self) -> None:
+        """Drop all outcomes but changes, since all nodes are examined again."""
+        with self._lock:
+            self._outcomes = [outcome for outcome in self._outcomes if outcome.status is Status.CHANGED]
+
+    def drop_failures(self, node: str) -> None:
+        """For a node that is worked on again."""
+        with self._lock:
+            self._outcomes = [one for one in self._outcomes if one.node != node or one.status is not Status.FAILED]
+
+    @property
+    def _has_results(self) -> bool:
+        return self._plan is not None and any(outcome.status is not Status.FAILED for outcome in self._outcomes)
+
+    def add_defect(self, node: str, error: Exception) -> None:
+        """Add an unexpected exception as the node's failure."""
+        self.add([Outcome.failed(node, unexpected(error))])
+
+    def has_failed(self, node: str) -> bool:
+        """Has anything failed on the node?"""
+        with self._lock:
+            return any(outcome.node == node and outcome.status is Status.FAILED for outcome in self._outcomes)
+
+    @property
+    def is_all_well(self) -> bool:
+        """Is everything as wanted, without anything having been changed?"""
+        with self._lock:
+            return not any(outcome.status in (Status.FAILED, Status.CHANGED) for outcome in self._outcomes)
+
+    def add_running(self, node: str, vmid: int | None = None) -> None:
+        """Count the node's VM as running."""
+        with self._lock:
+            self._running[node] = vmid
+
+    def dropped(self, config: Config) -> None:
+        """Add the failures of nodes that are left out because of wrong keys in `.env`."""
+        for node in config.dropped:
+            if config.request.is_worked_on(node.number):
+                self._left_out.add(node.name)
+                self.add(Outcome.failed(node.name, problem) for problem in node.problems)
+
+    def note_plan(self, plan: Plan) -> None:
+        """Take note of the nodes that the report is about."""
+        self._plan = self._plan.followed_by(plan) if self._plan else plan
+
+    def show_plan(self, plan: Plan) -> None:
+        """Announce the changes; in a dry run they become the outcomes of the report."""
+        self.note_plan(plan)
+        for warning in plan.warnings:
+            if warning not in self._warnings:
+                self.warn(warning)
+        if self.is_dry_run:
+            self.add(plan_messages.dry_run_outcomes(plan))
+            self._running |= {node.name: None for node in plan.nodes if node.facts.vm and node.facts.vm.is_running}
+        else:
+            for node in plan.nodes:
+                if node.is_write:
+                    self.progress(plan_messages.announcement(node))
+
+    @property
+    def exit_code(self) -> ExitCode:
+        if self._is_interrupted:
+            return ExitCode.INTERRUPTED
+        if not any(outcome.status is Status.FAILED for outcome in self._outcomes):
+            return ExitCode.OK
+        untouched = self._plan.untouched if self._plan else ()
+        planned = self._planned if self.is_dry_run else ()
+        is_any_running = (
+            self._running
+            or any(node.vm and node.vm.is_running for node in untouched)
+            or any(node.ends_running for node in planned)
+        )
+        return ExitCode.PARTLY if is_any_running else ExitCode.FAILED
+
+    def finish(self) -> int:
+        """Print the report: a table, then each problem with its cure. Returns the exit code."""
+        self._steps.stop()
+        order = [node.name for node in self._planned]
+        with self._lock:
+            why, cure = "the run was ended while it was worked on", self._with_command(GO_ON)
+            cut_off = [
+                Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in self._steps.unfinished()
+            ]
+            self._outcomes = sorted(
+                (*self._outcomes, *cut_off),
+                key=lambda outcome: order.index(outcome.node) if outcome.node in order else len(order),
+            )
+        shown = self._outcomes_to_show()
+        failed = [outcome for outcome in shown if outcome.status is Status.FAILED]
+        warned = [outcome for outcome in shown if outcome.cure and outcome not in failed]
+        kinds = (("warning", warned), ("error", failed))
+        problems = [(kind, *found) for kind, outcomes in kinds for found in self._problems_in(outcomes)]
+        told: list[Outcome] = []
+        if self.is_json:
+            self.say_json(self._as_json())
+        elif failed or not (self.is_quiet or (self.is_cron and not shown)):
+            if sys.stdout.isatty() and sys.stderr.isatty():  # one screen has both: below the table it would repeat
+                told = [outcomes[0] for _, _, outcomes in problems if len(outcomes) == 1]
+            self._print_table(shown, told)
+        for kind, problem, outcomes in problems:
+            if outcomes[0] not in told:
+                self.problem(problem, kind)
+        return self.exit_code
+
+    def _problems_in(self, outcomes: Sequence[Outcome]) -> list[tuple[Problem, list[Outcome]]]:
+        """The problems, each with its outcomes. One that several nodes share is listed once, with their names."""
+        shared: dict[Problem, dict[str, Outcome]] = {}
+        for outcome in outcomes:
+            problem = Problem(self._what_without_names(outcome), outcome.why, outcome.cure)
+            shared.setdefault(problem, {}).setdefault(outcome.node, outcome)
+        found = []
+        for problem, by_node in shared.items():
+            own = list(by_node.values())
+            what = f"{', '.join(by_node)}: {problem.what}" if len(own) > 1 else own[0].what
+            found.append((problem._replace(what=what), own))
+        return found
+
+    def _what_without_names(self, outcome: Outcome) -> str:
+        """The outcome's text without the names of its node and VM, to compare it with those of other nodes."""
+        node = next((node for node in self._planned if node.name == outcome.node), None)
+        what = without_name(outcome.what, outcome.node)
+        for name in (node.facts.vm_title, f"VM {node.config.vm_name}", node.config.vm_name) if node else ():
+            what = what.replace(name, "VM")
+        return what
+
+    # --- with --cron: only what is new -----------------------------------------------------------------------
+
+    def _outcomes_to_show(self) -> list[Outcome]:
+        """All outcomes; with --cron only changes and what was not reported before. Also prints new warnings then."""
+        if self.is_dry_run or self._is_interrupted:
+            return self._outcomes
+        notices = cron_filter.lasting_notices(self._outcomes, self._planned)
+        warnings = {Notice("", text, is_trouble=False): text for text in self._warnings} if self.is_cron else {}
+        examined = {"", "k3s", *(node.name for node in self._planned), *(outcome.node for outcome in self._outcomes)}
+        new = self._unreported([*warnings, *notices.values()], examined)
+        if not self.is_cron:
+            return self._outcomes
+        for notice in new:
+            if notice in warnings:
+                self._error_line(f"warning: {notice.text}")
+        return cron_filter.changes_and_news(self._outcomes, notices, new)
+
+    def _unreported(self, notices: Sequence[Notice], examined: Collection[str]) -> Sequence[Notice]:
+        """The notices that were not reported before; all of them if that is not recorded or cannot be read."""
+        if self.news is None:
+            return notices
+        try:
+            return self.news(notices, examined)
+        except HomelabError as error:
+            self.problem(error.problem, "warning")
+            return notices
+
+    # --- printing --------------------------------------------------------------------------------------------
+
+    def in_full(self) -> str:
+        """The whole result as text, also what was not printed since it is not new."""
+        rows = ["".join(text for text, _ in row).rstrip() for row in self._rows(self._outcomes, str)]
+        lines = [*rows, *([self._summary()] if self._plan else []), *map(str, self._broken_off_by)]
+        return "\n".join(map(self._redacted, lines))
+
+    def _rows(self, shown: Sequence[Outcome], text_of: Callable[[Outcome], str]) -> Iterator[Row]:
+        labels = DRY_RUN_LABELS if self.is_dry_run else STATUS_LABELS
+        width = max((len(one.node) for one in shown), default=0)
+        for one in shown:
+            text = without_name(text_of(one), one.node)
+            status = (f"{labels[one.status]:<7}", STATUS_STYLES[one.status])
+            yield (f"{one.node:<{width}}  ", ""), status, ("  ", ""), (text, "")
+
+    def _print_table(self, shown: Sequence[Outcome], told: Sequence[Outcome]) -> None:
+        """The rows of `told` have their reason and their cure, which is not wrapped, so that it can be pasted."""
+
+        def text_of(outcome: Outcome) -> str:
+            return _terminal_text(outcome) if sys.stdout.isatty() and outcome not in told else str(outcome)
+
+        for outcome, row in zip(shown, self._rows(shown, text_of), strict=True):
+            self.print_row(*row)
+            if outcome in told and outcome.cure:
+                self.say(f"{'':<{sum(len(text) for text, _ in row[:-1])}}try: {outcome.cure}")
+        self.say(self._summary())
+        if self.is_dry_run and sys.stdout.isatty() and any(one.status is Status.CHANGED for one in shown):
+            self.say("next: the same command without plan (or --dry-run) carries this out")
+
+    def _summary(self) -> str:
+        failed = sum(outcome.status is Status.FAILED for outcome in self._outcomes)
+        changed = sum(outcome.status is Status.CHANGED for outcome in self._outcomes)
+        count = len(self._left_out) + len(self._planned)
+        nodes = f"{count} node{'s' * (count != 1)}"
+        if self.is_dry_run:
+            return f"{nodes}; {changed} to change, {failed} with a problem; nothing was changed"
+        return f"{nodes}, {len(self._running_now)} with their VM running; {changed} changed, {failed} failed"
+
+    @property
+    def _running_now(self) -> set[str]:
+        """Nodes whose VM is running, including those that this run leaves alone."""
+        untouched = (node.facts for node in self._planned if node.action is Action.NOTHING)
+        return {*self._running, *(facts.name for facts in untouched if facts.vm and facts.vm.is_running)}
+
+    def _as_json(self) -> dict[str, object]:
+        return {
+            "exit_code": int(self.exit_code),
+            "dry_run": self.is_dry_run,
+            "nodes": [
+                {
+                    "node": node.name,
+                    "verdict": node.facts.verdict.value,
+                    "action": node.action.value,
+                    "reason": node.reason,
+                    "rule": node.rule.value if node.rule else None,
+                    "size": size_to_json(node.size) if node.size else None,
+                    "vmid": self._vmid(node),
+                    "running": node.name in self._running_now,
+                }
+                for node in self._planned
+            ],
+            "outcomes": [outcome_to_json(outcome) for outcome in self._outcomes],
+            "warnings": list(self.warnings),
+            **(_broken_off(self._broken_off_by) if self._broken_off_by else {}),
+        }
+
+    def _error_line(self, text: str) -> None:
+        text = self._redacted(text)
+        self._printed.append(text)
+        self._output.to_stderr(text)
+
+    def _redacted(self, text: str) -> str:
+        return printable(redact.redacted(text, self.secrets))
+
+
+def problem_to_json(problem: Problem) -> dict[str, object]:
+    return {"what": problem.what, "why": problem.why, "cure": problem.cure}
+
+
+def outcome_to_json(outcome: Outcome) -> dict[str, object]:
+    return {
+        "node": outcome.node,
+        "status": outcome.status.value,
+        "what": outcome.what,
+        "why": outcome.why,
+        "cure": outcome.cure,
+    }
+
+
+def size_to_json(size: Size) -> dict[str, object]:
+    return {"cores": size.cores, "memory_mib": size.memory_mib, "disk_bytes": size.disk_bytes}
+
+
+def _broken_off(problems: Sequence[Problem]) -> dict[str, object]:
+    return {"problems": [problem_to_json(problem) for problem in problems]}
+
+
+def _terminal_text(outcome: Outcome) -> str:
+    """Without the reason of a problem: on a terminal that follows just below the table."""
+    return outcome.what if outcome.cure or outcome.status is Status.FAILED else str(outcome)

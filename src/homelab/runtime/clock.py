@@ -1,0 +1,229 @@
+"""The clock that all waiting goes through, and the handling of Ctrl-C and SIGTERM."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import copy_context
+from datetime import UTC, datetime
+from typing import NamedTuple, Protocol, TypeVar
+
+from homelab.errors import GO_ON, Interrupted, TimedOut
+
+Seen = TypeVar("Seen")
+_INTERRUPTION_FILES: list[int] = []
+
+
+class Clock(Protocol):
+    """Tells the time and sleeps. Tests pass a clock that only advances when something sleeps."""
+
+    def now(self) -> float:
+        """Unix time in seconds."""
+        ...
+
+    def sleep(self, seconds: float) -> None: ...
+
+
+class SystemClock:
+    def now(self) -> float:
+        return time.time()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+class Interruption:
+    """Has the user asked the run to end? Checked before each write and each wait; writes in progress are finished."""
+
+    def __init__(self) -> None:
+        self._is_requested = threading.Event()
+
+    @property
+    def is_requested(self) -> bool:
+        return self._is_requested.is_set()
+
+    def check(self) -> None:
+        """Raise Interrupted if the run is to end."""
+        if self.is_requested:
+            raise Interrupted("interrupted", "nothing new is begun", GO_ON)
+
+    def wait_for(self, ended: Sequence[threading.Event], on_ending: Callable[[], None]) -> None:
+        """Wait for all events. On Ctrl-C, request the end of the run, call `on_ending` and go on waiting.
+
+        A second Ctrl-C raises KeyboardInterrupt. Waits for events instead of threads because in Python 3.11, a
+        Thread.join that Ctrl-C interrupts marks its thread as ended.
+        """
+        try:
+            _wait(ended)
+        except KeyboardInterrupt:
+            self._is_requested.set()
+            on_ending()
+            _wait(ended)
+
+    def run_to_its_end(self, work: Callable[[], object], on_ending: Callable[[], None]) -> None:
+        """Run `work` in a thread, where Ctrl-C does not interrupt it, and wait for it. Raises what `work` raises."""
+        errors: list[BaseException] = []
+
+        def catch_errors() -> None:
+            try:
+                work()
+            except BaseException as error:  # noqa: BLE001
+                errors.append(error)
+
+        self.wait_for([start_thread(catch_errors, "work")], on_ending)
+        for error in errors:
+            raise error
+
+
+def start_thread(work: Callable[[], None], name: str) -> threading.Event:
+    """Run `work` in a daemon thread with a copy of the context variables. The event is set when `work` has ended."""
+    ended, context = threading.Event(), copy_context()
+
+    def run() -> None:
+        try:
+            context.run(work)
+        finally:
+            ended.set()
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return ended
+
+
+def _wait(ended: Sequence[threading.Event]) -> None:
+    for event in ended:
+        event.wait()
+
+
+LONGEST_SLEEP_S = 5.0
+"""So soon a run ends that only waits when it is interrupted."""
+
+
+class InterruptibleClock(NamedTuple):
+    """A clock whose `sleep` raises Interrupted once the run is to end.
+
+    Writes in progress use the inner `clock`, so that they can finish. `beat` is called after each sleep.
+    """
+
+    clock: Clock
+    interruption: Interruption
+    beat: Callable[[], None] = lambda: None
+
+    def now(self) -> float:
+        """Unix time in seconds."""
+        return self.clock.now()
+
+    def sleep(self, seconds: float) -> None:
+        """Raises Interrupted."""
+        self.interruption.check()
+        while seconds > LONGEST_SLEEP_S:
+            self._sleep(LONGEST_SLEEP_S)
+            seconds -= LONGEST_SLEEP_S
+        self._sleep(seconds)
+
+    def _sleep(self, seconds: float) -> None:
+        self.clock.sleep(seconds)
+        self.beat()
+        self.interruption.check()
+
+
+@contextmanager
+def ended_like_ctrl_c() -> Iterator[None]:
+    """Make SIGTERM, which systemd and a shutdown send, raise KeyboardInterrupt as Ctrl-C does. Main thread only.
+
+    Ctrl-C stays ignored if the program was started that way, as a shell does for background jobs.
+    """
+    before = {signal.SIGTERM: signal.signal(signal.SIGTERM, signal.default_int_handler)}
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+        before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    woken_before = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    _INTERRUPTION_FILES.append(reader)
+    try:
+        yield
+    finally:
+        _INTERRUPTION_FILES.remove(reader)
+        signal.set_wakeup_fd(woken_before)
+        for end in (reader, writer):
+            os.close(end)
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def interruption_files() -> Sequence[int]:
+    """File descriptors that become readable on Ctrl-C or SIGTERM.
+
+    A thread that waits for input can select on them, since Python handles signals in the main thread only.
+    """
+    return tuple(_INTERRUPTION_FILES)
+
+
+def day_of(seconds: float) -> str:
+    """The UTC date of a Unix time, such as 2026-09-26."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d")
+
+
+def minute_of_day(seconds: float) -> int:
+    """The minutes since midnight at a Unix time, by the clock of this machine."""
+    local = datetime.fromtimestamp(seconds).astimezone()
+    return 60 * local.hour + local.minute
+
+
+def duration(seconds: float) -> str:
+    """A duration such as 90s, 5min or 2d: in the largest unit of which there are at least two."""
+    for unit, length_s in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length_s:
+            return f"{seconds // length_s:.0f}{unit}"
+    return f"{max(seconds, 0):.0f}s"
+
+
+class Pace(NamedTuple):
+    """The intervals between two checks: `first_s`, then four times the last one, at most `longest_s`."""
+
+    first_s: float = 0.05
+    longest_s: float = 2.0
+
+    def after(self, delay_s: float) -> float:
+        return min(delay_s * 4, self.longest_s)
+
+
+class Wait(NamedTuple):
+    """The time limit of a wait; `what` and `cure` are the texts of the error if it is exceeded."""
+
+    what: str
+    timeout_s: float
+    clock: Clock
+    cure: str = ""
+    pace: Pace = Pace()
+
+
+def wait_for(
+    look: Callable[[], Seen],
+    is_there: Callable[[Seen], bool],
+    wait: Wait,
+    describe: Callable[[Seen], object] = lambda seen: seen,
+) -> Seen:
+    """Call `look` until `is_there` accepts its result, and return that.
+
+    Raises TimedOut after `timeout_s`, with the last result as formatted by `describe`. Looks once more at the deadline.
+    A clock that is set back meanwhile does not prolong the wait.
+    """
+    clock = wait.clock
+    deadline = clock.now() + wait.timeout_s
+    delay_s, slept_s = wait.pace.first_s, 0.0
+    while True:
+        is_last = clock.now() >= deadline or slept_s >= wait.timeout_s
+        seen = look()
+        if is_there(seen):
+            return seen
+        if is_last:
+            why = f"not within {wait.timeout_s:.0f} s; last seen: {describe(seen)}"
+            raise TimedOut(wait.what, why, wait.cure)
+        pause_s = min(delay_s, max(deadline - clock.now(), 0.01))
+        clock.sleep(pause_s)
+        slept_s += pause_s
+        delay_s = wait.pace.after(delay_s)

@@ -1,0 +1,225 @@
+"""Identities that are stored between runs: k3s clusters, SSH host keys and TLS certificates."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from homelab.errors import Misunderstood, Problem
+from homelab.model import DataDisk, KnownCluster, KnownServer
+from homelab.runtime import safe_json
+from homelab.runtime.invocation import command
+from homelab.state.directory import replace_file, unusable
+
+# --- the k3s cluster --------------------------------------------------------------------------------------------------
+
+
+K3S_FILE = "k3s.json"
+
+
+class ClusterMemory(NamedTuple):
+    """The k3s cluster that this machine remembers, in one file of the state folder. A dry run writes nothing."""
+
+    folder: Path
+    is_read_only: bool = False
+
+    @property
+    def path(self) -> Path:
+        return self.folder / K3S_FILE
+
+    def recall(self) -> KnownCluster | None:
+        """The remembered cluster; None if there is none yet. Raises Misunderstood if the file cannot be read."""
+        try:
+            known: Any = safe_json.read(self.path.read_bytes())
+            servers = tuple(
+                KnownServer(str(one["name"]), str(one["uuid"]), tuple(map(str, one["addresses"])))
+                for one in known["servers"]
+            )
+            first, *others = map(str, known["authorities"])
+            return KnownCluster((first, *others), servers, str(known.get("uid", "")))
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise self._unreadable(error.strerror or type(error).__name__) from error
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise self._unreadable("it is not what an earlier run wrote") from error
+
+    def keep(self, seen: KnownCluster) -> None:
+        """Store the cluster if it has changed. Raises HomelabError if that fails."""
+        if self.is_read_only or seen == self.recall():
+            return
+        servers = [{"name": one.name, "uuid": one.uuid, "addresses": list(one.addresses)} for one in seen.servers]
+        fields = {"authorities": list(seen.authorities), "servers": servers, "uid": seen.uid}
+        replace_file(self.path, json.dumps(fields))
+
+    def forget(self) -> None:
+        """Delete the file. Raises HomelabError if that fails."""
+        try:
+            self.path.unlink(missing_ok=True)
+        except OSError as error:
+            raise unusable(self.folder, error) from error
+
+    def _unreadable(self, why: str) -> Misunderstood:
+        return Misunderstood(
+            "the k3s cluster of the last run is unknown",
+            f"{self.path}: {why}",
+            f"if K3S_EXISTING_NODE_IP leads to the right cluster: rm {shlex.quote(str(self.path))}; then run again",
+        )
+
+
+# --- SSH host keys of VMs ---------------------------------------------------------------------------------------------
+
+
+GUESTS_FILE = "guests.json"
+DATA_DISK_OF = "data disk of "
+MAX_KEYS = 200
+
+
+@dataclass(frozen=True, slots=True)
+class GuestKeys:
+    """The VMs that runs have seen in this Proxmox, by SMBIOS UUID, with their public host keys. Thread-safe.
+
+    In one file of the state folder. A recreated VM has a new UUID, so its new key is not mistaken for a changed one.
+    With `is_read_only`, as in a dry run, nothing is stored.
+    """
+
+    folder: Path
+    is_read_only: bool = False
+    _lock: threading.Lock = field(default_factory=threading.Lock, compare=False, repr=False)
+
+    def recall(self, uuid: str) -> str:
+        """Key type and base64 text; empty if no key is stored."""
+        return self._read().get(uuid, "")
+
+    def keep(self, uuid: str, key: str) -> None:
+        """Store a VM's key, and drop the oldest if there are more than MAX_KEYS. Raises HomelabError if that fails."""
+        with self._lock:
+            keys = self._read()
+            if self.is_read_only or not uuid or keys.get(uuid) == key:
+                return
+            keys.pop(uuid, None)
+            self._write({**keys, uuid: key})
+
+    def keep_data_disk(self, uuid: str, disk: DataDisk) -> None:
+        """Store which disk holds a VM's k3s data: its notes may be those of an older backup. Raises HomelabError."""
+        self.keep(f"{DATA_DISK_OF}{uuid}", f"{disk.volume} {int(disk.since)}")
+
+    def data_disk(self, uuid: str) -> DataDisk | None:
+        """The disk that keep_data_disk has stored; None if there is none."""
+        volume, _, since = self.recall(f"{DATA_DISK_OF}{uuid}").partition(" ")
+        return DataDisk(volume, float(since)) if uuid and since.isdecimal() else None
+
+    def has_seen(self, uuid: str) -> bool:
+        """Has a run seen a VM with this UUID?"""
+        return uuid in self._read()
+
+    def note_seen(self, uuids: Iterable[str]) -> None:
+        """Store VMs whose host keys are not known. Raises HomelabError if that fails."""
+        with self._lock:
+            keys = self._read()
+            if new := [uuid for uuid in uuids if uuid and uuid not in keys]:
+                self._write({**keys, **dict.fromkeys(new, "")})
+
+    def _read(self) -> dict[str, str]:
+        """Empty if the file is missing or cannot be parsed."""
+        try:
+            keys: Any = safe_json.read((self.folder / GUESTS_FILE).read_bytes())
+            return {str(uuid): str(key) for uuid, key in keys.items()}
+        except (OSError, ValueError, AttributeError):
+            return {}
+
+    def _write(self, keys: dict[str, str]) -> None:
+        """Without the oldest, if there are more than MAX_KEYS."""
+        replace_file(self.folder / GUESTS_FILE, json.dumps(dict([*keys.items()][-MAX_KEYS:])))
+
+
+# --- certificates and host keys of Proxmox nodes and k3s servers ------------------------------------------------------
+
+
+CERTIFICATES = "certificates.json"
+KNOWN_HOSTS = "known_hosts"
+BY_SSH = "by SSH "
+"""Prefix of the address if the certificate's fingerprint was read over SSH, not confirmed by a person."""
+
+
+class TrustStore(NamedTuple):
+    """Certificates and host keys that homelab trusts. Not secret, but only their owner may change the files."""
+
+    folder: Path
+
+    @property
+    def known_hosts(self) -> Path:
+        """Host keys in the format of OpenSSH."""
+        return self.folder / KNOWN_HOSTS
+
+    def read_problem(self) -> Problem | None:
+        """The problem to report if the files cannot be read; nothing is trusted then. None if all is well."""
+        try:
+            self._read_certificates()
+            with suppress(FileNotFoundError):
+                self.known_hosts.read_bytes()
+        except OSError as error:
+            return _unreadable_store(error.filename or str(self.folder), error.strerror or type(error).__name__)
+        except (ValueError, AttributeError):
+            return _unreadable_store(str(self.folder / CERTIFICATES), "it is not what an earlier run wrote")
+        return None
+
+    def certificate(self, host: str, port: int, *, is_confirmed: bool = False) -> str | None:
+        """The trusted certificate's SHA-256 fingerprint (32 pairs with colons); None if there is none.
+
+        With `is_confirmed`, only a fingerprint that a person has confirmed, not one that was read over SSH.
+        """
+        fingerprints, endpoint = self._certificates(), _endpoint(host, port)
+        return fingerprints.get(endpoint) or (None if is_confirmed else fingerprints.get(f"{BY_SSH}{endpoint}"))
+
+    def keep_certificate(self, host: str, port: int, fingerprint: str, *, is_confirmed: bool = True) -> None:
+        """Store a fingerprint, replacing an earlier one for this endpoint. Raises HomelabError if that fails."""
+        endpoint, fingerprints = _endpoint(host, port), self._certificates()
+        for key in (endpoint, f"{BY_SSH}{endpoint}"):
+            fingerprints.pop(key, None)
+        fingerprints[endpoint if is_confirmed else f"{BY_SSH}{endpoint}"] = fingerprint
+        replace_file(self.folder / CERTIFICATES, json.dumps(fingerprints, indent=1, sort_keys=True))
+
+    def keep_host_key(self, name: str, key: str) -> None:
+        """Store a host key (type and base64 text), replacing one of the same type. Raises HomelabError."""
+        kind = key.partition(" ")[0]
+        others = [line for line in self._host_keys() if line.split()[:2] != [name, kind]]
+        replace_file(self.folder / KNOWN_HOSTS, "\n".join([*others, f"{name} {key}"]))
+
+    def _certificates(self) -> dict[str, str]:
+        try:
+            return self._read_certificates()
+        except (OSError, ValueError, AttributeError):
+            return {}
+
+    def _read_certificates(self) -> dict[str, str]:
+        """Empty if there is no file. Raises OSError, ValueError or AttributeError if it cannot be read or parsed."""
+        try:
+            fingerprints: Any = safe_json.read((self.folder / CERTIFICATES).read_bytes())
+        except FileNotFoundError:
+            return {}
+        return {str(endpoint): str(fingerprint) for endpoint, fingerprint in fingerprints.items()}
+
+    def _host_keys(self) -> list[str]:
+        try:
+            return self.known_hosts.read_text(encoding="utf-8", errors="replace").splitlines()
+        except OSError:
+            return []
+
+
+def _unreadable_store(file: str, why: str) -> Problem:
+    return Problem(
+        "what was trusted before is unknown",
+        f"{file}: {why}",
+        f"let this user read it, or rm {shlex.quote(file)}; then {command('trust')}, and compare what it shows",
+    )
+
+
+def _endpoint(host: str, port: int) -> str:
+    return f"[{host.lower()}]:{port}"

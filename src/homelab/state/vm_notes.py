@@ -1,0 +1,314 @@
+"""Reads a VmRecord from a VM's notes and tags, and writes it back. No other module knows the text of its lines.
+
+Other versions of homelab read the same lines, so their words do not change.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any, Protocol
+from urllib.parse import quote, unquote
+
+from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, Rebuild, VmConfig, VmFacts, VmRecord
+from homelab.model.vm_record import HourlyJob
+from homelab.runtime import safe_json
+from homelab.state.legacy.vm_notes import completed
+
+# --- times ------------------------------------------------------------------------------------------------------------
+
+
+FORMAT = "%Y-%m-%dT%H:%M:%SZ"
+
+
+def stamp(at: float) -> str:
+    """`at` is in Unix seconds."""
+    return datetime.fromtimestamp(at, UTC).strftime(FORMAT)
+
+
+def read_stamp(text: str) -> float | None:
+    """In Unix seconds; None if the text is not a valid time."""
+    try:
+        return datetime.strptime(text, FORMAT).replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        return None
+
+
+def disk_title(old: OldSystem) -> str:
+    return f"the disk of its system until {stamp(old.replaced_at)} ({old.volume}, {old.size})"
+
+
+# --- the record in Proxmox --------------------------------------------------------------------------------------------
+
+
+class VmConfigs(Protocol):
+    """The part of the Proxmox client that is needed here."""
+
+    def vm_config(self, node: str, vmid: int) -> VmConfig: ...
+
+    def set_vm(
+        self, node: str, vmid: int, values: Mapping[str, str], *, delete: Sequence[str] = (), digest: str = ""
+    ) -> VmConfig: ...
+
+
+def read(config: VmConfig) -> VmRecord:
+    return _parsed(config.notes)._replace(config=config, tags=config.tags)
+
+
+def load(pve: VmConfigs, vm: VmFacts) -> VmRecord:
+    """The record as it is in Proxmox now. Raises HomelabError."""
+    return read(pve.vm_config(vm.node, vm.vmid))
+
+
+def save(
+    pve: VmConfigs, vm: VmFacts, record: VmRecord, *, settings: Mapping[str, str] = {}, delete: Sequence[str] = ()
+) -> VmFacts:
+    """Write what has changed in the record; returns the VM. The same request sets `settings` and removes `delete`.
+
+    Nothing is sent if there is nothing to change. Raises HomelabError, also if the VM has changed since it was read.
+    """
+    config, values = record.config, {**settings, **changes(record)}
+    if values or delete:
+        config = pve.set_vm(vm.node, vm.vmid, values, delete=delete, digest=config.digest)
+    return vm._replace(config=config)
+
+
+def changes(record: VmRecord) -> dict[str, str]:
+    """The settings in which the record differs from the config that it was read from."""
+    values = {}
+    if (text := text_of(record)) != record.config.notes.strip():
+        values["description"] = text
+    if record.tags != record.config.tags:
+        values["tags"] = ";".join(sorted(record.tags))
+    return values
+
+
+# --- its lines --------------------------------------------------------------------------------------------------------
+
+
+def _line(words: str) -> re.Pattern[str]:
+    """Matches a line of homelab with these words, and the empty lines before it."""
+    return re.compile(rf"\s*^homelab: {words}[ \t]*$", re.MULTILINE)
+
+
+IMAGE_DIGITS = 12
+IMAGE_WORDS = r"image (?P<sum>[0-9a-f]{8,64})(?: of (?P<when>\S+))?"
+ANY = _line(".*")
+REPLACED = _line(r"replaced (?P<when>\S+)")
+OLD_SYSTEM = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
+IMAGE_ON = _line(rf"{IMAGE_WORDS} is on (?P<volume>\S+)")
+ONLY_COPIES = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
+REDUNDANT_DISK = _line(r"nothing exists only on (?P<volume>\S+), replaced (?P<when>\S+)")
+HOURLY_JOB = _line(r"hourly job (?P<version>[0-9]{1,9}) installed on (?P<volume>\S+)")
+REFUSED_IMAGE = _line(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
+IMAGE = _line(IMAGE_WORDS)
+SETUP_SCRIPT = _line(r"setup script (?P<digest>[0-9a-f+]+)")
+SETUP_SCRIPT_ON = _line(r"setup script (?P<digest>[0-9a-f+]+) ran on (?P<volume>\S+)")
+UPDATED = _line(r"packages updated (?P<when>\S+)")
+DATA_DISK = _line(
+    r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
+)
+DISK_BY_UUID = _line("data disk mounted by UUID")
+HOST_PATHS = _line(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
+ENCODED_HOST_PATHS = _line(r"data disk also has, percent-encoded: (?P<folders>/\S*(?: /\S*)*)")
+HOST_KEY = _line(r"SSH host key (?:(?P<unseen>not seen yet)|of (?P<system>.+?): (?P<key>\S+ \S+))")
+CLUSTER = _line(r"(?:member of k3s cluster (?P<joined>[0-9a-f]{12,64})|forgot k3s cluster (?P<left>[0-9a-f]{12,64}))")
+DUE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
+REBUILD = _line(r"rebuilding (?P<fields>\{.*\})")
+CLAIM = _line(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
+
+
+def without_record(text: str) -> str:
+    """A VM's notes without any line of homelab, also of other versions."""
+    return ANY.sub("", text).strip()
+
+
+def text_of(record: VmRecord) -> str:
+    """The VM's notes with this record. What has changed goes to their end; all else stays, also what is not known."""
+    text = record.config.notes
+    before, after = [*_lines_of(_parsed(text))], [*_lines_of(record)]
+    for kind in dict.fromkeys(line[0] for line in (*after, *before) if after.count(line) != before.count(line)):
+        lines = (f"homelab: {words}" for its_kind, words in after if its_kind is kind)
+        text = "\n\n".join([kind.sub("", text).strip(), *lines])
+    return text.strip()
+
+
+def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    """The kind and the words of each line."""
+    if record.replaced_at is not None:
+        yield REPLACED, f"replaced {stamp(record.replaced_at)}"
+    for old in record.replaced_systems:
+        yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"
+        if old.image:
+            yield IMAGE_ON, f"{_image_words(old.image)} is on {old.volume}"
+        if old.setup_script:
+            yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
+    if record.only_copies:
+        yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
+    for volume, replaced_at in sorted(record.redundant_disks):
+        yield REDUNDANT_DISK, f"nothing exists only on {volume}, replaced {stamp(replaced_at)}"
+    if record.refused_image:
+        yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
+    if record.image:
+        yield IMAGE, _image_words(record.image)
+    if record.setup_script:
+        yield SETUP_SCRIPT, f"setup script {record.setup_script}"
+    if record.updated_at is not None:
+        yield UPDATED, f"packages updated {stamp(record.updated_at)}"
+    yield from _lines_of_data_disk(record)
+    if job := record.hourly_job:
+        yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
+    yield from _lines_of_identity(record)
+    if due := record.due:
+        yield DUE, f"due for a new system since {stamp(due.since)}, generation {due.generation or 'none'}"
+    if rebuild := record.rebuild:
+        yield REBUILD, f"rebuilding {json.dumps(_rebuild_to_json(rebuild))}"
+    if record.claim:
+        yield CLAIM, f"being made by {record.claim.owner} until {stamp(record.claim.until)}"
+
+
+def _lines_of_data_disk(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    if disk := record.data_disk:
+        since = f"in use since {stamp(disk.since)}, generation {disk.generation or 'none'}"
+        yield DATA_DISK, f"data disk {disk.volume}, {since}"
+    elif record.is_data_disk_new:
+        yield DATA_DISK, "data disk not used yet"
+    if record.is_disk_by_uuid:
+        yield DISK_BY_UUID, "data disk mounted by UUID"
+    plain = sorted(path for path in record.host_paths if quote(path) == path)
+    encoded = sorted(quote(path) for path in record.host_paths.difference(plain))
+    if plain:
+        yield HOST_PATHS, f"data disk also has {' '.join(plain)}"
+    if encoded:
+        yield ENCODED_HOST_PATHS, f"data disk also has, percent-encoded: {' '.join(encoded)}"
+
+
+def _lines_of_identity(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    if record.noted_key:
+        yield HOST_KEY, f"SSH host key of {record.noted_key.system}: {record.noted_key.key}"
+    elif record.is_key_unseen:
+        yield HOST_KEY, "SSH host key not seen yet"
+    if record.cluster:
+        yield CLUSTER, f"member of k3s cluster {record.cluster}"
+    elif record.forgotten_cluster:
+        yield CLUSTER, f"forgot k3s cluster {record.forgotten_cluster}"
+
+
+def _image_words(image: KnownImage) -> str:
+    of_day = "" if image.published_at is None else f" of {stamp(image.published_at)}"
+    return f"image {image.sha256[:IMAGE_DIGITS]}{of_day}"
+
+
+@lru_cache(maxsize=256)
+def _parsed(text: str) -> VmRecord:
+    """Of several lines of one kind the first counts, but the newest replacement, and all old systems."""
+
+    def first(kind: re.Pattern[str]) -> Mapping[str, str]:
+        """The groups of the line; all empty if there is none."""
+        line = kind.search(text)
+        return line.groupdict("") if line else dict.fromkeys(kind.groupindex, "")
+
+    def dated(kind: re.Pattern[str]) -> list[tuple[re.Match[str], float]]:
+        return [(line, at) for line in kind.finditer(text) if (at := read_stamp(line["when"])) is not None]
+
+    claim, cluster, key, data, due = map(first, (CLAIM, CLUSTER, HOST_KEY, DATA_DISK, DUE))
+    until, used_since, due_since = (read_stamp(line["when"]) for line in (claim, data, due))
+    images = {line["volume"]: _read_image(line.groupdict("")) for line in IMAGE_ON.finditer(text)}
+    scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
+    job = first(HOURLY_JOB)
+    record = VmRecord(
+        config=VmConfig({"description": text}),
+        claim=None if until is None else Claim(claim["owner"], until),
+        cluster=cluster["joined"],
+        forgotten_cluster=cluster["left"],
+        image=_read_image(first(IMAGE)),
+        setup_script=first(SETUP_SCRIPT)["digest"],
+        refused_image=first(REFUSED_IMAGE)["sum"],
+        updated_at=read_stamp(first(UPDATED)["when"]),
+        noted_key=NotedKey(key["system"], key["key"]) if key["key"] else None,
+        is_key_unseen=key["unseen"] != "",
+        data_disk=None if used_since is None else DataDisk(data["volume"], used_since, _generation(data)),
+        is_data_disk_new=data["new"] != "",
+        is_disk_by_uuid=DISK_BY_UUID.search(text) is not None,
+        host_paths=frozenset(first(HOST_PATHS)["folders"].split()).union(
+            map(unquote, first(ENCODED_HOST_PATHS)["folders"].split())
+        ),
+        replaced_at=max((at for _, at in dated(REPLACED)), default=None),
+        due=None if due_since is None else Due(due_since, _generation(due)),
+        rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
+        replaced_systems=tuple(
+            OldSystem(line["volume"], line["size"], at, images.get(line["volume"]), scripts.get(line["volume"], ""))
+            for line, at in dated(OLD_SYSTEM)
+        ),
+        only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
+        redundant_disks=frozenset((line["volume"], int(at)) for line, at in dated(REDUNDANT_DISK)),
+        hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
+    )
+    return completed(record)
+
+
+def _generation(line: Mapping[str, str]) -> str:
+    return "" if line["generation"] == "none" else line["generation"]
+
+
+def _read_image(line: Mapping[str, str]) -> KnownImage | None:
+    return KnownImage(line["sum"], read_stamp(line["when"])) if line["sum"] else None
+
+
+def _rebuild_or_none(fields: str) -> Rebuild | None:
+    try:
+        return _rebuild_from_json(safe_json.read(fields))
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def _image_to_json(image: KnownImage) -> list[object]:
+    return [image.sha256, image.published_at]
+
+
+def _image_from_json(pair: Sequence[Any]) -> KnownImage:
+    return KnownImage(sha256=str(pair[0]), published_at=None if pair[1] is None else float(pair[1]))
+
+
+def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
+    return {
+        "at": stamp(rebuild.at),
+        "drive": rebuild.drive,
+        "disk": rebuild.disk,
+        "was_running": rebuild.was_running,
+        "is_new": rebuild.is_new,
+        "boot_id": rebuild.boot_id,
+        "settings": dict(rebuild.settings),
+        "image": _image_to_json(rebuild.image) if rebuild.image else None,
+        "is_lost": rebuild.is_lost,
+        "generation": rebuild.generation,
+        "host_key": rebuild.host_key,
+        "copies_data": rebuild.copies_data,
+        "copies_folders": rebuild.copies_folders,
+        "setup_script": rebuild.setup_script,
+    }
+
+
+def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
+    at, image = read_stamp(fields["at"]), fields["image"]
+    if at is None:
+        raise ValueError("it has no time")
+    return Rebuild(
+        at=at,
+        drive=str(fields["drive"]),
+        disk=str(fields["disk"]),
+        was_running=bool(fields["was_running"]),
+        is_new=bool(fields["is_new"]),
+        boot_id=str(fields["boot_id"]),
+        settings={str(key): None if text is None else str(text) for key, text in fields["settings"].items()},
+        image=_image_from_json(image) if image else None,
+        is_lost=bool(fields["is_lost"]),
+        generation=str(fields.get("generation", "")),
+        host_key=str(fields.get("host_key", "")),
+        copies_data=bool(fields.get("copies_data")),
+        copies_folders=bool(fields.get("copies_folders")),
+        setup_script=str(fields.get("setup_script", "")),
+    )

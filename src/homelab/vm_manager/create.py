@@ -1,0 +1,158 @@
+"""Makes the VM of a node that has none, and finishes or makes again one that an earlier run left half made."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+
+from homelab.context import Context
+from homelab.errors import (
+    HomelabError,
+    NodeFailed,
+    Problem,
+)
+from homelab.health_checker.risks import StakesReader
+from homelab.image_manager import ImageManager
+from homelab.k3s_manager import K3sManager
+from homelab.model import (
+    Action,
+    ImageOnNode,
+    NodeFacts,
+    NodePlan,
+    Outcome,
+    Plan,
+    Status,
+    VmFacts,
+    VmSpec,
+)
+from homelab.planning.data_disk import size_of_system
+from homelab.planning.vm_spec import carried_over
+from homelab.state import journal
+from homelab.vm_manager import power
+from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
+from homelab.vm_manager.provision import (
+    VmidPool,
+    build_spec,
+    create_vm,
+    leftover_disks,
+    prepare_first_start,
+    refuse_duplicate,
+)
+from homelab.vm_manager.result import Result, report_started
+from homelab.vm_manager.start_probe import require_start
+
+
+class Maker:
+    """Makes at most MAX_PARALLEL VMs at a time."""
+
+    def __init__(self, context: Context, images: ImageManager, k3s: K3sManager) -> None:
+        self.context = context
+        self.pve = context.pve
+        self.config = context.config
+        self.journal = context.journal
+        self.images = images
+        self.k3s = k3s
+        self.say = context.report.progress
+        self.vmids = VmidPool(self.pve)
+        self.slots = threading.Semaphore(context.config.policy.max_parallel)
+
+    def reserve_vmids(self, plan: Plan) -> None:
+        """Reserve VMIDs in the order of n; where that fails, the node tries again later."""
+        self.vmids.exclude(vmid for node in (*plan.others, *(one.facts for one in plan.nodes)) for vmid in _vmids(node))
+        for node in plan.nodes:
+            if node.action is Action.CREATE and node.config.vmid is None and carried_over(node) is None:
+                with suppress(HomelabError):
+                    self.vmids.reserve(node.name)
+
+    def create(self, node: NodePlan) -> Result:
+        image = self.images.ensure(node.config)
+        spec = self.spec(node, image)
+        is_replacement = spec.carried is not None and not spec.carried.is_unfinished
+        what = "recreated (an earlier run had begun to replace it)" if is_replacement else "created"
+        return self._make(node, spec, image, what)
+
+    def spec(self, node: NodePlan, image: ImageOnNode) -> VmSpec:
+        from homelab.vm_manager.preflight.runner import Preflight  # only a run that makes VMs needs it
+
+        size = Preflight(self.context, self.images).require_resources(node, image.disk_bytes)
+        return build_spec(self.pve, self.config, node, size)
+
+    def _make(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> Result:
+        left = leftover_disks(self.pve, spec)
+        with self.slots:
+            self.say(f"{node.name}: creating VM {spec.name}")
+            vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
+        vm = self.pve.vm(node.name, vmid)
+        what = f"{what}: {spec.cores} core{'s' * (spec.cores > 1)}, {spec.memory_mib} MiB"
+        lines = (
+            Outcome(node.name, Status.CHANGED, f"{vm.title} {what}, running"),
+            *Outcome.noted(node.name, left),
+            *Outcome.noted(node.name, _missing_pool(vm, missing_pool)),
+        )
+        return Result(lines, vm)
+
+    def make_again(self, node: NodePlan) -> Result:
+        """Delete a VM that has never run, and make it anew."""
+        vm = node.facts.found
+        image = self.images.ensure(node.config)
+        spec = self.spec(node, image)
+        require_start(self.pve, self.journal, spec, self.vmids.next_free(node.name))
+        self.say(f"{node.name}: deleting {node.facts.vm_title}, which has never run")
+        if vm.is_locked_by_creation:
+            vm = self._unlocked(node)
+        refuse_duplicate(self.pve, spec)
+        if spec.carried and spec.carried != node.facts.past.replacing:
+            journal.note_deleting(self.journal, spec.name, node.name, spec.carried)
+
+        def check_guards() -> None:
+            refuse_if_guarded(
+                vm, StakesReader(self.context, self.k3s).reasons_against_deleting(vm, spec.name, self.k3s.observe())
+            )
+
+        check_guards()
+        delete_vm(self.pve, vm, self.k3s, check_guards)
+        return self._make(node, spec, image, f"deleted ({node.reason}) and recreated")
+
+    def finish(self, node: NodePlan) -> Result:
+        """Go on with a VM that an earlier run had made, and not finished."""
+        vm = self._unlocked(node) if node.facts.found.status.lock else node.facts.found
+        if vm.status.status == "stopped" and node.facts.power.last_vm_start_time is None:
+            size_bytes = size_of_system(vm.config, node.config.disk_bytes)
+            prepare_first_start(self.pve, self.config.guest, vm.node, vm.vmid, size_bytes)
+            self.pve.start_vm(vm.node, vm.vmid, timeout_s=self.config.guest.start_timeout_s)
+        elif not vm.is_running:
+            power.power_on(self.context, vm)
+        if node.facts.found.is_running:
+            what = f"{node.facts.vm_title} is running; this run went on with what an earlier one had left unfinished"
+            return Result((Outcome(node.name, Status.OK, what),), self.pve.vm(vm.node, vm.vmid))
+        return report_started(node, self.pve.vm(vm.node, vm.vmid), "started: an earlier run had left it unfinished")
+
+    def _unlocked(self, node: NodePlan) -> VmFacts:
+        """Remove the lock of an interrupted creation; raises NodeFailed if a task still works on the VM."""
+        vm, title = node.facts.found, f"{node.facts.vm_title} is not finished"
+        why = f"it is locked ({vm.status.lock})"
+        cure = f"if no task is running on it, on {vm.node}: qm unlock {vm.vmid}, then run again"
+        if not vm.is_locked_by_creation:
+            raise NodeFailed(title, why, cure)
+        try:
+            check_unchanged(self.pve, vm)
+            self.pve.unlock_vm(vm.node, vm.vmid)
+        except HomelabError as error:
+            raise NodeFailed(title, f"{why}, and cannot be unlocked: {error}", cure) from error
+        return self.pve.vm(vm.node, vm.vmid)
+
+
+def _vmids(node: NodeFacts) -> tuple[int, ...]:
+    """The VMIDs that are the node's by `.env`, by its VM, and by a replacement that an earlier run began."""
+    old = node.past.replacing
+    return tuple(filter(None, (node.config.vmid, node.vm and node.vm.vmid, old and old.vmid)))
+
+
+def _missing_pool(vm: VmFacts, pool: str) -> Problem | None:
+    if not pool:
+        return None
+    return Problem(
+        f"{vm.title} is in no resource pool",
+        f"the old VM was in {pool}, which no longer exists",
+        f"to restore it: pvesh create /pools --poolid {pool}; pvesh set /pools/{pool} --vms {vm.vmid}",
+    )

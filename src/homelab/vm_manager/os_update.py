@@ -1,0 +1,54 @@
+"""Installs the updates of a VM's packages, and restarts it if they need that."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from homelab.context import Context
+from homelab.errors import HomelabError
+from homelab.guest import os_update
+from homelab.k3s_manager import K3sManager
+from homelab.model import NodePlan, Outcome, Status
+from homelab.runtime.clock import Wait, wait_for
+from homelab.state import vm_notes
+from homelab.vm_manager import power
+
+REBOOT_S = 600
+
+
+def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcome:
+    """Update the packages of a VM that runs, and note that in the VM. Raises HomelabError."""
+    vm, title, pve = node.facts.found, node.facts.vm_title, context.pve
+    patched = os_update.patch(k3s.guests.login(node.config, vm), context.clock, context.report.progress)
+    if patched.needs_reboot:
+        _reboot(context, k3s, node)
+    vm_notes.save(pve, vm, vm_notes.load(pve, vm)._replace(updated_at=context.journal.now))
+    if patched.needs_reboot:
+        return Outcome(node.name, Status.CHANGED, f"{title} has its packages updated, and was restarted")
+    if patched.has_changed:
+        return Outcome(node.name, Status.CHANGED, f"{title} has its packages updated")
+    return Outcome(node.name, Status.OK, f"{title} has all updates of its packages")
+
+
+def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
+    """From inside, so that Proxmox goes on calling it running. Raises HomelabError if it does not come back."""
+    vm, title = node.facts.found, node.facts.vm_title
+    context.report.progress(f"{node.name}: restarting {title}, as its updates need")
+    shell = k3s.guests.login(node.config, vm)
+    with k3s.changes.paused(vm.config.uuid, is_running=True):
+        power.stop_k3s(context, k3s, node)
+        before = os_update.reboot(shell)
+        context.report.progress(f"{node.name}: waiting until {title} has restarted")
+
+        def has_booted() -> bool:
+            """Is it up again, and its Node too, if it has one? That may still look Ready from before."""
+            with suppress(HomelabError):
+                now = os_update.boot_id(shell)
+                return now != before and k3s.servers.boot_id(vm.config.uuid) in ("", now)
+            return False
+
+        cure = f"look at its console, on {vm.node}: qm terminal {vm.vmid}"
+        wait = Wait(f"{title} does not come back", REBOOT_S, context.clock, cure)
+        wait_for(has_booted, bool, wait, lambda _: "no new boot, in the VM or on its Node")
+    k3s.guests.mount_again(node.config, vm)
+    k3s.members.uncordon_machine(vm.config.uuid)

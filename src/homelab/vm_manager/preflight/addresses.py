@@ -1,0 +1,174 @@
+"""Checks that the address of a new VM is free, has a route, and can be found out. Read-only."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.ssh_transport import output
+from homelab.clients.tcp_probe import Probes
+from homelab.errors import ChangedIdentity, HomelabError, NodeFailed
+from homelab.model import K3sFacts, NodePlan, VmFacts, VmRow
+from homelab.model.settings import ImageConfig
+from homelab.planning.vm_spec import fixed_addresses, static_address, vlan
+from homelab.runtime.thread_pool import Workers
+
+READS_AT_ONCE = 8
+MAC = re.compile(r"(?:[0-9A-F]{2}:){5}[0-9A-F]{2}", re.IGNORECASE)
+ANSWERED = frozenset({"REACHABLE", "PERMANENT"})
+
+
+class Guest(NamedTuple):
+    """A VM or container with the name and network settings of its config."""
+
+    row: VmRow
+    settings: Mapping[str, str]
+
+    def __str__(self) -> str:
+        kind, key = ("container", "hostname") if self.row.is_container else ("VM", "name")
+        return f"{kind} {self.settings.get(key, self.row.name)} (vmid={self.row.vmid}) on {self.row.node}"
+
+    @property
+    def addresses(self) -> frozenset[str]:
+        return frozenset(address for text in self.settings.values() for address in fixed_addresses(text))
+
+    @property
+    def macs(self) -> frozenset[str]:
+        return frozenset(mac.upper() for text in self.settings.values() for mac in MAC.findall(text))
+
+
+def check_address(pve: Proxmox, node: NodePlan, k3s: K3sFacts, ssh_port: int) -> None:
+    """Raise NodeFailed if another machine has the static address, or will have it once it is started.
+
+    `ssh_port` is that of VMs. Machines whose settings cannot be read are skipped.
+    """
+    own = node.facts.vm
+    for address in fixed_addresses(node.config.ip_config):
+        holder = (
+            _member(address, node, k3s)
+            or _host(address, pve)
+            or holder_of(address, pve, node.name, ssh_port, all_guests(pve), own)
+        )
+        if holder:
+            raise NodeFailed(
+                f"{node.name}: the address of VM {node.config.vm_name} is taken",
+                f"{holder} has {address}",
+                f"set {node.config.key('CLOUD_IP_CONFIG')} to a free address",
+            )
+
+
+def check_default_route(node: NodePlan) -> None:
+    """Raise NodeFailed if the VM gets no default route, without which k3s does not start."""
+    if re.search(r"\bgw6?=|=(?:dhcp|auto)\b", node.config.ip_config) is None:
+        raise NodeFailed(
+            f"{node.name}: VM {node.config.vm_name} would have no default route",
+            "k3s does not start without one",
+            f"add gw= with the address of your router to {node.config.key('CLOUD_IP_CONFIG')}",
+        )
+
+
+def check_way_to_vm(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
+    """Raise NodeFailed if homelab could not find out the address of a new VM, and so not join it to k3s.
+
+    With DHCP that takes SSH to its node, in the VM's own network, or a guest agent, which Ubuntu's own images lack.
+    """
+    node = plan.config
+    is_published = "-cloudimg-" in image.url and image.sha256 is None and not image.is_unverified
+    if static_address(node.ip_config) or not is_published:
+        return
+    try:
+        if tag := vlan(plan):
+            raise NodeFailed(f"{node.name} is not in VLAN {tag}")
+        pve.jump_host(node.name, node.bridges[0])
+    except ChangedIdentity:
+        return
+    except HomelabError as error:
+        raise NodeFailed(
+            f"{node.name}: a new VM could not be found on the network",
+            f"it gets its address by DHCP, and only its node could lead to it: {error}",
+            "; or ".join(filter(None, [error.cure, f"set {node.key('CLOUD_IP_CONFIG')} to a static address"])),
+        ) from error
+
+
+def _member(address: str, node: NodePlan, k3s: K3sFacts) -> str:
+    """A k3s member with this address, except the VM to be replaced and one of the same name that is not Ready."""
+    own = {vm.config.uuid for vm in (node.facts.vm,) if vm} | {old.uuid for old in (node.facts.past.replacing,) if old}
+    for member in k3s.nodes:
+        is_lost = member.name == node.config.vm_name and not member.is_ready
+        if address in member.addresses and member.system_uuid not in own and not is_lost:
+            return f"the k3s {'server' if member.is_server else 'agent'} {member.name}"
+    return ""
+
+
+def _host(address: str, pve: Proxmox) -> str:
+    return next((f"the Proxmox node {host.name}" for host in pve.members() if host.address == address), "")
+
+
+def holder_of(
+    address: str, pve: Proxmox, node: str, ssh_port: int, guests: Sequence[Guest], own: VmFacts | None = None
+) -> str:
+    """The guest that has the address in its config, else the machine that answers there; empty: none.
+
+    The VM `own` does not count.
+    """
+    guests = [guest for guest in guests if own is None or guest.row.vmid != own.vmid]
+    if holder := next((guest for guest in guests if address in guest.addresses), None):
+        return str(holder)
+    macs = _answering_macs(address, pve, node, ssh_port)
+    if own and own.is_running:
+        is_set = address in fixed_addresses(own.config.values.get("ipconfig0", ""))
+        macs = tuple(mac for mac in macs if mac not in own.config.macs.values() and not (is_set and not mac))
+    if not macs:
+        return ""
+    by_mac = next((guest for guest in guests if guest.macs & set(macs)), None)
+    holder = by_mac or next((guest for guest in guests if _agent_reports(pve, guest, address)), None)
+    return str(holder) if holder else f"a machine that answers there{f' ({macs[0]})' if macs[0] else ''}"
+
+
+def all_guests(pve: Proxmox) -> list[Guest]:
+    """All VMs and containers of the cluster whose settings can be read, without templates."""
+
+    def read(row: VmRow) -> Guest | None:
+        try:
+            settings = pve.network_settings(row)
+        except HomelabError:
+            return None
+        return None if settings.get("template") == "1" else Guest(row, settings)
+
+    with Workers(READS_AT_ONCE) as pool:
+        return [guest for guest in pool.map(read, pve.cluster_vms()) if guest]
+
+
+def neighbours(pve: Proxmox, node: str) -> frozenset[str]:
+    """The addresses in a node's neighbour table; the machines may be off now. Source: ip-neighbour(8)."""
+    lines = output(pve.root(node), ["ip", "neigh"]).splitlines()
+    return frozenset(line.split()[0] for line in lines if " lladdr " in line)
+
+
+def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tuple[str, ...]:
+    """The MAC addresses that answer the node there; an empty string for a machine behind a router.
+
+    If SSH to the node fails, this machine tests whether SSH answers at the address. Source: ip-neighbour(8).
+    """
+    try:
+        root = pve.root(node)
+        is_answering = root.run(["ping", "-c", "1", "-W", "1", address]).exit_code == 0
+        lines = output(root, ["ip", "neigh", "show", "to", address]).splitlines()
+    except HomelabError:
+        probes = Probes()
+        probes.start([(address, ssh_port)])
+        probes.wait_until(probes.all_done)
+        return ("",) if probes.is_open((address, ssh_port)) else ()
+    macs = [mac.upper() for line in lines if is_answering or ANSWERED & set(line.split()) for mac in MAC.findall(line)]
+    return tuple(macs) or (("",) if is_answering else ())
+
+
+def _agent_reports(pve: Proxmox, guest: Guest, address: str) -> bool:
+    """Does the VM's guest agent report the address?"""
+    try:
+        seen = pve.agent_interfaces(guest.row.node, guest.row.vmid) if guest.row.is_running else ()
+    except HomelabError:
+        return False
+    return any(address in one.addresses for one in seen)

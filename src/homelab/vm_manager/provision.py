@@ -1,0 +1,244 @@
+"""Creates a VM from the cloud image: its specification, its VMID, its first start."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from homelab import network_validator
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.errors import is_stale
+from homelab.clients.proxmox.queries import OfflineVms, creation_task, with_name
+from homelab.errors import HomelabError, NodeFailed, Problem, Refused, TaskFailed
+from homelab.model import (
+    CLAIMED_S,
+    TAG_UNFINISHED,
+    Claim,
+    Creation,
+    ImageOnNode,
+    NodePlan,
+    Size,
+    VmConfig,
+    VmRecord,
+    VmSpec,
+)
+from homelab.model.settings import Config, GuestConfig
+from homelab.planning import data_disk, vm_spec
+from homelab.state import vm_notes
+from homelab.state.journal import Journal, note_creating
+from homelab.vm_manager.preflight.storage import takes_disks
+from homelab.vm_manager.recovery import free_volumes
+
+# --- VMIDs ------------------------------------------------------------------------------------------------------------
+
+
+VMID_TRIES = 20
+
+
+@dataclass(frozen=True, slots=True)
+class VmidPool:
+    """Chooses free VMIDs, so that no two VMs of a run get the same one."""
+
+    pve: Proxmox
+    _given: set[int] = field(default_factory=set)
+    _reserved: dict[str, int] = field(default_factory=dict)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def exclude(self, vmids: Iterable[int]) -> None:
+        """VMIDs that other nodes are to get."""
+        self._given.update(vmids)
+
+    def reserve(self, node: str) -> None:
+        """Choose a node's VMID before the nodes are worked on in parallel, so that VMIDs follow the order of n."""
+        self._reserved[node] = self._lowest_free(node)
+
+    def next_free(self, node: str) -> int:
+        """The VMID reserved for the node, the first time; then the lowest free one."""
+        return self._reserved.pop(node, 0) or self._lowest_free(node)
+
+    def _lowest_free(self, node: str) -> int:
+        """Skips VMIDs for which volumes of deleted VMs are left on the node."""
+        with self._lock:
+            vmid = self.pve.next_vmid()
+            taken = {row.vmid for row in self.pve.cluster_vms()} | self._given
+            storages = [one.name for one in self.pve.storages(node) if takes_disks(one)]
+            left: set[str] = set()
+            for candidate in range(vmid, vmid + len(taken) + VMID_TRIES):
+                if candidate in taken:
+                    continue
+                bearing = {name for name in storages if self.pve.disks_of_vm(node, name, candidate)}
+                if not bearing:
+                    self._given.add(candidate)
+                    return candidate
+                left |= bearing
+        where = ", ".join(sorted(left))
+        raise NodeFailed(
+            f"{node}: no VMID without leftover volumes",
+            f"volumes of deleted VMs are left on {where}, from VMID {vmid} on",
+            f"set VMID_n to a number above those in: pvesm list {min(left, default='STORAGE')}; or, if no other host "
+            "uses them either: pvesm free VOLUME",
+        )
+
+
+# --- specification ----------------------------------------------------------------------------------------------------
+
+
+def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: Size) -> VmSpec:
+    """The VM to be created on this node. Raises HomelabError."""
+    wanted, facts = node.config, node.facts
+    kept = None if facts.is_half_made else facts.vm
+    sizes = data_disk.shared(size.disk_bytes)
+    return VmSpec(
+        name=wanted.vm_name,
+        node=node.name,
+        vmid=vm_spec.vmid_for(pve, node),
+        cores=size.cores,
+        memory_mib=size.memory_mib,
+        cpu_type=config.guest.cpu_type,
+        bridges=network_validator.with_vlans(pve, wanted).bridges,
+        disk_storage=wanted.disk_storage,
+        disk_bytes=data_disk.size_of_system(kept.config, size.disk_bytes) if kept else sizes.system_bytes,
+        ip_config=wanted.ip_config,
+        carried=vm_spec.carried_over(node),
+        data_gib=0 if kept else sizes.data_gib,
+    )
+
+
+# --- creation ---------------------------------------------------------------------------------------------------------
+
+
+logger = logging.getLogger(__name__)
+
+DEFINITE_FAILURES = (Refused, TaskFailed, NodeFailed)
+"""After these errors Proxmox does not go on by itself, so what was begun can be removed."""
+
+
+def create_vm(
+    pve: Proxmox, journal: Journal, guest: GuestConfig, spec: VmSpec, image: ImageOnNode, vmids: VmidPool
+) -> tuple[int, str]:
+    """Create the VM, resize its disk and start it. Returns once Proxmox reports it running, before its first boot ends.
+
+    Returns its VMID, and the resource pool that it should be in if that no longer exists. After a definite failure the
+    VM is removed with its disks. If the outcome is uncertain, or somebody is changing the VM, it stays with the tag
+    homelab-unfinished, and the next run continues with it.
+    """
+    spec, missing_pool = _create(pve, journal, guest, spec, image, vmids)
+    try:
+        prepare_first_start(pve, guest, spec.node, spec.vmid, spec.disk_bytes)
+        pve.start_vm(spec.node, spec.vmid, timeout_s=guest.start_timeout_s)
+    except DEFINITE_FAILURES as error:
+        if not is_stale(error):
+            _delete_failed(pve, spec)
+        raise
+    return spec.vmid, missing_pool
+
+
+def prepare_first_start(
+    pve: Proxmox, guest: GuestConfig, node: str, vmid: int, disk_bytes: int, *, drive: str = "scsi0"
+) -> None:
+    """Resize the system disk and set the password. Can be repeated."""
+    pve.resize_disk(node, vmid, drive, disk_bytes)
+    if guest.password:
+        pve.set_password(node, vmid, guest.password)
+
+
+def _create(
+    pve: Proxmox, journal: Journal, guest: GuestConfig, spec: VmSpec, image: ImageOnNode, vmids: VmidPool
+) -> tuple[VmSpec, str]:
+    """The specification with the VMID that was used. Another VMID is tried if somebody takes the first one."""
+    for _ in range(VMID_TRIES):
+        numbered = spec if spec.vmid else spec._replace(vmid=vmids.next_free(spec.node))
+        refuse_duplicate(pve, spec)
+        parameters = vm_spec.vm_parameters(numbered, guest, image)
+        parameters["description"] = vm_notes.text_of(_first_record(VmConfig(parameters), spec, image, journal))
+        path = image.source if image.needs_root else None
+        try:
+            return numbered, create_recorded(pve, journal, spec.node, spec.disk_storage, parameters, path)
+        except Refused as error:
+            if spec.vmid or f" {numbered.vmid} already exists" not in error.why:
+                raise
+    raise NodeFailed(f"{spec.node}: no VMID is free", f"others took each of {VMID_TRIES} that were tried", "run again")
+
+
+def _first_record(config: VmConfig, spec: VmSpec, image: ImageOnNode, journal: Journal) -> VmRecord:
+    """That of a new VM, whose `config` may have the notes of the one before it."""
+    record = vm_notes.read(config)
+    is_replacement = spec.carried is not None and not spec.carried.is_unfinished
+    return record.for_next_vm()._replace(
+        replaced_at=journal.now if is_replacement else record.replaced_at,
+        image=image.known or record.image,
+        is_data_disk_new=spec.data_gib > 0,
+        is_key_unseen=True,
+        claim=Claim(journal.owner, journal.now + CLAIMED_S),
+    )
+
+
+def create_recorded(
+    pve: Proxmox, journal: Journal, node: str, storage: str, parameters: dict[str, str], import_path: str | None = None
+) -> str:
+    """Create a VM in its resource pool; if that no longer exists, in none, and return the pool's name."""
+    pool = parameters.get("pool", "")
+    creation = note_new_disk(pve, journal, node, int(parameters["vmid"]), storage)
+    try:
+        try:
+            pve.create_vm(node, parameters, import_path=import_path)
+            return ""
+        except (Refused, TaskFailed) as error:
+            if not pool or f"pool '{pool}' does not exist" not in error.why:
+                raise
+        pve.create_vm(node, {key: value for key, value in parameters.items() if key != "pool"}, import_path=import_path)
+        return pool
+    except TaskFailed:
+        free_volumes(pve, creation)
+        raise
+
+
+def note_new_disk(pve: Proxmox, journal: Journal, node: str, vmid: int, storage: str) -> Creation:
+    """Record the disks that the VMID has on a storage, so that of a creation that fails only its own are removed."""
+    there = pve.disks_of_vm(node, storage, vmid)
+    creation = Creation(node, vmid, storage, None if there is None else tuple(row.volume for row in there))
+    note_creating(journal, creation)
+    return creation
+
+
+def refuse_duplicate(pve: Proxmox, spec: VmSpec) -> None:
+    """Raise NodeFailed if another VM has this name, or if any is being created on the node: it has no name yet.
+
+    On other nodes, this run itself is creating VMs.
+    """
+    rows = (row for row in (*pve.vms(spec.node), *pve.cluster_vms()) if row.vmid != spec.vmid and not row.is_container)
+    offline: OfflineVms = {}
+    found = next((row for row in rows if with_name(pve, row, offline).name.lower() == spec.name), None)
+    if found or creation_task(pve, spec.node):
+        raise NodeFailed(
+            f"{spec.node}: VM {spec.name} is not created a second time",
+            f"VM {found.vmid} now has that name" if found else "another VM is being created there",
+            "run again when that has finished",
+        )
+
+
+def _delete_failed(pve: Proxmox, spec: VmSpec) -> None:
+    """Remove a VM that never ran; if that fails, the next run continues with it."""
+    try:
+        config, status = pve.vm_config(spec.node, spec.vmid), pve.vm_status(spec.node, spec.vmid)
+        if config.name == spec.name and TAG_UNFINISHED in config.tags and status.status == "stopped":
+            pve.delete_vm(spec.node, spec.vmid)
+    except HomelabError as error:
+        logger.warning("VM %s (vmid=%s) is left unfinished for the next run: %s", spec.name, spec.vmid, error)
+
+
+def leftover_disks(pve: Proxmox, spec: VmSpec) -> Problem | None:
+    """Names the disks that the old VM left behind when it was deleted; storages that cannot be read are skipped."""
+    old = spec.carried
+    if old is None or any(row.vmid == old.vmid for row in pve.cluster_vms()):
+        return None
+    found: set[str] = set()
+    for storage in {volume.partition(":")[0] for volume in old.volumes}:
+        with suppress(HomelabError):
+            found |= {row.volume for row in pve.storage_content(spec.node, storage)}
+    left = [volume for volume in old.volumes if volume in found]
+    cure = f"look at them, then on {spec.node}: " + "; ".join(f"pvesm free {volume}" for volume in left)
+    return Problem(f"VM {spec.name}: disks of the old VM are left", ", ".join(left), cure) if left else None

@@ -1,0 +1,1 @@
+"""Gives a VM a fresh OS while preserving its data."""

@@ -1,0 +1,138 @@
+"""Finds out what the user has changed on a VM's OS disk, for the commands that would replace or delete that disk."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from homelab.clients.ssh.files import get_text
+from homelab.context import Context
+from homelab.context.lifecycle import cache_folder
+from homelab.errors import HomelabError, Interrupted, or_none
+from homelab.guest.apt import AGENT
+from homelab.guest.files.scan_os_disk import RESULT_FILE
+from homelab.guest.fstab import FSTAB
+from homelab.guest.login import Guests
+from homelab.guest.packages import FOR_VOLUMES
+from homelab.guest.qemu_agent import has_agent_enabled
+from homelab.guest.user_data import os_scan
+from homelab.guest.user_data.mounts import known_to_stay
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.model import Action, NodePlan, Outcome, Plan, Status, VmFacts
+from homelab.model.os_changes import Change, ChangeKind, OsScan
+from homelab.model.settings import NodeConfig
+from homelab.planning.data_disk import is_in_use
+from homelab.runtime.thread_pool import Workers
+from homelab.state import vm_notes
+from homelab.state.os_scans import CachedScan, ScanCache
+from homelab.state.vm_notes import stamp
+from homelab.vm_manager.rebuild.host_paths import is_answering
+
+CACHE_REFRESH_S = 25 * 60
+"""A VM scans its disk every hour, and scheduled runs are half an hour apart."""
+
+
+def scan_now(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan:
+    """Scan the OS disk of a running VM without changing it. Raises HomelabError if the result is unknown."""
+    shell = Guests(context, mount_data, is_read_only=True).login(config, vm)
+    scan = os_scan.scan_running_os(shell, vm_notes.read(vm.config).image, k3s.risks.folders_to_move(vm))
+    mounts = (Change(ChangeKind.MOUNT, path) for path in known_to_stay(get_text(shell, FSTAB) or ""))
+    return without_reinstalled(scan._replace(changes=(*scan.changes, *mounts)), config, vm)
+
+
+def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan | None:
+    """Scan the disk if the VM answers, and otherwise return its last known scan. Return None if there is neither."""
+    if vm.is_running and is_answering(context, k3s, vm):
+        try:
+            return scan_now(context, k3s, config, vm)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            context.report.progress(f"{vm.config.name}: {error}")
+    cached = _cache().load(vm_notes.read(vm.config).disk_id)
+    scan = os_scan.from_json(cached.result) if cached else None
+    return scan and without_reinstalled(scan, config, vm)._replace(is_cached=True)
+
+
+def without_reinstalled(scan: OsScan, config: NodeConfig, vm: VmFacts) -> OsScan:
+    """Remove the packages and the account that homelab puts on every OS of this VM."""
+    packages = (package.partition("=")[0].partition(":")[0] for package in (*FOR_VOLUMES, AGENT, *config.packages))
+    reinstalled = {Change(ChangeKind.PACKAGE, package) for package in packages}
+    reinstalled.add(Change(ChangeKind.ACCOUNT, vm.config.values.get("ciuser", "")))
+    return scan._replace(changes=tuple(change for change in scan.changes if change not in reinstalled))
+
+
+# --- the cache --------------------------------------------------------------------------------------------------------
+
+
+def refresh_cache(context: Context, vm: VmFacts) -> None:
+    """Fetch the result of the VM's hourly scan through its guest agent, unless that was tried recently."""
+    cached = _cache().load(vm_notes.read(vm.config).disk_id)
+    if not has_agent_enabled(vm) or (cached and 0 <= context.clock.now() - cached.fetched_at < CACHE_REFRESH_S):
+        return
+    text = or_none(lambda: context.pve.agent_file_read(vm.node, vm.vmid, RESULT_FILE))
+    previous = os_scan.from_json(cached.result) if cached else None
+    cache_scan(context, vm, os_scan.parse(text or "") or previous)
+
+
+def cache_scan(context: Context, vm: VmFacts, scan: OsScan | None) -> None:
+    _cache().save(vm_notes.read(vm.config).disk_id, CachedScan(context.clock.now(), scan and os_scan.to_json(scan)))
+
+
+def _cache() -> ScanCache:
+    return ScanCache(cache_folder() / "os-scans")
+
+
+# --- messages ---------------------------------------------------------------------------------------------------------
+
+
+def with_previews(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
+    """Add to each planned rebuild or undo what it would and would not preserve."""
+
+    def with_preview(node: NodePlan) -> NodePlan:
+        return node._replace(preview=tuple(preview(context, k3s, node)))
+
+    with Workers() as pool:
+        return plan._replace(nodes=tuple(pool.map(with_preview, plan.nodes)))
+
+
+def preview(context: Context, k3s: K3sManager, node: NodePlan) -> Iterator[Outcome]:
+    """Yield the lines that say what the node's planned rebuild or undo preserves, and what it does not."""
+    vm = node.facts.vm
+    if vm is None or node.action not in (Action.REPLACE, Action.UNDO) or node.facts.is_half_made:
+        return
+    scan = latest_scan(context, k3s, node.config, vm)
+    if is_in_use(vm.config) or node.facts.moves_data:
+        host_paths = sorted({*vm_notes.read(vm.config).host_paths, *k3s.risks.folders_to_move(vm)})
+        kept = os_scan.join_names(["k3s and its volumes", *host_paths, "fstab entries", "/home"])
+        yield Outcome(node.name, Status.OK, f"Kept: {kept}{_age_of_home_copy(node, scan)}")
+    if scan is None:
+        why = "the run lists the changes on the OS disk, or says that they are unknown"
+        yield Outcome(node.name, Status.OK, "Not kept: unknown, because the OS disk cannot be scanned now", why)
+    elif not scan.is_empty:
+        yield Outcome(node.name, Status.OK, f"Not kept{_as_of(scan)}: {os_scan.describe(scan)}")
+
+
+def _age_of_home_copy(node: NodePlan, scan: OsScan | None) -> str:
+    if scan and not scan.is_cached:
+        return ""
+    if vm_notes.read(node.facts.found.config).has_hourly_job:
+        return f" (as of {stamp(scan.scanned_at)} or later)" if scan else " (as of the VM's last hourly copy)"
+    may_read_old_disk = node.facts.moves_data or (node.facts.stakes and node.facts.stakes.may_read_old_disk)
+    return " (from the old disk)" if may_read_old_disk else " (if the VM has made a copy)"
+
+
+def describe_local_files(context: Context, k3s: K3sManager, vm: VmFacts) -> str:
+    """Describe what the user has on the OS disk of a VM, including /home. Return "" if there is nothing."""
+    config = next((node for node in context.config.nodes if node.vm_name == vm.config.name.lower()), None)
+    scan = latest_scan(context, k3s, config, vm) if config and vm.is_ours else None
+    if scan is None:
+        return "unknown"
+    has_home_files = scan.has_home_files or scan.too_large
+    phrases = [os_scan.describe(scan._replace(too_large=())), "files in /home" if has_home_files else ""]
+    listed = "; ".join(filter(None, phrases))
+    return f"{listed or 'none'}{_as_of(scan)}" if listed or scan.is_cached else ""
+
+
+def _as_of(scan: OsScan) -> str:
+    return f" (as of {stamp(scan.scanned_at)})" if scan.is_cached else ""

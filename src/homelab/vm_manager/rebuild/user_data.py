@@ -1,0 +1,162 @@
+"""Preserves the user's mounts and /home in a rebuild, and reports everything that stays on the old OS disk."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted
+from homelab.guest.fstab import FSTAB
+from homelab.guest.login import Guests
+from homelab.guest.user_data import os_scan, save
+from homelab.guest.user_data.restore import UNREADABLE, Restored, restored_in
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
+from homelab.model.os_changes import ChangeKind
+from homelab.planning.data_disk import drive_of, is_in_use
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+from homelab.state.vm_notes import stamp
+from homelab.vm_manager.rebuild import os_changes
+from homelab.vm_manager.rebuild.host_paths import is_answering
+
+JOB_NOT_INSTALLED = "no-hourly-job"
+"""The journal's event for a VM in which the hourly job could not be installed."""
+
+
+def save_before_shutdown(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
+    """Run the hourly job in an OS that is about to be replaced. If that fails, the result gives the age of the copy."""
+    vm = plan.facts.found
+    if not is_in_use(vm.config) or not is_answering(context, k3s, vm):
+        return
+    try:
+        shell = Guests(context, mount_data, is_read_only=True).login(plan.config, vm)
+        save.save(shell, vm_notes.read(vm.config).image)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        context.report.progress(f"{plan.config.vm_name}: cannot copy /home before the shutdown: {error}")
+
+
+def ensure_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+    """Install and run the hourly job once in each OS. Later calls only fetch its latest scan, for `plan`.
+
+    Call this only for an OS that will not be rolled back, because the job replaces what the previous OS saved.
+    A failure is a warning, and is retried after a day.
+    """
+    is_new_os = TAG_UNFINISHED in vm.config.tags
+    if drive_of(vm.config) is None or vm.status.lock:
+        return ()
+    if vm_notes.read(vm.config).has_hourly_job and not is_new_os:
+        os_changes.refresh_cache(context, vm)
+        return ()
+    failure = context.journal.latest((JOB_NOT_INSTALLED,), uuid=vm.config.uuid)
+    if failure and 0 <= context.journal.now - failure["at"] < DAILY_S and not plan.is_write:
+        return ()
+    try:
+        _install_hourly_job(context, k3s, plan, vm)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        context.journal.note(JOB_NOT_INSTALLED, uuid=vm.config.uuid)
+        what = f"{vm.title}: cannot set up the hourly copy of /home and scan of the OS disk"
+        return (Outcome(plan.name, Status.SKIPPED, what, str(error), error.cure),)
+    return ()
+
+
+def _install_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
+    shell = k3s.guests.login(plan.config, vm)
+    record = vm_notes.load(context.pve, vm)
+    if not is_in_use(record.config):
+        return
+    context.report.progress(f"{vm.config.name}: copying /home and scanning the OS disk")
+    save.save(shell, record.finished().image)
+    os_changes.cache_scan(context, vm, save.read_scan(shell))
+    vm_notes.save(context.pve, vm, vm_notes.load(context.pve, vm).with_hourly_job())
+
+
+# --- the result of a rebuild or undo ----------------------------------------------------------------------------------
+
+
+def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+    """Report what a rebuild or undo has preserved and what it has not. Return nothing if the VM kept its OS.
+
+    If nothing exists only on the old disk, record that in the VM's notes, which allows the disk to expire.
+    """
+    rebuild = vm_notes.read(vm.config).rebuild
+    if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
+        return ()
+    restored = restored_in(k3s.guests.login(plan.config, vm))
+    if restored.scan:
+        restored = restored._replace(scan=os_changes.without_reinstalled(restored.scan, plan.config, vm))
+    outcomes = [*_preserved(plan, restored)]
+    if rebuild.is_lost:
+        return (*outcomes, *_archive_hint(plan, restored))
+    if restored.is_old_disk_redundant:
+        vm_notes.save(context.pve, vm, vm_notes.load(context.pve, vm).with_redundant_disk(rebuild.old_system))
+    return (*outcomes, *_not_preserved(plan, vm, rebuild, restored), *_archive_hint(plan, restored))
+
+
+def _preserved(plan: NodePlan, restored: Restored) -> Iterator[Outcome]:
+    title = plan.facts.vm_title
+    if restored.came or restored.beside:
+        as_of = "" if restored.is_final or restored.saved_at is None else f" as of {stamp(restored.saved_at)}"
+        what = f"{title} kept {os_scan.join_names(restored.came) or '/home'}{as_of}"
+        beside = f"settings that differ from the present ones are in {os_scan.join_names(restored.beside)}"
+        yield Outcome(plan.name, Status.OK, what, beside if restored.beside else "")
+    for path, why in restored.not_mounted.items():
+        mount = command("ssh", plan.config.vm_name, "sudo mount -a")
+        cure = f"fix the cause and the line in {FSTAB}; then run: {mount}"
+        yield Outcome(plan.name, Status.SKIPPED, f"{title} does not mount {path}", why, cure)
+
+
+def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: Restored) -> Iterator[Outcome]:
+    """Yield one line with all that is, or may be, only on the old disk, and the command that fetches it."""
+    scan = restored.scan
+    listed = [os_scan.describe(scan._replace(too_large=()))] if scan and scan.changes else []
+    paths = [change.name for change in scan.changes if change.kind is ChangeKind.FILE] if scan else []
+    if UNREADABLE in restored.left_out:
+        listed.append("files in /home that could not be copied")
+        paths.append("/home")
+    elif restored.left_out:
+        listed.append(f"{os_scan.join_names(restored.left_out)} (the limit is {os_scan.HOME_LIMITS}, space permitting)")
+        paths += restored.left_out
+    if restored.saved_at is None:
+        listed.append(f"{FSTAB} and /home, of which the old OS had made no copy")
+        paths += [FSTAB, "/home"]
+    elif not restored.is_final:
+        listed.append(f"any change to {FSTAB} and /home after {stamp(restored.saved_at)}")
+        paths += [FSTAB, "/home"]
+    if scan is None:
+        listed.append("any other change, since the OS disk could not be scanned")
+    elif not restored.is_scan_final:
+        listed.append(f"any other change after {stamp(scan.scanned_at)}")
+    if listed:
+        what = f"{vm.title} did not keep what is only on its old OS disk {rebuild.volume}"
+        yield Outcome(plan.name, Status.SKIPPED, what, "; ".join(listed), _recovery_hint(plan, vm, rebuild, paths))
+
+
+def _recovery_hint(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, paths: Sequence[str]) -> str:
+    name = plan.config.vm_name
+    if rebuild.copies_data or vm_notes.read(vm.config).previous_system is None:
+        return f"to read the disk in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
+    if not paths:
+        return f"to boot the old OS again: {command('undo', name)}"
+    undo = command("undo", name, "--yes")
+    return f"to fetch the files, with two restarts: {undo} && {fetch_command(name, paths)} && {undo}"
+
+
+def _archive_hint(plan: NodePlan, restored: Restored) -> Iterator[Outcome]:
+    if restored.scan and restored.archive:
+        name = plan.config.vm_name
+        what = f"{plan.facts.vm_title}: the small files among these changes are also in {restored.archive}"
+        fetch = command("ssh", name, shlex.quote(f"sudo cat {restored.archive}"))
+        yield Outcome(plan.name, Status.SKIPPED, what, cure=f"{fetch} > {name}-changes.tar.gz")
+
+
+def fetch_command(vm_name: str, paths: Sequence[str]) -> str:
+    """Return the command that packs these paths of a VM into a file on this machine."""
+    pack = shlex.join(["sudo", "tar", "-cPf", "-", "--one-file-system", *os_scan.printable_paths(paths)])
+    return f"{command('ssh', vm_name, shlex.quote(pack))} > {vm_name}.tar"

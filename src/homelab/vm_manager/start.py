@@ -1,0 +1,86 @@
+"""Starts a VM that is down, and says what the next run does if it does not start."""
+
+from __future__ import annotations
+
+from homelab.context import Context
+from homelab.errors import (
+    HomelabError,
+    NodeFailed,
+    TaskFailed,
+    TimedOut,
+    Undecided,
+)
+from homelab.health_checker import VMHealthChecker
+from homelab.model import (
+    NodePlan,
+    Rule,
+)
+from homelab.planning.planner import is_replaced_next
+from homelab.runtime.invocation import command
+from homelab.state import journal
+from homelab.vm_manager import power
+from homelab.vm_manager.rebuild.disk_swap import TakenBack
+from homelab.vm_manager.result import Result, report_started
+from homelab.vm_manager.start_probe import CannotStartVms
+
+
+class Starter:
+    """Raises NodeFailed for a VM that does not start."""
+
+    def __init__(self, context: Context, health: VMHealthChecker) -> None:
+        self.context = context
+        self.pve = context.pve
+        self.config = context.config
+        self.journal = context.journal
+        self.health = health
+
+    def start(self, node: NodePlan) -> Result:
+        vm = node.facts.found
+        self.context.report.progress(f"{node.name}: starting {node.facts.vm_title}")
+        try:
+            power.power_on(self.context, vm)
+        except (TaskFailed, TimedOut, Undecided) as error:
+            raise self._start_failed(node, error) from error
+        if node.rule is Rule.UNATTENDED_START:  # if it is down again within 24 h, it will be replaced
+            journal.note_unattended_start(self.journal, node.config.vm_name, vm.config.uuid)
+        return report_started(node, self.pve.vm(vm.node, vm.vmid), f"started ({node.reason})")
+
+    def start_instead(self, node: NodePlan, reason: HomelabError) -> Result:
+        """Start a VM that is down and cannot be replaced; if that fails too, both reasons are reported."""
+        try:
+            return self.start(node)
+        except HomelabError as error:
+            if isinstance(reason, CannotStartVms):
+                raise reason from error
+            if isinstance(reason, TakenBack) and isinstance(error, NodeFailed) and error.why in reason.why:
+                why = f"{error.why}; nor did it with a new system disk"
+                raise NodeFailed(error.what, why, error.cure) from error
+            raise _both(reason, "nor does it start", error) from error
+
+    def _start_failed(self, node: NodePlan, error: TaskFailed | TimedOut | Undecided) -> NodeFailed:
+        """Why it does not start, and what the next run does about it."""
+        why, cure = (error.why if isinstance(error, TaskFailed) else str(error)), error.cure
+        missing = next((guard for guard in node.facts.guards if guard.is_missing_disk), None)
+        if missing:  # Proxmox may say no more than that the start takes long
+            why, cure = f"{why}; {missing.sentence}", missing.cure
+        elif isinstance(error, TaskFailed) and (node.problem is None or node.rule is Rule.HELD):
+            by_name = f"or make the VM anew: {command(f'--replace {node.facts.found.config.name}')}"
+            next_run = "else the next run by hand makes the VM anew" if self._is_replaced_next(node) else by_name
+            cure = f"{cure}; {next_run}"
+        return NodeFailed(f"{node.facts.vm_title} does not start", why, cure)
+
+    def _is_replaced_next(self, node: NodePlan) -> bool:
+        """Does the next plan made by hand say so, now that the task list shows a failed start?"""
+        vm = node.facts.found
+        try:
+            history = self.health.power_history(vm)
+            journal.note_start_failed(self.journal, node.config.vm_name, self.pve.vm_config(vm.node, vm.vmid))
+        except HomelabError:
+            return False
+        return is_replaced_next(node.facts._replace(power=history), self.config)
+
+
+def _both(first: HomelabError, then: str, second: HomelabError) -> NodeFailed:
+    """One error for two steps that failed, often for one reason, so that no cure is lost."""
+    why = f"{first.why}; {then}" if second.why in first.why else f"{first.why}; {then}: {second}"
+    return NodeFailed(first.what, why, "; ".join(dict.fromkeys((first.cure, second.cure))))

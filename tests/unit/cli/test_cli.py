@@ -1,0 +1,217 @@
+"""The command line."""
+
+from __future__ import annotations
+
+import re
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+
+from homelab.cli.parser import COMMANDS, Options, in_plain_form, parse_arguments, place_of_own_command
+from homelab.main import main
+from homelab.model.settings import RequestByName, Via
+
+
+def test_no_arguments_mean_a_real_run_over_whatever_wire_works() -> None:
+    assert parse_arguments([]) == Options(
+        None, Via.AUTO, is_dry_run=False, is_json=False, is_verbose=False, is_quiet=False
+    )
+
+
+def test_all_arguments_are_taken() -> None:
+    options = parse_arguments(["--env", "lab.env", "--via", "ssh", "--dry-run", "--json", "--verbose"])
+    assert options == Options(Path("lab.env"), Via.SSH, is_dry_run=True, is_json=True, is_verbose=True, is_quiet=False)
+    assert parse_arguments(["--quiet"]).is_quiet
+    assert parse_arguments(["--cron"]).request == RequestByName(is_unattended=True)
+    assert parse_arguments(["-v"]).is_verbose
+
+
+def test_names_may_be_given_more_than_once() -> None:
+    words = ["--node", "pve1", "--node", "pve2", "--replace", "pve1", "--force-replace", "k3s-vm-pve2"]
+    words += ["--allow-data-loss", "pve1"]
+
+    request = RequestByName(("pve1", "pve2"), ("pve1",), ("k3s-vm-pve2",), data_loss=("pve1",))
+    assert parse_arguments(words).request == request
+
+
+def test_arguments_of_the_process_are_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["homelab", "--via", "api"])
+    assert parse_arguments().via is Via.API
+
+
+def test_command_stands_before_or_behind_the_options() -> None:
+    before = parse_arguments(["doctor", "--env", "lab.env", "--json", "--node", "pve1"])
+
+    assert before == parse_arguments(["--env", "lab.env", "--json", "--node", "pve1", "doctor"])
+    assert before == parse_arguments(["--env", "lab.env", "doctor", "--json", "--node", "pve1"])
+    assert (before.command, before.request.nodes) == ("doctor", ("pve1",))
+
+
+def test_plan_is_a_dry_run_with_the_options_of_a_run() -> None:
+    options = ["--node", "pve1", "--replace", "pve1", "--json"]
+
+    assert parse_arguments(["plan", *options]) == parse_arguments(["--dry-run", *options])
+    assert parse_arguments(["--cron", "plan"]) == parse_arguments(["--cron", "--dry-run"])
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--yes"], "--yes is for the command forget-cluster"),
+        (["create-cluster", "pve1"], "unrecognized arguments: pve1"),
+        (["status", "--nod", "pve1"], "unrecognized arguments: --nod pve1"),
+        (["doctor", "--yes"], "--yes is for the command forget-cluster"),
+        (["forget-cluster", "--node", "pve1"], "forget-cluster is about all nodes"),
+    ],
+)
+def test_only_forgetting_the_cluster_is_confirmed_and_it_is_about_all_nodes(words, said, capsys):
+    assert parse_arguments(["forget-cluster", "--yes"]).request.is_confirmed
+    with pytest.raises(SystemExit):
+        parse_arguments(words)
+
+    assert said in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "option", [["--dry-run"], ["--cron"], ["--replace", "a"], ["--force-replace", "a"], ["--allow-data-loss", "a"]]
+)
+def test_option_of_a_run_makes_no_sense_with_a_command(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as end:
+        parse_arguments(["doctor", *option])
+
+    assert end.value.code == 2
+    assert f"{option[0]} is for a run: it makes no sense with the command doctor" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        *(["--via", "telnet"], ["--dry"], ["pve"], ["doctor", "doctor"], ["--env"], ["--node"]),
+        *(["-v", "--quiet"], ["-v", "--cron"], ["--cron", "--replace", "pve1"], ["--cron", "--force-replace", "pve1"]),
+        ["--cron", "--allow-data-loss", "pve1"],
+    ],
+)
+def test_wrong_usage_ends_in_two(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as end:
+        parse_arguments(arguments)
+    assert end.value.code == 2
+    assert "usage: poetry run python -m homelab.main" in capsys.readouterr().err
+
+
+def test_help_of_a_run_names_every_option_and_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as end:
+        parse_arguments(["run", "--help"])
+    assert end.value.code == 0
+    text = capsys.readouterr().out
+    names = ("--env", "--via", "--dry-run", "--json", "--verbose", "--quiet", "--cron", "--node", "--force-replace")
+    assert all(option in text for option in (*names, "--allow-data-loss"))
+    assert [line.split()[0] for line in text.split("exit codes:\n")[1].split("\n\n")[0].splitlines()] == [
+        "0",
+        "1",
+        "2",
+        "3",
+        "4",
+        "130",
+    ]
+
+
+@pytest.fixture
+def shown(capsys, monkeypatch):
+    """What `homelab WORDS` prints in a terminal of 80 columns, where it ends with this exit code."""
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("HOMELAB_TYPED_AS", "homelab")
+
+    def run(*words, exit_code=0):
+        assert main(words) == exit_code
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+def test_help_fits_one_screen_with_the_prompt_and_lists_every_command(shown):
+    lines = shown("--help").splitlines()
+
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
+    assert sorted(line[11:].split()[0] for line in lines[2:-1]) == sorted(set(COMMANDS) - {"run"})
+    assert shown("help") == shown("-h") == shown("--help")
+
+
+@pytest.mark.parametrize("command", sorted(set(COMMANDS) - {"demo"}))
+def test_each_command_has_its_own_help_of_80_columns(shown, command):
+    text = shown(command, "--help")
+
+    assert text.startswith(f"usage: homelab {command} [-h]")
+    assert max(map(len, text.splitlines())) <= 80
+    assert shown("help", command) == shown("--help", command) == text
+
+
+@pytest.mark.parametrize(
+    ("command", "own"),
+    [
+        ("status", {"--node"}),
+        ("kubeconfig", {"--output"}),
+        ("forget-cluster", {"--yes"}),
+        ("plan", {"--node", "--replace", "--force-replace", "--allow-data-loss", "--skip-setup-script", "--cron"}),
+    ],
+)
+def test_help_of_a_command_has_only_its_options(shown, command, own):
+    options = set(re.findall(r"^  (?:-\w, )?(--[\w-]+)", shown(command, "--help"), re.MULTILINE))
+
+    assert options == own | {"--help", "--json", "--quiet", "--verbose", "--env", "--via"}
+
+
+@pytest.mark.parametrize(
+    ("typed", "said"),
+    [
+        ("stauts", "stauts is not a command; did you mean status?"),
+        ("help stauts", "stauts is not a command; did you mean status?"),
+        ("--env x.env Destroy", "Destroy is not a command; did you mean destroy?"),
+        ("delete pve1 100", "delete is not a command; did you mean delete-vm?"),
+        ("update", "update is not a command; did you mean upgrade?"),
+        ("pve1", "pve1 is not a command; --help lists them"),
+        ("--dryrun", "unrecognized arguments: --dryrun; did you mean --dry-run?"),
+        ("status --xyzzy", "unrecognized arguments: --xyzzy"),
+        ("status --output x", "--output is for the command kubeconfig"),
+        ("plan undo pve1", "unrecognized arguments: undo pve1"),
+    ],
+)
+def test_slip_is_answered_in_one_line_with_what_may_be_meant(shown, typed, said):
+    assert shown(*typed.split(), exit_code=2).splitlines()[1:] == [f"homelab: error: {said}"]
+
+
+@pytest.mark.parametrize("command", ["status", "doctor", "trust", "plan", "run"])
+def test_names_after_a_command_limit_it_to_these_nodes(command):
+    named = parse_arguments([command, "pve1", "--json", "101"])
+
+    assert named == parse_arguments([command, "--node", "pve1", "--node", "101", "--json"])
+
+
+def test_run_is_the_same_as_no_command():
+    assert parse_arguments(["run", "--cron"]) == parse_arguments(["--cron"])
+
+
+@pytest.mark.parametrize("name", ["demo", "status", "plan", "help", "ssh"])
+def test_node_or_file_may_be_called_as_a_command(name):
+    words = ["--env", name, "--via", "ssh", "--node", name, "--replace", name]
+
+    assert (in_plain_form(words), place_of_own_command(words)) == (words, None)
+    assert parse_arguments(words).command == ""
+
+
+def test_command_with_options_of_its_own_may_follow_them_and_is_never_taken_for_a_run(capsys):
+    assert place_of_own_command(["-v", "--env=x.env", "--via", "api", "renew", "pve1"]) == 4
+    with pytest.raises(SystemExit):
+        parse_arguments(["renew"])
+
+    assert "renew has options of its own" in capsys.readouterr().err
+
+
+def test_version_is_that_of_the_project_file_in_a_clone_and_of_the_package_elsewhere(shown, monkeypatch, tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[project]\nversion = "9.8.7"\n')
+    monkeypatch.setattr("homelab.runtime.invocation.PROJECT", tmp_path)
+    assert shown("--version") == "homelab 9.8.7\n"
+
+    monkeypatch.setattr("homelab.runtime.invocation.IS_CHECKOUT", False)
+    assert shown("--version") == f"homelab {metadata.version('homelab')}\n"

@@ -1,0 +1,194 @@
+"""What `homelab destroy` decides: whose a VM is, and whether the k3s cluster ends with the VMs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from homelab.cli.commands.destroy import plan
+from homelab.cli.commands.schedule import crontab, systemd
+from homelab.cli.commands.schedule.command_line import Call
+from homelab.errors import Problem
+from homelab.model import K3sFacts, TaskRow, VmConfig
+from homelab.planning.vm_spec import DESCRIPTION
+from unit.builders import agent_node, k3s_node, vm
+
+NAMES = {"k3s-vm-pve1"}
+KEY = "homelab: SSH host key of"
+MADE_AT = 1_760_000_000
+
+
+@pytest.mark.parametrize(
+    ("values", "is_ours"),
+    [
+        ({"name": "K3s-VM-pve1", "tags": "homelab;homelab-server", "description": DESCRIPTION}, True),
+        ({"name": "k3s-vm-pve1", "tags": "web", "description": DESCRIPTION}, False),
+        ({"name": "k3s-vm-pve1", "tags": "homelab", "description": "my NAS"}, False),
+        ({"name": "web", "tags": "homelab"}, False),
+        (
+            {"name": "renamed", "tags": "homelab", "description": f"{DESCRIPTION}\n\n{KEY} uuid-1: ssh-ed25519 AAAA"},
+            True,
+        ),
+        (
+            {"name": "clone", "tags": "homelab", "description": f"{DESCRIPTION}\n\n{KEY} uuid-2: ssh-ed25519 AAAA"},
+            False,
+        ),
+        ({"name": "homelab-start-test", "tags": "homelab-unfinished"}, True),
+    ],
+    ids=["named", "untagged", "not-said-to-be-made", "only-tagged", "renamed", "clone", "unfinished"],
+)
+def test_vm_is_homelab_s_by_its_tag_and_notes_with_its_name_or_host_key(values: dict[str, str], is_ours: bool) -> None:
+    config = VmConfig({"smbios1": "uuid=uuid-1", **values})
+
+    assert plan.is_made_by_homelab(config, NAMES) is is_ours
+
+
+def data_disk_of(vmid: int) -> str:
+    disk = f"local-zfs:vm-{vmid}-disk-1"
+    return f"homelab: data disk {disk}, in use since 2026-01-01T00:00:00Z, generation none"
+
+
+@pytest.mark.parametrize(
+    ("notes", "tasks", "is_copy"),
+    [
+        ("", {"qmcreate": MADE_AT}, False),
+        ("", {"qmrestore": MADE_AT + 9000}, True),
+        ("", {"qmcreate": MADE_AT, "qmdestroy": MADE_AT + 8000, "qmrestore": MADE_AT + 9000}, False),
+        ("", {"qmcreate": MADE_AT - 9000, "qmrestore": MADE_AT + 9000}, True),
+        ("", {}, False),
+        (data_disk_of(107), {"qmrestore": MADE_AT + 9000}, False),
+        (data_disk_of(102), {}, True),
+    ],
+    ids=[
+        *("made", "restored", "restored-in-its-place", "vmid-used-before", "long-ago"),
+        *("own-data-disk", "data-disk-of-another-vm"),
+    ],
+)
+def test_copy_is_known_by_the_disk_in_its_notes_or_by_its_tasks(
+    notes: str, tasks: dict[str, int], is_copy: bool
+) -> None:
+    found = [TaskRow("UPID:", kind, "107", "root@pam", at, at + 9, "OK") for kind, at in tasks.items()]
+
+    one = vm({"description": notes, "meta": f"ctime={MADE_AT}"})
+    assert plan.is_restored_copy(one, found) is is_copy
+    assert plan.is_restored_copy(one, found, has_twin=True) is (is_copy or not (notes or tasks))
+
+
+def test_vm_that_boots_from_a_disk_of_its_owner_stays() -> None:
+    (reason,) = plan.reasons_to_keep(vm({"scsi1": "local-zfs:vm-107-disk-5", "boot": "order=scsi1;scsi0"}))
+
+    assert "it boots from scsi1" in reason.sentence
+    assert plan.reasons_to_keep(vm()) == ()
+
+
+def test_newest_backup_is_found_on_any_storage() -> None:
+    names = [
+        "local:backup/vzdump-qemu-100-2026_11_30-03_00_00.vma.zst",
+        "pbs:backup/vm/100/2026-12-01T04:30:05Z",
+        "local:backup/my-notes.txt",
+    ]
+
+    assert plan.newest_backup(names) == "2026-12-01 04:30 on pbs"
+    assert plan.newest_backup(names[2:]) == ""
+
+
+@pytest.mark.parametrize(
+    ("line", "is_ours"),
+    [
+        ("*/30 * * * * /bin/homelab --env /home/me/.env --cron # homelab schedule", True),
+        (r"*/30 * * * * /bin/homelab --env '/home/me/100'\%' mine/.env' --cron # homelab schedule", False),
+        ("ExecStart=/bin/homelab --env /home/me/.env.other --cron", False),
+        ("@hourly homelab --env ~/.env --cron", True),
+        ("@hourly cd homelab; homelab --cron", True),
+        ("@hourly echo it's; homelab --cron", True),
+    ],
+    ids=["cron", "other-file", "longer-name", "home", "default", "unclear"],
+)
+def test_schedule_is_of_these_settings_unless_it_names_others(
+    line: str, is_ours: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", "/home/me")
+    entry = systemd.entry_of("homelab", line) if line.startswith("ExecStart=") else crontab.entry_of(line)
+    assert entry.may_read(Path("/home/me/.env")) is is_ours
+
+
+def test_schedule_is_found_by_a_path_with_a_percent_sign() -> None:
+    env_file = Path("/home/me/100% mine/.env")
+    call = Call(("/bin/homelab", "--env", str(env_file), "--cron"), {})
+
+    assert crontab.entry_of(crontab.line_for(call)).reads(env_file)
+    assert systemd.entry_of("homelab", systemd.service_text(call)).reads(env_file)
+
+
+# --- the cluster ------------------------------------------------------------------------------------------------------
+
+
+ONE, TWO = k3s_node("one", system_uuid="1"), k3s_node("two", system_uuid="2")
+DOWN = k3s_node("two", system_uuid="2", is_ready=False)
+PI = agent_node("pi4", system_uuid="9")
+SILENT = K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "no route", "switch it on"))
+UNKNOWN = K3sFacts(is_wanted=False)
+
+
+def cluster(*nodes: object) -> K3sFacts:
+    return K3sFacts(is_wanted=True, nodes=nodes)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("facts", "going", "silent", "is_whole_cluster", "obstacle"),
+    [
+        (cluster(ONE, TWO), "12", (), True, ""),
+        (cluster(ONE, TWO), "1", (), False, ""),
+        (cluster(ONE, DOWN), "1", (), False, "kubectl delete node two;"),
+        (cluster(ONE, PI), "1", (), False, "kubectl delete node pi4;"),
+        (cluster(ONE, TWO), "1", ("two",), True, ""),
+        (SILENT, "12", (), False, "switch it on; then run again; if its servers are lost for good"),
+        (UNKNOWN, "12", (), False, "set it to a server of that cluster"),
+    ],
+    ids=[
+        *("all-go", "server-stays", "server-that-stays-is-down", "agent-elsewhere", "node-of-a-vm-is-off"),
+        *("silent", "not-configured"),
+    ],
+)
+def test_cluster_ends_only_if_all_its_members_go(
+    facts: K3sFacts, going: str, silent: tuple[str, ...], is_whole_cluster: bool, obstacle: str
+) -> None:
+    found = plan.member_removal(facts, list(going), silent)
+
+    assert found.is_whole_cluster is is_whole_cluster
+    assert obstacle in found.obstacle.cure if obstacle and found.obstacle else not (obstacle or found.obstacle)
+
+
+def test_cluster_that_an_earlier_command_began_to_end_need_not_answer_any_more() -> None:
+    assert plan.member_removal(SILENT, ["1"], has_begun=True).is_whole_cluster
+
+
+@pytest.mark.parametrize(
+    ("voters", "going", "told"),
+    [
+        (3, "1", "2 voting servers instead of 3, and stops when one of them fails"),
+        (3, "12", "1 voting server instead of 3, and stops when one of them fails"),
+        (5, "12", "3 voting servers instead of 5, and survives the failure of 1, not 2"),
+        (4, "1", ""),
+        (2, "1", ""),
+    ],
+)
+def test_warns_if_the_cluster_can_lose_fewer_servers_than_before(voters: int, going: str, told: str) -> None:
+    facts = cluster(*(k3s_node(f"n{number}", system_uuid=str(number)) for number in range(1, voters + 1)))
+
+    assert told in plan.lost_tolerance(facts, going)
+    assert bool(told) is bool(plan.lost_tolerance(facts, going))
+
+
+def test_only_members_stay_for_the_cluster_and_agents_go_first() -> None:
+    facts = cluster(ONE, PI)
+    server, agent, other = (
+        plan.OwnVm(vm({"smbios1": f"uuid={uuid}", "name": name, "tags": "homelab"}))
+        for uuid, name in (("1", "a"), ("9", "b"), ("7", "c"))
+    )
+    found = plan.member_removal(cluster(ONE, PI), ["1"])
+
+    assert plan.with_obstacle(server, found, facts).reasons
+    assert not plan.with_obstacle(other, found, facts).reasons
+    assert plan.in_order([server, agent, other], facts) == [agent, other, server]

@@ -1,0 +1,69 @@
+"""Which node, storage and bridge of a new Proxmox takes whose place."""
+
+import pytest
+
+from homelab.cli.commands.init.defaults import FoundNode
+from homelab.cli.commands.init.prompts import Prompts
+from homelab.cli.commands.restore.node_mapping import Choices, on_new_nodes
+from homelab.context.trust import Questions
+from homelab.errors import CannotBegin
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, Member, Vm
+from homelab.model import BridgeState, StorageState
+from homelab.model import Member as Host
+from homelab.model.settings import Secret
+from homelab.report import Report
+
+AGENT = Member("vm-a", False, ("192.0.2.21",), "uuid-a", Vm(1, "a", 100, {"name": "vm-a"}))
+SERVER = Member("vm-b", True, ("192.0.2.22",), "uuid-b", Vm(2, "b", 101, {"name": "vm-b"}))
+BACKUP = Backup(Manifest(0, "vm-b", "v1.33.5+k3s1", "3.5.21", (), "", (AGENT, SERVER), ()), Secret(""), (), {})
+OLD = {"NODE_1": "a", "STORAGE_1": "lvm", "NODE_2": "b.lan", "NODE_HOST_2": "192.0.2.2", "STORAGE_2": "lvm"}
+
+
+def node(name, number, storage="lvm", bridge="vmbr0"):
+    disks = StorageState(storage, "lvmthin", frozenset({"images"}), True, True, False, 1 << 40)
+    return FoundNode(name, f"192.0.2.{number}", f"192.0.2.{number}", disks, (BridgeState(bridge, True),), (disks,))
+
+
+def placed(nodes, given="", off=(), **old):
+    choices = Choices(Prompts(Questions(Report()), True), dict(one.split("=") for one in given.split()))
+    return {key: text for key, text in on_new_nodes(OLD | old, BACKUP, nodes, off, choices).items() if text}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "old", "proposed"),
+    [
+        ([node("x", 1), node("y", 2)], {}, "b.lan=y a=x"),
+        ([node("x", 1)], {}, "b.lan=x a=none"),
+        ([node("a", 1)], {}, "b.lan=a a=none"),
+        ([node("a", 1, "zfs"), node("b", 2, "zfs")], {}, "lvm=zfs"),
+        ([node("a", 1, "zfs"), node("b", 2, "tank")], {}, "lvm=tank a:lvm=zfs"),
+        ([node("a", 1), node("b", 2)], {"NETWORK_IFACES_1": "vmbr0, vmbr1"}, "vmbr1=none"),
+    ],
+    ids=["same-address", "server-first", "server-before-its-name", "asked-once", "for-one-node", "second-card"],
+)
+def test_nothing_is_guessed_and_what_is_proposed_can_be_given(nodes, old, proposed):
+    with pytest.raises(CannotBegin) as refused:
+        placed(nodes, **old)
+    assert refused.value.cure.partition("add: ")[2].split()[1::2] == proposed.split()
+    assert placed(nodes, proposed, **old)
+
+
+def test_same_names_need_no_answer_and_a_node_that_is_off_keeps_its_place():
+    found = placed([node("a", 7)], off=[Host("b", "192.0.2.8", False, False)], PVE_IPS="192.0.2.1")
+    assert found == OLD | {"NODE_HOST_1": "192.0.2.7", "NODE_2": "b", "NODE_HOST_2": "192.0.2.8", "VM_NAME_2": "vm-b"}
+
+
+def test_server_takes_the_only_node_from_an_agent_whose_entry_is_switched_off():
+    found = placed([node("a", 1)], "b.lan=a a=none")
+    assert [found[key] for key in ("NODE_1", "NODE_ENABLED_1", "NODE_2", "VM_NAME_2")] == ["a-gone", "0", "a", "vm-b"]
+
+
+def test_last_server_cannot_be_left_without_a_node():
+    with pytest.raises(CannotBegin, match=r"--place b\.lan=none cannot be used"):
+        placed([node("x", 1)], "b.lan=none a=x")
+
+
+def test_vlan_stays_on_the_new_bridge_and_a_lost_storage_for_the_image_is_left_out():
+    old = {"NETWORK_IFACES_1": "vmbr0.40", "ISO_STORAGE_1": "nas"}
+    found = placed([node("a", 1, bridge="br"), node("b", 2)], "vmbr0=br", **old)
+    assert found["NETWORK_IFACES_1"] == "br.40" and not found.keys() & {"ISO_STORAGE_1", "NETWORK_IFACES_2"}

@@ -1,0 +1,569 @@
+"""`homelab schedule` on machines with systemd, with cron only, with neither and on macOS; small programs stand in."""
+
+import os
+import plistlib
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from homelab.cli.commands.schedule.systemd import signed
+from homelab.main import main
+from support.macos import be_a_mac
+
+SYSTEMCTL = """\
+[ "$2" = show-environment ] || echo "$*" >> "$HOME/asked"
+[ -e "$HOME/no-systemd" ] && { echo 'Failed to connect to bus: No medium found' >&2; exit 1; }
+case "$*" in
+*' enable '*) : > "$HOME/active-$4" ;;
+*' disable '*) /bin/rm "$HOME/active-$4" ;;
+*' show '*) [ -e "$HOME/active-$3" ] && state=active || state=inactive
+    echo "ActiveState=$state"; echo 'NextElapseUSecRealtime=Tue 2026-12-22 17:30:00 UTC' ;;
+esac
+"""
+LOGINCTL = """\
+case "$*" in
+*enable-linger) [ -e "$HOME/no-linger" ] && exit 1; : > "$HOME/linger" ;;
+*) [ -e "$HOME/linger" ] && echo Linger=yes || echo Linger=no ;;
+esac
+"""
+CRONTAB = """\
+[ "$1" = - ] && exec /bin/cat > "$HOME/crontab"
+[ -e "$HOME/broken" ] && { echo 'crontab: Permission denied' >&2; exit 1; }
+[ -e "$HOME/crontab" ] && exec /bin/cat "$HOME/crontab"
+echo 'no crontab for me' >&2; exit 1
+"""
+LAUNCHCTL = """\
+case $1 in
+print) [ -e "$HOME/loaded-${2#system/}" ] || exit 113 ;;
+bootstrap) label=${3##*/}; [ "$2" = system ] && [ -e "$3" ] || exit 5; set -C; : > "$HOME/loaded-${label%.plist}" ;;
+bootout) /bin/rm "$HOME/loaded-${2#system/}" ;;
+esac
+"""
+SUDO = """\
+[ "$1 $2 $3 $4 $5" = 'install -o root -g wheel' ] && shift 5 && set -- install "$@"
+PATH=$PATH:/usr/bin:/bin exec "$@"
+"""
+NOTHING_TO_REMOVE = "homelab is not scheduled: nothing to remove\n"
+MAIL = b"MAILTO=me\n# caf\xe9\n0 3 * * *  backup  "
+BY_HAND = "@hourly  cd ~/homelab && poetry run python -m homelab.main --cron"
+
+
+class Machine:
+    """A user's home with a `.env`, and the programs that schedule things there."""
+
+    def __init__(self, home, capture):
+        self.home, self._capture = home, capture
+        self.units = home / ".config" / "systemd" / "user"
+        self.crontab = home / "crontab"
+        self.daemons = home / "LaunchDaemons"
+        self.env_file = home / "100% mine" / ".env"
+        self.env_file.parent.mkdir()
+        self.env_file.write_text("API_TOKEN=root@pam!homelab=secret\nNODE_1=pve\nSTORAGE_1=local\n")
+
+    def has(self, **programs):
+        for name, text in programs.items():
+            file = self.home / "bin" / name
+            file.parent.mkdir(exist_ok=True)
+            file.write_text(f"#!/bin/sh\n{text}")
+            file.chmod(0o755)
+
+    def has_key(self, name, passphrase):
+        lock = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
+        key = Ed25519PrivateKey.generate()
+        (self.home / ".ssh").mkdir(exist_ok=True)
+        text = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.OpenSSH, lock)
+        (self.home / ".ssh" / name).write_bytes(text)
+
+    def copy_of_env(self, name):
+        (self.home / name).write_bytes(self.env_file.read_bytes())
+        return self.home / name
+
+    def schedules(self):
+        """The lines of the crontab, the units and daemons, and the timers that are on."""
+        lines = self.crontab.read_text().splitlines() if self.crontab.exists() else []
+        files = [*self.units.glob("*"), *self.daemons.glob("*"), *self.home.glob("active-*")]
+        return {*lines, *(f"{file.name}: {file.read_text()}" for file in files)}
+
+    def is_so(self, name):
+        (self.home / name).touch()
+
+    def schedule(self, *words, env_file=None):
+        """The exit code, and what is printed."""
+        code = main(["--env", str(env_file or self.env_file), "schedule", *words])
+        said = self._capture.readouterr()
+        return code, said.out + said.err
+
+    def files(self):
+        return {str(file.relative_to(self.home)): file.read_bytes() for file in self.home.rglob("*") if file.is_file()}
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch, capsys):
+    for name in list(os.environ):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("LOGNAME", "me")
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:/mnt/c/Program Files")
+    return Machine(tmp_path, capsys)
+
+
+@pytest.fixture
+def with_systemd(machine):
+    machine.has(systemctl=SYSTEMCTL, loginctl=LOGINCTL, crontab=CRONTAB)
+    return machine
+
+
+@pytest.fixture
+def with_cron(machine):
+    machine.has(crontab=CRONTAB)
+    return machine
+
+
+# --- systemd ----------------------------------------------------------------------------------------------------------
+
+
+def test_timer_is_installed_once_and_removed(with_systemd):
+    before = with_systemd.files()
+
+    code, said = with_systemd.schedule()
+    service = (with_systemd.units / "homelab.service").read_text()
+    installed = with_systemd.files()
+    again = with_systemd.schedule()
+
+    assert (code, said.splitlines()) == (
+        0,
+        [
+            "homelab runs every 30 minutes, next: Tue 2026-12-22 17:30:00 UTC",
+            "The last run: systemctl --user status homelab.service",
+            "Nobody is notified of what is new: set NOTIFY_URL in .env, or read journalctl --user -u homelab.service",
+            "Nobody is notified if runs stop: set PING_URL in .env",
+        ],
+    )
+    script = Path(sys.executable).with_name("homelab")
+    assert f'\nExecStart={script} --env "{with_systemd.home}/100%% mine/.env" --cron\n' in service
+    assert f"\nEnvironment=PATH={with_systemd.home}/bin\n" in service
+    assert again == (code, said)
+    assert with_systemd.files().keys() == installed.keys()
+    assert with_systemd.schedule("--show") == (code, said)
+
+    assert with_systemd.schedule("--off") == (0, "homelab is no longer scheduled\n")
+    assert with_systemd.files().keys() - {"asked", "linger"} == before.keys()
+    assert with_systemd.schedule("--off") == (0, NOTHING_TO_REMOVE)
+
+
+def test_folders_that_the_user_has_chosen_are_used(with_systemd, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(with_systemd.home / "config"))
+    monkeypatch.setenv("XDG_STATE_HOME", "/var/my state")
+
+    assert with_systemd.schedule()[0] == 0
+
+    units = with_systemd.home / "config/systemd/user"
+    assert (units / "homelab.timer").exists()
+    assert '\nEnvironment="XDG_STATE_HOME=/var/my state"\n' in (units / "homelab.service").read_text()
+
+
+def test_timer_that_may_not_run_after_logout_is_named_with_the_command_for_root(with_systemd):
+    with_systemd.is_so("no-linger")
+
+    code, said = with_systemd.schedule()
+
+    assert code == 0
+    assert "It stops when you log out, until root allows more: sudo loginctl enable-linger me\n" in said
+
+
+def test_units_that_were_changed_are_used_and_not_removed(with_systemd):
+    with_systemd.schedule()
+    timer = with_systemd.units / "homelab.timer"
+    timer.write_text(timer.read_text().replace("*:0/30", "hourly"))
+    before = with_systemd.files()
+
+    again = with_systemd.schedule()
+    off = with_systemd.schedule("--off")
+
+    assert again[0] == 0
+    assert again[1].startswith(f"homelab runs as {timer} says, next: ")
+    assert off[0] == 1
+    assert f"nothing was removed: {timer} was written or changed by somebody else\n" in off[1]
+    assert f"try: systemctl --user disable --now homelab.timer; rm {timer} {timer.with_suffix('.service')}\n" in off[1]
+    assert with_systemd.files() | {"asked": b""} == before | {"asked": b""}
+
+
+def test_unit_with_another_command_is_kept_and_named(with_systemd):
+    with_systemd.units.mkdir(parents=True)
+    service = with_systemd.units / "homelab.service"
+    service.write_text("[Service]\nExecStart=/bin/true\n")
+
+    code, said = with_systemd.schedule()
+
+    assert code == 1
+    assert f"{service} is there already: it does not run " in said
+    assert [file.name for file in with_systemd.units.iterdir()] == ["homelab.service"]
+
+
+def test_units_that_were_written_only_in_part_are_completed_or_removed(with_systemd):
+    with_systemd.schedule()
+    timer = with_systemd.units / "homelab.timer"
+    timer.unlink()
+
+    assert with_systemd.schedule()[0] == 0
+    assert timer.exists()
+
+    timer.unlink()
+    assert with_systemd.schedule("--off") == (0, "homelab is no longer scheduled\n")
+    assert list(with_systemd.units.iterdir()) == []
+
+
+def test_timer_that_is_off_is_said_and_started_again(with_systemd):
+    with_systemd.schedule()
+    (with_systemd.home / "active-homelab.timer").unlink()
+
+    code, said = with_systemd.schedule("--show")
+
+    assert (code, "homelab.timer is there, but the timer is off" in said) == (1, True)
+    assert with_systemd.schedule()[0] == 0
+
+
+def test_timer_is_not_doubled_by_cron_where_systemd_does_not_answer(with_systemd):
+    with_systemd.schedule()
+    with_systemd.is_so("no-systemd")
+
+    code, said = with_systemd.schedule()
+
+    assert code == 1
+    assert "Failed to connect to bus: No medium found\n  try: " in said
+    assert not with_systemd.crontab.exists()
+
+
+def test_folder_that_cannot_be_written_is_named(with_systemd):
+    (with_systemd.home / ".config").touch()
+
+    code, said = with_systemd.schedule()
+
+    assert code == 1
+    assert f"{with_systemd.units}/homelab.service cannot be written: " in said
+
+
+# --- cron -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("before", [None, MAIL, MAIL + b"\r\n"], ids=["no-crontab", "no-end-of-line", "windows"])
+def test_line_is_added_to_the_crontab_once_and_removed_with_all_others_kept(with_cron, before):
+    if before is not None:
+        with_cron.crontab.write_bytes(before)
+
+    code, said = with_cron.schedule()
+    crontab = with_cron.crontab.read_bytes()
+    line = crontab.splitlines()[-1].decode()
+
+    assert code == 0
+    assert said.startswith(f"homelab runs every 30 minutes, next at :00 or :30, by your crontab: {line}\n")
+    assert "mailed to you by cron" in said
+    assert crontab.startswith(before or b"")
+    words = shlex.split(line.replace(r"\%", "%"), comments=True)
+    script = Path(sys.executable).with_name("homelab")
+    assert words[:5] == ["*/30", "*", "*", "*", "*"]
+    assert words[5:] == [f"PATH={with_cron.home}/bin", str(script), "--env", str(with_cron.env_file), "--cron"]
+    assert with_cron.schedule() == with_cron.schedule("--show") == (code, said)
+    assert with_cron.crontab.read_bytes() == crontab
+
+    assert with_cron.schedule("--off") == (0, "homelab is no longer scheduled\n")
+    assert with_cron.crontab.read_bytes().rstrip() == (before or b"").rstrip()
+
+
+def test_crontab_that_cannot_be_read_is_not_taken_for_an_empty_one(with_cron):
+    with_cron.crontab.write_bytes(MAIL)
+    with_cron.is_so("broken")
+
+    code, said = with_cron.schedule()
+
+    assert code == 1
+    assert "your crontab cannot be read: crontab: Permission denied\n" in said
+    assert with_cron.crontab.read_bytes() == MAIL
+
+
+def test_crontab_that_is_refused_is_said(machine):
+    machine.has(
+        crontab='[ "$1" = - ] && { echo "command too long" >&2; exit 1; }\necho "no crontab for me" >&2; exit 1'
+    )
+
+    code, said = machine.schedule()
+
+    assert (code, "crontab - failed: command too long\n" in said) == (1, True)
+
+
+def test_line_written_by_hand_is_named_and_neither_doubled_nor_removed(with_systemd):
+    with_systemd.crontab.write_text(f"# homelab --cron\n{BY_HAND}\n")
+
+    code, said = with_systemd.schedule()
+    off = with_systemd.schedule("--off")
+
+    assert code == 0
+    assert said.startswith(f"homelab runs at its own times, by your crontab: {BY_HAND}\n")
+    assert not with_systemd.units.exists()
+    assert (off[0], f"your crontab still runs homelab: {BY_HAND}\n" in off[1]) == (1, True)
+    assert BY_HAND in with_systemd.crontab.read_text()
+
+
+def test_line_for_another_env_is_kept_and_named(with_cron):
+    with_cron.schedule()
+    before = with_cron.crontab.read_text()
+
+    code, said = with_cron.schedule(env_file=with_cron.copy_of_env("other.env"))
+
+    assert code == 0
+    assert with_cron.crontab.read_text().startswith(before)
+    assert "Another .env has its own schedule: " in said
+
+
+# --- neither, and wrong input -----------------------------------------------------------------------------------------
+
+
+def test_machine_without_systemd_and_cron_is_told_what_to_run(machine):
+    code, said = machine.schedule()
+
+    assert code == 1
+    assert "there is neither a systemd user manager nor cron\n" in said
+    assert said.endswith(f"homelab --env '{machine.env_file}' --cron\n")
+    assert machine.schedule("--show")[0] == 1
+
+
+def test_env_that_is_not_there_is_named_and_nothing_scheduled(with_cron):
+    code, said = with_cron.schedule(env_file=with_cron.home / "none")
+
+    assert (code, f"{with_cron.home}/none cannot be read: No such file" in said) == (2, True)
+    assert not with_cron.crontab.exists()
+
+
+def test_settings_of_the_shell_do_not_count(with_cron, monkeypatch):
+    with_cron.env_file.write_text("NODE_1=pve\nSTORAGE_1=local\n")
+    monkeypatch.setenv("API_TOKEN", "root@pam!homelab=secret")
+
+    code, said = with_cron.schedule()
+
+    assert code == 2
+    assert "scheduled runs read only .env, not this shell's API_TOKEN\n" in said
+    assert "API_TOKEN is not set" in said
+
+
+def test_wrong_option_ends_in_two(machine):
+    assert machine.schedule("--on")[0] == 2
+
+
+def test_home_without_a_token_is_scheduled_over_ssh(with_cron):
+    (with_cron.env_file).write_text("NODE_1=pve\nSTORAGE_1=local-lvm\nNOTIFY_URL=https://ntfy.sh/secret\n")
+    assert with_cron.schedule()[0] == 2
+
+    code, said = with_cron.schedule("--via", "ssh")
+
+    assert (code, "--via ssh --cron" in with_cron.crontab.read_text()) == (0, True)
+    assert ("ntfy.sh gets a message when something is new" in said, "secret" in said) == (True, False)
+
+
+def test_only_variables_that_differ_from_the_env_are_warned_of(with_cron, monkeypatch):
+    for name, text in {"NODE_1": "pve", "STORAGE_1": "local", "STOPPED_VM": ""}.items():
+        monkeypatch.setenv(name, text)
+    assert "warning" not in with_cron.schedule()[1]
+
+    monkeypatch.setenv("STORAGE_1", "fast")
+    assert "scheduled runs read only .env, not this shell's STORAGE_1\n" in with_cron.schedule()[1]
+
+
+@pytest.mark.parametrize(("passphrases", "is_warned"), [([b"secret"], True), ([b"secret", b""], False)])
+def test_keys_that_all_have_a_passphrase_are_warned_of(with_cron, passphrases, is_warned):
+    for name, passphrase in zip(("id_ed25519", "id_rsa"), passphrases, strict=False):
+        with_cron.has_key(name, passphrase)
+
+    code, said = with_cron.schedule()
+
+    assert (code, "warning: scheduled runs cannot log in over SSH: they have no SSH agent" in said) == (0, is_warned)
+
+
+# --- several homes ----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["with_systemd", "with_cron"])
+def linux(request):
+    return request.getfixturevalue(request.param)
+
+
+def test_each_env_has_its_own_schedule_which_the_other_leaves_alone(linux):
+    parents = linux.copy_of_env("parents.env")
+    linux.schedule()
+    of_mine = linux.schedules()
+    assert linux.schedule("--show", env_file=parents)[0] == 1
+    assert linux.schedule("--off", env_file=parents)[0] == 0
+    assert linux.schedules() == of_mine
+
+    code, said = linux.schedule(env_file=parents)
+    of_parents = linux.schedules() - of_mine
+
+    assert (code, said.startswith("homelab runs every 30 minutes")) == (0, True)
+    assert said.endswith(" --env ~/'100% mine/.env' schedule --show\n")
+    assert (of_mine < linux.schedules(), f" --env {parents} --cron" in "".join(of_parents)) == (True, True)
+
+    assert linux.schedule("--off")[1].startswith("homelab is no longer scheduled\nAnother .env has its own schedule: ")
+    assert linux.schedule(env_file=parents)[0] == 0
+    assert linux.schedules() == of_parents
+    assert (linux.schedule("--show")[0], linux.schedule("--show", env_file=parents)[0]) == (1, 0)
+
+    parents.unlink()
+    assert linux.schedule("--off", env_file=parents) == (0, "homelab is no longer scheduled\n")
+    assert linux.schedules() == set()
+
+
+def test_env_under_another_name_gets_no_second_schedule(linux):
+    link = linux.home / "link.env"
+    link.symlink_to(linux.env_file)
+    linux.schedule()
+    count = len(linux.schedules())
+
+    assert (linux.schedule(env_file=link)[0], len(linux.schedules())) == (0, count)
+    assert (linux.schedule("--off")[0], linux.schedules()) == (0, set())
+
+
+def test_without_an_env_no_schedule_is_removed_and_the_command_for_it_is_given(linux, monkeypatch, capsys):
+    linux.schedule()
+    before = linux.schedules()
+    monkeypatch.setattr("homelab.runtime.invocation.IS_CHECKOUT", False)
+    monkeypatch.chdir(linux.home)
+
+    assert (main(["schedule", "--off"]), linux.schedules()) == (1, before)
+    assert " --env ~/'100% mine/.env' schedule --off\n" in capsys.readouterr().err
+
+
+def test_timer_of_an_earlier_version_is_taken_over_for_its_home_only(with_systemd):
+    with_systemd.units.mkdir(parents=True)
+    service = with_systemd.units / "homelab.service"
+    parents = with_systemd.copy_of_env("parents.env")
+    service.write_text(signed(f"[Service]\nExecStart=/old/clone/.venv/bin/homelab --env {parents} --cron\n"))
+    service.with_suffix(".timer").write_text(signed("[Timer]\nOnCalendar=*:0/30\n"))
+    before = with_systemd.schedules()
+
+    assert with_systemd.schedule()[0] == 0
+    assert before < with_systemd.schedules()
+    assert with_systemd.schedule(env_file=parents)[0] == 0
+
+    assert f"\nExecStart={Path(sys.executable).with_name('homelab')} --env {parents} --cron\n" in service.read_text()
+    assert len(list(with_systemd.units.iterdir())) == 4
+
+
+def test_line_of_an_earlier_version_is_taken_over_with_its_times_and_gets_no_timer_beside_it(with_systemd):
+    parents = with_systemd.copy_of_env("parents.env")
+    old = f"PATH=/bin /old/clone/.venv/bin/homelab --env {parents} --cron # homelab schedule\n"
+    with_systemd.crontab.write_text(f"# @daily {old}7 */2 * * * {old}")
+
+    assert with_systemd.schedule(env_file=parents)[0] == 0
+
+    comment, line = with_systemd.crontab.read_text().splitlines(keepends=True)
+    assert comment == f"# @daily {old}"
+    assert line.startswith("7 */2 * * * PATH=")
+    assert f" {Path(sys.executable).with_name('homelab')} --env {parents} --cron " in line
+    assert not with_systemd.units.exists()
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["homelab --env=/srv/parents.env", "homelab --env ~/parents.env", "HOMELAB_ENV=$HOME/parents.env homelab"],
+)
+def test_line_written_by_hand_for_another_env_does_not_count_for_this_one(with_cron, command):
+    by_hand = f"@hourly {command} --cron\n"
+    with_cron.crontab.write_text(by_hand)
+
+    assert with_cron.schedule("--show")[0] == 1
+    assert (with_cron.schedule()[0], len(with_cron.schedules())) == (0, 2)
+    assert (with_cron.schedule("--off")[0], with_cron.crontab.read_text()) == (0, by_hand)
+
+
+# --- macOS ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def mac(machine, monkeypatch):
+    machine.has(crontab=CRONTAB, launchctl=LAUNCHCTL, sudo=SUDO)
+    be_a_mac(monkeypatch)
+    monkeypatch.setattr("homelab.cli.commands.schedule.launchd.DAEMONS", machine.daemons)
+    machine.daemons.mkdir()
+    return machine
+
+
+def paste(said):
+    """Type the commands for root that were shown."""
+    lines = re.findall(r"^ *(?:try: )?(sudo .*)", said, re.MULTILINE)
+    assert lines, said
+    subprocess.run(["/bin/sh", "-ec", "\n".join(lines)], check=True)
+
+
+def test_mac_gets_a_launch_daemon_by_the_commands_that_are_shown_and_loses_it_so(mac):
+    code, said = mac.schedule()
+    assert (code, mac.schedule("--show")[0], mac.schedules()) == (3, 1, set())
+
+    paste(said)
+
+    (file,) = mac.daemons.iterdir()
+    log = f"{mac.home}/Library/Logs/{file.stem}.log"
+    assert plistlib.loads(file.read_bytes()) == {
+        "Label": file.stem,
+        "UserName": "me",
+        "ProgramArguments": [str(Path(sys.executable).with_name("homelab")), "--env", str(mac.env_file), "--cron"],
+        "EnvironmentVariables": {"HOME": str(mac.home), "PATH": f"{mac.home}/bin"},
+        "WorkingDirectory": str(mac.home),
+        "StartCalendarInterval": [{"Minute": 0}, {"Minute": 30}],
+        "StandardOutPath": log,
+        "StandardErrorPath": log,
+        "ExitTimeOut": 90,
+    }
+    code, said = mac.schedule()
+    assert (code, said) == mac.schedule("--show")
+    assert (code, f", or read tail ~/Library/Logs/{file.stem}.log\n" in said, "sudo" in said) == (0, True, False)
+
+    code, said = mac.schedule("--off")
+    paste(said)
+    assert (code, mac.schedule("--off"), mac.schedules()) == (1, (0, NOTHING_TO_REMOVE), set())
+
+
+def test_mac_has_a_daemon_for_each_env_and_replaces_one_with_another_command(mac):
+    parents = mac.copy_of_env("parents.env")
+    paste(mac.schedule()[1])
+    of_mine = mac.schedules()
+    paste(mac.schedule(env_file=parents)[1])
+
+    paste(mac.schedule("--via", "ssh", env_file=parents)[1])
+
+    (of_parents,) = mac.schedules() - of_mine
+    assert "<string>ssh</string>" in of_parents
+    paste(mac.schedule("--off", env_file=parents)[1])
+    assert (mac.schedules(), mac.schedule("--show")[0]) == (of_mine, 0)
+
+
+def test_daemon_that_launchd_has_not_loaded_is_said_and_loaded_again(mac):
+    paste(mac.schedule()[1])
+    next(mac.home.glob("loaded-*")).unlink()
+
+    code, said = mac.schedule("--show")
+    paste(mac.schedule()[1])
+
+    assert (code, "is there, but launchd has not loaded it" in said) == (1, True)
+    assert mac.schedule("--show")[0] == 0
+
+
+def test_mac_with_a_line_in_its_crontab_gets_no_daemon_beside_it(mac):
+    mac.crontab.write_text(f"{BY_HAND}\n")
+
+    code, said = mac.schedule()
+
+    assert (code, "sudo" in said, "That line does not say which .env it reads" in said) == (0, False, True)
+
+
+def test_env_in_a_folder_that_macos_keeps_daemons_out_of_is_refused(mac):
+    (mac.home / "Documents").mkdir()
+    env_file = mac.copy_of_env("Documents/.env")
+
+    code, said = mac.schedule(env_file=env_file)
+
+    assert (code, f"scheduled runs could not read {env_file}: macOS keeps daemons out of" in said) == (1, True)

@@ -1,0 +1,109 @@
+"""What Proxmox says of who may what: asked with the token, never of root over SSH."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.queries import CACHE_S
+from homelab.errors import Misunderstood, Refused
+from homelab.model import TagRules
+from homelab.model.settings import Via
+from support.clock import SteppingClock
+from support.fake_transport import FakeTransport, Turns
+
+
+def read(path: str, answer: Any) -> Proxmox:
+    transport = FakeTransport({f"GET {path}": answer})
+    return Proxmox({"pve1": Link("pve1", transport, transport, Via.AUTO, lambda *_: None)}, SteppingClock())
+
+
+def test_every_vm_is_seen_with_what_holds_for_all_of_them() -> None:
+    some = {"/vms": {"VM.Audit": 1, "VM.PowerMgmt": 0}}
+    assert read("/access/permissions", some).sees_all_vms()
+    assert read("/access/permissions", some).granted("/vms") == some["/vms"]
+    assert not read("/access/permissions", {"/vms": {"VM.Audit": 0}}).sees_all_vms()
+    assert not read("/access/permissions", {}).sees_all_vms()
+
+
+def test_root_sees_all_of_them_and_is_not_asked() -> None:
+    transport = FakeTransport({})
+    by_ssh = Proxmox({"pve1": Link("pve1", None, transport, Via.SSH, lambda *_: None)}, SteppingClock())
+    assert by_ssh.sees_all_vms()
+    assert transport.calls == []
+
+
+def test_root_on_one_node_does_not_hide_that_the_token_sees_too_little_by_another() -> None:
+    by_ssh, by_api = FakeTransport({}), FakeTransport({"GET /access/permissions": {"/vms": {}}})
+    links = {
+        "pve1": Link("pve1", None, by_ssh, Via.AUTO, lambda *_: None),
+        "pve2": Link("pve2", by_api, by_api, Via.AUTO, lambda *_: None),
+    }
+    pve = Proxmox(links, SteppingClock())
+    assert not pve.sees_all_vms()
+    assert pve.granted("/vms") == {}
+    assert by_ssh.calls == []
+    assert [params for _, params in by_api.calls] == [{"path": "/vms"}] * 2
+
+
+def test_many_questions_about_a_node_are_its_own_and_another_one_answers_for_it() -> None:
+    transports = {name: FakeTransport({"GET /access/permissions": {"/vms": {name: 1}}}) for name in ("pve1", "pve2")}
+    links = {name: Link(name, transport, None, Via.API, lambda *_: None) for name, transport in transports.items()}
+
+    told = [Proxmox(links, SteppingClock()).granted("/vms", node=node) for node in ("pve2", "pve1", "pve3", "")]
+
+    assert told == [{"pve2": 1}, {"pve1": 1}, {"pve1": 1}, {"pve1": 1}]
+
+
+def test_what_was_granted_is_asked_again_after_a_second_and_whether_all_vms_are_seen_each_time() -> None:
+    transport, clock = FakeTransport({"GET /access/permissions": {"/vms": {"VM.Audit": 1}}}), SteppingClock()
+    pve = Proxmox({"pve1": Link("pve1", transport, None, Via.API, lambda *_: None)}, clock)
+
+    assert [pve.granted("/vms", node=node) for node in ("pve1", "pve2", "")] == [{"VM.Audit": 1}] * 3
+    assert len(transport.calls) == 1
+    assert pve.sees_all_vms()
+    assert pve.sees_all_vms()
+    assert len(transport.calls) == 3
+    clock.sleep(CACHE_S)
+    assert pve.granted("/vms") == {"VM.Audit": 1}
+    assert len(transport.calls) == 4
+
+
+def test_what_could_not_be_read_is_asked_again() -> None:
+    refused = Refused("GET /cluster/options", "permission check failed", "", status=403)
+    transport = FakeTransport({"GET /cluster/options": Turns(refused, {"registered-tags": ["homelab"]})})
+    pve = Proxmox({"pve1": Link("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock())
+
+    with pytest.raises(Refused):
+        pve.tag_rules()
+
+    assert pve.tag_rules().reserved == {"homelab"}
+    assert pve.tag_rules().reserved == {"homelab"}
+    assert len(transport.calls) == 2
+
+
+def test_release_is_the_one_that_everybody_may_see() -> None:
+    assert read("/version", {"release": "8.4", "version": "8.4.14"}).release("pve1") == "8.4"
+
+
+@pytest.mark.parametrize(
+    ("options", "rules"),
+    [
+        ({}, TagRules()),
+        ({"allowed-tags": ["a", "b"], "registered-tags": ["c"]},
+         TagRules("free", frozenset("ab"), frozenset("c"))),
+        ({"user-tag-access": {"user-allow": "list", "user-allow-list": ["a"]}, "registered-tags": "c;d"},
+         TagRules("list", frozenset(), frozenset("cd"))),
+    ],
+)  # fmt: skip
+def test_tag_rules_are_those_of_the_datacenter(options: Any, rules: TagRules) -> None:
+    assert read("/cluster/options", options).tag_rules() == rules
+
+
+@pytest.mark.parametrize("answer", [[], {"/vms": ["VM.Audit"]}, {"/vms": {"VM.Audit": "maybe"}}])
+def test_an_answer_that_makes_no_sense_is_neither_yes_nor_no(answer: Any) -> None:
+    with pytest.raises(Misunderstood):
+        read("/access/permissions", answer).granted("/vms")

@@ -1,0 +1,50 @@
+"""Which CAs are believed: those of the bundle as it is now."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+import pytest
+
+from homelab.clients.proxmox.tls import ca_context
+from pvelab.certs import cluster_authority
+
+
+def test_a_bundle_is_loaded_once_for_all_nodes(tmp_path: Path) -> None:
+    bundle = tmp_path / "pve-root-ca.pem"
+    bundle.write_bytes(cluster_authority().certificate_pem)
+
+    assert ca_context(bundle) is ca_context(bundle)
+
+
+def test_a_bundle_that_was_replaced_is_read_anew(tmp_path: Path) -> None:
+    bundle = tmp_path / "pve-root-ca.pem"
+    bundle.write_bytes(cluster_authority().certificate_pem)
+    before = ca_context(bundle).get_ca_certs(binary_form=True)
+    bundle.write_bytes(cluster_authority().certificate_pem)
+
+    after = ca_context(bundle).get_ca_certs(binary_form=True)
+
+    assert len(after) == 1
+    assert after != before
+
+
+def test_bundle_is_not_held_to_what_newer_pythons_want(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    plain = ssl.create_default_context
+
+    def strict(**given: str) -> ssl.SSLContext:
+        context = plain(**given)  # type: ignore[arg-type]
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+    bundle = tmp_path / "pve-root-ca.pem"
+    bundle.write_bytes(cluster_authority().certificate_pem)
+
+    assert not ca_context(bundle).verify_flags & ssl.VERIFY_X509_STRICT
+
+
+def test_without_a_bundle_the_usual_authorities_are_believed() -> None:
+    assert ca_context(None) is ca_context(None)
+    assert len(ca_context(None).get_ca_certs()) > 10

@@ -1,0 +1,20 @@
+"""Files kept from run to run: whole, or not there."""
+
+from homelab.clients.http import DownloadCache
+
+
+def cache(folder):
+    return DownloadCache(folder, lambda *_: None)
+
+
+def test_text_is_kept_as_far_as_that_can_be_done(tmp_path):
+    kept = cache(tmp_path / "cache")
+    assert kept.text("x") == ""
+
+    kept.keep_text("x", "words")
+
+    assert kept.text("x") == "words"
+    (tmp_path / "cache" / "y").write_bytes(b"\xff")
+    assert kept.text("y") == ""
+    cache(tmp_path / "cache" / "x").keep_text("z", "words")
+    assert sorted(one.name for one in (tmp_path / "cache").iterdir()) == ["x", "y"]

@@ -1,0 +1,99 @@
+"""A cluster gets a context in a kubeconfig, and nothing else in there is lost."""
+
+import pytest
+
+from homelab.clients.kubeconfig import CONTEXT, with_context
+
+URL = "https://192.0.2.1:6443"
+AUTHORITY = "certificate-authority-data"
+
+
+def kubeconfig(*clusters, current=None):
+    """Each as (name, CA)."""
+    return {
+        "clusters": [{"name": name, "cluster": {"server": "https://old:6443", AUTHORITY: ca}} for name, ca in clusters],
+        "users": [{"name": name, "user": {"token": f"of {ca}"}} for name, ca in clusters],
+        "contexts": [{"name": name, "context": {"cluster": name, "user": name}} for name, _ in clusters],
+        **({"current-context": current} if current else {}),
+    }
+
+
+NEW = kubeconfig(("default", "ours"))
+
+
+def read(document):
+    """What each context leads to: the CA, the URL and the user's token."""
+    clusters = {one["name"]: one["cluster"] for one in document["clusters"]}
+    users = {one["name"]: one["user"] for one in document["users"]}
+    return {
+        one["name"]: (
+            clusters[one["context"]["cluster"]][AUTHORITY],
+            clusters[one["context"]["cluster"]]["server"],
+            users[one["context"]["user"]]["token"],
+        )
+        for one in document["contexts"]
+    }
+
+
+OURS = ("ours", URL, "of ours")
+
+
+def theirs(ca):
+    return (ca, "https://old:6443", f"of {ca}")
+
+
+def with_user(document, user):
+    """The same, where everybody logs in as this user."""
+    return {**document, "users": [{**one, "user": user} for one in document["users"]]}
+
+
+@pytest.mark.parametrize(
+    ("before", "contexts", "current"),
+    [
+        ({}, {CONTEXT: OURS}, CONTEXT),
+        (kubeconfig(("work", "a"), current="work"), {"work": theirs("a"), CONTEXT: OURS}, "work"),
+        (kubeconfig(("work", "a"), current="in another file"), {"work": theirs("a"), CONTEXT: OURS}, "in another file"),
+        (kubeconfig(("work", "a")), {"work": theirs("a"), CONTEXT: OURS}, None),
+        (kubeconfig((CONTEXT, "ours"), current=CONTEXT), {CONTEXT: OURS}, CONTEXT),
+        (kubeconfig((CONTEXT, "a"), current=CONTEXT), {CONTEXT: theirs("a"), "homelab-2": OURS}, CONTEXT),
+        (
+            kubeconfig((CONTEXT, "a"), ("homelab-2", "ours"), current=CONTEXT),
+            {CONTEXT: theirs("a"), "homelab-2": OURS},
+            CONTEXT,
+        ),
+        (
+            with_user(kubeconfig((CONTEXT, "ours"), current=CONTEXT), {"token": "of a guest", "username": "guest"}),
+            {CONTEXT: ("ours", "https://old:6443", "of a guest"), "homelab-2": OURS},
+            CONTEXT,
+        ),
+    ],
+    ids=[
+        "new file",
+        "another cluster",
+        "current context in another file",
+        "no current context",
+        "ours of before",
+        "another cluster of that name",
+        "both of before",
+        "our cluster as somebody else",
+    ],
+)
+def test_new_context_takes_no_other_ones_place(tmp_path, before, contexts, current):
+    after = with_context(before, NEW, URL, tmp_path).document
+
+    assert read(after) == contexts
+    assert after.get("current-context") == current
+
+
+def test_name_and_current_context_of_a_file_beside_it_count_too(tmp_path):
+    """kubectl takes both from the first file of KUBECONFIG that has them."""
+    after = with_context({}, NEW, URL, tmp_path, [kubeconfig((CONTEXT, "a"), current=CONTEXT)])
+
+    assert read(after.document) == {"homelab-2": OURS}
+    assert "current-context" not in after.document
+
+
+def test_what_this_program_does_not_know_stays(tmp_path):
+    before = {**kubeconfig(("work", "a")), "preferences": {"colors": True}}
+
+    assert with_context(before, NEW, URL, tmp_path).document["preferences"] == {"colors": True}

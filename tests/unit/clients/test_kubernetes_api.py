@@ -1,0 +1,131 @@
+"""The Kubernetes API over real sockets: who is believed, who is asked nothing, and what an answer means."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from homelab.clients import kubernetes
+from homelab.clients.kubeconfig import Access
+from homelab.clients.kubernetes import KubernetesApi, UntrustedServer
+from homelab.errors import HomelabError, Refused, Undecided, Unreachable
+from homelab.model.settings import Secret
+from pvelab.certs import cluster_authority, node_certificate
+from support.https_server import Asked, HttpsServer, Reply, https_server, text_reply
+
+PATH = "/api/v1/nodes"
+
+
+def ok(_: Asked) -> Reply:
+    return text_reply('{"items": []}')
+
+
+def url(server: HttpsServer) -> str:
+    return f"https://127.0.0.1:{server.port}"
+
+
+def with_token(server: HttpsServer) -> Access:
+    return Access(Path("kubeconfig"), server.ca_bundle.read_text(), token=Secret("canary"))
+
+
+def test_server_of_the_cluster_is_asked_with_the_token_over_one_connection(tmp_path: Path) -> None:
+    with https_server(tmp_path, ok) as server:
+        api = KubernetesApi(with_token(server))
+        assert [api.get(url(server), PATH) for _ in range(2)] == ['{"items": []}'] * 2
+
+    assert {(asked.path, asked.headers["authorization"]) for asked in server.asked} == {(PATH, "Bearer canary")}
+    assert server.connections == 1
+
+
+def test_server_of_another_cluster_is_asked_nothing(tmp_path: Path) -> None:
+    other = Access(Path("kubeconfig"), cluster_authority().certificate_pem.decode(), token=Secret("canary"))
+
+    with https_server(tmp_path, ok) as server, pytest.raises(UntrustedServer) as refused:
+        KubernetesApi(other).get(url(server), PATH)
+
+    assert server.asked == []
+    assert refused.value.why == "its certificate does not match the CA in the kubeconfig kubeconfig"
+
+
+def test_server_whose_certificate_is_from_a_public_authority_is_asked_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = Access(Path("kubeconfig"), cluster_authority().certificate_pem.decode(), token=Secret("canary"))
+
+    with https_server(tmp_path, ok) as server, pytest.raises(UntrustedServer):
+        monkeypatch.setenv("SSL_CERT_FILE", str(server.ca_bundle))
+        KubernetesApi(other).get(url(server), PATH)
+
+    assert server.asked == []
+
+
+@pytest.mark.parametrize(
+    ("reply", "kind", "why"),
+    [
+        (text_reply("no", "403 Forbidden"), Refused, "it answered 403 to the user of the kubeconfig kubeconfig"),
+        (text_reply("", "302 Found", "Location: https://127.0.0.1:1/\r\n"), Refused, "it answered 302"),
+        (Reply(b"", "hang"), Undecided, "connected, but no answer in time"),
+        (Reply(b"", "close"), Unreachable, "it does not answer"),
+    ],
+)
+def test_other_answers_are_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reply: Reply, kind: type[HomelabError], why: str
+) -> None:
+    monkeypatch.setattr(kubernetes, "READ_TIMEOUT_S", 0.2)
+
+    with https_server(tmp_path, lambda _: reply) as server, pytest.raises(kind) as refused:
+        KubernetesApi(with_token(server)).get(url(server), PATH)
+
+    assert why in refused.value.why
+    assert "canary" not in str(refused.value)
+
+
+def test_token_that_no_header_can_hold_is_only_no_way_in(tmp_path: Path) -> None:
+    with https_server(tmp_path, ok) as server, pytest.raises(Unreachable) as refused:
+        KubernetesApi(with_token(server)._replace(token=Secret("canary\n"))).get(url(server), PATH)
+
+    assert "canary" not in str(refused.value)
+
+
+def test_certificate_and_key_lie_in_no_file_afterwards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = tmp_path / "tmp"
+    place.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(place))
+    issued = node_certificate(cluster_authority(), "me", "example.test", "192.0.2.1")
+    certificate, key = (path.read_text() for path in issued.write(tmp_path, "me"))
+
+    with https_server(tmp_path, ok) as server:
+        access = Access(Path("kubeconfig"), server.ca_bundle.read_text(), certificate, Secret(key))
+        KubernetesApi(access).get(url(server), PATH)
+
+    assert list(place.iterdir()) == []
+
+
+def locked_key() -> str:
+    private = ec.generate_private_key(ec.SECP256R1())
+    return private.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.BestAvailableEncryption(b"passphrase"),
+    ).decode()
+
+
+def test_what_tls_cannot_read_is_said_and_no_passphrase_is_asked_for(tmp_path: Path) -> None:
+    issued = node_certificate(cluster_authority(), "me", "example.test", "192.0.2.1")
+    certificate = issued.write(tmp_path, "me")[0].read_text()
+    authority = cluster_authority().certificate_pem.decode()
+
+    for access in (
+        Access(Path("kubeconfig"), "no certificate", token=Secret("canary")),
+        Access(Path("kubeconfig"), authority, "no certificate", Secret("no key")),
+        Access(Path("kubeconfig"), authority, certificate, Secret(locked_key())),
+    ):
+        with pytest.raises(HomelabError) as refused:
+            KubernetesApi(access).get("https://127.0.0.1:1", PATH)
+        assert str(refused.value) == (
+            "the kubeconfig kubeconfig is not used: it holds a certificate or key that TLS cannot read"
+        )

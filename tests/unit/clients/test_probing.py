@@ -1,0 +1,51 @@
+"""A host is found at whichever of its addresses answers."""
+
+from __future__ import annotations
+
+import socket
+import threading
+
+import pytest
+
+from homelab.clients.tcp_probe import Probes
+
+
+def test_dead_first_address_of_a_name_does_not_hide_the_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.3", 0)) as alive, socket.socket() as dead:
+        port = alive.getsockname()[1]
+        dead.bind(("127.0.0.2", port))  # bound, and nobody listens
+        resolve = socket.getaddrinfo
+
+        def two_addresses(host: str, *words: object, **options: object) -> list[tuple[object, ...]]:
+            if host != "pve":
+                return resolve(host, *words, **options)
+            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, 0)) for address in ("127.0.0.2", "127.0.0.3")]
+
+        monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
+        probes = Probes()
+        probes.start([("pve", port)])
+
+        assert probes.wait_until(probes.all_done)
+        assert probes.address(("pve", port)) == "127.0.0.3"
+
+
+def test_name_server_that_does_not_answer_is_not_a_node_that_is_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_over = threading.Event()
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_words, **_options: is_over.wait(60) and [])
+    probes = Probes(timeout_s=0.1)
+
+    probes.start([("pve", 8006)])
+
+    assert not probes.wait_until(probes.all_done)
+    assert probes.trouble(("pve", 8006)) == "the name server does not answer"
+    assert probes.is_unresolved(("pve", 8006))
+    is_over.set()
+
+
+def test_time_limit_begins_anew_with_further_addresses() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as alive:
+        probes = Probes(timeout_s=0.5)
+        probes._started_at -= 10  # somebody has compared a host key meanwhile
+        probes.start([("127.0.0.1", alive.getsockname()[1])])
+
+        assert probes.wait_until(probes.all_done)

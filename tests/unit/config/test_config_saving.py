@@ -1,0 +1,79 @@
+"""One key of a `.env` is set, and everything else in it stays as its owner wrote it."""
+
+import os
+from errno import ENOSPC
+
+import pytest
+
+from homelab.config.writer import set_key, with_key
+
+KEY = "K3S_EXISTING_NODE_IP"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("", "KEY=a,b\n"),
+        ("NODE_1=pve", "NODE_1=pve\nKEY=a,b\n"),
+        ("KEY=\nNODE_1=pve\n", "KEY=a,b\nNODE_1=pve\n"),
+        ("  export KEY = # later\r\nNODE_1=pve\r\n", "  export KEY =a,b # later\r\nNODE_1=pve\r\n"),
+        ("KEY=\nKEY=\n", "KEY=\nKEY=a,b\n"),
+        ("# servers:\n# KEY=\nNODE_1=pve\n", "# servers:\n# KEY=\nKEY=a,b\nNODE_1=pve\n"),
+        ("#KEY=10.0.0.1", "#KEY=10.0.0.1\nKEY=a,b\n"),
+        ("MY_KEY=1\nKEY_2=2\n", "MY_KEY=1\nKEY_2=2\nKEY=a,b\n"),
+        ("NODE_1=pve\r\n", "NODE_1=pve\r\nKEY=a,b\r\n"),
+    ],
+)
+def test_key_is_set_where_it_belongs(before, after):
+    assert with_key(before.replace("KEY", KEY), KEY, "a,b") == after.replace("KEY", KEY)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252"])
+def test_file_keeps_its_encoding_and_mode_and_is_kept_as_it_was(tmp_path, encoding):
+    path = tmp_path / ".env"
+    path.write_bytes("# Küche\nNODE_1=pve\n".encode(encoding))
+    path.chmod(0o640)
+    before = path.read_bytes()
+
+    kept = set_key(path, KEY, "10.0.0.1", "old")
+
+    assert path.read_bytes() == before + f"{KEY}=10.0.0.1\n".encode()
+    assert path.stat().st_mode & 0o777 == 0o640
+    assert (kept, kept.read_bytes(), kept.stat().st_mode & 0o777) == (tmp_path / ".env.old", before, 0o600)
+
+
+def test_utf_16_becomes_utf_8(tmp_path):
+    path = tmp_path / ".env"
+    path.write_bytes("NODE_1=pve\r\n".encode("utf-16"))
+
+    set_key(path, KEY, "10.0.0.1", "old")
+
+    assert path.read_text() == f"NODE_1=pve\n{KEY}=10.0.0.1\n"
+
+
+def test_copy_never_takes_the_place_of_another_file(tmp_path):
+    path = tmp_path / ".env"
+    path.write_text("NODE_1=pve\n")
+    (tmp_path / ".env.old").write_text("mine")
+
+    backup = set_key(path, KEY, "10.0.0.1", "old")
+
+    assert (backup.name, backup.read_text()) == (".env.old-1", "NODE_1=pve\n")
+    assert (tmp_path / ".env.old").read_text() == "mine"
+
+
+def test_file_for_which_there_is_no_room_stays_as_it_was(tmp_path, monkeypatch):
+    path = tmp_path / ".env"
+    path.write_text("NODE_1=pve\n")
+    errors = iter([0, ENOSPC, 0])  # the copy, the new text, the old one again
+
+    def write_to_disk(_):
+        if error := next(errors):
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(os, "fsync", write_to_disk)
+
+    with pytest.raises(OSError, match="No space left"):
+        set_key(path, KEY, "10.0.0.1", "old")
+
+    assert {file.name: file.read_text() for file in tmp_path.iterdir()} == {".env": "NODE_1=pve\n"}

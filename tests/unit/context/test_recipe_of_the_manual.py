@@ -1,0 +1,16 @@
+"""The roles that the RUNBOOK has a person make hold what homelab says that it needs."""
+
+import pytest
+
+from homelab.context import privileges
+from homelab.context.privileges import VmScope
+from support.recipe import recipe, roles_in
+
+WANTED = VmScope("pve3", 0, "local", "vmdata", ("vmbr0",))
+
+
+@pytest.mark.parametrize("release", ["8.4", "9.2"])
+def test_the_manuals_roles_hold_what_is_asked_for_and_nothing_else(release: str) -> None:
+    needs = privileges.needs(WANTED, privileges.major_of(release))
+    work = sorted({need.privilege for need in needs} - {"Sys.Audit"})
+    assert roles_in(recipe(release)) == {"Homelab": work, "HomelabLook": ["Sys.Audit"]}

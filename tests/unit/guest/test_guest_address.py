@@ -1,0 +1,51 @@
+"""Where a VM is: what follows from its network card, and what the machine itself says."""
+
+import pytest
+
+from homelab.clients.proxmox.parsers import AgentInterface
+from homelab.clients.proxmox.queries import interfaces_in
+from homelab.guest.address import address_of, link_local_address
+from unit.builders import vm
+
+MAC, OTHER = "BC:24:11:B5:99:B2", "BC:24:11:00:00:02"
+
+
+@pytest.mark.parametrize(
+    ("net0", "address"),
+    [
+        (f"virtio={MAC},bridge=vmbr0", "fe80::be24:11ff:feb5:99b2%vmbr0"),
+        ("virtio=00:11:22:33:44:55,bridge=home", "fe80::211:22ff:fe33:4455%home"),
+        (f"virtio={MAC},bridge=vmbr0,tag=20", ""),
+        (f"virtio={MAC}", ""),
+        ("", ""),
+    ],
+)
+def test_address_at_which_its_node_reaches_a_vm_follows_from_its_first_card(net0, address):
+    assert link_local_address(vm({"net0": net0}).config) == address
+
+
+def test_agent_shows_addresses_of_other_cards_and_of_nobody_elses_use():
+    cards = (
+        AgentInterface("eth1", OTHER, ("192.0.2.8",)),
+        AgentInterface("eth0", MAC.lower(), ("fe80::1", "2001:db8::7", "169.254.0.1", "192.0.2.7")),
+    )
+    assert (address_of(cards, MAC), address_of(cards[:1], MAC)) == ("192.0.2.7", "")
+
+
+def test_what_ip_prints_of_a_machine_is_read():
+    printed = """[{"ifindex":1,"ifname":"lo","link_type":"loopback","address":"00:00:00:00:00:00","addr_info":[
+        {"family":"inet","local":"127.0.0.1","prefixlen":8,"scope":"host","label":"lo"}]},
+      {"ifindex":2,"ifname":"eth0","link_type":"ether","address":"bc:24:11:b5:99:b2","addr_info":[
+        {"family":"inet","local":"192.0.2.7","prefixlen":24,"scope":"global","dynamic":true,"label":"eth0"}]},
+      {"ifindex":3,"ifname":"tun0","link_type":"none","addr_info":[]}]"""
+
+    assert interfaces_in(printed) == (
+        AgentInterface("lo", "00:00:00:00:00:00", ("127.0.0.1",)),
+        AgentInterface("eth0", MAC, ("192.0.2.7",)),
+        AgentInterface("tun0", "", ()),
+    )
+
+
+@pytest.mark.parametrize("odd", ["", "1: lo: <LOOPBACK,UP>", "{}", "[1]", '[{"ifname": "eth0"}]', "null"])
+def test_what_ip_does_not_print_is_no_interface(odd):
+    assert interfaces_in(odd) == ()

@@ -1,0 +1,82 @@
+"""How packages are installed in a VM: together, one by one, and when others use apt."""
+
+import re
+
+import pytest
+
+from homelab.errors import TimedOut
+from homelab.guest import apt
+from support.clock import SteppingClock
+from support.fake_shell import FakeShell, done
+
+LISTS_LOCKED = done(
+    stderr="E: Could not get lock /var/lib/apt/lists/lock. It is held by process 9 (apt-get)\n", exit_code=100
+)
+BUSY = done(stderr="E: Unable to acquire the dpkg frontend lock (/var/lib/dpkg/lock-frontend), is", exit_code=100)
+AGENT = "qemu-guest-agent"
+
+
+def words(shell):
+    """What the commands were told, without the options that all have."""
+    return [re.sub(r".*(?:Timeout=10|systemctl) ", "", line) for line in shell.commands]
+
+
+def test_packages_are_installed_together_once_others_are_done_with_apt():
+    answers = iter([LISTS_LOCKED, done(), BUSY, done(), done(), done()])
+    shell = FakeShell(lambda *_: next(answers))
+
+    missing = apt.install(shell, ("nfs-common", "open-iscsi", AGENT), SteppingClock())
+
+    together = f"install nfs-common open-iscsi {AGENT}"
+    assert words(shell) == ["update", "update", together, together, "enable --now iscsid", f"start {AGENT}"]
+    assert missing == {}
+
+
+def test_apt_that_stays_locked_is_waited_for_in_vain():
+    clock = SteppingClock()
+    began = clock.now()
+
+    with pytest.raises(TimedOut, match="apt is not free"):
+        apt.install(FakeShell(lambda *_: BUSY), (AGENT,), clock)
+    assert clock.now() - began < 200
+
+
+@pytest.mark.parametrize(
+    ("updated", "failed", "reason"),
+    [
+        ("", "E: Unable to locate package nope\nE: Couldn't find any package by regex 'nope'\n", "Unable to locate "),
+        ("W: Failed to fetch http://a/InRelease  No way\nW: Some index", "E: Unable to locate", "Failed to fetch http"),
+        (
+            "W: Target Packages is configured twice\n",
+            "E: Failed to fetch http://a/b.deb  404\nE: Unable",
+            "Failed to f",
+        ),
+        ("", "sudo: a password is required\n", "sudo: a password is required"),
+        ("", "", "exit code 100"),
+    ],
+)
+def test_package_that_cannot_be_had_does_not_keep_out_the_others(updated, failed, reason):
+    clock = SteppingClock()
+    began = clock.now()
+
+    def answer(line, _):
+        if "nope" in line:
+            return done(stderr=failed, exit_code=100)
+        return done(stderr=updated if "update" in line else "")
+
+    shell = FakeShell(answer)
+    missing = apt.install(shell, ("open-iscsi", "nope", AGENT), clock)
+
+    assert list(missing) == ["nope"]
+    assert missing["nope"].startswith(reason)
+    assert words(shell)[-4:] == ["install nope", f"install {AGENT}", "enable --now iscsid", f"start {AGENT}"]
+    assert clock.now() == began
+
+
+def test_service_that_does_not_start_counts_as_missing():
+    failed = done(stderr="Job for iscsid.service failed.\n", exit_code=1)
+    shell = FakeShell(lambda line, _: failed if "iscsid" in line else done())
+
+    assert apt.install(shell, ("open-iscsi=2.1*", AGENT), SteppingClock()) == {
+        "open-iscsi=2.1*": "Job for iscsid.service failed."
+    }

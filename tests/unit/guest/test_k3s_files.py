@@ -1,0 +1,196 @@
+"""The program that saves the files which k3s references, run on a directory that stands for an OS disk."""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from pathlib import Path
+
+import pytest
+import yaml
+
+from homelab.guest.files import k3s_files
+from homelab.guest.files.k3s_files import CONFIG, REGISTRIES, Disk
+from homelab.guest.fstab import DATA
+from homelab.guest.user_data.system_files import K3S_FILES
+from homelab.planning.data_disk import FOLDERS
+
+UNIT = "/etc/systemd/system/k3s.service"
+DPKG_LIST = "/var/lib/dpkg/info/some.list"
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    data = tmp_path / "data"
+    data.mkdir()
+    monkeypatch.setattr(k3s_files, "DATA", str(data))
+    monkeypatch.setattr(k3s_files, "ARCHIVE", str(data / "system.tar"))
+    monkeypatch.setattr(k3s_files, "SELECTION", str(data / "selection.tar"))
+    plant(tmp_path / "os", {UNIT: "[Service]\nExecStart=/usr/local/bin/k3s server\n", "/usr/local/bin/k3s": "binary"})
+    return tmp_path / "os"
+
+
+def plant(root: Path, files: dict[str, str]) -> None:
+    """Create files; a text that starts with `-> ` makes a link."""
+    for name, text in files.items():
+        path = root / name.lstrip("/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if text.startswith("-> "):
+            path.symlink_to(text[3:])
+        else:
+            path.write_text(text)
+
+
+def files_in(archive: str) -> set[str]:
+    with tarfile.open(archive) as opened:
+        return {member.name for member in opened if not member.isdir()} - {UNIT}
+
+
+def saved(root: Path) -> set[str]:
+    k3s_files.save(Disk(str(root)))
+    return files_in(k3s_files.ARCHIVE)
+
+
+def registry(path: str) -> dict[str, str]:
+    return {REGISTRIES: yaml.safe_dump({"configs": {"nas": {"tls": {"ca_file": path}}}})}
+
+
+PLACES = {
+    "registries": registry,
+    "config": lambda path: {CONFIG: yaml.safe_dump({"kube-apiserver-arg": [f"audit-policy-file={path}"]}, width=20)},
+    "drop-in": lambda path: {f"{CONFIG}.d/a.yaml": yaml.safe_dump({"kubelet-arg+": f"config={path}"})},
+    "flag": lambda path: {UNIT: f'ExecStart=/usr/local/bin/k3s \\\n server \\\n "--token-file" "{path}"\n'},
+    "variable": lambda path: {UNIT: f'Environment="A=b" "SSL_CERT_FILE={path}"\n'},
+    "environment-file": lambda path: {UNIT: f"EnvironmentFile=-{path}\n"},
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("path", ["/usr/local/share/ca-certificates/a.crt", "/var/x/it's my file", "/médias/a,b:c"])
+def test_referenced_file_is_saved_wherever_it_lies(root: Path, place: str, path: str) -> None:
+    plant(root, {**PLACES[place](path), path: "content", "/var/x/other": ""})
+
+    assert saved(root) == {path}
+
+
+def test_references_are_followed_through_other_files(root: Path) -> None:
+    files = {
+        "/etc/default/k3s": "K3S_CONFIG_FILE='/srv/k3s.yaml'",
+        "/srv/k3s.yaml": "debug: true",
+        "/srv/k3s.yaml.d/a.yml": "kube-apiserver-arg: [admission-control-config-file=/srv/admission.yaml]",
+        "/srv/admission.yaml": "plugins: &loop [{path: more/pods.yaml}, *loop]",
+        "/srv/more/pods.yaml": "",
+    }
+    plant(root, {**files, UNIT: "EnvironmentFile=-/etc/default/%N"})
+
+    assert saved(root) == set(files)
+
+
+def test_links_are_resolved_within_the_disk_and_saved_with_their_targets(root: Path) -> None:
+    files = {"/opt/certs": "-> /var/certs", "/var/certs/ca.crt": "-> ../store/1.crt", "/var/store/1.crt": "content"}
+    plant(root, {**files, **registry("/opt/certs/ca.crt")})
+
+    assert saved(root) == set(files)
+
+
+def test_link_into_run_is_saved_without_its_target(root: Path) -> None:
+    plant(root, {CONFIG: "resolv-conf: /etc/dns", "/etc/dns": "-> /run/resolv.conf", "/run/resolv.conf": ""})
+
+    assert saved(root) == {"/etc/dns"}
+
+
+def test_syntax_error_does_not_hide_the_other_lines(root: Path) -> None:
+    plant(root, {CONFIG: "token-file: /opt/token\nbroken: [\nkubelet-arg:\n- config=/opt/kubelet"})
+    plant(root, {"/opt/token": "", "/opt/kubelet": ""})
+
+    assert saved(root) == {"/opt/token", "/opt/kubelet"}
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {**registry("/etc/ssl/certs/ca-certificates.crt"), "/etc/ssl/certs/ca-certificates.crt": ""},
+        {UNIT: "ExecStartPre=-/usr/sbin/modprobe a", "/usr/sbin/modprobe": "", DPKG_LIST: "/sbin/modprobe\n"},
+        {**registry("/run/ca.crt"), "/run/ca.crt": ""},
+        {**registry("/opt/loop"), "/opt/loop": "-> loop"},
+        {**registry("/etc/rancher/ca.crt"), "/etc/rancher/ca.crt": ""},
+        {**registry("/my nas/ca.crt"), "/my nas/ca.crt": "", "/etc/fstab": r"nas:/ /my\040nas nfs defaults"},
+        {CONFIG: "log: /var/k3s.log\nkube-apiserver-arg: [audit-log-path=/var/k3s.log]", "/var/k3s.log": ""},
+        {UNIT: "ExecStart=/usr/local/bin/k3s server --log /var/k3s.log", "/var/k3s.log": ""},
+        {CONFIG: "# token-file: /opt/token", "/opt/token": ""},
+    ],
+    ids=["generated", "package", "run", "link-loop", "data-disk", "share", "logs", "log-flag", "comment"],
+)
+def test_file_is_not_saved(root: Path, files: dict[str, str]) -> None:
+    plant(root, files)
+
+    assert saved(root) == set()
+
+
+def test_configuration_of_an_old_disk_is_read_from_the_data_disk(root: Path) -> None:
+    data = k3s_files.DATA
+    plant(Path(data), registry("/opt/current.crt"))
+    plant(root, {**registry("/opt/hidden.crt"), "/opt/current.crt": "", "/opt/hidden.crt": ""})
+    plant(root, {"/etc/fstab": f"{data}/etc/rancher /etc/rancher none bind,nofail 0 0"})
+
+    assert saved(root) == {"/opt/current.crt"}
+
+
+def test_credentials_keep_their_modes_and_can_be_restored_first(root: Path, tmp_path: Path) -> None:
+    plant(root, {"/etc/fstab": r"//nas/a /mnt cifs ro,credentials=/keys/my\040nas,nofail", "/keys/my nas": "secret"})
+    (root / "keys").chmod(0o700)
+    (root / "keys/my nas").chmod(0o640)
+    saved(root)
+
+    k3s_files.select(Disk(str(tmp_path / "new")), only_credentials=True)
+
+    with tarfile.open(k3s_files.SELECTION) as archive:
+        assert {member.name: member.mode for member in archive} == {"/keys": 0o700, "/keys/my nas": 0o640}
+
+
+def test_archive_of_an_earlier_version_does_not_overwrite_files_of_the_new_os(root: Path) -> None:
+    names = ["/etc/audit.yaml", "/etc/ssl/certs/ca-certificates.crt", "/etc/owned.conf", "/srv/nas/ca.crt"]
+    with tarfile.open(k3s_files.ARCHIVE, "w", format=tarfile.GNU_FORMAT) as archive:
+        for name in names:
+            archive.addfile(tarfile.TarInfo(name), io.BytesIO())
+    plant(root, {DPKG_LIST: "/etc/owned.conf\n", "/etc/fstab": "nas:/ /srv/nas nfs defaults"})
+
+    k3s_files.select(Disk(str(root)), only_credentials=False)
+
+    assert files_in(k3s_files.SELECTION) == {"/etc/audit.yaml"}
+
+
+def test_os_on_which_k3s_did_not_run_last_leaves_the_archive_alone(root: Path) -> None:
+    plant(root, {**registry("/opt/ca.crt"), "/opt/ca.crt": "", "/var/lib/homelab/system-id": "old"})
+    saved(root)
+    plant(Path(k3s_files.DATA), {"system-id": "new"})
+    (root / "opt/ca.crt").unlink()
+
+    assert saved(root) == {"/opt/ca.crt"}
+
+
+def test_deleted_unit_stays_in_the_archive(root: Path) -> None:
+    saved(root)
+    (root / UNIT.lstrip("/")).unlink()
+
+    saved(root)
+
+    assert UNIT in k3s_files.read_archive(k3s_files.ARCHIVE)
+
+
+def test_files_for_guests_know_the_layout_of_the_data_disk() -> None:
+    assert k3s_files.DATA == DATA
+    assert set(FOLDERS) <= set(k3s_files.PRESERVED_ELSEWHERE)
+    assert f"RequiresMountsFor={DATA} {' '.join(FOLDERS)}\n" in K3S_FILES[f"{UNIT}.d/homelab-data.conf"]
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+def test_full_disk_keeps_the_old_archive_and_no_partial_one(tmp_path: Path) -> None:
+    archive = tmp_path / "system.tar"
+    archive.write_bytes(b"old")
+    (tmp_path / "system.tar.new").symlink_to("/dev/full")
+
+    with pytest.raises(OSError, match="No space"):
+        k3s_files.write_archive(str(archive), {})
+
+    assert (list(tmp_path.iterdir()), archive.read_bytes()) == ([archive], b"old")

@@ -1,0 +1,369 @@
+"""The scan of an OS disk, run on a real directory tree that resembles Ubuntu."""
+
+import hashlib
+import io
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tarfile
+
+import pytest
+
+from homelab.guest.files import record_pod_mounts, scan_os_disk, select_home_files
+from homelab.guest.files.scan_os_disk import MARKER, Disk, Scan, condense
+from homelab.guest.user_data import os_scan
+from homelab.model.os_changes import Change, ChangeKind, OsScan
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the scan runs in Linux VMs")
+
+UNITS = "/etc/systemd/system"
+WANTS = f"{UNITS}/multi-user.target.wants"
+IMAGE_PACKAGES = {
+    "base-files": (
+        "/boot/",
+        "/etc/",
+        "/home/",
+        "/usr/share/",
+        "/var/lib/",
+        "/var/spool/",
+        "/var/tmp/",
+        "/var/backups/",
+    ),
+    "cron": ("/etc/crontab", "/etc/cron.d/e2scrub_all", "/etc/cron.daily/", "/lib/systemd/system/cron.service"),
+    "sudo": ("/etc/sudoers", "/etc/sudoers.d/", "/bin/sudo"),
+    "systemd": (f"{UNITS}/", "/etc/sysctl.d/", "/lib/systemd/system/fstrim.timer"),
+    "openssl": ("/etc/ssl/certs/",),
+    "libpam-runtime": ("/etc/pam.d/",),
+}
+
+
+class Ubuntu:
+    """An OS in a directory, with dpkg's database."""
+
+    def __init__(self, root):
+        self.root = root
+        self.status = {}
+        for name in ("bin", "lib"):
+            (root / "usr" / name).mkdir(parents=True)
+            (root / name).symlink_to(f"usr/{name}")
+        for name, paths in IMAGE_PACKAGES.items():
+            self.install(name, *paths)
+        self.write("/etc/passwd", "root:x:0:0::/root:/bin/sh\nubuntu:x:1000:1000::/home/ubuntu:/bin/sh\n")
+        self.write("/etc/ssh/sshd_config", "Port 22")
+        self.write("/var/lib/ucf/hashfile", f"{md5('Port 22')}  /etc/ssh/sshd_config\n")
+        self.write("/var/lib/snapd/seed/snaps/lxd_29351.snap")
+        self.write("/var/lib/homelab/system-id")
+        self.link(f"{WANTS}/cron.service", "/lib/systemd/system/cron.service")
+        self.tick()
+
+    def path(self, path):
+        return self.root / path.lstrip("/")
+
+    def write(self, path, text="text"):
+        self.path(path).parent.mkdir(parents=True, exist_ok=True)
+        self.path(path).write_text(text)
+
+    def link(self, path, target):
+        self.path(path).parent.mkdir(parents=True, exist_ok=True)
+        self.path(path).symlink_to(target)
+
+    def install(self, package, *paths, text="text"):
+        """Install or update a package. Directories end with a slash."""
+        paths = (*paths, f"/usr/share/doc/{package}/")
+        files = [path for path in paths if not path.endswith("/")]
+        for path in paths:
+            self.write(path, text) if path in files else self.path(path).mkdir(parents=True, exist_ok=True)
+        listed = {name for path in paths for name in (path.rstrip("/"), *scan_os_disk.parents_of(path))}
+        self.write(f"/var/lib/dpkg/info/{package}.md5sums", "".join(f"{md5(text)}  {path[1:]}\n" for path in files))
+        self.write(f"/var/lib/dpkg/info/{package}.list", "\n".join(["/.", *sorted(listed), ""]))
+        conffiles = "".join(f" {path} {md5(text)}\n" for path in files if path.startswith("/etc/"))
+        self.status[package] = f"Package: {package}\nStatus: install ok installed\nConffiles:\n{conffiles}"
+        self.write("/var/lib/dpkg/status", "\n".join(self.status.values()))
+
+    def tick(self):
+        """Return once a new file would have a later time than all existing ones, which takes one kernel tick."""
+        probe = self.path("/var/lib/homelab/probe")
+        probe.touch()
+        before = probe.stat().st_ctime
+        while probe.stat().st_ctime <= before:
+            probe.touch()
+
+    def provision(self):
+        scan_os_disk.write_marker(Disk(str(self.root)))
+        self.tick()
+
+    def scan(self, **options):
+        return Scan(Disk(str(self.root)), options)
+
+    def changes(self, **options):
+        return self.scan(**options).changes()
+
+
+def md5(text):
+    return hashlib.md5(text.encode()).hexdigest()
+
+
+@pytest.fixture
+def image(tmp_path):
+    return Ubuntu(tmp_path)
+
+
+@pytest.fixture
+def ubuntu(image):
+    image.provision()
+    return image
+
+
+GENERATED_FILES = (
+    *("/etc/ld.so.cache", "/etc/shadow-", "/etc/ssh/ssh_host_rsa_key", "/etc/ssl/certs/ca-certificates.crt"),
+    *("/etc/hosts", "/etc/fstab", "/etc/crontab.dpkg-dist", "/etc/iscsi/initiatorname.iscsi", "/tmp/a", "/var/log/a/b"),
+    *("/boot/initrd.img-6.8.0-84-generic", "/lib/modules/6.8.0-84-generic/modules.dep", "/root/.bash_history"),
+    *("/usr/lib/python3/dist-packages/a/__pycache__/b.pyc", "/var/backups/dpkg.status.1.gz", "/home/ubuntu/notes"),
+    *("/var/lib/update-notifier/updates-available", "/var/lib/snapd/state.json", "/opt/cni/bin/bridge"),
+    *("/var/lib/snapd/snaps/core22_1748.snap", "/var/lib/snapd/snaps/lxd_31333.snap", "/usr/local/bin/k3s"),
+    *(f"{UNITS}/snap-core22-1748.mount", f"{UNITS}/snap.lxd.daemon.service", f"{UNITS}/k3s-agent.service.env"),
+    *(f"{UNITS}/k3s-agent.service.d/homelab-data.conf", "/var/lib/rancher/k3s/agent/a", "/etc/rancher/k3s/config.yaml"),
+)
+
+
+def test_untouched_os_has_no_changes_after_updates_and_k3s(ubuntu):
+    for name, paths in IMAGE_PACKAGES.items():
+        ubuntu.install(name, *paths, text="newer")
+    ubuntu.install("linux-image-6.8.0-84-generic", "/boot/vmlinuz-6.8.0-84-generic")
+    ubuntu.write("/var/lib/apt/extended_states", "Package: linux-image-6.8.0-84-generic\nAuto-Installed: 1\n")
+    for path in GENERATED_FILES:
+        ubuntu.write(path)
+    ubuntu.link("/usr/bin/editor", "/etc/alternatives/editor")
+    ubuntu.link("/etc/ssl/certs/0123abcd.0", "a.pem")
+    ubuntu.link(f"{WANTS}/k3s-agent.service", f"{UNITS}/k3s-agent.service")
+    ubuntu.link(f"{WANTS}/rpcbind.service", "/lib/systemd/system/rpcbind.service")
+    ubuntu.write("/var/lib/systemd/deb-systemd-helper-enabled/multi-user.target.wants/rpcbind.service", "")
+    ubuntu.path("/bin/sudo").chmod(0o755)
+    ubuntu.path("/mnt/empty").mkdir(parents=True)
+
+    assert ubuntu.changes() == []
+
+
+@pytest.mark.parametrize(
+    ("written", "reported"),
+    [
+        ("/etc/pihole/lists/gravity.db", "/etc/pihole"),
+        ("/usr/share/hassio/a", "/usr/share/hassio"),
+        ("/médias/films/a", "/médias"),
+        ("/opt/app/db/state", "/opt/app"),
+        ("/var/lib/docker/volumes/db/_data/a", "/var/lib/docker"),
+        ("/var/lib/containers/storage/overlay-containers/4f5e/a", "/var/lib/containers"),
+        ("/var/snap/microk8s/common/a", "/var/snap/microk8s"),
+        ("/var/www/html/index.html", "/var/www"),
+        (f"{UNITS}/ssh.service.d/override.conf", f"{UNITS}/ssh.service.d"),
+        *(
+            (path, path)
+            for path in (
+                *("/etc/sudoers", "/etc/ssh/sshd_config", "/usr/bin/sudo", "/var/spool/cron/crontabs/ubuntu"),
+                *("/etc/cron.d/odd\nname\x1b", "/etc/sysctl.d/99-größe x.conf", f"{UNITS}/mnt-nas.mount"),
+                *("/usr/local/bin/helm", "/usr/local/bin/k3sup", "/root/.smbcredentials", "/etc/ssl/certs/mine.pem"),
+                *(
+                    "/etc/pam.d/common-auth",
+                    "/var/backups/db.sql",
+                    "/var/tmp/export",
+                    "/home/ubuntu/.ssh/authorized_keys",
+                    "/swap.img",
+                ),
+            )
+        ),
+    ],
+)
+def test_file_is_reported_by_its_topmost_directory_that_no_package_owns(ubuntu, written, reported):
+    ubuntu.write(written, "mine")
+
+    assert ubuntu.changes() == [("file", reported)]
+
+
+def test_packages_snaps_units_and_accounts_are_reported_by_name(ubuntu):
+    ubuntu.install("htop", "/bin/htop", "/etc/cron.d/htop")
+    ubuntu.write("/var/lib/snapd/snaps/microk8s_7234.snap")
+    ubuntu.link(f"{UNITS}/multipathd.service", "/dev/null")
+    ubuntu.link(f"{UNITS}/timers.target.wants/fstrim.timer", "/lib/systemd/system/fstrim.timer")
+    ubuntu.path(f"{WANTS}/cron.service").unlink()
+    ubuntu.path("/etc/crontab").unlink()
+    ubuntu.write("/etc/passwd", "ubuntu:x:1000:1000:::\nanna:x:1001:1001:::\nstatd:x:110:65534:::\n")
+
+    assert ubuntu.changes() == [
+        ("account", "anna"),
+        ("deleted file", "/etc/crontab"),
+        ("disabled unit", "cron.service"),
+        ("enabled unit", "fstrim.timer"),
+        ("masked unit", "multipathd.service"),
+        ("package", "htop"),
+        ("snap", "microk8s"),
+    ]
+
+
+def test_what_the_setup_script_did_is_not_reported_until_it_changes(image):
+    image.install("tailscale", "/usr/bin/tailscale")
+    image.write("/opt/tool/config")
+    image.write("/etc/sudoers", "edited by the script")
+    image.provision()
+    image.install("tailscale", "/usr/bin/tailscale", text="newer")
+    assert image.changes() == []
+
+    image.write("/opt/tool/config", "edited later")
+    image.provision()
+
+    assert image.changes() == [("file", "/opt/tool")]
+
+
+def test_os_without_a_marker_counts_from_its_image_and_ignores_the_first_boot(image):
+    image_time = image.path("/var/lib/dpkg/status").stat().st_ctime
+    image_time = max(image_time, image.path(f"{WANTS}/cron.service").lstat().st_ctime)
+    for path in ("/etc/netplan/50-cloud-init.yaml", "/home/ubuntu/.ssh/authorized_keys", "/etc/multipath.conf"):
+        image.write(path)
+    image.write("/var/lib/cloud/instances/1/sem/config_scripts_user")
+    image.tick()
+    assert image.changes(image_time=image_time) == [("account", "ubuntu"), ("file", "/etc/multipath.conf")]
+
+    image.write("/etc/netplan/50-cloud-init.yaml", "edited")
+
+    assert ("file", "/etc/netplan/50-cloud-init.yaml") in image.changes(image_time=image_time)
+
+
+def test_directory_that_moves_to_the_data_disk_is_left_out_but_not_its_neighbours(ubuntu):
+    for path in ("/srv/apps/moving/a", "/srv/apps/my photos/a", "/srv/apps/other/a"):
+        ubuntu.write(path)
+    ubuntu.write("/etc/fstab", "/var/lib/homelab/data/srv/apps/my\\040photos /srv/apps/my\\040photos none bind 0 0\n")
+
+    assert ubuntu.changes(preserved=["/srv/apps/moving"]) == [("file", "/srv/apps/other")]
+
+
+def test_missing_package_database_makes_the_result_unknown(ubuntu):
+    shutil.rmtree(ubuntu.path("/var/lib/dpkg"))
+
+    with pytest.raises(OSError, match="dpkg's database is missing"):
+        ubuntu.changes()
+
+
+def test_marker_from_the_future_makes_the_result_unknown(ubuntu):
+    os.utime(ubuntu.path(MARKER), (2**33, 2**33))
+
+    with pytest.raises(OSError, match="clock"):
+        ubuntu.changes()
+
+
+def test_archive_has_the_small_files_with_their_modes(ubuntu):
+    ubuntu.write("/etc/pihole/secret", "mine")
+    ubuntu.path("/etc/pihole/secret").chmod(0o600)
+    ubuntu.link("/etc/pihole/link", "secret")
+    ubuntu.write("/etc/pihole/large", "x" * (scan_os_disk.MAX_ARCHIVED_FILE_BYTES + 1))
+    stream = io.BytesIO()
+
+    count = scan_os_disk.write_archive(ubuntu.scan(), ["/etc/pihole"], stream)
+
+    with tarfile.open(fileobj=io.BytesIO(stream.getvalue())) as archive:
+        assert (count, sorted(archive.getnames())) == (2, ["etc/pihole/link", "etc/pihole/secret"])
+        assert archive.getmember("etc/pihole/secret").mode == 0o600
+        assert archive.extractfile("etc/pihole/link").read() == b"mine"
+
+
+AWKWARD_NAMES = (
+    "a b",
+    "é",
+    ".hidden",
+    "[x]",
+    "*",
+    "it's",
+    "a\\b",
+    "-rf",
+    "x\ny",
+    "$(id)",
+    "\udcff",
+    "a,b",
+    "k3s",
+    "tmp",
+)
+PLACES = ("", "/etc", "/etc/cron.d", "/usr/share", "/usr/local/bin", "/usr/lib", "/var", "/var/lib", "/root", "/boot")
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_every_planted_file_is_covered_by_a_reported_path(ubuntu, seed):
+    choose = random.Random(seed)
+    planted = []
+    for number in range(choose.choice([3, 30, 300])):
+        names = [f"{choose.choice(AWKWARD_NAMES)} {depth}" for depth in range(choose.randrange(4))]
+        planted.append("/".join([choose.choice(PLACES), *names, f"{choose.choice(AWKWARD_NAMES)}{number}"]))
+        ubuntu.write(planted[-1])
+
+    reported = [name for _, name in ubuntu.changes()]
+
+    for paths in (reported, condense(reported, os_scan.MAX_LISTED_PATHS)):
+        assert [file for file in planted if not any(is_below(file, path) for path in paths)] == []
+        assert [path for path in paths if not any(is_below(file, path) for file in planted)] == []
+    assert len(condense(reported, os_scan.MAX_LISTED_PATHS)) <= os_scan.MAX_LISTED_PATHS
+
+
+def is_below(path, top):
+    return f"{path}/".startswith(f"{top.rstrip('/')}/")
+
+
+def test_long_list_names_the_fullest_directory_in_place_of_its_files():
+    paths = ["/etc/sudoers", "/opt/app", *(f"/etc/cron.d/job{number}" for number in range(30))]
+
+    assert condense(paths, 5) == ["/etc/cron.d", "/etc/sudoers", "/opt/app"]
+
+
+def test_description_escapes_control_characters_and_survives_storage():
+    changes = (Change(ChangeKind.PACKAGE, "htop"), Change(ChangeKind.PACKAGE, "jq"), Change(ChangeKind.FILE, "/a\x1b"))
+    scan = OsScan(1.0, changes)
+
+    assert os_scan.describe(scan) == "packages htop, jq; file /a\\x1b"
+    assert os_scan.from_json(os_scan.to_json(scan)) == scan
+
+
+@pytest.mark.parametrize("text", ["", "{}", "[]", '{"scanned_at": 1, "changes": [{"kind": "new", "name": "a"}]}'])
+def test_damaged_result_is_unknown_and_not_empty(text):
+    assert os_scan.parse(text) is None
+
+
+@pytest.mark.parametrize(
+    ("path", "is_customized"),
+    [("/var/lib/unknown", False), ("/var/lib/docker", True), ("/var/snap/lxd", True), ("/etc/a", True)],
+)
+def test_unrecognized_state_below_var_lib_is_listed_but_does_not_stop_a_renewal(path, is_customized):
+    scan = OsScan(0, (Change(ChangeKind.FILE, path),))
+
+    assert (scan.is_empty, scan.is_customized) == (False, is_customized)
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+@pytest.mark.parametrize("name", ["films", "Film [2020].mkv", "a\\b", "a\\[b]", "films ", "what?", "*", "a\nnotes"])
+def test_only_the_large_entry_of_a_home_is_left_out_whatever_its_name(image, name):
+    image.write(f"/home/ubuntu/{name}/film", "x" * 100_000)
+    image.write("/home/ubuntu/notes")
+    image.write("/home/ubuntu/whats")
+
+    too_large = select_home_files.find_too_large(str(image.root), entry_bytes=50_000, all_bytes=90_000)
+    image.write("/excluded", select_home_files.to_rsync_patterns(too_large))
+    subprocess.run(["rsync", "-a", "--from0", "--exclude-from=excluded", "home", "copy/"], cwd=image.root, check=True)
+
+    assert too_large == [f"/home/ubuntu/{name}"]
+    assert sorted(path.name for path in image.path("/copy/home/ubuntu").iterdir()) == ["notes", "whats"]
+
+
+def test_all_of_home_is_left_out_if_its_small_entries_exceed_the_total(image):
+    for number in range(4):
+        image.write(f"/home/ubuntu/{number}", "x" * 30_000)
+
+    assert select_home_files.find_too_large(str(image.root), entry_bytes=50_000, all_bytes=90_000) == ["/home"]
+
+
+def test_mount_that_the_kubelet_made_is_traced_to_its_directory_on_the_os_disk():
+    mountinfo = (
+        "29 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n"
+        "61 29 8:16 /var/lib/kubelet /var/lib/kubelet rw,relatime - ext4 /dev/sdb rw\n"
+        "90 61 8:1 /srv/my\\040app/db /var/lib/kubelet/pods/1/volume-subpaths/a/b/0 rw shared:1 - ext4 /dev/sda1 rw\n"
+    )
+
+    assert record_pod_mounts.bind_mount_sources(mountinfo) == {
+        "/var/lib/kubelet/pods/1/volume-subpaths/a/b/0": "/srv/my app/db"
+    }

@@ -1,0 +1,180 @@
+"""The backup file: what is written is read again, and a file that is not whole is refused by its name."""
+
+import hashlib
+import io
+import json
+import random
+import sqlite3
+import subprocess
+import tarfile
+
+import pytest
+
+from homelab.k3s_manager.backup import archive
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, Member, ServerFiles, Vm, Volume
+from homelab.k3s_manager.cluster.shared_config import CopiedFile
+from homelab.model.settings import Secret
+
+PAGES = random.Random(1).randbytes(2 << 20)
+SNAPSHOT = PAGES + hashlib.sha256(PAGES).digest()
+VM = Vm(1, "pve1", 100, {"name": "one", "net0": "virtio=BC:24:11:00:00:01,bridge=vmbr0"})
+MANIFEST = Manifest(
+    made_at=1_790_000_000,
+    taken_on="one",
+    k3s_release="v1.33.5+k3s1",
+    etcd_version="3.5.21",
+    authorities=("ab" * 32,),
+    cluster_uid="uid",
+    members=(Member("one", True, ("192.0.2.5",), "uuid-1", VM), Member("pi", False, ("192.0.2.6",), "uuid-2")),
+    volumes=(Volume("pvc-1", "media/films", "hostPath", "one", "/data/pvc-1", "2Gi", 4096),),
+)
+FILES = (
+    CopiedFile("/etc/rancher/k3s/config.yaml", "600", b"disable: [traefik]\n"),
+    CopiedFile("/etc/rancher/k3s/config.yaml.d/more.yaml", "644", b"disable+: [servicelb]\n"),
+)
+SERVER = ServerFiles("one", Secret("ExecStart=/usr/local/bin/k3s server --secrets-encryption\n"), FILES)
+BACKUP = Backup(MANIFEST, Secret("K10ab::server:word\n"), (SERVER,), {"NODE_1": "pve1"})
+
+
+@pytest.fixture
+def path(tmp_path):
+    archive.write(tmp_path / "b.tar.gz", BACKUP, io.BytesIO(SNAPSHOT))
+    return tmp_path / "b.tar.gz"
+
+
+def repack(path, change):
+    with tarfile.open(path) as tar:
+        members = {entry.name: tar.extractfile(entry).read() for entry in tar}
+    change(members)
+    with tarfile.open(path, "w:gz", compresslevel=1) as tar:
+        for name, content in members.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            tar.addfile(entry, io.BytesIO(content))
+
+
+def in_manifest(**keys):
+    return lambda members: members.update(
+        {"manifest.json": json.dumps(json.loads(members["manifest.json"]) | keys).encode()}
+    )
+
+
+def refusal(path):
+    with pytest.raises(archive.BadBackup) as caught:
+        archive.read(path)
+    return str(caught.value).removeprefix(f"{path} ")
+
+
+def test_what_was_written_is_read_again_and_only_by_its_owner(path):
+    found = archive.read(path)
+
+    assert found == BACKUP
+    assert found.servers[0].settings() == {"disable": ["traefik", "servicelb"], "secrets-encryption": True}
+    with archive.open_database(path) as database:
+        assert database.read() == SNAPSHOT
+    assert archive.database_sha256(path) == hashlib.sha256(SNAPSHOT).hexdigest()
+    assert [(one.name, one.stat().st_mode & 0o777) for one in path.parent.iterdir()] == [("b.tar.gz", 0o600)]
+
+
+def test_tar_opens_it(path):
+    assert subprocess.run(["tar", "-xzOf", path, "etcd.snapshot"], capture_output=True, check=True).stdout == SNAPSHOT
+
+
+def test_sqlite_is_kept_only_if_it_is_whole(tmp_path):
+    connection = sqlite3.connect(tmp_path / "state.db")
+    connection.execute("create table kine (name)")
+    connection.close()
+    content, backup = (tmp_path / "state.db").read_bytes(), BACKUP._replace(manifest=MANIFEST._replace(etcd_version=""))
+
+    with pytest.raises(archive.BadBackup, match="not a whole SQLite database"):
+        archive.write(tmp_path / "b.tar.gz", backup, io.BytesIO(content[:-512]))
+    archive.write(tmp_path / "b.tar.gz", backup, io.BytesIO(content))
+
+    assert archive.read(tmp_path / "b.tar.gz") == backup
+
+
+def test_a_snapshot_that_etcd_would_refuse_leaves_no_file(tmp_path):
+    with pytest.raises(archive.BadBackup, match="does not end with its checksum"):
+        archive.write(tmp_path / "b.tar.gz", BACKUP, io.BytesIO(SNAPSHOT[512:]))
+
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("kept", [5, 300, 1 << 20, -9, -1])
+def test_a_file_that_is_cut_off_is_refused(path, kept):
+    path.write_bytes(path.read_bytes()[:kept])
+
+    assert refusal(path) == "is cut off: its end is missing"
+
+
+@pytest.mark.parametrize("at", [100, 1 << 20, -6])
+def test_a_changed_byte_is_found(path, at):
+    content = bytearray(path.read_bytes())
+    content[at] ^= 0xFF
+    path.write_bytes(content)
+
+    assert refusal(path).startswith("is damaged: ")
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda members: members.pop("manifest.json"), "is no backup of homelab: it has no manifest.json"),
+        (lambda members: members.pop("token"), "is damaged: 'token' is missing"),
+        (lambda members: members.update(token=b"other"), "is damaged: 'token' does not have the checksum"),
+        (in_manifest(format=2), "was made by a newer homelab: it has format 2"),
+        (in_manifest(members=[{"name": 7}]), "is damaged: name is missing or has the wrong type"),
+    ],
+)
+def test_a_file_with_other_members_is_refused(path, change, said):
+    repack(path, change)
+
+    assert refusal(path).startswith(said)
+
+
+def with_files(files):
+    """As if somebody had edited the archive, and its checksums too."""
+
+    def change(members):
+        members |= {f"servers/one/files{path}": content for path, content in files.items()}
+        hashes = {name: hashlib.sha256(members[name]).hexdigest() for name in members.keys() - {"manifest.json"}}
+        in_manifest(sha256=hashes)(members)
+
+    return change
+
+
+@pytest.mark.parametrize("other", ["/etc/motd", "/etc/rancher/k3s/notes.txt", "/srv/server/manifests/a.skip"])
+def test_a_file_that_no_setting_leads_to_is_refused_by_its_name(path, other):
+    repack(path, with_files({other: b"text"}))
+
+    assert refusal(path) == f"is damaged: it has the file {other!r}, which no setting of k3s on one names"
+
+
+def test_only_files_that_settings_lead_to_are_written_to_a_server(path):
+    named = {
+        "/etc/audit.yaml": b"webhook: hooks/ca.pem",
+        "/etc/hooks/ca.pem": b"a certificate",
+        "/etc/rancher/k3s/registries.yaml": b"configs: {nas: {tls: {ca_file: /etc/nas.pem}}}",
+        "/etc/nas.pem": b"a certificate",
+    }
+    settings = b"kube-apiserver-arg: [audit-policy-file=/etc//audit.yaml]\ndata-dir: /srv/k3s"
+    repack(path, with_files({**named, FILES[0].path: settings, "/srv/k3s/server/manifests/traefik.yaml.skip": b""}))
+
+    written = archive.read(path).servers[0].to_write("/data")
+
+    assert {file.path for file in written} == {*named, "/data/server/manifests/traefik.yaml.skip"}
+
+
+def test_keys_of_a_later_version_are_ignored(path):
+    repack(path, in_manifest(comment="new"))
+
+    assert archive.read(path).manifest == MANIFEST
+
+
+def test_other_files_are_refused(path, monkeypatch):
+    monkeypatch.setattr(archive, "LARGEST_DATABASE_BYTES", 1000)
+    assert refusal(path) == "is no backup of homelab: 'etcd.snapshot' in it is larger than a backup may have it"
+    path.write_text("NODE_1=pve1\n")
+    assert refusal(path) == "is no backup of homelab: it is not a .tar.gz"
+    path.unlink()
+    assert refusal(path) == "cannot be read: No such file or directory"

@@ -1,0 +1,80 @@
+"""The folder for backups: an empty mount point is not filled, and a place on the saved Proxmox is warned of."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from homelab.cli.commands.backup import warnings_of_place
+from homelab.config.build import Texts, build
+from homelab.errors import ConfigError, HomelabError
+from homelab.k3s_manager.backup import directory
+from homelab.model.settings import Via
+from unit.builders import vm
+
+MAC = "BC:24:11:00:00:07"
+
+
+def settings(place):
+    return build(Texts({"NODE_1": "pve1", "STORAGE_1": "local", "BACKUP_DIR": str(place)}), Via.SSH)
+
+
+def test_mount_point_is_refused_while_it_is_not_mounted(tmp_path, monkeypatch):
+    share, fstab = tmp_path / "my nas", tmp_path / "fstab"
+    share.mkdir()
+    monkeypatch.setattr(directory, "FSTAB", fstab)
+    fstab.write_text(f"/dev/sda1 / ext4 defaults 0 1\n# nas:/b {tmp_path} nfs nofail\n")
+    directory.prepare(settings(share), is_dry_run=False)
+    fstab.write_text(f"nas:/b {tmp_path}/my\\040nas nfs nofail 0 0\n")
+
+    with pytest.raises(HomelabError) as caught:
+        directory.prepare(settings(share), is_dry_run=False)
+
+    assert (caught.value.why, caught.value.cure) == (f"{share} is not mounted", f"sudo mount '{share}'")
+
+
+def test_machine_without_tables_of_mounts_takes_any_folder_that_is_there(tmp_path, monkeypatch):
+    for table in ("FSTAB", "MOUNTS"):
+        monkeypatch.setattr(directory, table, tmp_path / "none")
+
+    directory.prepare(settings(tmp_path), is_dry_run=False)
+
+    assert directory.is_local(tmp_path)
+
+
+def test_share_that_never_answers_does_not_hold_the_run(monkeypatch):
+    is_back = threading.Event()
+    monkeypatch.setattr(directory, "ANSWER_TIMEOUT_S", 0)
+
+    with pytest.raises(HomelabError, match="no answer within"):
+        directory.listed(SimpleNamespace(iterdir=lambda: is_back.wait() and []))
+    is_back.set()
+
+
+def test_relative_folder_is_refused():
+    with pytest.raises(ConfigError, match="relative path"):
+        settings("backups")
+
+
+@pytest.mark.parametrize(
+    ("node", "mac", "kind", "said"),
+    [
+        ("pve1", "", "zfs", "lie on pve1, and would be lost with it"),
+        ("", MAC, "ext4", "(vmid=107), and would be lost with it"),
+        ("", "BC:24:11:00:00:08", "ext4", "if that is the same Proxmox"),
+        ("pve1", "", "nfs4", None),
+        ("another-homes-node", "", "ext4", None),
+        ("", "3C:22:FB:00:00:01", "ext4", None),
+    ],
+)
+def test_backups_on_the_proxmox_that_they_save(tmp_path, monkeypatch, node, mac, kind, said):
+    monkeypatch.setattr(directory, "OF_A_NODE", tmp_path / "local")
+    monkeypatch.setattr(directory, "MOUNTS", tmp_path / "mounts")
+    (tmp_path / "mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\nsource {tmp_path} {kind} rw 0 0\n")
+    if node:
+        (tmp_path / "local").symlink_to(f"nodes/{node}")
+    context = SimpleNamespace(config=settings(tmp_path), cluster=None, own_macs=frozenset({mac} - {""}))
+
+    warnings = warnings_of_place(context, tmp_path, [vm({"net0": f"virtio={MAC},bridge=vmbr0"})])
+
+    assert [said in one for one in warnings] == ([True] if said else [])

@@ -1,0 +1,161 @@
+"""What keeps a machine from going down now, and what does not, since it would never change."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from homelab.k3s_manager.cluster.disruption import lost_pods, ready_pods, unsafe_volumes, what_is_missing
+from homelab.k3s_manager.cluster.parsers import EtcdMember
+from unit.builders import agent_node, k3s_node
+
+TWO, THREE = {"a", "b"}, {"a", "b", "c"}
+
+
+def item(kind: str, name: str = "web", **fields: Any) -> dict[str, Any]:
+    return {"kind": kind, "metadata": {"name": name, "namespace": "default"}, **fields}
+
+
+# --- Nodes and etcd -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("changes", "members", "missing"),
+    [
+        ({}, ["one-1", "two-2"], ""),
+        ({"is_ready": False}, ["one-1", "two-2"], "not Ready: two"),
+        ({"is_etcd_healthy": False}, ["one-1", "two-2"], "not Ready: two"),
+        ({}, ["one-1", "two-2", "gone-3"], "in etcd without a Node: gone-3"),
+    ],
+)
+def test_members_that_are_not_well_are_named(changes: dict[str, Any], members: list[str], missing: str) -> None:
+    nodes = [k3s_node("one"), k3s_node("two", **changes), agent_node("agent")]
+
+    assert what_is_missing(nodes, [EtcdMember(name) for name in members]) == missing
+
+
+def test_a_learner_is_waited_for_and_the_machine_in_question_is_not() -> None:
+    nodes = [k3s_node("one", is_ready=False), k3s_node("two")]
+    members = [EtcdMember("one-1"), EtcdMember("two-2", is_learner=True)]
+
+    assert what_is_missing(nodes, members, except_name="one") == "in etcd without a vote: two-2"
+
+
+# --- pods ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("before", "spec", "status", "reasons"),
+    [
+        (2, {"replicas": 2}, {"readyReplicas": 2}, ()),
+        (2, {"replicas": 2}, {"readyReplicas": 1}, ("deployment default/web has 1 of 2 pods",)),
+        (2, {"replicas": 2}, {}, ("deployment default/web has 0 of 2 pods",)),
+        (1, {}, {}, ("deployment default/web has 0 of 1 pods",)),
+        (1, {"replicas": 2}, {"readyReplicas": 1}, ()),
+        (3, {"replicas": 1}, {"readyReplicas": 1}, ()),
+        (3, {"replicas": 0}, {}, ()),
+        (0, {"replicas": 2}, {}, ()),
+    ],
+    ids=[
+        "all there",
+        "one is not back",
+        "none is back",
+        "one is the default",
+        "no fewer than before",
+        "scaled down meanwhile",
+        "switched off meanwhile",
+        "never were there",
+    ],
+)
+def test_pods_are_waited_for_if_there_were_more_and_are_still_wanted(
+    before: int, spec: dict[str, Any], status: dict[str, Any], reasons: tuple[str, ...]
+) -> None:
+    assert lost_pods([item("Deployment", spec=spec, status=status)], {"deployment default/web": before}) == reasons
+
+
+def test_only_workloads_are_counted_and_one_that_a_person_has_deleted_is_not_waited_for() -> None:
+    found = [
+        item("StatefulSet", "db", spec={}, status={"readyReplicas": 1}),
+        item("Deployment", spec={"replicas": 1}),
+        item("PodDisruptionBudget", spec={}, status={}),
+    ]
+    before = ready_pods(found)
+
+    assert before == {"statefulset default/db": 1, "deployment default/web": 0}
+    assert lost_pods(found[1:], before) == ()
+
+
+# --- Longhorn -----------------------------------------------------------------------------------------------------
+
+
+def volume(robustness: str = "degraded", state: str = "attached", **status: Any) -> dict[str, Any]:
+    status = {"robustness": robustness, "state": state, **status}
+    return item("Volume", "pvc-1", spec={"numberOfReplicas": 3}, status=status)
+
+
+def replica(node: str, *, is_healthy: bool = True, has_failed: bool = False, of: str = "pvc-1") -> dict[str, Any]:
+    times = {"healthyAt": "2026-12-22T03:00:00Z" * is_healthy, "failedAt": "2026-12-22T04:00:00Z" * has_failed}
+    return item("Replica", spec={"volumeName": of, "nodeID": node, **times})
+
+
+BOTH = [replica("a"), replica("b")]
+UNPLACED = replica("", is_healthy=False)
+NOT_SCHEDULED = {"conditions": [{"type": "Scheduled", "status": "False", "reason": "ReplicaSchedulingFailure"}]}
+REBUILDS = ("Longhorn rebuilds 1 volume (pvc-1)",)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "found", "reasons"),
+    [
+        (THREE, [volume("healthy"), *BOTH, replica("c")], ()),
+        (THREE, [volume(), *BOTH, replica("c", is_healthy=False)], REBUILDS),
+        (THREE, [volume(), *BOTH, replica("c", has_failed=True)], REBUILDS),
+        (THREE, [volume(), *BOTH, replica("gone", has_failed=True)], REBUILDS),
+        (THREE, [volume(**NOT_SCHEDULED), *BOTH, UNPLACED], ()),
+        (TWO, [volume(), *BOTH], ()),
+        (TWO, [volume(**NOT_SCHEDULED), *BOTH, UNPLACED], ()),
+        (TWO, [volume(**NOT_SCHEDULED), replica("a"), replica("b", is_healthy=False), UNPLACED], REBUILDS),
+        (TWO, [volume(), *BOTH, replica("b", of="pvc-2", is_healthy=False)], ()),
+        ({"a"}, [volume(**NOT_SCHEDULED), replica("a"), UNPLACED], ()),
+        ({"a"}, [volume(), replica("a"), replica("a", has_failed=True)], ()),
+        (TWO, [volume("degraded", "detached"), replica("a", has_failed=True)], ()),
+        (
+            TWO,
+            [volume("faulted"), replica("a", has_failed=True)],
+            ("Longhorn has no healthy replica of 1 volume (pvc-1)",),
+        ),
+        (TWO, [volume("unknown")], ("Longhorn does not know the state of 1 volume (pvc-1)",)),
+        (TWO, [volume("faulted", "creating")], ()),
+        (TWO, [item("Volume", spec={"numberOfReplicas": 3})], ()),
+    ],
+    ids=[
+        "healthy",
+        "being rebuilt",
+        "about to be rebuilt",
+        "about to be placed on another Node",
+        "no disk has room for the third",
+        "three replicas for two Nodes",
+        "the same, and Longhorn has noted it",
+        "the same, and the second is being rebuilt",
+        "another volume's replica is being rebuilt",
+        "one VM",
+        "one VM, with an old replica",
+        "not in use",
+        "no replica left",
+        "engine silent",
+        "never could be made",
+        "just created",
+    ],
+)
+def test_volume_is_waited_for_if_it_is_in_use_and_gets_better(
+    nodes: set[str], found: list[dict[str, Any]], reasons: tuple[str, ...]
+) -> None:
+    assert unsafe_volumes(found, nodes) == reasons
+
+
+def test_volumes_are_named_by_their_claims_and_not_all_of_many() -> None:
+    known = {"kubernetesStatus": {"namespace": "media", "pvcName": "films"}}
+
+    assert unsafe_volumes([volume(**known)], TWO) == ("Longhorn rebuilds 1 volume (media/films)",)
+    assert unsafe_volumes([volume()] * 4, TWO) == ("Longhorn rebuilds 4 volumes (pvc-1, pvc-1, pvc-1, ...)",)

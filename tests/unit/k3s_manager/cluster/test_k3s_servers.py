@@ -1,0 +1,558 @@
+"""Which server is asked: those that fail, those of another cluster, those found by their guest agent."""
+
+from __future__ import annotations
+
+import base64
+import json
+import textwrap
+from collections.abc import Callable
+from typing import cast
+
+import pytest
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.parsers import AgentInterface
+from homelab.clients.ssh.host_keys import ChangedHostKey, UnknownHostKey
+from homelab.clients.ssh.shell import Result, Shell
+from homelab.errors import HomelabError, Misunderstood, NodeFailed, Refused, TimedOut, Unreachable
+from homelab.k3s_manager.cluster import ca
+from homelab.k3s_manager.cluster.agent_discovery import GuestServers
+from homelab.k3s_manager.cluster.server import Answer, K3sServer
+from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.tokens import delete_token
+from homelab.k3s_manager.cluster.vm_membership import MembershipReader, VmMembership, is_cluster_of_vms
+from homelab.k3s_manager.membership.leave import remove_leftovers
+from homelab.model import KnownCluster, KnownServer, VmConfig, VmRow
+from homelab.model.settings import K3sConfig, Role
+from support.fake_shell import FakeShell, done
+from unit.builders import k3s_node
+
+ONE, TWO, THREE = "192.0.2.1", "192.0.2.2", "192.0.2.3"
+
+
+def pem(name: str) -> str:
+    body = base64.b64encode(name.encode()).decode()
+    return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
+
+
+def shown_by(ca: str, uid: str = "") -> Answer:
+    return Answer("", pem(ca), (), uid)
+
+
+class Machine(FakeShell):
+    """A server that calls itself by its name, and shows its CA, if it has one; `nodes` are items of kubectl.
+
+    A `failure` is raised by every command.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        ca: str = "the CA",
+        nodes: tuple[object, ...] = (),
+        uid: str = "",
+        failure: HomelabError | None = None,
+    ) -> None:
+        super().__init__(self._answer, name)
+        self.uid = uid or f"uid of {ca}"
+        self.ca = ca
+        self.nodes = nodes
+        self.name = name
+        self.failure = failure
+
+    def _answer(self, line: str, _: bytes) -> Result:
+        if self.failure:
+            raise self.failure
+        nodes, shown = json.dumps({"items": self.nodes}), pem(self.ca) if self.ca else ""
+        if "namespace" in line:
+            return done(self.uid)
+        return done(shown if "cacerts" in line else nodes)
+
+
+class NoGuests:
+    """No VM is a server."""
+
+    def find(self, _addresses: object, _uuids: object) -> list[K3sServer]:
+        return []
+
+
+class NoMemberships:
+    """No VM says anything."""
+
+    def read(self):
+        return ()
+
+
+def servers(
+    machines: dict[str, Machine], warn: Callable[[str], None] = lambda _: None, known: KnownCluster | None = None
+) -> Servers:
+    def connect(address: str) -> Shell:
+        if address not in machines:
+            raise Unreachable(f"SSH to {address}", "connection refused", "look")
+        return machines[address]
+
+    config = K3sConfig((ONE, TWO), None, "https://k3s.example/install.sh", None)
+    return Servers(
+        config,
+        _connecting(connect),
+        cast(GuestServers, NoGuests()),
+        known,
+        cast(MembershipReader, NoMemberships()),
+        warn,
+    )
+
+
+def _connecting(connect: Callable[[str], Shell]) -> Callable[[str], Shell]:
+    """Shells are given at once, and log in later; here both is one."""
+
+    class Late:
+        def __init__(self, address: str) -> None:
+            self.address = address
+
+        def connect(self) -> None:
+            connect(self.address)
+
+        def __getattr__(self, name: str) -> object:
+            return getattr(connect(self.address), name)
+
+    return lambda address: cast(Shell, Late(address))
+
+
+def test_question_goes_to_the_next_server_once_the_first_fails() -> None:
+    machines = {ONE: Machine("one"), TWO: Machine("two")}
+    asked = servers(machines)
+    assert asked.look()[1].host_name == "one"
+
+    machines[ONE].failure = TimedOut("kubectl", "no end within its time")
+
+    assert asked.nodes() == ()
+    assert asked.look()[1].host_name == "two"
+
+
+def test_failure_of_the_only_server_that_answers_is_told_as_it_is() -> None:
+    machines = {ONE: Machine("one")}
+    asked = servers(machines)
+    asked.look()
+    machines[ONE].failure = Refused("k3s", "does not do it", status=1)
+
+    with pytest.raises(HomelabError) as failed:
+        asked.nodes()
+
+    assert str(failed.value) == "k3s: does not do it"
+
+
+@pytest.mark.parametrize(
+    ("stderr", "said", "cure"),
+    [
+        (
+            "Error from server (ServiceUnavailable): the server is currently unable to handle the request\n",
+            "the server is currently unable to handle the request",
+            "start the other k3s servers",
+        ),
+        ("nodes is forbidden\n", "nodes is forbidden", "k3s kubectl get nodes -o json --request-timeout=10s'"),
+        (
+            "curl: (7) Failed to connect to 127.0.0.1 port 6443\n",
+            "curl: (7) Failed to connect to 127.0.0.1 port 6443",
+            "sudo systemctl start k3s",
+        ),
+        ("", "exit code 1", "k3s kubectl get nodes -o json --request-timeout=10s'"),
+    ],
+)
+def test_server_that_cannot_list_nodes_is_told_in_the_words_of_k3s_with_a_cure(
+    stderr: str, said: str, cure: str
+) -> None:
+    machine = FakeShell(lambda *_: done(stderr=stderr, exit_code=1), "one")
+
+    with pytest.raises(Refused) as refused:
+        K3sServer(machine, ONE).look()
+
+    assert str(refused.value) == f"k3s on root@one failed: {said}"
+    assert cure in refused.value.cure
+
+
+@pytest.mark.parametrize("wants", ["a password", "a terminal", "interactive authentication"])
+def test_where_sudo_asks_for_something_the_line_that_allows_it_is_named(wants: str) -> None:
+    machine = FakeShell(lambda *_: done(stderr=f"sudo: {wants} is required\n", exit_code=1), "one")
+
+    with pytest.raises(NodeFailed) as failed:
+        K3sServer(machine, ONE).nodes()
+
+    assert "echo 'root ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab" in failed.value.cure
+
+
+def test_choice_that_was_made_meanwhile_is_taken_over() -> None:
+    asked = servers({ONE: Machine("one"), TWO: Machine("two")})
+
+    def question(server: K3sServer) -> str:
+        if server.address == ONE:
+            asked.keep_away_from("one")
+            raise Unreachable("SSH", "gone")
+        return server.address
+
+    assert asked.ask(question) == TWO
+
+
+@pytest.mark.parametrize(("name", "used"), [("one", "two"), ("other", "one")])
+def test_server_that_is_to_go_is_kept_away_from(name: str, used: str) -> None:
+    asked = servers({ONE: Machine("one"), TWO: Machine("two")})
+
+    asked.keep_away_from(name)
+
+    assert asked.look()[1].host_name == used
+
+
+def test_where_the_server_that_is_to_go_is_the_only_one_that_is_said() -> None:
+    asked = servers({ONE: Machine("one")})
+
+    with pytest.raises(Unreachable):
+        asked.keep_away_from("one")
+
+
+REMEMBERED = KnownCluster(ca.cluster_ids(pem("the CA")), (KnownServer("three", "", (THREE,)),), "uid of the CA")
+"""K3S_EXISTING_NODE_IP lists ONE and TWO."""
+
+
+def test_remembered_server_takes_over_once_the_listed_ones_fail() -> None:
+    said: list[str] = []
+    machines = {ONE: Machine("one"), THREE: Machine("three")}
+    asked = servers(machines, said.append, REMEMBERED)
+    assert asked.look()[1].host_name == "one"
+
+    machines[ONE].failure = TimedOut("kubectl", "no end within its time")
+
+    assert asked.nodes() == ()
+    assert asked.look()[1].host_name == "three"
+    assert f"K3S_EXISTING_NODE_IP: {ONE} is not used (kubectl: no end within its time); three is asked" in said[0]
+
+
+@pytest.mark.parametrize(
+    "listed",
+    [
+        Machine("one", failure=ChangedHostKey("SSH", "another host key")),
+        Machine("one", failure=UnknownHostKey("SSH", "unknown host key")),
+        Machine("one", ca="another CA"),
+        Machine("one", uid="new"),
+    ],
+    ids=["changed host key", "unknown host key", "another cluster", "began anew"],
+)
+def test_remembered_server_does_not_stand_in_for_a_listed_one_that_may_be_another(listed: Machine) -> None:
+    remembered = Machine("three")
+
+    with pytest.raises(HomelabError):
+        servers({ONE: listed, THREE: remembered}, known=REMEMBERED).look()
+
+    assert remembered.commands == []
+
+
+@pytest.mark.parametrize("ca", ["the CA", "another CA"])
+def test_remembered_server_is_believed_only_with_the_ca_of_the_cluster(ca: str) -> None:
+    asked = servers({THREE: Machine("three", ca=ca)}, known=REMEMBERED)
+
+    if ca == "the CA":
+        assert asked.look()[1].host_name == "three"
+    else:
+        with pytest.raises(HomelabError, match="another k3s cluster"):
+            asked.look()
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_named"), [(UnknownHostKey("SSH", "unknown"), True), (TimedOut("kubectl", "no end"), False)]
+)
+def test_remembered_server_is_to_be_listed_only_where_that_helps(failure: HomelabError, is_named: bool) -> None:
+    with pytest.raises(Unreachable) as failed:
+        servers({THREE: Machine("three", failure=failure)}, known=REMEMBERED).look()
+
+    assert (f"or set K3S_EXISTING_NODE_IP to another server of the cluster: three at {THREE}" in failed.value.cure) == (
+        is_named
+    )
+
+
+def test_server_that_is_to_go_is_not_asked_at_its_other_address_either() -> None:
+    asked = servers({ONE: Machine("one"), THREE: Machine("one")}, known=REMEMBERED)
+
+    with pytest.raises(Unreachable):
+        asked.keep_away_from("one")
+
+
+def test_addresses_that_lead_to_two_clusters_are_refused() -> None:
+    asked = servers({ONE: Machine("one"), TWO: Machine("two", ca="another CA")})
+
+    with pytest.raises(NodeFailed) as refused:
+        asked.check_agreement()
+
+    assert refused.value.why == f"{ONE} and {TWO} show different CAs"
+    assert "K3S_EXISTING_NODE_IP" in refused.value.cure
+
+
+def test_server_that_began_anew_with_the_old_ca_is_not_taken_for_one_of_the_cluster() -> None:
+    asked = servers({ONE: Machine("one", uid="new"), TWO: Machine("two")})
+
+    with pytest.raises(NodeFailed) as refused:
+        asked.check_agreement()
+
+    assert refused.value.what == f"the k3s server at {ONE} or {TWO} has the CA of the VMs' cluster, but other data"
+
+
+def test_server_that_began_anew_is_left_out_where_the_cluster_is_known() -> None:
+    said: list[str] = []
+    known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid of the CA")
+
+    servers({ONE: Machine("one"), TWO: Machine("two", uid="new")}, said.append, known).check_agreement()
+
+    assert f"K3S_EXISTING_NODE_IP: {TWO} is not used" in said[0]
+    assert "but other data" in said[0]
+
+
+@pytest.mark.parametrize(
+    "said",
+    [
+        "error: You must be logged in to the server (Unauthorized)",
+        "Unable to connect to the server: x509: certificate has expired or is not yet valid",
+    ],
+)
+def test_server_whose_certificates_have_expired_is_to_be_restarted(said: str) -> None:
+    asked = K3sServer(FakeShell(lambda _line, _: Result(1, "", said)), ONE)
+
+    with pytest.raises(Refused) as refused:
+        asked.nodes()
+
+    assert refused.value.cure.endswith("on every server: sudo systemctl restart k3s")
+
+
+def test_server_of_another_cluster_is_not_told_what_was_meant_for_the_first_one() -> None:
+    machines = {ONE: Machine("one"), TWO: Machine("two", ca="another CA")}
+    asked = servers(machines)
+    asked.look()
+    machines[ONE].failure = TimedOut("kubectl", "no end within its time")
+
+    with pytest.raises(TimedOut):
+        asked.ask(lambda server: server.delete_node("k3s-vm-pve1"))
+
+    assert not any("delete" in line for line in machines[TWO].commands)
+
+
+def test_server_over_ssh_is_of_the_cluster_that_was_asked_through_its_api() -> None:
+    asked = servers({ONE: Machine("one")})
+    assert asked.wrong_cluster_error("192.0.2.9", shown_by("the CA of the API")) is None
+
+    with pytest.raises(HomelabError, match="lead to different clusters"):
+        asked.look()
+
+
+def test_server_that_shows_no_ca_is_not_believed_and_the_next_is_asked() -> None:
+    said: list[str] = []
+    machines = {ONE: Machine("one", ca=""), TWO: Machine("two")}
+
+    assert servers(machines, said.append).look()[1].host_name == "two"
+
+    assert f"{ONE} is not used (root@one: the k3s server shows no CA: " in said[0]
+    with pytest.raises(HomelabError, match=r"root@one: the k3s server shows no CA: .* its cluster is unknown"):
+        servers({ONE: machines[ONE]}).nodes()
+
+
+def test_while_the_cluster_of_the_last_run_is_unknown_no_server_is_believed() -> None:
+    asked = servers({ONE: Machine("one")})
+    asked.memory_error = Misunderstood("the k3s cluster of the last run is unknown")
+
+    assert asked.wrong_cluster_error(ONE, shown_by("the CA")) is asked.memory_error
+    with pytest.raises(Misunderstood, match="the last run is unknown"):
+        asked.look()
+
+
+ALIKE = [
+    {ONE: Machine("one")},
+    {ONE: Machine("one"), TWO: Machine("two")},
+    {ONE: Machine("one"), TWO: Machine("two", ca="")},
+]
+
+
+@pytest.mark.parametrize("machines", ALIKE)
+def test_servers_of_one_cluster_agree_and_who_does_not_answer_says_nothing(machines: dict[str, Machine]) -> None:
+    servers(machines).check_agreement()
+
+
+def test_a_warning_is_said_once() -> None:
+    said: list[str] = []
+    asked = servers({TWO: Machine("two")}, said.append)
+
+    asked.look()
+    asked.warn_skipped({ONE: "its API does not answer"}, "two is asked")
+    asked.warn_once("moved")
+    asked.warn_once("moved")
+
+    passed_over = f"K3S_EXISTING_NODE_IP: {ONE} is not used (SSH to {ONE}: connection refused)"
+    assert said == [f"{passed_over}; two is asked, at {TWO}", "moved"]
+
+
+def test_server_of_the_cluster_of_before_is_known_by_its_ca() -> None:
+    asked = servers({})
+    asked.known = KnownCluster(ca.cluster_ids(pem("the CA")), (KnownServer("two", "", (ONE, TWO)),), "uid")
+
+    assert asked.wrong_cluster_error(ONE, shown_by("another CA")) is not None
+    assert asked.wrong_cluster_error(ONE, shown_by("the CA")) is None
+    assert asked.wrong_cluster_error(ONE, shown_by("another CA")) is not None
+
+
+def test_server_that_lost_its_data_and_began_anew_is_not_taken_for_the_cluster() -> None:
+    asked = servers({})
+    asked.known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid")
+
+    refused = asked.wrong_cluster_error(ONE, shown_by("the CA", uid="another"))
+
+    assert refused is not None
+    assert "but other data" in refused.what
+    assert asked.wrong_cluster_error(ONE, shown_by("the CA", uid="uid")) is None
+
+
+def test_server_with_a_rotated_ca_is_known_by_what_stays() -> None:
+    asked = servers({})
+    asked.known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid")
+
+    assert asked.wrong_cluster_error(ONE, shown_by("another CA", uid="uid")) is None
+    assert asked.ca_hash == ca.cluster_ids(pem("another CA"))[0][:12]
+
+
+OURS, OTHER = KnownCluster(("aa11", "aa22")), KnownCluster(("bb11",))
+READY, STALE = k3s_node("a", system_uuid="u"), k3s_node("a", system_uuid="u", is_ready=False)
+
+
+@pytest.mark.parametrize(
+    ("known", "nodes", "marks", "expected"),
+    [
+        (None, [], [], True),
+        (None, [], [VmMembership("u")], True),
+        (None, [], [VmMembership("u", has_role_tag=True)], False),
+        (None, [], [VmMembership("u", ca_hash="bb11")], False),
+        (None, [], [VmMembership("u", ca_hash="aa22")], True),
+        (None, [STALE], [VmMembership("u", has_role_tag=True)], True),
+        (None, [STALE], [VmMembership("u", ca_hash="bb11")], False),
+        (None, [READY], [VmMembership("u", ca_hash="bb11")], True),
+        (None, [READY], [VmMembership("u"), VmMembership("v", ca_hash="bb11")], True),
+        (OTHER, [], [], False),
+        (OTHER, [], [VmMembership("u")], False),
+        (OTHER, [STALE], [VmMembership("u")], False),
+        (OTHER, [READY], [VmMembership("u")], True),
+        (OTHER, [], [VmMembership("u", forgotten_ca_hash="bb11")], True),
+        (OTHER, [], [VmMembership("u", forgotten_ca_hash="cc11")], False),
+        (OTHER, [], [VmMembership("u", ca_hash="aa11")], True),
+        (OTHER, [], [VmMembership("u", ca_hash="aa11"), VmMembership("v", ca_hash="bb11")], False),
+        (OTHER, [], [VmMembership("u", forgotten_ca_hash="bb11"), VmMembership("v", has_role_tag=True)], False),
+    ],
+)
+def test_cluster_that_answers_is_ours_only_by_what_is_known_of_the_vms(known, nodes, marks, expected):
+    assert is_cluster_of_vms(OURS, nodes, known, marks) == expected
+
+
+# --- tokens, and room for a newcomer -----------------------------------------------------------------------------
+
+
+def test_only_the_tokens_that_were_made_for_the_machine_are_taken_back() -> None:
+    made = (
+        "TOKEN TTL EXPIRES USAGES DESCRIPTION\n\nabc123 19m soon auth homelab-a x\ndef456 19m soon auth homelab-ab x\n"
+    )
+    machine = FakeShell(lambda line, _: done(made if line.endswith("list") else ""))
+
+    delete_token(K3sServer(machine, ONE), "a")
+
+    assert [line.partition(" k3s ")[2] for line in machine.commands] == ["token list", "token delete abc123"]
+
+
+def test_k3s_that_makes_no_tokens_has_none_to_take_back_and_is_not_called_broken() -> None:
+    """The answer is that of v1.22.4."""
+    machine = FakeShell(lambda *_: Result(3, "", "No help topic for 'token'\n"))
+
+    delete_token(K3sServer(machine, ONE), "a")
+
+    assert len(machine.commands) == 1
+
+
+def item(name: str) -> dict[str, object]:
+    info = {"systemUUID": "u", "kubeletVersion": "v1.33.4+k3s1"}
+    return {"metadata": {"name": name}, "status": {"nodeInfo": info}}
+
+
+@pytest.mark.parametrize(("nodes", "is_deleted"), [((), True), ((item("a"),), False)])
+def test_password_goes_only_where_nobody_has_the_name(nodes: tuple[object, ...], is_deleted: bool) -> None:
+    machine = Machine("one", nodes=nodes)
+
+    remove_leftovers(servers({ONE: machine}), "a", Role.AGENT)
+
+    assert any("delete secret a.node-password.k3s" in command for command in machine.commands) == is_deleted
+
+
+# --- the CA ------------------------------------------------------------------------------------------------------
+
+
+def test_a_bundle_is_known_in_tokens_by_its_root() -> None:
+    first, root = pem("intermediate"), pem("root")
+
+    assert ca.hashes(first + root) == ca.fingerprints(root)
+    assert len(ca.hashes(root)) == 1
+    assert ca.hashes(root) != ca.fingerprints(root)
+
+
+def test_cluster_is_named_by_the_hash_of_its_tokens_however_the_ca_is_broken_into_lines() -> None:
+    root = pem("root" * 30)
+    body = root.splitlines()[1]
+    as_k3s_writes_it = root.replace(body, "\n".join(textwrap.wrap(body, 64)))
+
+    assert {ca.cluster_ids(root)[0]} == ca.hashes(as_k3s_writes_it)
+    assert ca.cluster_ids(pem("intermediate") + root)[0] in ca.hashes(pem("intermediate") + root)
+
+
+def test_what_is_no_certificate_has_no_hash() -> None:
+    broken = "-----BEGIN CERTIFICATE-----\nA\n-----END CERTIFICATE-----\n"
+
+    assert ca.cluster_ids(broken) == ()
+    assert ca.hashes("") == ca.hashes(broken) == frozenset()
+
+
+# --- servers that are VMs ----------------------------------------------------------------------------------------
+
+ROWS = (VmRow(100, "pve1", "a"), VmRow(101, "pve2", "b"), VmRow(102, "pve3", "ct", is_container=True))
+MAC = "BC:24:11:00:00:01"
+
+
+class Guests:
+    """Two VMs: the addresses that their agents tell of, and their uuids."""
+
+    def __init__(self, addresses: dict[int, str], uuids: dict[int, str]) -> None:
+        self.addresses, self.uuids = addresses, uuids
+
+    def cluster_vms(self) -> tuple[VmRow, ...]:
+        return ROWS
+
+    def agent_interfaces(self, _node: str, vmid: int) -> tuple[AgentInterface, ...]:
+        if vmid not in self.addresses:
+            raise Refused("guest agent", "QEMU guest agent is not running", status=500)
+        return (AgentInterface("eth0", MAC, (self.addresses[vmid],)),)
+
+    def vm_config(self, _node: str, vmid: int) -> VmConfig:
+        return VmConfig({"net0": f"virtio={MAC}", "smbios1": f"uuid={self.uuids.get(vmid, '')}"})
+
+
+def found(guests: Guests, addresses: set[str], uuids: set[str]) -> list[tuple[str, str]]:
+    pve = cast(Proxmox, guests)
+    return [(server.where, server.address) for server in GuestServers(pve).find(addresses, uuids)]
+
+
+def test_vm_that_holds_the_address_is_found() -> None:
+    assert found(Guests({100: ONE}, {}), {ONE}, set()) == [("VM 100 on pve1 (by its guest agent)", ONE)]
+
+
+def test_address_that_two_vms_claim_is_nobody_s() -> None:
+    assert found(Guests({100: ONE, 101: ONE}, {}), {ONE}, set()) == []
+
+
+def test_vm_that_moved_is_found_by_its_uuid() -> None:
+    guests = Guests({100: TWO, 101: "192.0.2.9"}, {100: "u"})
+
+    assert found(guests, {ONE}, {"u"}) == [("VM 100 on pve1 (by its guest agent)", TWO)]
+
+
+def test_where_proxmox_cannot_be_asked_no_vm_is_a_server() -> None:
+    class Silent(Guests):
+        def cluster_vms(self) -> tuple[VmRow, ...]:
+            raise Unreachable("GET /cluster/resources", "no node is reached")
+
+    assert found(Silent({}, {}), {ONE}, set()) == []

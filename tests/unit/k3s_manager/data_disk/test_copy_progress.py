@@ -1,0 +1,29 @@
+"""What is said while folders are copied to a data disk."""
+
+from __future__ import annotations
+
+import pytest
+
+from homelab.clients.ssh.shell import Result
+from homelab.k3s_manager.data_disk.migrate import Mover
+from homelab.model import GIB, MIB
+from support.clock import SteppingClock
+from support.fake_shell import FakeShell, done
+
+
+@pytest.mark.parametrize(("unit", "copied", "text"), [(GIB, 1, "1.0 of 2.0 GiB"), (MIB, 3, "2.0 of 2.0 MiB")])
+def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: int, text: str) -> None:
+    used, said = 20, list[str]()
+
+    def respond(line: str, _: bytes) -> Result:
+        nonlocal used
+        if "is-active" in line and any("systemd-run" in one for one in shell.commands) and used == 20:
+            used += copied
+            return done("active\n")
+        return done(f"Used\n{used * unit}\n" if " df " in line else "0\n")
+
+    shell = FakeShell(respond)
+
+    Mover(shell, "VM", SteppingClock(), said.append).run_all(["true"], 2 * unit)
+
+    assert said == [f"VM: {text} copied"]

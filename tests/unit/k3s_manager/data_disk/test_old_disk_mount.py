@@ -1,0 +1,44 @@
+"""Finding the root partition on an old system disk that has just been plugged in."""
+
+from __future__ import annotations
+
+import pytest
+
+from homelab.clients.ssh.shell import Result
+from homelab.errors import NodeFailed
+from homelab.k3s_manager.data_disk import old_disk
+from support.fake_shell import FakeShell, done
+
+WITHOUT_ROOT = "/dev/sdc \n/dev/sdc1 \n/dev/sdc14 \n/dev/sdc15 vfat\n/dev/sdc16 ext4\n"
+"""What lsblk prints while udev has found nothing on the root partition."""
+COMPLETE = WITHOUT_ROOT.replace("sdc1 ", "sdc1 ext4")
+
+
+def guest(*listings: str) -> FakeShell:
+    """Lists the partitions in these ways, one after the other; only /dev/sdc1 has the data of k3s."""
+    left = list(listings)
+
+    def respond(line: str, _typed: bytes) -> Result:
+        if "NAME,SERIAL" in line:
+            return done("/dev/sda \n/dev/sdc homelab-old\n")
+        if "NAME,FSTYPE" in line:
+            return done(left.pop(0) if left[1:] else left[0])
+        return done(exit_code=2) if " ls " in line and mounted(shell)[-1] != "/dev/sdc1" else done()
+
+    shell = FakeShell(respond)
+    return shell
+
+
+def mounted(shell: FakeShell) -> list[str]:
+    return [line.split()[-2] for line in shell.commands if " mount " in line]
+
+
+def test_root_partition_that_udev_knows_later_than_boot_is_waited_for() -> None:
+    shell = guest(WITHOUT_ROOT, WITHOUT_ROOT, COMPLETE)
+    old_disk.mount(shell)
+    assert mounted(shell) == ["/dev/sdc16", "/dev/sdc1"]
+
+
+def test_disk_whose_root_partition_never_shows_a_file_system_is_unreadable() -> None:
+    with pytest.raises(NodeFailed, match="/dev/sdc15 holds vfat; /dev/sdc16 has no /var/lib/rancher"):
+        old_disk.mount(guest(WITHOUT_ROOT))

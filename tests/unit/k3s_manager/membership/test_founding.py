@@ -1,0 +1,19 @@
+"""What a new k3s cluster is told about the network that it comes to."""
+
+import pytest
+
+from homelab.k3s_manager.membership.bootstrap import OTHER_RANGES, ranges_beside
+
+
+@pytest.mark.parametrize(
+    ("route", "ranges"),
+    [
+        ("default via 192.168.4.1 dev eth0 proto dhcp src 192.168.4.50 metric 100", {}),
+        ("default via 10.41.0.1 dev eth0", {}),
+        ("", {}),
+        ("default via 10.42.0.1 dev eth0 proto dhcp src 10.42.0.50 metric 100", OTHER_RANGES),
+        ("default via 10.43.7.1 dev eth0 onlink", OTHER_RANGES),
+    ],
+)
+def test_home_in_the_range_that_k3s_gives_its_pods_keeps_it(route, ranges):
+    assert ranges_beside(route) == ranges

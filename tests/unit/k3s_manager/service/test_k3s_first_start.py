@@ -1,0 +1,86 @@
+"""When a k3s that does not come up on a new OS is a reason to roll back."""
+
+from __future__ import annotations
+
+from itertools import chain, repeat
+
+import pytest
+
+from homelab.k3s_manager.service.first_start import Service, keeps_exiting, os_failure
+from homelab.k3s_manager.service.known_errors import diagnose
+from support.clock import SteppingClock
+
+SHUTDOWN = 'level=error msg="Shutdown request received: {}"'
+FATAL = 'level=fatal msg="{}"'
+NOISE = 'level=info msg="Waiting to retrieve kube-proxy configuration: 503 Service Unavailable"'
+
+
+def journal(reason: str) -> str:
+    attempts = (
+        f"Starting k3s.service - Lightweight Kubernetes...\n{reason}\n"
+        f"k3s.service: Scheduled restart job, restart counter is at {number}.\n"
+        for number in (1, 2, 3)
+    )
+    return "".join(attempts)
+
+
+@pytest.mark.parametrize("form", [FATAL, SHUTDOWN])
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "apiserver exited: open /var/audit.yaml: no such file or directory",
+        "failed to find memory cgroup (v2)",
+        "containerd exited: exit status 1",
+        "failed to start networking: failed to find interface with specified node ip",
+    ],
+)
+def test_exit_that_the_os_may_cause_is_a_failure(form: str, reason: str) -> None:
+    log = journal(form.format(reason))
+
+    assert os_failure(log + NOISE).endswith(reason)
+    assert diagnose("k3s-vm-a", log) is not None
+
+
+@pytest.mark.parametrize("form", [FATAL, SHUTDOWN])
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "preparing server: failed to get CA certs: connection reset by peer",
+        "failed to reconcile with local datastore: context deadline exceeded",
+        "leaderelection lost for k3s",
+        "creating storage endpoint: dial tcp 192.0.2.9:5432: connect: connection refused",
+        "preparing server: not authorized",
+        "the member has been permanently removed from the cluster",
+        "write /var/lib/rancher/k3s: no space left on device",
+    ],
+)
+def test_exit_that_the_cluster_or_its_data_causes_is_not(form: str, reason: str) -> None:
+    assert os_failure(journal(form.format(reason))) == ""
+
+
+def test_log_that_cannot_be_read_is_no_failure() -> None:
+    assert os_failure("-- No entries --\n") == ""
+
+
+def restarting(state: str) -> list[Service]:
+    return [Service(state, str(number), number) for number in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("states", "is_exiting"),
+    [
+        ([Service("activating", "a", 0), Service("active", "a", 0)], False),
+        ([Service("activating", "a", 0)], False),
+        ([Service("activating", "a", 7)], False),
+        ([*restarting("activating")[:3], Service("active", "2", 2)], False),
+        ([None], False),
+        (restarting("activating"), True),
+        (restarting("active"), True),
+        ([Service("failed", "a", 0)], True),
+    ],
+    ids=["up", "waiting", "exited-earlier", "up-at-last", "unknown", "never-up", "up-briefly", "given-up"],
+)
+def test_only_repeated_exits_count(states: list[Service | None], is_exiting: bool) -> None:
+    readings = chain(states, repeat(states[-1]))
+
+    assert keeps_exiting(lambda: next(readings), SteppingClock()) is is_exiting

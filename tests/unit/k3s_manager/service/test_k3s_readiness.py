@@ -1,0 +1,68 @@
+"""A wait for a member that does not come ends with the most that is known of why."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from homelab.k3s_manager.service.readiness import Awaited, NotReady, wait_until_member
+from support.clock import SteppingClock
+from unit.builders import vm
+
+
+@pytest.mark.parametrize(
+    ("journal", "what", "why"),
+    [
+        ("", "a did not become Ready", "not within 60 s; last seen: no Node of that name"),
+        (
+            "Starting k3s agent\nPulling images\n",
+            "a did not become Ready",
+            "not within 60 s; last seen: no Node of that name; its log ends with: Pulling images",
+        ),
+        ("-- No entries --\n", "a did not become Ready", "not within 60 s; last seen: no Node of that name"),
+        (
+            "Pulling images\nk3s-agent.service: Failed with result 'exit-code'.\nk3s-agent.service: Consumed 2s CPU.",
+            "a did not become Ready",
+            "not within 60 s; last seen: no Node of that name; its log ends with: Pulling images",
+        ),
+        (
+            "failed to get CA certs: refused\nretrying\n",
+            "the VM cannot reach the server on port 6443",
+            "not within 60 s; last seen: no Node of that name",
+        ),
+    ],
+    ids=["no-log", "log", "empty-log", "words-of-systemd", "known-trouble"],
+)
+def test_machine_that_does_not_come_is_told_with_its_log(journal: str, what: str, why: str) -> None:
+    with pytest.raises(NotReady) as ended:
+        wait_until_member(lambda: None, Awaited("a", vm(), lambda: journal), SteppingClock(), 60)
+    assert (ended.value.what, ended.value.why) == (what, why)
+    assert ended.value.cure
+
+
+def waiting(now: int) -> str:
+    return f'time="{now}" level=info msg="Waiting for API server to become available after {now} s"'
+
+
+@pytest.mark.parametrize(
+    ("log", "ends_s"),
+    [
+        (lambda _: "", 600),
+        (waiting, 600),
+        (lambda now: "x" * (min(now, 900) // 100 + 1), 1200),
+        (lambda now: "x" * (now // 200 + 1), 2700),
+        (lambda _: 'msg="Importing images from /var/lib/rancher/k3s/agent/images/all.tar"', 2700),
+    ],
+    ids=["no-log", "the-same-again", "stuck-after-15-minutes", "ever-something-new", "one-long-step"],
+)
+def test_first_start_of_k3s_is_waited_for_as_long_as_it_makes_progress(log: Callable[[int], str], ends_s: int) -> None:
+    clock, told = SteppingClock(), list[str]()
+    began = clock.now()
+    awaited = Awaited("a", vm(), lambda: log(int(clock.now() - began)), goes_on=told.append)
+
+    with pytest.raises(NotReady):
+        wait_until_member(lambda: None, awaited, clock, 600)
+
+    assert clock.now() - began == pytest.approx(ends_s, abs=15)
+    assert bool(told) is (ends_s > 600)

@@ -1,0 +1,178 @@
+"""k3s is copied to a machine: downloaded once, the right files for its processor, checked where they arrive."""
+
+import hashlib
+import threading
+
+import pytest
+
+from homelab.clients.http import DownloadCache, NotFetched
+from homelab.errors import HomelabError, NodeFailed, Unreachable
+from homelab.k3s_manager.service.download import Releases, parse_checksums, release_files
+from homelab.model.settings import K3sConfig
+from support.fake_shell import FileShell, done
+
+VERSION = "v1.33.5+k3s1"
+SHOWN = f"k3s version {VERSION} (12345678)\ngo version go1.24.6\n"
+BASE = "https://k3s.example/r/v1.33.5%2Bk3s1"
+IMAGES = "k3s-airgap-images-arm64.tar.zst"
+SUMS = "".join(
+    f"{hashlib.sha256(f'{BASE}/{name}'.encode()).hexdigest()}  {name}\n" for name in ("k3s", "k3s-arm64", IMAGES)
+)
+"""Of files that hold their own URL."""
+BINARY, FOLDER = "/usr/local/bin/k3s", "/var/lib/rancher/k3s/agent/images"
+SCRIPT = "#!/bin/sh\n# INSTALL_K3S_EXEC\n"
+
+
+class Source:
+    """Where releases are; remembers what was asked of it. What it `lacks` is a part of the URLs that fail."""
+
+    def __init__(self, cache, *, is_airgapped=False, lacks="nothing", sums=SUMS):
+        self.asked, self.said = [], []
+        self.lacks, self.sums = lacks, sums
+        config = K3sConfig((), None, "https://k3s.example/i.sh", "https://k3s.example/r", is_airgapped=is_airgapped)
+        slots = threading.Semaphore(1)
+        self.releases = Releases(
+            config, DownloadCache(cache, self._download), self._fetch, lambda _: None, self.said.append, slots
+        )
+
+    def _fetch(self, url, setting):
+        assert setting == "K3S_ARTIFACT_URL"
+        self.asked.append(url)
+        self._check(url)
+        return self.sums
+
+    def _download(self, url, path, _sha256):
+        if not path.exists():
+            self.asked.append(url)
+            self._check(url)
+            path.write_text(url)
+
+    def _check(self, url):
+        if self.lacks in url:
+            raise NotFetched(f"download of {url}", "no connection", "set K3S_ARTIFACT_URL")
+
+
+@pytest.fixture
+def machine():
+    """Makes machines of a kind; what lies there as k3s says what is `shown`, and the `failing` programs end so."""
+
+    def make(kind="aarch64", shown=None, **failing):
+        def respond(line, _):
+            if line == "uname -m":
+                return done(f"{kind}\n")
+            return (shown or done(SHOWN)) if line.endswith("--version") else failing.get(line.split()[2])
+
+        return FileShell(respond)
+
+    return make
+
+
+def test_two_machines_get_what_was_downloaded_once_each_file_with_its_checksum(tmp_path, machine):
+    source = Source(tmp_path, is_airgapped=True)
+    first, second = machine(), machine()
+
+    source.releases.copy_to(first, "a", VERSION)
+    source.releases.copy_to(second, "b", VERSION)
+
+    assert source.asked == [f"{BASE}/{name}" for name in ("sha256sum-arm64.txt", "k3s-arm64", IMAGES)]
+    for files in (first.files, second.files):
+        assert files.read(BINARY).decode() == f"{BASE}/k3s-arm64"
+        assert files.read(f"{FOLDER}/{IMAGES}").decode() == f"{BASE}/{IMAGES}"
+        assert [files.entry(path).mode for path in (BINARY, f"{FOLDER}/{IMAGES}", FOLDER)] == [0o755, 0o644, 0o755]
+
+
+def test_without_the_wish_for_images_the_binary_is_copied_alone(tmp_path, machine):
+    shell = machine("x86_64")
+
+    Source(tmp_path).releases.copy_to(shell, "a", VERSION)
+
+    assert shell.files.read(BINARY).decode() == f"{BASE}/k3s"
+    assert not shell.files.exists(FOLDER)
+
+
+@pytest.mark.parametrize(
+    ("machine_that", "said"),
+    [
+        ({"kind": "riscv64"}, "a: there is no k3s for its kind of processor: uname -m in the VM says riscv64"),
+        ({"kind": ""}, "says (nothing)"),
+        ({"shown": done("k3s version v1.30.0+k3s1 (1)\n")}, "/usr/local/bin/k3s is not k3s v1.33.5"),
+        ({"shown": done("", "Exec format error", 126)}, "Exec format error"),
+        ({"shown": done("", "", 126)}, "k3s --version: exit code 126"),
+        ({"dd": done()}, "/usr/local/bin/k3s cannot be written: it did not arrive whole"),
+        ({"dd": done("", "dd: error writing '/x': No space left on device", 1)}, "No space left on device"),
+        ({"mkdir": done("", "sudo: a password is required", 1)}, "cannot be written: sudo: a password is required"),
+    ],
+    ids=["riscv64", "none", "other-version", "does-not-run", "silent", "truncated", "full", "no-sudo"],
+)
+def test_what_goes_wrong_on_the_machine_is_told(tmp_path, machine, machine_that, said):
+    with pytest.raises(HomelabError) as failed:
+        Source(tmp_path).releases.copy_to(machine(**machine_that), "a", VERSION)
+    assert said in str(failed.value)
+    assert failed.value.cure
+
+
+def test_file_that_the_release_does_not_have_is_named(tmp_path, machine):
+    with pytest.raises(NodeFailed, match=r"sha256sum-amd64\.txt lists no k3s-airgap-images-amd64\.tar\.zst"):
+        Source(tmp_path, is_airgapped=True).releases.copy_to(machine("x86_64"), "a", VERSION)
+
+
+# --- what an earlier run downloaded --------------------------------------------------------------------------------
+
+
+def test_release_of_an_earlier_run_is_copied_without_any_way_to_the_internet(tmp_path, machine):
+    Source(tmp_path).releases.copy_to(machine("x86_64"), "a", VERSION)
+    offline, shell = Source(tmp_path, lacks="https://"), machine("x86_64")
+
+    offline.releases.check(VERSION)
+    offline.releases.copy_to(shell, "b", VERSION)
+
+    assert shell.files.read(BINARY).decode() == f"{BASE}/k3s"
+    (said,) = offline.said
+    assert said.startswith("the list of k3s's checksums that an earlier run downloaded is used: download of https://")
+
+
+@pytest.mark.parametrize("lacks", ["sha256sum", "%2Bk3s1/k3s"])
+def test_release_that_was_never_downloaded_is_missed(tmp_path, machine, lacks):
+    with pytest.raises(NotFetched, match="no connection"):
+        Source(tmp_path, lacks=lacks).releases.copy_to(machine("x86_64"), "a", VERSION)
+
+
+def script_source(folder, answers, said):
+    def fetch(_url, setting):
+        assert setting == "K3S_INSTALL_URL"
+        answer = answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    config = K3sConfig((), None, "https://k3s.example/i.sh", None)
+    cache = DownloadCache(folder, lambda *_: None)
+    return Releases(config, cache, fetch, lambda _: None, said.append, threading.Semaphore(1))
+
+
+def test_install_script_of_an_earlier_run_is_used_where_it_cannot_be_fetched(tmp_path):
+    said = []
+    answers = [SCRIPT, Unreachable("download of it", "no connection"), "<html>"]
+    releases = script_source(tmp_path, answers, said)
+
+    assert [releases.install_script() for _ in range(3)] == [SCRIPT] * 3
+    assert said[0] == "the k3s install script that an earlier run downloaded is used: download of it: no connection"
+    assert "is not the k3s install script" in said[1]
+
+
+def test_script_that_was_never_fetched_is_missed(tmp_path):
+    with pytest.raises(NodeFailed, match="the k3s install script is not understood"):
+        script_source(tmp_path, [""], []).install_script()
+
+
+def test_names_are_those_of_the_release_s_files():
+    assert [piece.name for piece in release_files("amd64", has_images=True)] == [
+        "k3s",
+        "k3s-airgap-images-amd64.tar.zst",
+    ]
+    assert [piece.name for piece in release_files("arm64", has_images=False)] == ["k3s-arm64"]
+
+
+def test_checksums_are_read_by_whole_names_and_nothing_else_counts():
+    text = f"{'a' * 64}  k3s\n{'b' * 64} *k3s-arm64\nabc  k3s-armhf\n<html>\n\n"
+    assert parse_checksums(text) == {"k3s": "a" * 64, "k3s-arm64": "b" * 64}

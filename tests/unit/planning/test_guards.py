@@ -1,0 +1,229 @@
+"""Reasons not to delete a VM, each with what removes it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from homelab.model import Attachments, Guard, K3sFacts, VmConfig, VmFacts
+from homelab.planning.guards import (
+    data_drives,
+    k3s_guards,
+    plugged_in_twice,
+    proxmox_guards,
+    rebuild_guards,
+    respected_by_force_delete,
+    respected_by_force_replace,
+)
+from unit.builders import vm
+
+NAME = "k3s-vm-pve1"
+
+
+def guards_of(found: VmFacts, **attached: Any) -> tuple[Guard, ...]:
+    return proxmox_guards(found, NAME, Attachments(**attached))
+
+
+def test_an_ordinary_vm_may_be_deleted() -> None:
+    assert guards_of(vm()) == ()
+
+
+@pytest.mark.parametrize(
+    ("values", "sentence", "cure"),
+    [
+        ({"template": "1"}, "it is a template", "VM_NAME_n"),
+        ({"protection": "1"}, "its protection is on", "qm set 107 --protection 0"),
+        ({"name": "database"}, "its name is database, not k3s-vm-pve1", "VM_NAME_n"),
+        ({"name": ""}, "its name is (none), not k3s-vm-pve1", "VM_NAME_n"),
+        ({"scsi1": "tank:vm-107-disk-1,size=18T"}, "it has the data disk scsi1 (tank:vm-107-disk-1)", "qm disk move"),
+        ({"virtio0": "tank:vm-107-disk-1"}, "it has the data disk virtio0 (tank:vm-107-disk-1)", "qm disk move"),
+        (
+            {"unused0": "local-zfs:vm-107-disk-3"},
+            "it has the data disk unused0",
+            "--target-vmid OTHER --target-disk scsi1",
+        ),
+        ({"scsi1": "tank:vm-200-disk-0"}, "it has the data disk scsi1", "qm set 107 --delete scsi1 while it is off"),
+        ({"scsi1": "/dev/disk/by-id/ata-1"}, "it has the data disk scsi1", "qm set 107 --delete scsi1 while it is off"),
+        (
+            {"hostpci0": "0000:01:00,pcie=1"},
+            "it uses host hardware (hostpci0: 0000:01:00,pcie=1)",
+            "qm set 107 --delete hostpci0",
+        ),
+        (
+            {"usb1": "host=18d1:9302,usb3=1"},
+            "it uses host hardware (usb1: host=18d1:9302,usb3=1)",
+            "qm set 107 --delete usb1",
+        ),
+        ({"virtiofs0": "media"}, "it uses host hardware (virtiofs0: media)", "qm set 107 --delete virtiofs0"),
+        ({"serial1": "/dev/ttyUSB0"}, "it uses host hardware (serial1: /dev/ttyUSB0)", "qm set 107 --delete serial1"),
+        (
+            {"parallel0": "/dev/parport0"},
+            "it uses host hardware (parallel0: /dev/parport0)",
+            "qm set 107 --delete parallel0",
+        ),
+    ],
+)
+def test_what_its_config_shows_forbids_deleting(values: dict[str, str], sentence: str, cure: str) -> None:
+    (guard,) = guards_of(vm(values))
+
+    assert guard.sentence.startswith(sentence)
+    assert cure in guard.cure
+
+
+@pytest.mark.parametrize(
+    ("status", "sentence", "cure"),
+    [
+        ({"lock": "backup"}, "it is locked (backup)", "qm unlock 107"),
+        ({"is_ha_managed": True}, "it is managed by Proxmox HA", "ha-manager set vm:107 --state started"),
+    ],
+)
+def test_what_its_status_shows_forbids_deleting(status: dict[str, Any], sentence: str, cure: str) -> None:
+    (guard,) = guards_of(vm(**status))
+
+    assert guard.sentence == sentence
+    assert cure in guard.cure
+
+
+@pytest.mark.parametrize(
+    ("attached", "sentence", "cure"),
+    [
+        ({"has_snapshots": True}, "it has snapshots", "qm delsnapshot 107"),
+        ({"replication_jobs": ("107-0",)}, "it is replicated (107-0)", "pvesr delete 107-0"),
+        (
+            {"firewall": ("rules", "enable")},
+            "it has its own firewall settings (rules, enable)",
+            "/etc/pve/firewall/107.fw",
+        ),
+        ({"acl_paths": ("/vms/107",)}, "it has its own permissions", "pveum acl list"),
+    ],
+)
+def test_what_hangs_on_it_elsewhere_forbids_deleting(attached: dict[str, Any], sentence: str, cure: str) -> None:
+    (guard,) = guards_of(vm(), **attached)
+
+    assert guard.sentence == sentence
+    assert cure in guard.cure
+
+
+@pytest.mark.parametrize(
+    ("unread", "command"),
+    [
+        ("has_snapshots", "qm listsnapshot 107"),
+        ("replication_jobs", "pvesr list"),
+        ("firewall", "cat /etc/pve/firewall/107.fw"),
+        ("acl_paths", "pveum acl list"),
+        ("current_config", "qm config 107 --current"),
+    ],
+)
+def test_what_cannot_be_read_forbids_deleting(unread: str, command: str) -> None:
+    (guard,) = guards_of(vm(), **{unread: None})
+
+    assert "cannot be read" in guard.sentence
+    assert command in guard.cure
+
+
+def test_what_it_has_only_until_its_next_start_forbids_deleting() -> None:
+    present = VmConfig({"boot": "order=scsi0", "scsi0": "a:b", "scsi1": "tank:vm-107-disk-1", "usb0": "host=1"})
+
+    sentences = [guard.sentence for guard in guards_of(vm({"scsi0": "a:b", "usb0": "host=1"}), current_config=present)]
+
+    assert sentences == ["it has the data disk scsi1 (tank:vm-107-disk-1)", "it uses host hardware (usb0: host=1)"]
+
+
+def test_every_reason_is_given_at_once() -> None:
+    sentences = [guard.sentence for guard in guards_of(vm({"protection": "1", "usb0": "host=1"}), has_snapshots=True)]
+
+    assert sentences == ["its protection is on", "it uses host hardware (usb0: host=1)", "it has snapshots"]
+
+
+def test_the_case_of_its_name_does_not_matter() -> None:
+    assert guards_of(vm({"name": "K3s-VM-pve1"})) == ()
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"efidisk0": "local-zfs:vm-107-disk-1,size=1M", "tpmstate0": "local-zfs:vm-107-disk-2,size=4M"},
+        {"ide0": "none,media=cdrom"},
+        {"boot": "", "bootdisk": "scsi0"},
+        {"boot": "order=net0;scsi0"},
+        {"scsi0": "file=local-zfs:vm-107-disk-0,size=50G"},
+        {"scsi1": "local-zfs:vm-107-disk-0"},
+        {"scsi2": "tank:vm-9999-pvc-5bc58ec7,backup=0", "scsi3": "nas:9999/vm-9999-pvc-0380.raw"},
+    ],
+    ids=["efi-and-tpm", "empty-cd-drive", "old-bootdisk-key", "network-first", "file-as-a-key", "twice", "of-a-pod"],
+)
+def test_its_boot_disk_and_what_belongs_to_the_machine_are_no_data(values: dict[str, str]) -> None:
+    assert data_drives(vm(values).config) == ()
+
+
+def test_where_no_disk_is_known_to_be_the_boot_disk_every_disk_is_data() -> None:
+    assert [drive.key for drive in data_drives(vm({"boot": "order=net0"}).config)] == ["scsi0"]
+
+
+def test_only_the_first_bootable_disk_is_the_boot_disk() -> None:
+    found = vm({"boot": "order=scsi1;scsi0", "scsi1": "local-zfs:vm-107-disk-1"})
+
+    assert [drive.key for drive in data_drives(found.config)] == ["scsi0"]
+
+
+def test_a_person_who_insists_lifts_all_but_template_protection_and_lock() -> None:
+    found = vm({"template": "1", "protection": "1", "hostpci0": "0000:01:00", "scsi1": "t:d", "name": "x"}, lock="move")
+    stays = respected_by_force_delete(guards_of(found, has_snapshots=True, acl_paths=None))
+
+    assert [guard.sentence for guard in stays] == [
+        "it is a template",
+        "its protection is on",
+        "it is locked (move)",
+    ]
+
+
+def test_a_person_who_insists_on_a_replacement_does_not_lift_what_the_cluster_says() -> None:
+    found = vm({"tags": "homelab;homelab-agent", "scsi1": "t:d", "protection": "1"})
+    stays = respected_by_force_replace((*guards_of(found), *k3s_guards(found, K3sFacts(is_wanted=False))))
+
+    assert [guard.sentence for guard in stays] == [
+        "its protection is on",
+        "it was joined to a k3s cluster, and K3S_EXISTING_NODE_IP is not set",
+    ]
+
+
+def test_vm_on_which_homelab_runs_is_neither_deleted_nor_rebuilt_however_much_a_person_insists() -> None:
+    here = Attachments(runs_homelab=True)
+
+    for found in (proxmox_guards(vm(), NAME, here), rebuild_guards(vm(), NAME, here, is_named=True)):
+        assert [guard.sentence for guard in respected_by_force_replace(found)] == ["homelab runs on it"]
+
+
+def test_what_a_person_has_added_speaks_against_a_rebuild_unless_the_vm_is_named() -> None:
+    """Proxmox gives a new data disk the name of an old system disk that was deleted."""
+    deleted = "homelab: old system disk tank:vm-107-disk-1 (32G), replaced 2026-12-23T04:26:40Z"
+    disks = {"scsi1": "tank:vm-107-disk-1", "unused0": "tank:vm-107-disk-0"}
+    found = vm({**disks, "hostpci0": "0000:01:00", "description": deleted})
+
+    guarded = rebuild_guards(found, NAME, Attachments())
+
+    assert [guard.sentence for guard in guarded] == [
+        "it has the data disk scsi1 (tank:vm-107-disk-1)",
+        "it uses host hardware (hostpci0: 0000:01:00)",
+    ]
+    assert all("--replace k3s-vm-pve1" in guard.cure for guard in guarded)
+    assert rebuild_guards(found, NAME, Attachments(), is_named=True) == ()
+
+
+@pytest.mark.parametrize(
+    ("values", "slots"),
+    [
+        ({}, []),
+        ({"scsi1": "local-zfs:vm-107-disk-0"}, ["scsi1"]),
+        ({"ide0": "local-zfs:vm-107-disk-0"}, ["ide0"]),
+        ({"scsi1": "t:a", "scsi2": "t:a", "scsi3": "t:a"}, ["scsi2", "scsi3"]),
+        ({"ide0": "local:iso/a.iso,media=cdrom", "ide1": "local:iso/a.iso,media=cdrom"}, []),
+        ({"unused0": "local-zfs:vm-107-disk-0"}, []),
+    ],
+    ids=["not-at-all", "boot-disk", "boot-disk-in-an-earlier-slot", "data", "cd", "unused"],
+)
+def test_disk_that_is_plugged_in_twice_stays_where_the_vm_needs_it(values: dict[str, str], slots: list[str]) -> None:
+    found = [guard.cure for guard in plugged_in_twice(vm(values))]
+
+    assert found == [f"on pve1: qm set 107 --delete {slot}" for slot in slots]

@@ -1,0 +1,143 @@
+"""Which VM gets a fresh system, which only updates, in what order and when."""
+
+import pytest
+
+from homelab.config.parsers import BadValue, window
+from homelab.errors import Problem
+from homelab.model import DAY_S, Action, Guard, KnownImage, Verdict
+from homelab.planning.renew import Work, in_order, is_due, plan_updates, step_for, with_customizations
+from unit.builders import agent_node, k3s_cluster, k3s_node, node_facts, node_plan, past, vm
+
+OLD, NEW = KnownImage("a" * 64, 1000.0 * DAY_S), KnownImage("b" * 64, 1030.0 * DAY_S)
+DISK = {"scsi20": "vmdata:vm-107-disk-1,serial=homelab-data,size=84G"}
+
+
+def planned(action=Action.REPLACE, image=OLD, *, number=1, facts=None, **changes):
+    """What `--replace` would do with a VM that runs, and was made from an image."""
+    values = {"name": f"k3s-vm-pve{number}", "tags": "homelab", "smbios1": f"uuid=vm{number}", **DISK}
+    found = vm(values | changes.pop("values", {}), vmid=106 + number)
+    seen = {"verdict": Verdict.HEALTHY, "is_changeable": True, "past": past(image=image), **(facts or {})}
+    return node_plan(action, node_facts(seen.pop("verdict"), found, number=number, **seen), **changes)
+
+
+def work(node, newest=NEW, *, is_named=False):
+    return step_for(node, newest, is_named=is_named)
+
+
+KEPT = {"action": Action.KEEP, "problem": Problem("not replaced", "it uses host hardware", "--replace it")}
+HARDWARE = Guard("it uses host hardware", "--replace it")
+VOLUMES = Guard("data that exists only on this VM would be lost", "", is_of_k3s=True, is_data=True)
+HA = Guard("it is managed by Proxmox HA", "ha-manager remove vm:107", is_absolute=True)
+
+
+@pytest.mark.parametrize(
+    ("node", "wanted", "when_named"),
+    [
+        (planned(), Work.FRESH, Work.FRESH),
+        (planned(image=KnownImage("b" * 12)), Work.NOTHING, Work.FRESH),
+        (planned(image=None), Work.FRESH, Work.FRESH),
+        (planned(values={"description": f"homelab: not renewed with image {'b' * 12}"}), Work.NOTHING, Work.FRESH),
+        (planned(values={"description": f"homelab: not renewed with image {'a' * 12}"}), Work.FRESH, Work.FRESH),
+        (planned(values={"tags": "homelab-agent"}), Work.NOTHING, Work.FRESH),
+        (planned(values={"tags": "homelab;homelab-keep"}), Work.NOTHING, Work.FRESH),
+        (planned(**KEPT, facts={"guards": (HARDWARE,)}), Work.UPDATES, Work.NOTHING),
+        (planned(**KEPT, facts={"guards": (HA,)}), Work.NOTHING, Work.NOTHING),
+        (planned(facts={"verdict": Verdict.STOPPED}), Work.NOTHING, Work.NOTHING),
+        (planned(facts={"verdict": Verdict.UNKNOWN}), Work.NOTHING, Work.NOTHING),
+        (planned(facts={"is_changeable": False}), Work.NOTHING, Work.NOTHING),
+    ],
+    ids=[
+        "older-image",
+        "newest-image",
+        "unknown-image",
+        "refused-image",
+        "other-refused-image",
+        "not-ours",
+        "kept-by-tag",
+        "hardware",
+        "ha",
+        "stopped",
+        "unknown",
+        "busy",
+    ],
+)
+def test_vm_gets_what_its_state_allows(node, wanted, when_named):
+    assert (work(node).work, work(node, is_named=True).work) == (wanted, when_named)
+
+
+def test_vm_with_one_disk_gets_a_data_disk_first_which_keeps_its_volumes():
+    node = planned(facts={"moves_data": True}, values={"scsi20": "none"})
+    without_member = planned(**KEPT, facts={"guards": (VOLUMES,)}, values={"scsi20": "none"})
+
+    assert work(node)[1] is Work.FRESH and work(node).moves_data
+    assert work(without_member).work is Work.UPDATES
+
+
+@pytest.mark.parametrize(
+    ("facts", "action"),
+    [
+        ({}, Action.PATCH),
+        ({"is_changeable": False}, Action.KEEP),
+        ({"verdict": Verdict.UNFINISHED}, Action.KEEP),
+    ],
+    ids=["as-before", "busy", "unfinished"],
+)
+def test_updates_are_left_out_if_the_vm_has_changed_until_its_turn(facts, action):
+    plan = plan_updates(planned(facts=facts).facts)
+
+    assert (plan.action, plan.problem is None) == (action, action is Action.PATCH)
+
+
+def test_without_a_known_newest_image_only_packages_are_updated():
+    assert (work(planned(), None).work, work(planned(), None, is_named=True).work) == (Work.UPDATES, Work.FRESH)
+
+
+def test_what_the_owner_has_on_the_system_disk_is_named_and_stays():
+    step = with_customizations(work(planned()), "package htop")
+
+    assert (step.work, step.why) == (Work.UPDATES, "a rebuild would not keep package htop")
+    assert "renew k3s-vm-pve1" in step.cure
+
+
+def test_agents_come_first_and_the_server_that_answers_last():
+    members = [k3s_node(f"k3s-vm-pve{number}", system_uuid=f"vm{number}") for number in (1, 2)]
+    agent = agent_node("k3s-vm-pve3", system_uuid="vm3")
+    k3s = k3s_cluster(*members, agent)._replace(answered_by="k3s-vm-pve1")
+
+    steps = in_order([work(planned(number=number)) for number in (1, 2, 3)], k3s)
+
+    assert [step.name for step in steps] == ["k3s-vm-pve3", "k3s-vm-pve2", "k3s-vm-pve1"]
+
+
+@pytest.mark.parametrize(
+    ("node", "is_old"),
+    [
+        (planned(), True),
+        (planned(image=NEW), False),
+        (planned(image=None), True),
+        (planned(values={"description": "homelab: packages updated 1972-10-20T00:00:00Z"}), False),
+    ],
+    ids=["old-image", "new-image", "unknown", "updated"],
+)
+def test_age_of_a_system_counts_from_its_image_or_its_last_updates(node, is_old):
+    assert is_due(node, now=1045 * DAY_S, after_days=30) == is_old
+
+
+@pytest.mark.parametrize(
+    ("text", "inside", "outside"),
+    [
+        ("02:00-05:00", (120, 299), (119, 300)),
+        ("22:30 - 4", (1350, 0, 239), (1349, 240)),
+        ("2.15\u20133.15", (135, 194), (134, 195)),
+        ("00:00-24:00", (0, 1439), ()),
+    ],
+)
+def test_window_is_read_as_people_write_it(text, inside, outside):
+    assert all(window(text).has(minute) for minute in inside)
+    assert not any(window(text).has(minute) for minute in outside)
+
+
+@pytest.mark.parametrize("text", ["02:00", "25:00-26:00", "02:70-03:00", "03:00-03:00", "night", "24:30-25", "24-0"])
+def test_window_that_is_none_is_refused(text):
+    with pytest.raises(BadValue):
+        window(text)

@@ -1,0 +1,86 @@
+"""What those get who are told how unattended runs end."""
+
+import pytest
+
+from homelab.model.settings import Secret
+from homelab.report import notifications
+from homelab.report.notifications import MAX_MESSAGE, End, due
+from homelab.state import notified
+from homelab.state.notified import ReceiverState
+
+NOW = 1_800_000_000.0
+
+
+@pytest.mark.parametrize(
+    ("end", "before", "expected"),
+    [
+        (End(0, "", "all"), ReceiverState(), ""),
+        (End(0, "changed", "all"), ReceiverState(is_in_trouble=True), "changed"),
+        (End(0, "", "all"), ReceiverState(is_in_trouble=True), "all"),
+        (End(3, "", "all"), ReceiverState(is_in_trouble=True), ""),
+        (End(4, "a run is going on", ""), ReceiverState(), "a run is going on"),
+        (End(2, "wrong", ""), ReceiverState("wrong", NOW - 60), ""),
+        (End(2, "wrong", ""), ReceiverState("wrong", NOW - 86_400), "wrong"),
+        (End(2, "other", ""), ReceiverState("wrong", NOW - 60), "other"),
+    ],
+)
+def test_owner_is_told_what_is_new_and_when_all_is_well_again(end, before, expected):
+    assert due(end, before, NOW) == expected
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The URL and the content of each request; none is sent."""
+    found = []
+    monkeypatch.setattr(notifications, "_request", lambda _method, url, **content: found.append((url, content)) or "")
+    return found
+
+
+def test_each_service_gets_the_message_in_its_own_format(sent):
+    for url in ("https://ntfy.sh/home", "https://discord.com/api/webhooks/1/a", "https://hooks.slack.com/services/a"):
+        notifications.notify(Secret(url), "news", "<!channel> @everyone ü", is_urgent=True)
+    (_, ntfy), (_, discord), (_, slack) = sent
+
+    assert (ntfy["data"].decode(), ntfy["headers"]["Priority"]) == ("<!channel> @everyone ü", "high")
+    assert discord["json"]["allowed_mentions"] == {"parse": []}
+    assert slack["json"]["text"].endswith(": news\n&lt;!channel&gt; @everyone ü")
+
+
+def test_long_message_ends_after_a_whole_line(sent):
+    notifications.notify(Secret("https://ntfy.sh/home"), "news", "a line of text\n" * 1000)
+    text = sent[0][1]["data"].decode()
+    assert len(text) <= MAX_MESSAGE + 4
+    assert text.endswith("a line of text\n...")
+
+
+@pytest.mark.parametrize(
+    ("url", "code", "expected"),
+    [
+        ("https://hc-ping.com/uuid", 3, "https://hc-ping.com/uuid/3"),
+        ("https://hc-ping.com/key/homelab?create=1", 0, "https://hc-ping.com/key/homelab/0?create=1"),
+        ("https://kuma/api/push/key?status=up&msg=OK&ping=", 1, "https://kuma/api/push/key?status=down&msg=1+failed"),
+        ("https://kuma/api/push/key", 0, "https://kuma/api/push/key?status=up&msg=1+failed"),
+    ],
+)
+def test_ping_has_the_exit_code_where_the_service_looks_for_it(sent, url, code, expected):
+    notifications.ping(Secret(url), code, "pve1  FAILED\n1 failed")
+    assert sent[0][0] == expected
+
+
+@pytest.mark.parametrize("text", ["", "{}]", "[]", '{"last": 1}', '{"other": ""}', '{"last": "a", "told_at": null}'])
+def test_damaged_memory_counts_as_none(tmp_path, text):
+    receiver = Secret("https://ntfy.sh/home")
+    notified.write(tmp_path, receiver, ReceiverState("a", NOW))
+    assert notified.read(tmp_path, receiver) == ReceiverState("a", NOW)
+    next(tmp_path.iterdir()).write_text(text)
+    assert notified.read(tmp_path, receiver) == ReceiverState()
+
+
+def test_memory_of_an_earlier_version_is_taken_over_by_one_env(tmp_path):
+    receiver, earlier = Secret("https://ntfy.sh/home"), ReceiverState("a", NOW, is_in_trouble=True)
+    notified.write(tmp_path, receiver, earlier)
+    assert notified.read(tmp_path, receiver, "mine") == earlier
+
+    notified.write(tmp_path, receiver, earlier._replace(last="b"), "mine")
+
+    assert [notified.read(tmp_path, receiver, env_id).last for env_id in ("mine", "parents")] == ["b", ""]

@@ -1,0 +1,113 @@
+"""What a rebuild leaves in a VM's notes: enough to go on, to go back, and to find the old disk years later."""
+
+from __future__ import annotations
+
+import pytest
+
+from homelab.model import DataDisk, KnownImage, OldSystem, Rebuild, VmConfig
+from homelab.state import vm_notes
+from unit.recorded import noted, record_in
+
+OLD = "local-zfs:vm-107-disk-0"
+NEW = "local-zfs:vm-107-disk-1"
+BEGUN = Rebuild(
+    at=1_798_000_000.0,
+    drive="scsi0",
+    disk=f"{OLD},discard=on,size=32G",
+    was_running=True,
+    boot_id="3f5c",
+    settings={"cores": "2", "nameserver": None},
+    image=KnownImage("0123456789ab", 1_797_000_000.0),
+)
+
+
+def config(description: str, *, volume: str = NEW, **values: str) -> VmConfig:
+    smbios = "uuid=11111111-2222-4333-8444-555555555555"
+    return VmConfig(
+        {"description": description, "scsi0": f"{volume},size=32G", "boot": "order=scsi0", "smbios1": smbios, **values}
+    )
+
+
+def finished(config: VmConfig) -> str:
+    return vm_notes.text_of(vm_notes.read(config).finished())
+
+
+def test_rebuild_is_read_as_it_was_written_beside_what_its_owner_wrote() -> None:
+    text = noted("rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z", rebuild=BEGUN)
+
+    assert record_in(text).rebuild == BEGUN
+    assert noted(text, rebuild=None) == "rack 2\n\nhomelab: replaced 2026-01-01T00:00:00Z"
+
+
+@pytest.mark.parametrize("line", ["{}", '{"at": "soon"}', '{"at": null, "drive": 1}', "{broken}", "[]"])
+def test_line_that_somebody_has_changed_is_no_rebuild(line: str) -> None:
+    assert record_in(f"homelab: rebuilding {line}").rebuild is None
+
+
+SINCE_1 = DataDisk("local-zfs:vm-107-disk-2", 1_797_000_000.0, "1")
+
+
+@pytest.mark.parametrize(
+    ("rebuild", "data", "now", "is_over"),
+    [
+        (BEGUN._replace(generation="1"), None, "1", False),
+        (BEGUN._replace(generation="1"), None, "2", True),
+        (BEGUN._replace(generation="1"), SINCE_1, "", False),
+        (BEGUN._replace(generation="2"), SINCE_1, "2", False),  # restored before it began
+        (BEGUN._replace(boot_id=""), SINCE_1, "2", True),  # begun by an earlier version, as are all below
+        (BEGUN._replace(boot_id=""), SINCE_1, "1", False),
+        (BEGUN, SINCE_1, "2", False),
+        (BEGUN._replace(boot_id=""), None, "2", False),
+    ],
+)
+def test_rebuild_is_over_once_the_vm_has_come_back_from_a_backup(
+    rebuild: Rebuild, data: DataDisk | None, now: str, *, is_over: bool
+) -> None:
+    text = noted(data_disk=data, rebuild=rebuild)
+
+    assert vm_notes.read(config(text, vmgenid=now)).is_rebuild_over is is_over
+
+
+def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_system() -> None:
+    text = finished(config(noted("rack 2", rebuild=BEGUN)))
+
+    assert record_in(text).old_systems == (OldSystem(OLD, "32G", BEGUN.at),)
+    assert record_in(text).image == BEGUN.image
+    assert text.startswith("rack 2\n\nhomelab: old system disk local-zfs:vm-107-disk-0 (32G), replaced 2026-12-23T")
+    assert record_in(text).rebuild is None
+
+
+def test_disk_that_is_lost_is_no_old_system_though_the_new_one_has_its_name() -> None:
+    begun = BEGUN._replace(is_lost=True)
+    assert record_in(noted(rebuild=begun)).rebuild == begun
+
+    after = config(finished(config(noted("", rebuild=begun), volume=OLD)), volume=OLD, unused0=OLD)
+
+    assert vm_notes.read(after).previous_system is None
+    assert vm_notes.read(after).system_id != after.uuid
+
+
+def test_system_that_is_back_is_no_old_one_any_more() -> None:
+    first = finished(config(noted("", rebuild=BEGUN)))
+    undone = BEGUN._replace(at=BEGUN.at + 60, disk=f"{NEW},size=32G", is_new=False, image=None)
+
+    text = finished(config(noted(first, rebuild=undone), volume=OLD))
+
+    assert [old.volume for old in record_in(text).old_systems] == [NEW]
+
+
+def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
+    text = finished(config(noted("", rebuild=BEGUN)))
+
+    assert vm_notes.read(config(text)).previous_system is None
+    assert vm_notes.read(config(text, unused3=OLD)).previous_system == OldSystem(OLD, "32G", BEGUN.at)
+
+
+def test_each_system_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:
+    before, during = config("rack 2", volume=OLD), config(noted("rack 2", rebuild=BEGUN))
+    after = config(finished(during))
+    rolled_back = config(finished(during), volume=OLD)
+
+    assert vm_notes.read(before).system_id == before.uuid
+    assert vm_notes.read(during).system_id == vm_notes.read(after).system_id != before.uuid
+    assert vm_notes.read(rolled_back).system_id == vm_notes.read(before).disk_id != vm_notes.read(after).system_id

@@ -1,0 +1,61 @@
+"""The record in a VM's notes: its lines are those that released versions read, and it changes nothing else."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, VmConfig
+from homelab.model.vm_record import HourlyJob
+from homelab.state import vm_notes
+from unit.recorded import noted, record_in
+
+AT, WHEN = 1_760_000_000.0, "2025-10-09T08:53:20Z"
+SUM = "0123456789ab"
+LINES = [
+    ("replaced_at", AT, f"replaced {WHEN}"),
+    ("claim", Claim("desk-2", AT), f"being made by desk-2 until {WHEN}"),
+    ("cluster", SUM, f"member of k3s cluster {SUM}"),
+    ("forgotten_cluster", SUM, f"forgot k3s cluster {SUM}"),
+    ("image", KnownImage(SUM, AT), f"image {SUM} of {WHEN}"),
+    ("refused_image", SUM, f"not renewed with image {SUM}"),
+    ("updated_at", AT, f"packages updated {WHEN}"),
+    ("noted_key", NotedKey("u on a:b", "ssh-ed25519 AAAA"), "SSH host key of u on a:b: ssh-ed25519 AAAA"),
+    ("is_key_unseen", True, "SSH host key not seen yet"),
+    ("data_disk", DataDisk("a:b", AT, "g"), f"data disk a:b, in use since {WHEN}, generation g"),
+    ("is_data_disk_new", True, "data disk not used yet"),
+    ("is_disk_by_uuid", True, "data disk mounted by UUID"),
+    ("host_paths", frozenset({"/srv", "/data"}), "data disk also has /data /srv"),
+    ("host_paths", frozenset({"/my app", "/é%20"}), "data disk also has, percent-encoded: /%C3%A9%2520 /my%20app"),
+    ("hourly_job", HourlyJob(1, "a:b"), "hourly job 1 installed on a:b"),
+    ("redundant_disks", frozenset({("a:b", int(AT))}), f"nothing exists only on a:b, replaced {WHEN}"),
+    ("due", Due(AT, ""), f"due for a new system since {WHEN}, generation none"),
+    ("only_copies", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
+    (
+        "replaced_systems",
+        (OldSystem("a:b", "32G", AT, KnownImage(SUM)),),
+        f"old system disk a:b (32G), replaced {WHEN}\n\nhomelab: image {SUM} is on a:b",
+    ),
+]
+OTHERS = "rack 2\n\nhomelab: a line of a later version\nask Bob"
+
+
+@pytest.mark.parametrize(("field", "value", "words"), LINES, ids=[line[0] for line in LINES])
+def test_field_is_one_line_beside_what_others_wrote(field: str, value: Any, words: str) -> None:
+    text, empty = noted(OTHERS, **{field: value}), record_in(OTHERS)
+
+    assert text == f"{OTHERS}\n\nhomelab: {words}"
+    assert record_in(text)._replace(config=empty.config) == empty._replace(**{field: value})
+    assert noted(text, **{field: getattr(empty, field)}) == OTHERS
+
+
+def test_only_what_has_changed_is_written() -> None:
+    text = f"homelab: replaced {WHEN}\nmine\n\nhomelab: packages updated yesterday\n"
+    record = vm_notes.read(VmConfig({"description": text, "tags": "mine;homelab"}))
+
+    assert vm_notes.changes(record) == {}
+    assert vm_notes.changes(record._replace(tags=record.tags | {"new"})) == {"tags": "homelab;mine;new"}
+    assert vm_notes.changes(record._replace(cluster=SUM)) == {
+        "description": f"{text}\nhomelab: member of k3s cluster {SUM}"
+    }

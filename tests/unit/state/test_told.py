@@ -1,0 +1,148 @@
+"""What a person has been told of: once, then daily, forgotten when it is over."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from homelab.model import DAY_S, Notice
+from homelab.state import reported
+from homelab.state.journal import Journal
+from support.clock import START, SteppingClock
+
+FULL = Notice("pve2", "storage tank is full: 1.5 GiB is free")
+LOST = Notice("pve3", "no answer")
+PARKED = Notice("pve1", "VM is left as it is: parked", is_trouble=False)
+ALL = ("", "pve1", "pve2", "pve3")
+
+
+@pytest.fixture
+def clock() -> SteppingClock:
+    return SteppingClock()
+
+
+@pytest.fixture
+def journal(tmp_path: Path, clock: SteppingClock) -> Journal:
+    return Journal(tmp_path / "journal.jsonl", clock)
+
+
+def told(journal: Journal, *matters: Notice, looked_at: tuple[str, ...] = ALL) -> tuple[Notice, ...]:
+    return reported.unreported(journal, matters, looked_at, is_told=True)
+
+
+def test_a_trouble_is_new_once_and_again_the_next_day(journal: Journal, clock: SteppingClock) -> None:
+    assert told(journal, FULL) == (FULL,)
+    assert told(journal, FULL) == ()
+    clock.advance(DAY_S / 2)
+    assert told(journal, FULL) == ()
+    clock.advance(DAY_S / 2)
+    assert told(journal, FULL) == (FULL,)
+    assert told(journal, FULL) == ()
+
+
+def test_trouble_that_ends_each_run_at_once_is_said_once_a_day_too(journal: Journal, clock: SteppingClock) -> None:
+    """Such a run has looked at no node, so that what was told before stands."""
+    offline = Notice("", "no node is reached")
+    told(journal, Notice("", "the file is open to others", is_trouble=False))
+
+    for _ in range(3):
+        assert told(journal, offline, looked_at=()) == (offline,)
+        assert told(journal, offline, looked_at=()) == ()
+        clock.advance(DAY_S)
+
+
+def test_a_daily_run_that_begins_a_little_earlier_than_yesterday_says_it_all_the_same(
+    journal: Journal, clock: SteppingClock
+) -> None:
+    told(journal, FULL)
+    clock.advance(DAY_S - 60)
+
+    assert told(journal, FULL) == (FULL,)
+
+
+def test_what_is_no_trouble_is_said_once_for_ever(journal: Journal, clock: SteppingClock) -> None:
+    assert told(journal, PARKED) == (PARKED,)
+    clock.advance(10 * DAY_S)
+    assert told(journal, PARKED) == ()
+
+
+def test_another_reason_is_new_and_another_number_is_not(journal: Journal) -> None:
+    told(journal, FULL)
+
+    assert told(journal, Notice("pve2", "storage tank is full: 0.9 GiB is free")) == ()
+    assert told(journal, Notice("pve2", "storage tank is gone")) != ()
+
+
+def test_end_of_a_log_makes_nothing_new(journal: Journal) -> None:
+    told(journal, Notice("pve2", "not Ready; its log ends with: lost contact with abc"))
+
+    assert told(journal, Notice("pve2", "not Ready; its log ends with: trying again")) == ()
+
+
+def test_trouble_that_was_said_while_the_clock_was_ahead_is_said_again(tmp_path: Path) -> None:
+    ahead, right = (Journal(tmp_path / "journal.jsonl", SteppingClock(START + days * DAY_S)) for days in (30, 1))
+    told(ahead, FULL)
+
+    assert told(right, FULL) == (FULL,)
+
+
+def test_the_same_text_about_another_node_is_new(journal: Journal) -> None:
+    told(journal, LOST)
+
+    assert told(journal, LOST, Notice("pve2", LOST.text)) == (Notice("pve2", LOST.text),)
+
+
+def test_what_is_over_is_forgotten_and_new_when_it_comes_back(journal: Journal) -> None:
+    told(journal, FULL, LOST)
+
+    assert told(journal, LOST) == ()
+    assert told(journal, FULL, LOST) == (FULL,)
+
+
+def test_what_was_not_looked_at_is_not_over(journal: Journal) -> None:
+    told(journal, FULL, LOST)
+    told(journal, looked_at=("", "pve2"))
+
+    assert told(journal, FULL, LOST) == (FULL,)
+
+
+def test_by_hand_nothing_counts_as_told_but_what_is_over_is_forgotten(journal: Journal) -> None:
+    told(journal, LOST)
+
+    assert reported.unreported(journal, (FULL,), ALL, is_told=False) == (FULL,)
+    assert told(journal, FULL, LOST) == (FULL, LOST)
+
+
+def test_nothing_is_noted_while_nothing_changes(journal: Journal, tmp_path: Path) -> None:
+    told(journal)
+    assert not (tmp_path / "journal.jsonl").exists()
+
+    told(journal, FULL)
+    before = (tmp_path / "journal.jsonl").read_bytes()
+    told(journal, FULL)
+    assert (tmp_path / "journal.jsonl").read_bytes() == before
+
+
+def test_it_is_known_to_the_next_run(journal: Journal, tmp_path: Path, clock: SteppingClock) -> None:
+    told(journal, FULL)
+
+    assert told(Journal(tmp_path / "journal.jsonl", clock), FULL) == ()
+
+
+@pytest.mark.parametrize("standing", [None, [], {"pve2": "x"}, {"pve2": {"a": "b"}}], ids=repr)
+def test_a_note_that_is_not_understood_counts_as_not_told(journal: Journal, standing: Any) -> None:
+    journal.note("told", standing=standing)
+
+    assert told(journal, FULL) == (FULL,)
+
+
+def test_silence_of_a_machine_is_one_matter_however_it_is_worded(journal: Journal) -> None:
+    waiting = "k3s-vm-pve3 is not joined: it did not become Ready: not within 300 s; last seen: "
+
+    assert told(journal, Notice("pve2", "pve2 is not reached: port 8006: no answer within 5 s"))
+    assert not told(journal, Notice("pve2", "pve2 is not reached: port 8006: no route to host"))
+    assert told(journal, Notice("pve2", "pve2 is not reached: port 8006: connection refused"))
+    assert told(journal, Notice("pve3", f"{waiting}no Node of that name"))
+    assert not told(journal, Notice("pve3", f"{waiting}a Node that is not Ready"))

@@ -1,0 +1,125 @@
+"""What is decided when something changes between two looks: the mark of a run, and the name of a VM."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.context.cluster_lock import RunMarker
+from homelab.errors import Locked, NotThere, Refused, TaskFailed, Unreachable
+from homelab.model import TaskRow, VmConfig, VmRow, VolumeRow
+from homelab.state.journal import Journal
+from homelab.vm_manager.provision import create_recorded, refuse_duplicate
+from support.changes import replace
+from support.clock import SteppingClock
+from unit.builders import SPEC
+
+
+@dataclass
+class Pools:
+    """The pool is made by somebody else just before we make it."""
+
+    comments: list[str | None] = field(default_factory=list)
+
+    def pool_comment(self, _pool: str) -> str | None:
+        return self.comments.pop(0)
+
+    def create_pool(self, pool: str, _comment: str) -> None:
+        raise Refused("POST /pools", f"create pool failed: pool '{pool}' already exists", status=500)
+
+
+@pytest.mark.parametrize("seen", ["homelab: run of laptop-1 until 2100-01-01T00:00:00Z", None])
+def test_mark_that_another_run_makes_at_the_same_moment_is_theirs(tmp_path: Path, seen: str | None) -> None:
+    clock = SteppingClock()
+    pve = cast(Proxmox, Pools([None, seen]))
+    marker = RunMarker(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
+
+    with pytest.raises(Locked, match="from another machine"):
+        marker.acquire()
+
+
+class SleepyPools(Pools):
+    """Our mark is made; after that the network is away, and when it is back the mark is somebody else's."""
+
+    def pool_comment(self, pool: str) -> str | None:
+        comment = super().pool_comment(pool)
+        if comment == "away":
+            raise Unreachable("GET /pools", "no route to host", "look")
+        return comment
+
+    def create_pool(self, _pool: str, _comment: str) -> None:
+        pass
+
+
+def test_mark_that_could_not_be_renewed_is_looked_at_again_before_the_next_write(tmp_path: Path) -> None:
+    clock = SteppingClock()
+    pve = cast(
+        Proxmox, SleepyPools([None, "ours", "away", *["homelab: run of laptop-1 until 2100-01-01T00:00:00Z"] * 2])
+    )
+    marker = RunMarker(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
+    marker.acquire()
+    clock.advance(3600)
+    marker.acquire()
+
+    with pytest.raises(Locked, match="from another machine"):
+        marker.acquire()
+
+
+NEW_VM = replace(SPEC, vmid=0)
+
+
+class Vms:
+    """The cluster's list shows a VM without a name, which has gone by now."""
+
+    def vms(self, _node: str) -> tuple[VmRow, ...]:
+        return ()
+
+    def cluster_vms(self) -> tuple[VmRow, ...]:
+        return (VmRow(900, "pve2", ""),)
+
+    def vm_config(self, _node: str, _vmid: int) -> VmConfig:
+        raise NotThere("GET", "Configuration file does not exist", status=500)
+
+    def tasks(self, _node: str, *, is_active: bool) -> tuple[TaskRow, ...]:
+        assert is_active
+        return ()
+
+
+def test_vm_that_has_gone_by_now_has_no_name_that_could_be_in_the_way() -> None:
+    refuse_duplicate(cast(Proxmox, Vms()), NEW_VM)
+
+
+class Disks:
+    """A storage on which the token sees a disk only after the creation, and the creation fails."""
+
+    def __init__(self, before: tuple[VolumeRow, ...] | None) -> None:
+        self.answers = [before, (VolumeRow("local:107/theirs.raw", "images", 1, 107),)]
+        self.freed: list[str] = []
+
+    def disks_of_vm(self, _node: str, _storage: str, _vmid: int) -> tuple[VolumeRow, ...] | None:
+        return self.answers.pop(0)
+
+    def create_vm(self, _node: str, _parameters: object, *, import_path: str | None) -> None:
+        raise TaskFailed("creation of VM 107", f"no space left ({import_path})")
+
+    def cluster_vms(self) -> tuple[VmRow, ...]:
+        return ()
+
+    def free_volume(self, _node: str, volume: str) -> None:
+        self.freed.append(volume)
+
+
+@pytest.mark.parametrize(("before", "freed"), [(None, []), ((), ["local:107/theirs.raw"])])
+def test_disk_that_may_have_been_there_before_is_not_removed_with_a_failed_creation(
+    tmp_path: Path, before: tuple[VolumeRow, ...] | None, freed: list[str]
+) -> None:
+    pve, journal = Disks(before), Journal(tmp_path / "journal.jsonl", SteppingClock())
+
+    with pytest.raises(TaskFailed):
+        create_recorded(cast(Proxmox, pve), journal, "pve1", "local", {"vmid": "107"})
+
+    assert pve.freed == freed

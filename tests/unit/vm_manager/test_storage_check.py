@@ -1,0 +1,195 @@
+"""The storage for a new VM's disk is there, takes disks, is active and has room, before anything is written."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, cast
+
+import pytest
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.errors import NodeFailed, Problem, Unreachable
+from homelab.model import GIB, StorageState, VmFacts, VolumeRow
+from homelab.vm_manager.preflight.storage import check_image_storage, check_space, check_storage, content_commands
+from support.changes import replace
+from unit.builders import STORAGE, node_config, vm
+
+LOCAL = replace(STORAGE, name="local", kind="dir", content=frozenset({"iso", "backup"}))
+TANK = replace(STORAGE, name="tank", kind="dir")
+
+
+class Disks:
+    """The VM's own disk of 50 GiB, of which it has written some, beside one that it no longer has."""
+
+    def __init__(self, used_bytes: int = 0, size_bytes: int = 50 * GIB, *, is_sparse: bool = True) -> None:
+        self.own = VolumeRow("local-zfs:vm-107-disk-0", "images", size_bytes, 107, used_bytes)
+        self.is_pool_sparse = is_sparse
+
+    def is_sparse(self, _node: str, storage: str) -> bool:
+        assert storage == "local-zfs"
+        return self.is_pool_sparse
+
+    def disks_of_vm(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...]:
+        assert (node, storage, vmid) == ("pve1", "local-zfs", 107)
+        return self.own, replace(self.own, volume="local-zfs:vm-107-disk-9")
+
+
+def space(
+    storage: StorageState,
+    *,
+    node: int = 1,
+    old: VmFacts | None = None,
+    image_bytes: int = 0,
+    disks: Disks | None = None,
+) -> Problem | None:
+    return check_space(cast(Proxmox, disks or Disks()), node_config(node), storage, old, image_bytes)
+
+
+@pytest.mark.parametrize(
+    ("kind", "free_gib"),
+    [("zfspool", 5), ("lvmthin", 5), ("dir", 5), ("lvm", 50)],
+)
+def test_a_storage_with_room_is_fine_where_thin_for_the_image_else_for_the_whole_disk(kind: str, free_gib: int) -> None:
+    storage = replace(STORAGE, kind=kind, free_bytes=free_gib * GIB)
+
+    assert check_storage(node_config(), (LOCAL, storage), {}) == storage
+    space(storage)
+
+
+@pytest.mark.parametrize(("kind", "free_gib", "needed"), [("zfspool", 2, "4.0"), ("lvm", 49, "50.0")])
+def test_a_full_storage_is_refused(kind: str, free_gib: int, needed: str) -> None:
+    with pytest.raises(NodeFailed) as refusal:
+        space(replace(STORAGE, kind=kind, free_bytes=free_gib * GIB), node=2)
+
+    assert refusal.value.what == "pve2: storage local-zfs has too little space"
+    assert refusal.value.why == f"{needed} GiB are needed, {free_gib}.0 GiB are free"
+    assert "IMG_STORAGE_2" in refusal.value.cure
+
+
+@pytest.mark.parametrize(("image_gib", "free_gib", "fits"), [(10, 11, True), (10, 10.9, False), (2, 2.2, True)])
+def test_a_thin_storage_needs_room_for_the_disk_in_the_image_and_a_tenth_more(
+    image_gib: float, free_gib: float, fits: bool
+) -> None:
+    storage = replace(STORAGE, free_bytes=int(free_gib * GIB) + 1)
+    if fits:
+        space(storage, image_bytes=int(image_gib * GIB))
+    else:
+        with pytest.raises(NodeFailed, match=r"storage local-zfs has too little space: 11\.0 GiB are needed"):
+            space(storage, image_bytes=int(image_gib * GIB))
+
+
+@pytest.mark.parametrize(("kind", "held"), [("zfspool", "used_bytes"), ("lvm", "size_bytes")])
+def test_only_disks_that_go_with_the_vm_count_as_free(kind: str, held: str) -> None:
+    storage = replace(STORAGE, kind=kind, free_bytes=0)
+    needed = {"used_bytes": 4 * GIB, "size_bytes": 50 * GIB}[held]
+
+    space(storage, old=vm(), disks=Disks(**{held: needed}))
+    with pytest.raises(NodeFailed, match="too little space"):
+        space(storage, old=vm(), disks=Disks(**{held: needed - 1}))
+
+
+def test_a_disk_that_may_outgrow_a_thin_storage_is_told() -> None:
+    def told(free_gib: int) -> Problem | None:
+        return space(replace(STORAGE, free_bytes=free_gib * GIB))
+
+    assert told(50) is None
+    assert "pve1: the VM's disk may grow to 50 GiB, and storage local-zfs has 49.0 GiB free" in str(told(49))
+
+
+@pytest.mark.parametrize(
+    ("changes", "what", "cure"),
+    [
+        ({"name": "local-256-gb-zfs"}, "storage local-zfs does not exist", "set IMG_STORAGE_2"),
+        ({"is_enabled": False, "is_active": False}, "storage local-zfs is disabled", "set IMG_STORAGE_2"),
+        ({"content": frozenset({"rootdir"})}, "storage local-zfs takes no VM disks",
+         "on a node: pvesm set local-zfs --content images,rootdir"),
+        ({"is_active": False}, "storage local-zfs is not active", "on pve2: pvesm status"),
+    ],
+    ids=["missing", "disabled", "wrong-content", "inactive"],
+)  # fmt: skip
+def test_a_storage_that_cannot_hold_the_disk_is_refused_with_those_that_can(
+    changes: dict[str, Any], what: str, cure: str
+) -> None:
+    there = (LOCAL, replace(STORAGE, **changes), TANK)
+    with pytest.raises(NodeFailed) as refusal:
+        check_storage(node_config(2), there, content_commands(there, [node_config(2)]))
+
+    assert refusal.value.what == f"pve2: {what}"
+    assert refusal.value.cure.startswith(cure)
+    assert re.search(r"set IMG_STORAGE_2 \(or STORAGE_2\) to one of: .*tank", refusal.value.cure)
+
+
+@pytest.mark.parametrize(
+    ("kind", "version", "disks", "command"),
+    [
+        ("dir", "9.2.11", "local", "on a node: pvesm set local --content backup,images,import,iso"),
+        ("dir", "8.2.4", "local", "on a node: pvesm set local --content backup,images,iso"),
+        ("dir", "8.4.1", "tank", "on a node: pvesm set local --content backup,import,iso"),
+        ("zfspool", "9.2.11", "local", "on a node: pvesm set local --content backup,images,iso"),
+    ],
+)
+def test_the_command_for_a_storage_allows_what_any_node_needs_there(
+    kind: str, version: str, disks: str, command: str
+) -> None:
+    nodes = [node_config(), node_config(2, disk_storage=disks), node_config(3, disk_storage="off", is_enabled=False)]
+
+    assert content_commands([replace(LOCAL, kind=kind)], nodes, version) == {"local": command}
+
+
+class Root:
+    """Root on a node, who can log in over SSH or not."""
+
+    def __init__(self, *, logs_in: bool) -> None:
+        self.logs_in = logs_in
+
+    def root(self, _node: str) -> None:
+        if not self.logs_in:
+            raise Unreachable("SSH to pve1", "connection refused", "turn it on")
+
+
+def check_image(content: str, version: str = "9.2.11", *, logs_in: bool = False) -> None:
+    there = [replace(LOCAL, content=frozenset({content}))]
+    pve = cast(Proxmox, Root(logs_in=logs_in))
+    check_image_storage(pve, node_config(), there, content_commands(there, [], version))
+
+
+def test_an_image_that_only_root_can_import_needs_ssh() -> None:
+    check_image("import")
+    check_image("iso", logs_in=True)
+    with pytest.raises(NodeFailed, match="imported without SSH: SSH to pve1: connection refused") as refusal:
+        check_image("iso")
+    assert refusal.value.cure == "turn it on; or do without SSH: on a node: pvesm set local --content import,iso"
+
+
+def test_where_proxmox_has_no_import_content_only_ssh_helps() -> None:
+    with pytest.raises(NodeFailed) as refusal:
+        check_image("iso", "8.2.4")
+    assert refusal.value.cure == "turn it on"
+
+
+def test_zfs_pool_that_is_not_sparse_needs_room_for_the_whole_disk() -> None:
+    storage = replace(STORAGE, kind="zfspool", free_bytes=49 * GIB)
+
+    with pytest.raises(NodeFailed, match=r"50\.0 GiB are needed, 49\.0 GiB are free"):
+        space(storage, disks=Disks(is_sparse=False))
+    space(storage, old=vm(), disks=Disks(size_bytes=GIB, is_sparse=False))
+
+
+def check_rebuild(kind: str, free_gib: int, *, is_sparse: bool) -> Problem | None:
+    """Check a rebuild that needs a 50 GiB disk on a storage of 1,000 GiB."""
+    storage = replace(STORAGE, kind=kind, free_bytes=free_gib * GIB, total_bytes=1000 * GIB)
+    return check_space(cast(Proxmox, Disks(is_sparse=is_sparse)), node_config(1), storage, rebuilt=vm())
+
+
+@pytest.mark.parametrize("kind", ["zfspool", "lvm"])
+def test_rebuild_on_a_thick_storage_needs_only_room_for_the_new_disk(kind: str) -> None:
+    assert check_rebuild(kind, 50, is_sparse=False) is None
+    with pytest.raises(NodeFailed, match="too little space"):
+        check_rebuild(kind, 49, is_sparse=False)
+
+
+@pytest.mark.parametrize("kind", ["zfspool", "lvmthin"])
+def test_rebuild_may_not_fill_a_thin_pool_beyond_the_limit(kind: str) -> None:
+    assert check_rebuild(kind, 204, is_sparse=True) is None
+    with pytest.raises(NodeFailed, match="thin pool to 80% at most"):
+        check_rebuild(kind, 203, is_sparse=True)
