@@ -1,6 +1,6 @@
 """`python -m homelab`: the same as the command `homelab`."""
 
-from homelab.main import start
+from homelab.cli.app import start
 
 if __name__ == "__main__":
     start()

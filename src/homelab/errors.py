@@ -121,6 +121,10 @@ class StillMember(NodeFailed):
     """A machine that was to go is as much a member of the cluster as before, and the cluster needs it."""
 
 
+class TakenBack(NodeFailed):
+    """The VM has its old system again, since the new one did not come up, or could not take its place in k3s."""
+
+
 class UnusableDisk(NodeFailed):
     """The disk with a VM's k3s data cannot be mounted, so that k3s cannot run."""
 

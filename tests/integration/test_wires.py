@@ -14,8 +14,8 @@ import pytest
 from homelab import config
 from homelab.clients.proxmox import discovery
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Place, Upload
 from homelab.clients.proxmox.discovery import FoundNodes
+from homelab.clients.proxmox.transport import Place, Upload
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import Shells
 from homelab.errors import HomelabError, NotThere, Refused, TaskFailed, Undecided, Unreachable

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from homelab.clients.proxmox.connection import Params, Upload
+from homelab.clients.proxmox.transport import Params, Upload
 from homelab.clients.ssh.shell import Readable, Result, Shell
 from homelab.errors import Unreachable
 from support.fake_shell import FakeShell, done

@@ -11,13 +11,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.clients.proxmox import parsers
-from homelab.clients.proxmox.connection import Place, Upload
 from homelab.clients.proxmox.ssh_transport import Ssh
+from homelab.clients.proxmox.transport import Place, Upload
 from homelab.clients.ssh.host_keys import HostKey
 from homelab.clients.ssh.shell import Result
 from homelab.errors import Misunderstood
 from homelab.k3s_manager.cluster import server
 from homelab.k3s_manager.cluster.k3s_config import settings_of
+from homelab.model.sizes import parse_size
 from homelab.runtime import safe_json
 from support.fake_shell import FakeShell, done
 
@@ -129,7 +130,7 @@ def test_vm_whose_making_has_a_senseless_time_counts_as_without_one(ctime: str) 
 @pytest.mark.parametrize("size", ["", "G", "-1G", "1e9", "9" * 5000, "\u0663G", "1.G", "x" * 100_000])
 def test_disk_size_that_is_none_is_misunderstood(size: str) -> None:
     with pytest.raises(Misunderstood, match="a disk size") as said:
-        parsers.parse_size(size)
+        parse_size(size)
     assert len(said.value.why) < 200
 
 

@@ -1,4 +1,7 @@
-"""Downloads files over HTTP: resumes interrupted downloads, and moves only complete, verified files into place."""
+"""Downloads files and sends messages over HTTP.
+
+An interrupted download is resumed, and only complete, verified files are moved into place.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from io import BufferedRandom
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar
 
 from homelab.errors import HomelabError
 from homelab.runtime import private_files
@@ -27,6 +30,9 @@ Result = TypeVar("Result")
 
 CONNECT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 30.0
+SEND_TIMEOUT_S = 10.0
+SEND_RETRIES = 2
+"""How often `send` retries a connection that could not be established."""
 ATTEMPTS = 4
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 10.0
@@ -193,6 +199,23 @@ def first_bytes(url: str, count: int) -> Beginning:
                 break
         total = re.fullmatch(r"bytes \d+-\d+/(\d+)", response.headers.get("Content-Range", ""))
         return Beginning(bytes(data), int(total[1]) if total else _length(response))
+
+
+def send(method: str, url: str, **content: Any) -> str:
+    """Send a message. Return why it did not arrive, or an empty string if it did.
+
+    A redirect is not followed, because that would lose the message.
+    """
+    import requests
+    from requests.adapters import HTTPAdapter
+
+    try:
+        with requests.Session() as session:
+            session.mount(url.partition("//")[0], HTTPAdapter(max_retries=SEND_RETRIES))
+            answer = session.request(method, url, timeout=SEND_TIMEOUT_S, allow_redirects=False, stream=True, **content)
+    except (requests.RequestException, OSError, ValueError) as error:
+        return short_reason(error)
+    return "" if answer.status_code < 300 else f"it answered {answer.status_code} {answer.reason}"
 
 
 def sha256_of(path: Path) -> str:

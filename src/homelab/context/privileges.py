@@ -290,7 +290,7 @@ def check_privileges(
         config.api.token,
         VmScope(
             node=node.name,
-            vmid=vmid_for(pve, node),
+            vmid=vmid_for(pve.cluster_vms, node),
             disk_storage=wanted.disk_storage,
             image_storage=image_storage(pve, wanted, node_storages),
             bridges=wanted.bridges,

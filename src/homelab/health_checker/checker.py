@@ -9,6 +9,7 @@ from dataclasses import replace
 from homelab.clients.proxmox.errors import QEMU_FAILED, cure_for_token, is_outside_vm
 from homelab.clients.proxmox.errors import reason as failure_of
 from homelab.clients.proxmox.queries import OfflineVms, creation_task, with_name
+from homelab.compat import OPENED, DeprecatedHealthMethods, shows_call
 from homelab.context import Context
 from homelab.errors import HomelabError, NotThere, Problem, or_none
 from homelab.health_checker import missing_storage
@@ -60,7 +61,6 @@ from homelab.model import (
 )
 from homelab.model.settings import ApiToken, NodeConfig, StoppedVm
 from homelab.planning import data_disk, guards
-from homelab.runtime.invocation import OPENED, shows_call
 from homelab.runtime.thread_pool import Workers
 from homelab.state import vm_notes
 from homelab.state.journal import past_of
@@ -111,7 +111,7 @@ NO_QUORUM = Problem(
 )
 
 
-class VMHealthChecker:
+class VMHealthChecker(DeprecatedHealthMethods):
     """Gives each configured node's VM a verdict with its reason."""
 
     @shows_call(f"{OPENED}VMHealthChecker(context, K3sManager(context))")

@@ -8,15 +8,15 @@ from collections.abc import Sequence
 
 from homelab.clients.proxmox import image_storage
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Place, Upload
 from homelab.clients.proxmox.image_storage import checksum_in
+from homelab.clients.proxmox.transport import Place, Upload
+from homelab.compat import OPENED, shows_call
 from homelab.context import Context
 from homelab.context.lifecycle import cache_folder
 from homelab.errors import HomelabError, Interrupted, NodeFailed, TimedOut, Undecided, Unreachable
 from homelab.image_manager.source import ImageSource, progress_of
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
 from homelab.model.settings import NodeConfig
-from homelab.runtime.invocation import OPENED, shows_call
 
 # --- how old a VM's image is ------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from homelab.clients import kubeconfig
 from homelab.clients.ssh.shell import Shell
+from homelab.compat import OPENED, DeprecatedK3sMethods, shows_call
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, TimedOut
 from homelab.guest.login import Guests
@@ -33,7 +34,6 @@ from homelab.model import (
 )
 from homelab.model.settings import is_address
 from homelab.runtime.clock import Pace, Wait, wait_for
-from homelab.runtime.invocation import OPENED, shows_call
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.trust_store import ClusterMemory
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 STARTING_S = 60
 
 
-class K3sManager:
+class K3sManager(DeprecatedK3sMethods):
     """The cluster behind K3S_EXISTING_NODE_IP. If that is not set, no server is contacted and no VM joins.
 
     `last_facts` are those of the last `observe`. `loaded_joining` is None until `joining` is used.

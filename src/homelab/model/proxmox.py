@@ -15,6 +15,8 @@ TAG_AGENT = "homelab-agent"
 MEMBER_TAGS = frozenset({TAG_SERVER, TAG_AGENT})
 START_TEST_VM = "homelab-start-test"
 """The small VM that is started to test whether a host can start VMs at all."""
+NOT_PROXMOX = "is something other than Proxmox VE 8.2 to 9.2 answering at this address?"
+"""The hint for an answer that cannot be parsed."""
 
 RESTORE_TASK = "qmrestore"
 RESTORING_TASKS = frozenset({RESTORE_TASK, "qmrollback"})
@@ -360,3 +362,12 @@ class VmFacts(NamedTuple):
     @property
     def is_ours(self) -> bool:
         return TAG in self.config.tags or TAG_UNFINISHED in self.config.tags
+
+
+def has_setting(config: VmConfig, key: str, value: str) -> bool:
+    """Does the config have this value? For drives and NICs only the key counts, as Proxmox rewrites their values."""
+    if DRIVE_KEY.fullmatch(key) or NET_KEY.fullmatch(key):
+        return key in config.values
+    if key == "tags":
+        return config.tags == VmConfig({"tags": value}).tags
+    return config.values.get(key, "").removesuffix("%0A").strip() == value.removesuffix("%0A").strip()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from dataclasses import replace
 
-from homelab.clients.proxmox.parsers import show_size
 from homelab.errors import Problem
 from homelab.model import (
     GRACE_AFTER_BOOT_S,
@@ -28,6 +27,7 @@ from homelab.model import (
     Verdict,
 )
 from homelab.model.settings import ApiToken, Config, Request, StoppedVm
+from homelab.model.sizes import show_size
 from homelab.planning import guards
 from homelab.planning.data_disk import drive_of, is_in_use, shared
 from homelab.planning.guards import combined, starting, was_member

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import ceil
 from urllib.parse import quote, unquote
 
-from homelab.clients.proxmox.client import Proxmox, has_setting
-from homelab.clients.proxmox.parsers import parse_size
 from homelab.errors import Misunderstood, NodeFailed
 from homelab.model import (
     GIB,
@@ -24,10 +22,13 @@ from homelab.model import (
     NodePlan,
     Verdict,
     VmConfig,
+    VmRow,
     VmSpec,
     property_string,
 )
+from homelab.model.proxmox import has_setting
 from homelab.model.settings import GuestConfig, NodeConfig
+from homelab.model.sizes import parse_size
 from homelab.planning import data_disk
 from homelab.state import vm_notes
 
@@ -290,13 +291,13 @@ def taken_over(config: VmConfig, vmid: int, pool: str) -> CarriedOver:
     )
 
 
-def vmid_for(pve: Proxmox, node: NodePlan) -> int:
+def vmid_for(list_vms: Callable[[], Iterable[VmRow]], node: NodePlan) -> int:
     """The VMID of the old VM, else VMID_n, else that of a VM that an earlier run deleted; 0 if any free one will do."""
     if node.facts.vm:
         return node.facts.vm.vmid
     if node.config.vmid:
         return node.config.vmid
     deleted = carried_over(node)
-    if deleted is None or any(row.vmid == deleted.vmid for row in pve.cluster_vms()):
+    if deleted is None or any(row.vmid == deleted.vmid for row in list_vms()):
         return 0
     return deleted.vmid

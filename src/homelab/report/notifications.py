@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from homelab.clients.http import short_reason
+from homelab.clients import http
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.model import DAILY_S
 from homelab.model.settings import MessageConfig, Secret
@@ -17,9 +17,6 @@ from homelab.runtime.invocation import command
 from homelab.state import notified
 from homelab.state.notified import ReceiverState
 
-TIMEOUT_S = 10.0
-RETRIES = 2
-"""Of connections that do not come about."""
 MAX_REPORT = 50_000
 """In characters; healthchecks.io keeps 100 kB."""
 MAX_MESSAGE = 1500
@@ -95,10 +92,10 @@ def ping(url: Secret, code: int, text: str) -> str:
     parts = urlsplit(url.reveal())
     if not _is_kuma(url):
         with_code = parts._replace(path=f"{parts.path.rstrip('/')}/{code}")
-        return _request("POST", with_code.geturl(), data=text[:MAX_REPORT].encode())
+        return http.send("POST", with_code.geturl(), data=text[:MAX_REPORT].encode())
     last = text.rpartition("\n")[2][:200]
     query = {**dict(parse_qsl(parts.query)), "status": "down" if code else "up", "msg": last or "OK"}
-    return _request("GET", parts._replace(query=urlencode(query)).geturl())  # Uptime Kuma 1.x takes no POST
+    return http.send("GET", parts._replace(query=urlencode(query)).geturl())  # Uptime Kuma 1.x takes no POST
 
 
 def _is_kuma(url: Secret) -> bool:
@@ -136,7 +133,9 @@ def notify(url: Secret, state: str, text: str, *, is_urgent: bool = False) -> st
     title = f"homelab on {platform.node() or 'a machine without a name'}: {state}"
     if len(text) > MAX_MESSAGE:
         text = f"{text[:MAX_MESSAGE].rpartition(chr(10))[0] or text[:MAX_MESSAGE]}\n..."
-    return _request("POST", url.reveal(), **_as_wanted_by(host_of(url), url.reveal(), title, text, is_urgent=is_urgent))
+    return http.send(
+        "POST", url.reveal(), **_as_wanted_by(host_of(url), url.reveal(), title, text, is_urgent=is_urgent)
+    )
 
 
 def _as_wanted_by(host: str, url: str, title: str, text: str, *, is_urgent: bool) -> dict[str, Any]:
@@ -148,20 +147,3 @@ def _as_wanted_by(host: str, url: str, title: str, text: str, *, is_urgent: bool
         return {"json": {"content": f"{title}\n{text}", "allowed_mentions": {"parse": []}}}
     text = escape(text, quote=False) if host == "hooks.slack.com" else text
     return {"json": {"text": f"{title}\n{text}"}}
-
-
-# --- sending ----------------------------------------------------------------------------------------------------------
-
-
-def _request(method: str, url: str, **content: Any) -> str:
-    """Returns why it did not arrive; empty if it did. A redirection is not followed: it would lose the message."""
-    import requests
-    from requests.adapters import HTTPAdapter
-
-    try:
-        with requests.Session() as session:
-            session.mount(url.partition("//")[0], HTTPAdapter(max_retries=RETRIES))
-            answer = session.request(method, url, timeout=TIMEOUT_S, allow_redirects=False, stream=True, **content)
-    except (requests.RequestException, OSError, ValueError) as error:
-        return short_reason(error)
-    return "" if answer.status_code < 300 else f"it answered {answer.status_code} {answer.reason}"

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import shlex
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import wraps
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 PACKAGE = Path(__file__).resolve().parents[1]
 PROJECT = PACKAGE.parents[1]
 IS_CHECKOUT = PACKAGE.parent.name == "src" and (PROJECT / "pyproject.toml").is_file()
 """Does it run from a clone of the project? If pip installed it, a pyproject.toml above it is another project's."""
 
-OPENED = "with homelab.context.opened(config, via, report, clock) as context: "
-"""The start of an example call, for functions that take a context."""
 TYPED_AS = "HOMELAB_TYPED_AS"
 """A variable with what the user types for homelab, when another program starts it, as the demo does."""
-Arguments = ParamSpec("Arguments")
-Returned = TypeVar("Returned")
 
 
 _GIVEN: list[str] = []
@@ -101,25 +94,3 @@ def _is_by_runner() -> bool:
     They name the virtual environment, but do not activate it: that would set its prompt too.
     """
     return IS_CHECKOUT and "VIRTUAL_ENV" in os.environ and "VIRTUAL_ENV_PROMPT" not in os.environ
-
-
-def shows_call(call: str) -> Callable[[Callable[Arguments, Returned]], Callable[Arguments, Returned]]:
-    """A decorator that adds the right `call` to the TypeError for wrong arguments.
-
-    For the classes that users' own scripts import: earlier versions took other arguments.
-    """
-
-    def with_call(function: Callable[Arguments, Returned]) -> Callable[Arguments, Returned]:
-        signature = inspect.signature(function)
-
-        @wraps(function)
-        def checked(*arguments: Arguments.args, **options: Arguments.kwargs) -> Returned:
-            try:
-                signature.bind(*arguments, **options)
-            except TypeError as error:
-                raise TypeError(f"{function.__qualname__}: {error}; call it so: {call}") from None
-            return function(*arguments, **options)
-
-        return checked
-
-    return with_call

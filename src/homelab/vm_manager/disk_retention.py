@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from homelab.clients.proxmox.parsers import show_size
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.model import (
@@ -27,6 +26,7 @@ from homelab.model import (
     VmFacts,
     VolumeRow,
 )
+from homelab.model.sizes import show_size
 from homelab.planning import data_disk
 from homelab.planning.vm_spec import DESCRIPTION
 from homelab.state import vm_notes

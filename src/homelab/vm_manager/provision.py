@@ -94,7 +94,7 @@ def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: Size) -> VmSp
     return VmSpec(
         name=wanted.vm_name,
         node=node.name,
-        vmid=vm_spec.vmid_for(pve, node),
+        vmid=vm_spec.vmid_for(pve.cluster_vms, node),
         cores=size.cores,
         memory_mib=size.memory_mib,
         cpu_type=config.guest.cpu_type,

@@ -6,6 +6,7 @@ from homelab.context import Context
 from homelab.errors import (
     HomelabError,
     NodeFailed,
+    TakenBack,
     TaskFailed,
     TimedOut,
     Undecided,
@@ -19,7 +20,6 @@ from homelab.planning.planner import is_replaced_next
 from homelab.runtime.invocation import command
 from homelab.state import journal
 from homelab.vm_manager import power
-from homelab.vm_manager.rebuild.disk_swap import TakenBack
 from homelab.vm_manager.result import Result, report_started
 from homelab.vm_manager.start_probe import CannotStartVms
 

@@ -14,7 +14,8 @@ import asyncssh
 import pytest
 
 from homelab.cli.commands.trust import IdentityChecks, Standing
-from homelab.clients.proxmox.connection import ChangedCertificate, Link
+from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import HostKey, ShownKey
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import Shells

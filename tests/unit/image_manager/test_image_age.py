@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Place
 from homelab.clients.proxmox.image_storage import checksum_in
+from homelab.clients.proxmox.transport import Place
 from homelab.errors import Unreachable
 from homelab.image_manager import manager
 from homelab.image_manager.source import progress_of

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from homelab.clients.http import Beginning, NotFetched, TemporaryFailure
-from homelab.clients.proxmox.connection import Place, Upload
+from homelab.clients.proxmox.transport import Place, Upload
 from homelab.errors import NodeFailed, Refused
 from homelab.image_manager import ImageManager
 from homelab.model import MIB, Action, Plan, StorageState, VolumeRow

@@ -32,7 +32,7 @@ def test_owner_is_told_what_is_new_and_when_all_is_well_again(end, before, expec
 def sent(monkeypatch):
     """The URL and the content of each request; none is sent."""
     found = []
-    monkeypatch.setattr(notifications, "_request", lambda _method, url, **content: found.append((url, content)) or "")
+    monkeypatch.setattr("homelab.clients.http.send", lambda _method, url, **content: found.append((url, content)) or "")
     return found
 
 

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Place
+from homelab.clients.proxmox.transport import Place
 from homelab.clients.ssh.host_keys import ChangedHostKey
 from homelab.context.privileges import PrivilegeCheck
 from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, Refused, TimedOut, Undecided, Unreachable

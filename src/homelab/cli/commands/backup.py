@@ -13,7 +13,6 @@ from typing import NamedTuple
 from homelab.cli import backup_status
 from homelab.cli.common import exit_code_with_vms
 from homelab.cli.parser import add_usual_options
-from homelab.clients.proxmox.parsers import UNITS
 from homelab.config import files
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed
@@ -24,6 +23,7 @@ from homelab.k3s_manager.backup.manifest import Backup, Volume, volume_to_json
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
 from homelab.model.settings import Request
+from homelab.model.sizes import UNITS
 from homelab.planning.data_disk import is_restored
 from homelab.report.redact import redacted
 from homelab.runtime.clock import Clock, duration

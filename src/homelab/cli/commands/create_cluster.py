@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from homelab import context, main
 from homelab.cli.commands import kubeconfig
+from homelab.cli.commands.run import command as run_command
 from homelab.cli.parser import CREATE_CLUSTER
 from homelab.config.writer import is_in_environment, set_key
 from homelab.context import Context
@@ -39,7 +40,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     with context.opened(config, via, report, clock) as opened:
         creation = ClusterCreation(opened)
         if not creation.is_begun and creation.has_created(servers):
-            return main.run(replace(opened, config=replace(opened.config, k3s=k3s)))
+            return run_command.run(replace(opened, config=replace(opened.config, k3s=k3s)))
         if not creation.is_begun and (
             obstacles := [_configured_cluster(config, servers)] if servers else creation.obstacles()
         ):

@@ -6,12 +6,12 @@ import argparse
 from collections.abc import Sequence
 
 from homelab.cli import backup_status
+from homelab.cli.commands.run.command import run
 from homelab.cli.common import exit_code_with_vms
 from homelab.cli.parser import VM_NAME, add_usual_options
 from homelab.context import Context
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
-from homelab.main import run
 from homelab.model.settings import RequestByName
 from homelab.planning.data_disk import is_in_use
 from homelab.runtime.clock import Clock

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from homelab.cli.commands.run.command import run
 from homelab.cli.common import Ask, agrees, exit_code_with_vms
 from homelab.cli.parser import VM_NAME, add_usual_options
 from homelab.context import Context
@@ -12,7 +13,7 @@ from homelab.errors import ExitCode
 from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
-from homelab.main import planned, run
+from homelab.main import planned
 from homelab.model import Action, NodePlan
 from homelab.model.settings import RequestByName
 from homelab.planning.data_disk import is_in_use

@@ -20,10 +20,10 @@ from urllib3.exceptions import (
 )
 
 from homelab.clients.proxmox import api_token, tasks
-from homelab.clients.proxmox.connection import Busy, ChangedCertificate, Params, TargetUnreachable, Upload, node_of
 from homelab.clients.proxmox.errors import cure_for_refused_token, refusal
 from homelab.clients.proxmox.parsers import misunderstood, plain_text
 from homelab.clients.proxmox.tls import Connections, HandshakeFailed, TlsTrust, Verifier
+from homelab.clients.proxmox.transport import Busy, ChangedCertificate, Params, TargetUnreachable, Upload, node_of
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
 from homelab.model.settings import ApiToken
 from homelab.runtime import safe_json

@@ -6,16 +6,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from homelab.clients.proxmox import parsers, tasks, vm_locks
-from homelab.clients.proxmox.connection import Link, Params, Place, Record, Upload, node_of, unrecorded, vmid_of
+from homelab.clients.proxmox import tasks, vm_locks
+from homelab.clients.proxmox.connection import Link, Record, unrecorded, vmid_of
 from homelab.clients.proxmox.errors import LOOK_THERE, is_denied, is_impatient, is_lock_timeout, is_locked, is_stale
 from homelab.clients.proxmox.parsers import rows, text
 from homelab.clients.proxmox.queries import Reads
 from homelab.clients.proxmox.ssh_transport import Ssh, output, remove_key_file
+from homelab.clients.proxmox.transport import Params, Place, Upload, node_of
 from homelab.clients.ssh.files import remove_parts, sha256_of
 from homelab.errors import HomelabError, Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
-from homelab.model import DRIVE_KEY, MIB, NET_KEY, VmConfig, VmStatus, property_string
+from homelab.model import DRIVE_KEY, MIB, VmConfig, VmStatus, property_string
+from homelab.model.proxmox import has_setting
 from homelab.model.settings import Secret
+from homelab.model.sizes import parse_size, show_size
 from homelab.runtime.clock import Clock, Wait, wait_for
 
 Seen = TypeVar("Seen")
@@ -187,13 +190,13 @@ class Proxmox(Reads):
 
         def is_large(config: VmConfig) -> bool:
             shown = next((drive.options.get("size", "") for drive in config.drives if drive.key == disk), "")
-            return bool(shown) and parsers.parse_size(shown) >= size_bytes
+            return bool(shown) and parse_size(shown) >= size_bytes
 
         def grow(bytes_wanted: int) -> VmConfig:
             config = self.vm_config(node, vmid)
             if is_large(config):
                 return config
-            params = {"disk": disk, "size": parsers.show_size(bytes_wanted), **_digest_of(config)}
+            params = {"disk": disk, "size": show_size(bytes_wanted), **_digest_of(config)}
             path = f"/nodes/{node}/qemu/{vmid}/resize"
 
             def send() -> None:
@@ -558,15 +561,6 @@ def _as_task_failure(refused: Refused, method: str, path: str) -> HomelabError:
         return refused
     see_log = f"see its log on {node_of(path)}: pvenode task list --errors 1; pvenode task log UPID"
     return TaskFailed(refused.what, refused.why, see_log if refused.cure == LOOK_THERE else refused.cure)
-
-
-def has_setting(config: VmConfig, key: str, value: str) -> bool:
-    """Does the config have this value? For drives and NICs only the key counts, as Proxmox rewrites their values."""
-    if DRIVE_KEY.fullmatch(key) or NET_KEY.fullmatch(key):
-        return key in config.values
-    if key == "tags":
-        return config.tags == VmConfig({"tags": value}).tags
-    return config.values.get(key, "").removesuffix("%0A").strip() == value.removesuffix("%0A").strip()
 
 
 def grep_command(volume: str) -> list[str]:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
+from homelab.clients.proxmox.transport import (
+    Busy,
+    Params,
+    TargetUnreachable,
+    Upload,
+    node_of,
+)
 from homelab.errors import FORBIDDEN, ChangedIdentity, Problem, Refused, Unreachable
 from homelab.model.settings import Via
 
@@ -19,42 +25,6 @@ if TYPE_CHECKING:
 
 
 Answer = TypeVar("Answer")
-Params = Mapping[str, str | int | Sequence[str]]
-
-
-class ChangedCertificate(ChangedIdentity):
-    """The API presents a different certificate than the one stored or pinned for the node."""
-
-
-class TargetUnreachable(Unreachable):
-    """The node that got the request could not forward it to the target node (HTTP 595)."""
-
-
-class Busy(TargetUnreachable):
-    """The API took the request to read something of a node, and did not answer in time."""
-
-
-class Place(NamedTuple):
-    """Where a file is on a storage. `content` is `import` or `iso`."""
-
-    storage: str
-    content: str
-    filename: str
-    is_shared: bool = False
-
-    @property
-    def volume(self) -> str:
-        return f"{self.storage}:{self.content}/{self.filename}"
-
-
-class Upload(NamedTuple):
-    """A local file to upload. `on_progress` is called with sent and total bytes."""
-
-    source: Path
-    node: str
-    place: Place
-    sha256: str
-    on_progress: Callable[[int, int], None] = lambda _sent, _total: None
 
 
 OnFallback = Callable[[str, str], None]
@@ -193,12 +163,6 @@ Record = Callable[[str, str, int], AbstractContextManager[Callable[[str], None]]
 def unrecorded(_what: str, _node: str, _vmid: int) -> AbstractContextManager[Callable[[str], None]]:
     """For clients that only read, and for the run marker."""
     return nullcontext(lambda _upid: None)
-
-
-def node_of(path: str) -> str:
-    """The node in an API path; empty for cluster-wide paths."""
-    parts = path.split("/")
-    return parts[2] if parts[1] == "nodes" else ""
 
 
 def vmid_of(path: str, params: Params | None) -> int:

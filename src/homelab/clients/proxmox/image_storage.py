@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Place
+from homelab.clients.proxmox.transport import Place
 from homelab.errors import NodeFailed
 from homelab.model import MIB, StorageState
 from homelab.model.settings import NodeConfig

@@ -20,6 +20,7 @@ from homelab.model import (
     VmStatus,
     VolumeRow,
 )
+from homelab.model.proxmox import NOT_PROXMOX
 
 Row = Mapping[str, Any]
 
@@ -49,7 +50,7 @@ class AgentFileSystem(NamedTuple):
 
 
 def misunderstood(what: str, why: str) -> Misunderstood:
-    return Misunderstood(what, why, "is something other than Proxmox VE 8.2 to 9.2 answering at this address?")
+    return Misunderstood(what, why, NOT_PROXMOX)
 
 
 def table(data: Any, what: str) -> Row:
@@ -337,25 +338,3 @@ def agent_file_systems(data: Any) -> tuple[AgentFileSystem, ...]:
         AgentFileSystem(text(row, "mountpoint"), number(row, "used-bytes", 0), number(row, "total-bytes", 0))
         for row in found
     )
-
-
-# --- disk sizes -------------------------------------------------------------------------------------------------------
-
-
-UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
-
-
-def parse_size(text: str) -> int:
-    """Parse a size such as `32G` into bytes."""
-    found = re.fullmatch(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?([KMGT]?)", text)
-    if found is None:
-        raise misunderstood("a disk size", f"{text[:80]!r} is none")
-    fraction = found[2] or ""
-    divisor: int = 10 ** len(fraction)
-    return int(found[1] + fraction) * UNITS[found[3]] // divisor
-
-
-def show_size(size_bytes: int) -> str:
-    """Format bytes in the largest unit without a remainder, such as `32G`."""
-    unit = next(unit for unit in reversed(UNITS) if size_bytes % UNITS[unit] == 0)
-    return f"{size_bytes // UNITS[unit]}{unit}"

@@ -9,11 +9,12 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from homelab.clients.proxmox import parsers
-from homelab.clients.proxmox.connection import Link, Params, Record, TargetUnreachable, node_of, unrecorded
+from homelab.clients.proxmox.connection import Link, Record, unrecorded
 from homelab.clients.proxmox.errors import is_unknown_storage, lacks_cluster_files
 from homelab.clients.proxmox.parsers import AgentFileSystem, AgentInterface, flag, number, rows, table, text
 from homelab.clients.proxmox.ssh_transport import Ssh, output
 from homelab.clients.proxmox.tls import fingerprints_in
+from homelab.clients.proxmox.transport import Params, TargetUnreachable, node_of
 from homelab.clients.ssh.shell import Result, Shell
 from homelab.errors import (
     ChangedIdentity,

@@ -9,9 +9,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from homelab.clients.proxmox.connection import Params, Upload
 from homelab.clients.proxmox.errors import LOOK_THERE, cure_for, reason, refusal
 from homelab.clients.proxmox.parsers import misunderstood
+from homelab.clients.proxmox.transport import Params, Upload
 from homelab.clients.ssh.files import Root, Target, discard, put_file, put_private_file, remove_parts
 from homelab.clients.ssh.shell import Readable, Result, Shell, undecided
 from homelab.errors import HomelabError, Refused, TimedOut, Undecided, Unreachable

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import logging
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from homelab.clients.proxmox.errors import NOT_THERE, cure_for, reason
 from homelab.clients.proxmox.parsers import rows, table, text
+from homelab.clients.proxmox.transport import Transport
 from homelab.errors import Misunderstood, NotThere, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.runtime.clock import Clock, Wait, wait_for
-
-if TYPE_CHECKING:
-    from homelab.clients.proxmox.api_transport import Api
-    from homelab.clients.proxmox.connection import Link
-    from homelab.clients.proxmox.ssh_transport import Ssh
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +31,7 @@ class TaskState(NamedTuple):
         return self.trouble or self.status
 
 
-def wait(transport: Link | Api | Ssh, upid: str, *, clock: Clock, timeout_s: float) -> str:
+def wait(transport: Transport, upid: str, *, clock: Clock, timeout_s: float) -> str:
     """Wait until a task has succeeded; returns its exit status (`OK` or `WARNINGS: n`).
 
     Raises TaskFailed with the last log lines, or TimedOut if the task still runs after timeout_s or its state could not
@@ -85,7 +81,7 @@ def _parts(upid: str) -> tuple[str, str, str]:
     return parts[1], parts[5], f"of {subject} " if subject else ""
 
 
-def _look(transport: Link | Api | Ssh, path: str, what: str) -> TaskState:
+def _look(transport: Transport, path: str, what: str) -> TaskState:
     """Read the task's state. Connection errors are returned as a state, so that the caller keeps waiting."""
     try:
         seen = table(transport.call("GET", f"{path}/status"), what)
@@ -94,7 +90,7 @@ def _look(transport: Link | Api | Ssh, path: str, what: str) -> TaskState:
     return TaskState(text(seen, "status"), text(seen, "exitstatus"))
 
 
-def _log(transport: Link | Api | Ssh, path: str) -> list[str]:
+def _log(transport: Transport, path: str) -> list[str]:
     """The last lines of the task's log, or the error if it cannot be read."""
     try:
         lines = rows(transport.call("GET", f"{path}/log", {"limit": 500}), path)

@@ -30,18 +30,6 @@ UNPLUG_TRIES = 3
 """If the guest does not let go of the disk's controller within 15 s, Proxmox fails; the next try works without it."""
 
 
-def check_may_plug(vm: VmFacts) -> None:
-    """Raise NodeFailed if Proxmox would not let a disk come and go while the VM runs."""
-    if vm.config.is_protected:
-        why, setting = "its protection is on", "--protection 0"
-    elif not vm.config.takes_disks_while_running:
-        why, setting = "it takes no disks while it runs", "--delete hotplug"
-    else:
-        return
-    cure = f"on {vm.node}: qm set {vm.vmid} {setting}; then run again"
-    raise NodeFailed("a new system cannot read its disk", why, cure)
-
-
 def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
     """Fill a data disk from the old system disk, unless that is done; returns the VM as it is then.
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed
+from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, TakenBack
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
     CLAIMED_S,
@@ -36,10 +36,6 @@ from homelab.vm_manager.rebuild import host_paths, user_data
 CHANGED = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
 ADDED = re.compile(r"agent|serial0|ide\d")
 """What a rebuild may change in a VM, and what it only adds; nothing else in the notes is obeyed."""
-
-
-class TakenBack(NodeFailed):
-    """The VM has its old system again, since the new one did not come up, or could not take its place in k3s."""
 
 
 class HalfRebuilt(NodeFailed):

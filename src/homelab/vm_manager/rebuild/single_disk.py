@@ -56,6 +56,18 @@ def check_unattended(context: Context, node: NodePlan, size_bytes: int) -> None:
         raise TooLong(f"{node.facts.vm_title} is not replaced", why, command(f"--replace {node.config.vm_name}"))
 
 
+def check_may_plug(vm: VmFacts) -> None:
+    """Raise NodeFailed if Proxmox would not let a disk come and go while the VM runs."""
+    if vm.config.is_protected:
+        why, setting = "its protection is on", "--protection 0"
+    elif not vm.config.takes_disks_while_running:
+        why, setting = "it takes no disks while it runs", "--delete hotplug"
+    else:
+        return
+    cure = f"on {vm.node}: qm set {vm.vmid} {setting}; then run again"
+    raise NodeFailed("a new system cannot read its disk", why, cure)
+
+
 class Preparation:
     """Finds the way by which a member with one disk comes along. `turn` is held while its k3s is stopped."""
 
@@ -144,8 +156,6 @@ class Preparation:
 
     def _with_copy(self, node: NodePlan, trouble: HomelabError) -> NodePlan:
         """Have the new system copy the k3s data from the old disk. Raises NodeFailed if it could not."""
-        from homelab.vm_manager.rebuild.copy_old_disk import check_may_plug
-
         check_may_plug(node.facts.found)
         self._report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {trouble}")
         return node._replace(facts=node.facts._replace(copies_data=True, leaves_data=False))

@@ -14,6 +14,7 @@ from homelab.errors import (
     NodeFailed,
     Problem,
     StillMember,
+    TakenBack,
 )
 from homelab.health_checker.risks import StakesReader
 from homelab.k3s_manager import K3sManager
@@ -36,7 +37,7 @@ from homelab.state.vm_notes import stamp
 from homelab.vm_manager.create import Maker
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.rebuild import single_disk
-from homelab.vm_manager.rebuild.disk_swap import HalfRebuilt, Rebuilder, SystemDisk, TakenBack, new_system
+from homelab.vm_manager.rebuild.disk_swap import HalfRebuilt, Rebuilder, SystemDisk, new_system
 from homelab.vm_manager.rebuild.membership import SystemChanges
 from homelab.vm_manager.result import Result, report_started
 from homelab.vm_manager.start import Starter

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from homelab.clients.proxmox.api_transport import Api, ApiAddress, NotPinned, Session
-from homelab.clients.proxmox.connection import ChangedCertificate, Place, TargetUnreachable, Upload
 from homelab.clients.proxmox.tls import TlsTrust, ca_context
+from homelab.clients.proxmox.transport import ChangedCertificate, Place, TargetUnreachable, Upload
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model.settings import ApiToken, Secret
 from pvelab.certs import cluster_authority, node_certificate

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link, Place, Upload
+from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.transport import Place, Upload
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.model.settings import Secret, Via
+from homelab.model.sizes import parse_size, show_size
 from support.clock import SteppingClock
 from support.fake_shell import done
 from support.fake_transport import Answers, FakeTransport, Turns
@@ -194,10 +195,10 @@ def test_growing_that_failed_silently_is_a_failure() -> None:
 
 @pytest.mark.parametrize(("text", "size"), [("512", 512), ("4K", 4096), ("1.5G", 3 << 29), ("2T", 2 << 40)])
 def test_sizes_as_proxmox_writes_them(text: str, size: int) -> None:
-    assert parsers.parse_size(text) == size
-    assert parsers.parse_size(parsers.show_size(size)) == size
+    assert parse_size(text) == size
+    assert parse_size(show_size(size)) == size
     with pytest.raises(Misunderstood):
-        parsers.parse_size("big")
+        parse_size("big")
 
 
 # --- power -----------------------------------------------------------------------------------------------------------

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from homelab.clients import tcp_probe
-from homelab.clients.proxmox.connection import ChangedCertificate
 from homelab.clients.proxmox.discovery import FoundNodes, find_nodes
+from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import Result, Shell, Shells

@@ -10,8 +10,9 @@ import pytest
 
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link, TargetUnreachable
+from homelab.clients.proxmox.connection import Link
 from homelab.clients.proxmox.parsers import AgentInterface
+from homelab.clients.proxmox.transport import TargetUnreachable
 from homelab.errors import ChangedIdentity, Misunderstood, NotThere, Refused, Unreachable
 from homelab.model import (
     MIB,

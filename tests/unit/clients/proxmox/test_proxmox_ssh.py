@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from homelab.clients.proxmox.connection import Place, Upload
 from homelab.clients.proxmox.ssh_transport import READS_AT_ONCE, Ssh
+from homelab.clients.proxmox.transport import Place, Upload
 from homelab.clients.ssh.shell import Result
 from homelab.errors import Misunderstood, NotThere, Refused, TimedOut, Undecided, Unreachable
 from support.fake_shell import FakeShell, FileShell, Respond, done

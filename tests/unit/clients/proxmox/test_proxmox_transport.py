@@ -6,7 +6,8 @@ import threading
 
 import pytest
 
-from homelab.clients.proxmox.connection import Busy, Link, TargetUnreachable
+from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.transport import Busy, TargetUnreachable
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.errors import Misunderstood, Refused, Undecided, Unreachable
 from homelab.model.settings import Via

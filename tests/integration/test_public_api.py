@@ -1,0 +1,95 @@
+"""Checks that every name in data/public-api.txt exists, and that the deprecated methods still work."""
+
+import inspect
+import os
+from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
+
+from homelab import config, vm_manager
+from homelab.context import opened
+from homelab.errors import HomelabError
+from homelab.health_checker import VMHealthChecker
+from homelab.k3s_manager import K3sManager
+from homelab.report import Report
+from homelab.settings import Via
+
+LINES = (Path(__file__).parents[1] / "data" / "public-api.txt").read_text().splitlines()
+ALLOW_DEPRECATED = pytest.mark.filterwarnings("ignore:.*homelab/compat.py:DeprecationWarning")
+
+
+@pytest.mark.parametrize("line", [line for line in LINES if not line.startswith("#")])
+def test_public_name_exists_with_its_parameters(line):
+    name, _, parameters = line.removesuffix(")").partition("(")
+
+    found = resolve_name(name)
+
+    if parameters:
+        promised = parameters.split(", ")
+        actual = [one for one in inspect.signature(found).parameters if one != "self"]
+        assert actual[: len(promised)] == promised
+
+
+@pytest.fixture
+def context(lab, shared_clock, tmp_path, monkeypatch):
+    lab.reset("healthy")
+    for name in list(os.environ):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    settings = config.load(lab.write_env(tmp_path / "lab.env"), Via.API)
+    with opened(settings, Via.API, Report(), shared_clock) as context:
+        yield context
+
+
+def test_deprecated_method_warns_at_its_caller(context):
+    with pytest.warns(DeprecationWarning, match=r"K3sManager\.unreachable_servers is deprecated") as caught:
+        assert K3sManager(context).unreachable_servers() == ()
+
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+@ALLOW_DEPRECATED
+def test_deprecated_methods_read_the_cluster(context):
+    k3s = K3sManager(context)
+    health = VMHealthChecker(context, k3s)
+    facts = health.observe()
+    plan = vm_manager.plan(context.config, facts)
+    node = plan.nodes[-1]
+    vm = node.facts.found
+    name = node.config.vm_name
+
+    k3s.check_joinable()
+    k3s.check_same_member(name)
+    assert k3s.note_obstacles(plan) == plan
+    assert k3s.boot_id(vm.config.uuid) == facts.k3s.node(name).boot_id != ""
+    assert k3s.first_answering()[0] == context.config.k3s.existing_servers[0]
+    assert k3s.admin_access()[1].startswith("https://")
+    assert k3s.settings_problems(facts.k3s) == ()
+    assert k3s.reasons_to_wait(name, k3s.ready_workloads()) == ()
+    assert not k3s.is_silent(name)
+    assert k3s.stays_member(node.config, vm)
+    assert not k3s.deletion_risks(vm, facts.k3s).data
+    assert not k3s.risks_of_new_system(vm, facts.k3s).data
+    assert health.reasons_against_rebuilding(vm, node.config, facts.k3s) == ()
+
+
+@ALLOW_DEPRECATED
+def test_deprecated_methods_work_on_a_member(context):
+    k3s = K3sManager(context)
+    facts = VMHealthChecker(context, k3s).observe()
+    node = vm_manager.plan(context.config, facts).nodes[-1]
+    vm = node.facts.found
+    name = node.config.vm_name
+
+    assert k3s.wait_for_cloud_init(node, k3s.shell(node)) == ()
+    assert k3s.note_member(node, vm) == ()
+    assert k3s.finish(node, vm) == ()
+    assert k3s.summary(facts.k3s) == ()
+    (failure,) = k3s.give_up(node, vm, facts.k3s, HomelabError("it broke"))
+    assert failure.what == "it broke"  # note_member has recorded that the VM is joined
+
+    with k3s.pausing(vm.config.uuid, is_running=True):
+        assert k3s.observe().node(name).is_cordoned
+    k3s.uncordon(vm.config.uuid)
+    assert not k3s.observe().node(name).is_cordoned
