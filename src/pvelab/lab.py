@@ -17,6 +17,7 @@ from pvelab.admin import Admin
 from pvelab.clock import SharedClock
 from pvelab.environment import OF_THE_HOME, PORTS_AND_TRUST, dotenv_text
 from pvelab.guest.guests import Guests
+from pvelab.guest.ubuntu import PACKAGES
 from pvelab.interception import Arrival, Listener
 from pvelab.network import FIRST_PREFIX, Network
 from pvelab.requestlog import Request
@@ -28,6 +29,7 @@ from pvelab.state import Action, Token, World
 
 __all__ = [
     "PACE_DEMO",
+    "PACKAGES",
     "Action",
     "Arrival",
     "Lab",

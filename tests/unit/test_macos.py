@@ -63,7 +63,8 @@ def test_no_command_for_the_user_s_machine_needs_gnu_tools():
 
 
 def test_no_file_is_needed_that_only_linux_has():
-    files = [*SCRIPTS, *PACKAGE.rglob("*.py")]
+    run_in_vms = PACKAGE / "guest" / "files"
+    files = [*SCRIPTS, *(file for file in PACKAGE.rglob("*.py") if file.parent != run_in_vms)]
 
     opened = {path for file in files for path in OPENS_LINUX_FILE.findall(file.read_text())}
 

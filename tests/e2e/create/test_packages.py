@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from pvelab.guest.ubuntu import PACKAGES
-from pvelab.lab import Arrival, Lab
+from pvelab.lab import PACKAGES, Arrival, Lab
 from support.clock import SteppingClock
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command
