@@ -81,7 +81,8 @@ def bring(node: NodePlan, before: K3sFacts, vms: VmManager, k3s: K3sManager, com
         k3s.roles.exclude(node)
         return None
     report.add_running(node.name, vm.vmid)
-    was_known, before = before.is_known, result.cluster or before
+    was_known = before.is_known
+    before = result.cluster or before
     try:
         if has_new_system(vm):
             report.add(k3s.joining.provisioner.provision(node, vm))

@@ -47,7 +47,8 @@ def exit_code_with_vms(
     """
 
     def open_and_work(given: Namespace, report: Report) -> int:
-        via, ticking = Via(given.via), clock or SystemClock()
+        via = Via(given.via)
+        ticking = clock or SystemClock()
         settings = with_request(config.load(given.env, via), request(given), via, report, ticking)
         is_dry_run = getattr(given, "dry_run", False)
         with ended_like_ctrl_c(), context.opened(settings, via, report, ticking, is_dry_run=is_dry_run) as opened:

@@ -131,10 +131,14 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> Options:
 
 def in_plain_form(arguments: Sequence[str]) -> list[str]:
     """`renew --dry-run` for `plan renew`, `status --help` for `help status`, and all other words as they are."""
-    words, at = list(arguments), _place_of_command(arguments)
+    words = list(arguments)
+    at = _place_of_command(arguments)
     if at is None:
         return words
-    before, command, following, rest = words[:at], words[at], words[at + 1 : at + 2], words[at + 2 :]
+    before = words[:at]
+    command = words[at]
+    following = words[at + 1 : at + 2]
+    rest = words[at + 2 :]
     if command == HELP:
         return [*following, "--help"]
     if command == PLAN and following and following[0] in PLANNED:
@@ -245,7 +249,8 @@ class _Parser(argparse.ArgumentParser):
         return text if self._command in commands else argparse.SUPPRESS
 
     def _add_options(self) -> None:
-        add, only = self.add_argument, self._help
+        add = self.add_argument
+        only = self._help
         for option, text in (
             ("--node", only("work on this node only; repeatable", *_WITH_NAMES, CREATE_CLUSTER)),
             ("--replace", only("give this VM a new system disk, whatever its state", RUN, PLAN)),

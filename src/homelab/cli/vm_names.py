@@ -34,7 +34,8 @@ def named_vm(context: Context, command: str, name: str) -> NodeFacts:
 
     Raises CannotBegin for an unknown name, and HomelabError if Proxmox cannot tell.
     """
-    config, health = context.config, _health(context)
+    config = context.config
+    health = _health(context)
     inventory = health.inventory()
     vmids = _vmids(config, inventory)
     number = node_names.node_numbers(config, vmids).get(name.lower())

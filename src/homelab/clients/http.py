@@ -44,7 +44,8 @@ ABANDONED_AFTER_S = 86_400.0
 STALLED_AFTER_S = 60.0
 """How long another process that downloads the same file may make no progress."""
 POLL_S = 1.0
-PARTIAL, RANGE_NOT_SATISFIABLE = 206, 416
+PARTIAL = 206
+RANGE_NOT_SATISFIABLE = 416
 TEMPORARY_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 HTML_STARTS = (b"<!doctype html", b"<html")
 
@@ -118,7 +119,8 @@ class _PartialFile(NamedTuple):
 
     def note_version(self, url: str, response: Response) -> None:
         """Note the version that is being downloaded. A weak ETag is ignored, since it does not identify the bytes."""
-        tag, date = response.headers.get("ETag", ""), response.headers.get("Last-Modified", "")
+        tag = response.headers.get("ETag", "")
+        date = response.headers.get("Last-Modified", "")
         version = tag if tag.startswith('"') else date
         with open(self.version_path, "w", encoding="utf-8", opener=private_files.opener) as file:
             json.dump({"url": url, "version": version}, file)
@@ -191,7 +193,8 @@ def fetch_small(
 
 def first_bytes(url: str, count: int) -> Beginning:
     """Download the first bytes of a file: at least `count`, unless it is shorter. Not retried. Raises NotFetched."""
-    source, data = Source(url), bytearray()
+    source = Source(url)
+    data = bytearray()
     with _opened(source, {"Range": f"bytes=0-{count - 1}"}, (PARTIAL,)) as response:
         for chunk in _chunks(source, response):
             data += chunk
@@ -240,7 +243,8 @@ def _locked(
 
     Waits while another process is downloading to it. If that one makes no progress, uses a separate partial file.
     """
-    size, grown_at = -1, 0.0
+    size = -1
+    grown_at = 0.0
     while True:
         with open(partial.path, "a+b", opener=private_files.opener) as file:
             status = os.fstat(file.fileno())
@@ -252,7 +256,8 @@ def _locked(
         if size < 0:
             say(f"{what}: waiting for another process that does the same")
         if status.st_size != size:
-            size, grown_at = status.st_size, clock.now()
+            size = status.st_size
+            grown_at = clock.now()
         elif clock.now() - grown_at >= STALLED_AFTER_S:
             say(f"{what}: that process makes no progress, so it is downloaded a second time")
             partial = _PartialFile(partial.target, f".{os.getpid()}")
@@ -299,7 +304,8 @@ def _complete(
 
 def remove_others(target: Path, pattern: str, clock: Clock) -> None:
     """Remove other files beside `target` that match `pattern`, and their partial files if unchanged for a day."""
-    folder, since = target.parent, clock.now() - ABANDONED_AFTER_S
+    folder = target.parent
+    since = clock.now() - ABANDONED_AFTER_S
     with suppress(OSError):
         partial_files = [*folder.glob(f".{pattern}*.part"), *folder.glob(f".{pattern}*.version")]
         abandoned = [path for path in partial_files if path.stat().st_mtime < since]
@@ -326,7 +332,8 @@ def _save(
         else:
             file.truncate(0)
             partial.note_version(source.url, response)
-        done, total = position, _length(response) and position + _length(response)
+        done = position
+        total = _length(response) and position + _length(response)
         for chunk in _chunks(source, response) if response.status_code != RANGE_NOT_SATISFIABLE else ():
             file.write(chunk)
             digest.update(chunk)

@@ -43,7 +43,8 @@ class _Entry(NamedTuple):
 
     def content(self, key: str) -> str:
         """The decoded value of `KEY-data`, else the content of the file that KEY names; empty if there is neither."""
-        data, name = self.text(f"{key}-data"), self.text(key)
+        data = self.text(f"{key}-data")
+        name = self.text(key)
         try:
             if data:
                 return base64.b64decode(data, validate=True).decode("ascii")
@@ -70,7 +71,8 @@ def read_access(
     context = _choose_context(entries, hosts, _current_name(documents), is_known)
     if context is None:
         raise _unusable(next(iter(documents)), "it has no current context")
-    cluster, user = entries["clusters"].get(context.text("cluster")), entries["users"].get(context.text("user"))
+    cluster = entries["clusters"].get(context.text("cluster"))
+    user = entries["users"].get(context.text("user"))
     if cluster is None or user is None:
         raise _unusable(context.file, "its context names a cluster or user that is not there")
     return _access(cluster, user)
@@ -111,7 +113,8 @@ def _access(cluster: _Entry, user: _Entry) -> Access:
     authority = cluster.content("certificate-authority")
     if not authority or cluster.values.get("insecure-skip-tls-verify"):
         raise _unusable(cluster.file, "it has no CA for the cluster (certificate-authority-data)")
-    certificate, key = user.content("client-certificate"), user.content("client-key")
+    certificate = user.content("client-certificate")
+    key = user.content("client-key")
     token = user.text("token")
     if not (certificate and key) and not token:
         raise _unusable(user.file, "its user has neither a client certificate nor a token")

@@ -41,7 +41,8 @@ class KubernetesApi:
         Raises Unreachable if there is no connection, UntrustedServer, Undecided on a timeout, and Refused on any status
         other than 200.
         """
-        what, timeout = f"Kubernetes API {base_url}", urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
+        what = f"Kubernetes API {base_url}"
+        timeout = urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
         try:
             answer = self._connections.request(
                 "GET", base_url + path, headers=self._headers, timeout=timeout, redirect=False

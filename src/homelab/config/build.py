@@ -171,7 +171,8 @@ def number_warnings(texts: Texts) -> list[str]:
     mentioned = [number for number in sorted({0, *numbers, *unused}) if number <= numbers[-1]]
     for before, after in pairwise(mentioned):
         if after - before > 1:
-            first, last = f"NODE_{before + 1}", f"NODE_{after - 1}"
+            first = f"NODE_{before + 1}"
+            last = f"NODE_{after - 1}"
             missing = f"{first} is" if first == last else f"{first} to {last} are"
             warnings.append(f"{missing} missing; the nodes with higher numbers are used all the same")
     return warnings
@@ -297,7 +298,8 @@ def _address_conflicts(vm_ip_configs: Mapping[str, str], node_hosts: Iterable[tu
     for key, ip_config in vm_ip_configs.items():
         for address in static_addresses(ip_config):
             if address in taken:
-                why, cure = f"{address} is {taken[address]}", f"set {key} to a free address, or to dhcp"
+                why = f"{address} is {taken[address]}"
+                cure = f"set {key} to a free address, or to dhcp"
                 problems.append(Problem(f"{key} gives a VM an address that is taken", why, cure))
             taken.setdefault(address, f"the address of another VM ({key})")
     return problems
@@ -332,7 +334,8 @@ def build(texts: Texts, via: Via) -> Config:
     defaults = {key.name: key.default_value for key in GENERAL_KEYS}
     values, invalid = texts.parsed(GENERAL_KEYS, defaults)
     for key, bad in contradictions(texts, values):
-        invalid[key], values[key] = texts.invalid(key, bad), defaults[key]
+        invalid[key] = texts.invalid(key, bad)
+        values[key] = defaults[key]
     token_problems, token_warnings = check_token(texts, invalid, via)
     entries = read_entries(texts, values)
     problems = [
@@ -402,7 +405,8 @@ def check_token(texts: Texts, invalid: dict[str, Problem], via: Via) -> tuple[li
 
 def contradictions(texts: Texts, values: Mapping[str, Any]) -> Iterator[tuple[str, BadValue]]:
     """Keys with values that are valid by themselves, but not together with other keys."""
-    template, sums_url = values["VM_NAME_TEMPLATE"], values["IMAGE_SHA256SUMS_URL"]
+    template = values["VM_NAME_TEMPLATE"]
+    sums_url = values["IMAGE_SHA256SUMS_URL"]
     sharing = [f"NODE_{number}" for number in node_numbers(texts) if not texts.get(f"VM_NAME_{number}")]
     if "{node" not in template and len(sharing) > 1:
         why = f"it gives the VMs of {', '.join(sharing)} the same name"
@@ -430,7 +434,8 @@ def missing_keys(texts: Texts, values: Mapping[str, Any]) -> Iterator[Problem]:
 def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """The fields of Config that depend on several keys or on existing files, and warnings about them."""
     warnings = []
-    key_path, known_hosts = values["SSH_KEY_PATH"], values["SSH_KNOWN_HOSTS"]
+    key_path = values["SSH_KEY_PATH"]
+    known_hosts = values["SSH_KNOWN_HOSTS"]
     if key_path and not files.is_file(key_path):
         shown = texts.shown(str(key_path))
         warnings.append(f"SSH_KEY_PATH: no file {shown}; the SSH agent and ssh_config choose the key")
@@ -444,7 +449,8 @@ def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, 
     if values["K3S_SERVER_URL"] and not values["K3S_EXISTING_NODE_IP"]:
         warnings.append("K3S_SERVER_URL is not used: without K3S_EXISTING_NODE_IP nothing joins")
     public_keys, public_keys_file = values["SSH_PUBKEY_PATH"] or _usual_public_keys(values["SSH_KEY_PATH"], warnings)
-    signing_key, fingerprint = values["IMAGE_SIGNING_KEY"], values["IMAGE_SIGNING_FINGERPRINT"]
+    signing_key = values["IMAGE_SIGNING_KEY"]
+    fingerprint = values["IMAGE_SIGNING_FINGERPRINT"]
     return {
         "fallback_addresses": values["PVE_IPS"] or (),
         "api.token": values["API_TOKEN"] or values["API_TOKEN_FILE"],

@@ -249,7 +249,8 @@ def lost_nodes(path: Path, lines: Sequence[Line]) -> list[Problem]:
     free = _free_number(nodes)
     problems = []
     for line in lines:
-        found, value = _NODE_SLIP.fullmatch(line.key), line.value.strip()
+        found = _NODE_SLIP.fullmatch(line.key)
+        value = line.value.strip()
         meant = f"NODE_{found[1] or free}" if found else ""
         if found and value and value not in nodes.values() and meant not in nodes:
             problems.append(similar_key(path, line.key, meant, is_error=True))
@@ -290,7 +291,8 @@ def _duplicate_keys(path: Path, lines: Iterable[Line]) -> tuple[list[Problem], l
     for line in lines:
         if is_known(line.key):
             by_key.setdefault(line.key, []).append(line)
-    problems, warnings = [], []
+    problems = []
+    warnings = []
     for key, found in by_key.items():
         non_empty = [line for line in found if line.value.strip()]
         if number_of(key) and len({line.value for line in non_empty}) > 1:

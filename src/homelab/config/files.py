@@ -89,7 +89,8 @@ def decoded(data: bytes) -> str:
     for mark, encoding in _UTF_16:
         if data.startswith(mark):
             end = _utf_16_length(data, "\n".encode(encoding))
-            text, data = data[:end].decode(encoding, "replace"), data[end:]
+            text = data[:end].decode(encoding, "replace")
+            data = data[end:]
             break
     return re.sub("\r\n?", "\n", (text + data.decode("utf-8", "surrogateescape")).translate(_IGNORED))
 

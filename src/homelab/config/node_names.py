@@ -40,14 +40,17 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
 
     Raises ConfigError with every unknown name.
     """
-    known, named = node_numbers(config, vmids), _named(by_name)
+    known = node_numbers(config, vmids)
+    named = _named(by_name)
 
     def numbers(names: Iterable[str]) -> frozenset[int]:
         return frozenset(known[name.lower()] for name in names)
 
     if unknown := [unknown_name(config, option, name, vmids) for option, name in named if name.lower() not in known]:
         raise ConfigError(unknown)
-    undone, moved, forced = numbers(by_name.undone), numbers(by_name.moved), numbers(by_name.forced)
+    undone = numbers(by_name.undone)
+    moved = numbers(by_name.moved)
+    forced = numbers(by_name.forced)
     only = numbers(by_name.nodes) or undone or moved or None
     problems = [
         Problem(

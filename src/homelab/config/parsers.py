@@ -308,7 +308,8 @@ def host_and_port(text: str) -> tuple[str, int | None]:
     elif text.count(":") == 1:
         name, number = text.split(":")
     else:
-        name, number = text, None
+        name = text
+        number = None
     try:
         return host(name), None if number is None else port(number)
     except BadValue as bad:

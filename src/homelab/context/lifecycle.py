@@ -89,7 +89,8 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
     report.secrets = secrets_in(config, report)
     report.dropped(config)
     identities = Identities(trust_store(report), None if is_dry_run else Questions(report), is_dry_run)
-    cluster, folder_by_name = _cluster(config), state_folder(config)
+    cluster = _cluster(config)
+    folder_by_name = state_folder(config)
     with (
         _journal_in(folder_by_name, clock, report, is_dry_run=is_dry_run) as first_journal,
         report.show_steps(clock.now),
@@ -218,7 +219,8 @@ def _cluster(config: Config) -> Cluster:
 
 def secrets_in(config: Config, report: Report) -> tuple[Secret, ...]:
     """The values to redact. A password equal to the user name is left out, since redacting it would hide the name."""
-    token, password = config.api.token, config.guest.password
+    token = config.api.token
+    password = config.guest.password
     if password and password.reveal() == config.guest.user:
         report.warn("CLOUD_PASSWORD is the same as CLOUD_USER: anybody can guess it")
         password = None

@@ -184,7 +184,8 @@ def check_token(pve: Proxmox, token: ApiToken | None, wanted: VmScope) -> Privil
     blocking = [need for need in missing if not _is_optional(pve, wanted.node, need)]
     optional = [need for need in missing if need not in blocking]
     denied = _denied_tags(pve, wanted) if SEE_CLUSTER not in missing else ()
-    what, cure = f"{wanted.node}: the API token lacks privileges", cure_for_token(token.user, token.token_id)
+    what = f"{wanted.node}: the API token lacks privileges"
+    cure = cure_for_token(token.user, token.token_id)
     hidden = frozenset(need.path for need in missing)
     if not blocking and not denied:
         effects = ", and ".join(dict.fromkeys(need.without for need in optional))
@@ -202,7 +203,8 @@ def check_token(pve: Proxmox, token: ApiToken | None, wanted: VmScope) -> Privil
 
 def all_missing(pve: Proxmox, config: Config, refusal: Refused) -> Refused:
     """For a token that may not even list the nodes: one error with all privileges that the VMs of `.env` need."""
-    token, nodes = config.api.token, [node for node in config.nodes if node.is_enabled]
+    token = config.api.token
+    nodes = [node for node in config.nodes if node.is_enabled]
     if token is None:
         return refusal
     missing: dict[Need, None] = {}
@@ -232,7 +234,8 @@ def image_storage(pve: Proxmox, node: NodeConfig, shown: Sequence[StorageState])
     """The storage for the image. Storages that the token may not see are looked up by root over SSH."""
     if node.image_storage:
         return node.image_storage
-    node_storages, names = shown, {one.name for one in shown}
+    node_storages = shown
+    names = {one.name for one in shown}
     if not {node.storage or USUAL_STORAGE, USUAL_STORAGE} <= names:
         try:
             node_storages = pve.all_storages(node.name)
@@ -282,7 +285,9 @@ def check_privileges(
     pve: Proxmox, config: Config, node: NodePlan, node_storages: Sequence[StorageState]
 ) -> PrivilegeCheck:
     """The privileges that the API token lacks for the VM of a plan. Raises HomelabError if they cannot be read."""
-    wanted, carried, present = node.config, carried_over(node), node.facts.vm
+    wanted = node.config
+    carried = carried_over(node)
+    present = node.facts.vm
     is_rebuilt = present is not None and not node.facts.is_half_made
     old_tags = present.config.tags - MEMBER_TAGS - {TAG_UNFINISHED} if present else frozenset()
     return check_token(

@@ -65,7 +65,8 @@ def keep_host_keys(shell: Shell) -> None:
 
     Proxmox gives it the DNS servers of the node. When those change, cloud-init takes the VM for a new one.
     """
-    content, path = b"ssh_deletekeys: false\n", "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
+    content = b"ssh_deletekeys: false\n"
+    path = "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
     with suppress(HomelabError):
         put_file(Sudo(shell), Target(path, hashlib.sha256(content).hexdigest(), "0644", 30), content)
 

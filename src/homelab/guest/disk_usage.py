@@ -33,7 +33,9 @@ def full_disks(
         disks[DATA] = ("data disk", drive_of(vm.config))
     of_k3s = DATA if DATA in disks else "/"
     for place, (name, drive) in disks.items():
-        what, cure, used = f"the {name} of {vm.title}", _cure(vm, place, drive), percent.get(place, 0)
+        what = f"the {name} of {vm.title}"
+        cure = _cure(vm, place, drive)
+        used = percent.get(place, 0)
         if used >= FULL_PERCENT:
             harm = "k3s evicts pods" if place == of_k3s else "logs and updates cannot be written"
             yield Outcome(node, Status.FAILED, f"{what} is full", f"{FULL_PERCENT} % or more are used; {harm}", cure)

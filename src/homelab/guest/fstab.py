@@ -14,7 +14,8 @@ FSTAB = "/etc/fstab"
 MOUNTS_OF_IMAGE = frozenset({"/", "/boot", "/boot/efi"})
 DATA = "/var/lib/homelab/data"
 """Where the disk is mounted. Its FOLDERS have the same path there as in the system."""
-SYSTEM_ID, DATA_ID = "/var/lib/homelab/system-id", f"{DATA}/system-id"
+SYSTEM_ID = "/var/lib/homelab/system-id"
+DATA_ID = f"{DATA}/system-id"
 """They hold the same text in the system that k3s last ran on."""
 # no x-systemd.growfs: without the disk, the whole boot would wait for it, and SSH with it
 # private, since a mount below one of the folders would show up a second time below DATA
@@ -144,7 +145,8 @@ def folders_in(text: str) -> tuple[str, ...]:
 
 def with_folders(text: str) -> str:
     """Have the folders on the data disk mounted where k3s looks for them, and no other ones of the FOLDERS."""
-    lines, folders = text.splitlines(), folders_in(text)
+    lines = text.splitlines()
+    folders = folders_in(text)
     wanted = [line for folder, line in zip(FOLDERS, FOLDER_LINES, strict=True) if folder in folders]
     kept = [line for line in lines if line in wanted or line not in FOLDER_LINES]
     return with_lines(text if kept == lines else "\n".join([*kept, ""]), *(one for one in wanted if one not in lines))

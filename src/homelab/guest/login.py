@@ -106,7 +106,8 @@ class Guests:
         self.config = context.config
         self.shells = context.shells
         self.clock = context.clock
-        self.say, self.note = context.report.progress, context.report.note
+        self.say = context.report.progress
+        self.note = context.report.note
         self.is_read_only = is_read_only or context.is_dry_run
         self.keys = GuestKeys(context.folder, self.is_read_only)
         self.found_late: set[str] = set()
@@ -346,7 +347,8 @@ class Guests:
 
     def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, Use]:
         """Mount the VM's data disk; the shell has the host key that the VM has then. Raises HomelabError."""
-        record, title = vm_notes.read(vm.config), vm.title
+        record = vm_notes.read(vm.config)
+        title = vm.title
         is_empty = record.is_data_disk_new
 
         def install(package: str) -> None:
@@ -366,7 +368,8 @@ class Guests:
             key = HostKey.parse(shell.run(["cat", HOST_KEY]).stdout)
             self.keys.keep(record.system_id, str(key))
             self._note_key(vm, key)
-            at, port = shell.machine.host, self.config.ssh.guest_port
+            at = shell.machine.host
+            port = self.config.ssh.guest_port
             shell = self.shells.guest(at, port, self._user(vm), PinnedKey((key,)))
         if use is not Use.NOT_YET and not is_use_noted(vm.config):
             self._note_use(vm)
@@ -381,8 +384,10 @@ class Guests:
 
     def _note_key(self, vm: VmFacts, key: HostKey) -> None:
         """Write the host key into the VM's notes. Raises HomelabError if a new VM would go on to count as new."""
-        record, text = vm_notes.read(vm.config), str(key)
-        system, is_noted = record.system_id, record.host_key == text
+        record = vm_notes.read(vm.config)
+        text = str(key)
+        system = record.system_id
+        is_noted = record.host_key == text
         if self.is_read_only or is_noted or self._noted.get(system) == text or not (vm.is_ours and system):
             return
         try:

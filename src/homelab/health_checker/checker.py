@@ -122,7 +122,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
         self._pve = context.pve
         self._config = context.config
         self._cluster = context.cluster
-        self._unreached, self._silent = context.unreached, context.silent
+        self._unreached = context.unreached
+        self._silent = context.silent
 
     @shows_call("health.observe()")
     def observe(self) -> Facts:
@@ -160,7 +161,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
             resources = self._pve.resources()
         except HomelabError as error:
             return Inventory((), error.problem)
-        rows, unread = [], None
+        rows = []
+        unread = None
         offline: OfflineVms = {}
         for row in resources.guests:
             try:
@@ -265,7 +267,9 @@ class VMHealthChecker(DeprecatedHealthMethods):
             uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
             clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
             tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
-        uptime_s, now, our_now = uptime.result(), clock.result(), self._context.clock.now()
+        uptime_s = uptime.result()
+        now = clock.result()
+        our_now = self._context.clock.now()
         started = last_start(vm, now, tasks)
         booted_at = boot_time(now, uptime_s, our_now)
         trouble = clock_trouble(vm, tasks, now, booted_at, our_now)
@@ -357,7 +361,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
         Unless that one came back without its data disk: untold, it would be kept off after its next stop.
         """
-        vm, is_shared = node.found, k3s.is_shared_by(node.found)
+        vm = node.found
+        is_shared = k3s.is_shared_by(node.found)
         is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
         is_resumed = node.verdict is Verdict.UNFINISHED and (node.past.rebuild or not node.has_stale_etcd_data)
         if is_resumed or is_named or node.config.number in self._config.request.forced:
@@ -470,7 +475,8 @@ def _on_another_node(facts: NodeFacts, where: str) -> NodeFacts:
     reason = f"{facts.reason}, but it is on {where}, not on {facts.name}: left alone"
     online = " --online" if facts.found.status.status == "running" else ""
     move = f"on {where}, qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
-    system, storage = facts.found.config.system_drive, facts.config.disk_storage
+    system = facts.found.config.system_drive
+    storage = facts.config.disk_storage
     move += f" --targetstorage {storage}" if system and not system.volume.startswith(f"{storage}:") else ""
     cure = f"move it back ({move}){'' if online else ' or start it there'}"
     return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)

@@ -55,7 +55,8 @@ def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:
 
 def _other_disks(pve: Proxmox, vm: VmFacts) -> dict[str, set[str]]:
     """By storage, as far as they can be read: the volumes with the VM's number that its config does not name."""
-    named, found = {drive.volume for drive in vm.config.drives}, {}
+    named = {drive.volume for drive in vm.config.drives}
+    found = {}
     with suppress(HomelabError):
         for storage in pve.storages(vm.node):
             if "images" in storage.content and storage.is_active:

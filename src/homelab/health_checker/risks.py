@@ -87,8 +87,10 @@ class StakesReader:
         return Stakes(attached, risks, is_begun=is_begun, has_new_cluster=self._has_new_cluster(vm, cluster))
 
     def _of_new_system(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> Stakes:
-        is_begun, has_new_cluster = self._is_begun(vm, node.vm_name), self._has_new_cluster(vm, cluster)
-        attached, keeps_member = self._attached(vm, is_begun=is_begun), moves_data or self.stays_member(node, vm)
+        is_begun = self._is_begun(vm, node.vm_name)
+        has_new_cluster = self._has_new_cluster(vm, cluster)
+        attached = self._attached(vm, is_begun=is_begun)
+        keeps_member = moves_data or self.stays_member(node, vm)
         may_read = keeps_member and attached.missing_disks == () and self._may_read_old_disk(vm, node)
         if is_in_use(vm.config) or (moves_data and not has_new_cluster):
             risks = self._k3s.risks.of_new_system(vm, cluster, may_read_old_disk=may_read)
@@ -140,7 +142,8 @@ class StakesReader:
         Not if an earlier run has begun to make a new member, or --force-replace asks for one that lacks nothing. A
         server whose disk is from a backup is not started once more: it would undo what the others have written since.
         """
-        vm, number = node.found, node.config.number
+        vm = node.found
+        number = node.config.number
         is_begun = node.past.rebuild is not None or node.is_being_replaced
         if is_in_use(vm.config) or number in self._request.undone or is_begun:
             return False

@@ -28,7 +28,8 @@ OnProgress = Callable[[int, int], None]
 
 def progress_of(what: str, say: Callable[[str], None], clock: Clock) -> OnProgress:
     """A callback for the bytes transferred so far and in total (0 if unknown)."""
-    said_at, said_bytes = clock.now(), 0
+    said_at = clock.now()
+    said_bytes = 0
 
     def tell(done: int, total: int) -> None:
         nonlocal said_at, said_bytes
@@ -37,7 +38,8 @@ def progress_of(what: str, say: Callable[[str], None], clock: Clock) -> OnProgre
             return
         share = f"{100 * done // total} % of {total // MIB} MiB" if total else f"{done // MIB} MiB"
         say(f"{what}: {share}, {(done - said_bytes) / MIB / (now - said_at):.1f} MiB/s")
-        said_at, said_bytes = now, done
+        said_at = now
+        said_bytes = done
 
     return tell
 
@@ -55,8 +57,10 @@ PACKED = {
     b"BZh": "bzip2",
     b"\x28\xb5\x2f\xfd": "zstd",
 }
-ISO_9660_AT, ISO_9660 = 32_769, b"CD001"
-BOOT_SECTOR_AT, BOOT_SECTOR = 510, b"\x55\xaa"
+ISO_9660_AT = 32_769
+ISO_9660 = b"CD001"
+BOOT_SECTOR_AT = 510
+BOOT_SECTOR = b"\x55\xaa"
 
 
 def why_unusable(head: bytes, name: str, *, goes_by_name: bool) -> str:

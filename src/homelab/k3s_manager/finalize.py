@@ -51,12 +51,14 @@ class Completion:
             error = hanging
         if error is hanging and (plan.was_running or plan.action is Action.START):  # else it has a new system already
             self._context.report.hanging[plan.name] = error.problem
-        what, name = error.what, plan.config.vm_name
+        what = error.what
+        name = plan.config.vm_name
         if vm.config.uuid not in self._members_seen:
             self._k3s.joining.pass_role_on(plan, vm)
             state = plan.unknown_membership if facts.problem else f"{name} is not joined"
             what = f"{state}: {_without_name(name, what)}"
-        cure, may_be_server = error.cure or "run again", not facts.known_servers and TAG_AGENT not in vm.config.tags
+        cure = error.cure or "run again"
+        may_be_server = not facts.known_servers and TAG_AGENT not in vm.config.tags
         if facts.problem and may_be_server and plan.action is Action.START and error is not hanging:
             cure += f"; if this VM is that server, and no longer boots: {command('--replace', name)}"
         return (Outcome(plan.name, Status.FAILED, what, error.why, cure),)
@@ -84,7 +86,8 @@ class Completion:
         The note is missing after the disk was moved to another storage, and if `data-disk` was killed at its end, which
         raises HomelabError.
         """
-        name, is_by_name = plan.config.vm_name, disk_names.may_mount_by_name(vm_notes.read(vm.config))
+        name = plan.config.vm_name
+        is_by_name = disk_names.may_mount_by_name(vm_notes.read(vm.config))
         try:
             self._k3s.guests.login(plan.config, vm)
         except Interrupted:

@@ -92,7 +92,9 @@ class K3sManager(DeprecatedK3sMethods):
         return self.servers.cluster or self.servers.known
 
     def _make_servers(self) -> Servers:
-        known, memory_error, pve = None, None, self._context.pve
+        known = None
+        memory_error = None
+        pve = self._context.pve
         try:
             known = self.memory.recall()
         except HomelabError as error:

@@ -75,7 +75,8 @@ class PowerHistory(NamedTuple):
     @property
     def was_stopped_since_boot(self) -> bool:
         """Was it switched off, and has its host been up since? False if unknown, so that the VM is started."""
-        task, booted_at = self.last_power_task, self.host_boot_time
+        task = self.last_power_task
+        booted_at = self.host_boot_time
         if task is None or task.kind not in STOP_TASKS or booted_at is None:
             return False
         return task.start_time > booted_at and is_same_boot(task, booted_at)

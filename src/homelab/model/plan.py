@@ -136,10 +136,12 @@ class NodePlan(NamedTuple):
 
     def dropped(self, problem: Problem, *more: Problem) -> NodePlan:
         """The plan if no VM can be created: the old one is started unless it is kept off, and kept if it runs."""
-        action, reason = Action.NOTHING, "; ".join(without_name(str(one), self.name) for one in (problem, *more))
+        action = Action.NOTHING
+        reason = "; ".join(without_name(str(one), self.name) for one in (problem, *more))
         stays_off = self.facts.is_kept_off or self.facts.has_stale_etcd_data
         if self.action is Action.REPLACE and self.facts.is_down and not stays_off:
-            action, reason = Action.START, f"not replaced, since {reason}"
+            action = Action.START
+            reason = f"not replaced, since {reason}"
         elif self.facts.vm and self.facts.vm.is_running:
             action = Action.KEEP
         return self._replace(action=action, reason=reason, problem=problem, more=more)

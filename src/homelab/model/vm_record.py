@@ -110,7 +110,8 @@ class VmRecord(NamedTuple):
     @property
     def disk_id(self) -> str:
         """What system_id calls the present system once the VM has had another one too."""
-        uuid, drive = self.config.uuid, self.config.system_drive
+        uuid = self.config.uuid
+        drive = self.config.system_drive
         return f"{uuid} on {drive.volume}" if uuid and drive else uuid
 
     @property
@@ -147,7 +148,8 @@ class VmRecord(NamedTuple):
 
         Then the record tells of another time, and the VM's k3s data may be of that time too.
         """
-        then, now = self.rebuild.generation if self.rebuild else "", self.config.generation
+        then = self.rebuild.generation if self.rebuild else ""
+        now = self.config.generation
         return "" not in (then, now) and then != now
 
     def finished(self) -> VmRecord:
@@ -209,7 +211,8 @@ class VmRecord(NamedTuple):
 
         A system from before the VM had its data disk has old k3s data of its own, and is none to go back to.
         """
-        unused, data = {drive.volume for drive in self.config.unused_drives}, self.data_disk
+        unused = {drive.volume for drive in self.config.unused_drives}
+        data = self.data_disk
         renamed = (old._replace(volume=self._name_now(old.volume)) for old in self.old_systems)
         olds = (old for old in renamed if old.volume in unused)
         return next((old for old in olds if data is None or old.replaced_at >= data.since), None)
@@ -243,7 +246,8 @@ class VmRecord(NamedTuple):
         Its number stays then. That is good enough to try to boot from it, and not to delete it.
         """
         config = self.config
-        system, number = config.system_drive, DISK_NUMBER.search(noted)
+        system = config.system_drive
+        number = DISK_NUMBER.search(noted)
         storages = {drive.volume.partition(":")[0] for drive in config.drives}
         if system is None or number is None or noted.partition(":")[0] in storages:
             return noted

@@ -77,7 +77,8 @@ def is_in_use(config: VmConfig) -> bool:
 
 def is_use_noted(config: VmConfig) -> bool:
     """Do the VM's notes name the data disk that it has, and say that the VM finds it by its UUID?"""
-    record, drive = vm_notes.read(config), drive_of(config)
+    record = vm_notes.read(config)
+    drive = drive_of(config)
     is_named = bool(record.data_disk and drive and record.data_disk[::2] == (drive.volume, config.generation))
     return is_named and record.is_disk_by_uuid
 
@@ -96,7 +97,8 @@ def with_use_noted(record: VmRecord, now: float) -> VmRecord:
 def is_restored(config: VmConfig) -> bool:
     """Was the VM restored from a backup, or rolled back to a snapshot, since its data disk was last in use?"""
     known = vm_notes.read(config).data_disk
-    before, now = known.generation if known else "", config.generation
+    before = known.generation if known else ""
+    now = config.generation
     return drive_of(config) is not None and "" not in (before, now) and before != now
 
 
@@ -125,7 +127,8 @@ def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_share
     members of etcd. Old data under the name of a living one costs writes that the cluster has confirmed.
     """
     config = vm.config
-    since, replace = vm_notes.stamp(known.since), command(f"--replace {config.name}")
+    since = vm_notes.stamp(known.since)
+    replace = command(f"--replace {config.name}")
     restored = (
         f"the VM came back from a backup or snapshot{f' at {vm_notes.stamp(restored_at)}' if restored_at else ''}"
     )
@@ -138,9 +141,11 @@ def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_share
     is_older = came_back(config, known, restored_at)
     if slot := next((drive.key for drive in config.drives if drive.volume == known.volume), ""):
         why = f"{known.volume} has its k3s data since {since}"
-        what, plug = "unplugged", f"qm set {vm.vmid} --{free_slot(config)} {known.volume},{OPTIONS}"
+        what = "unplugged"
+        plug = f"qm set {vm.vmid} --{free_slot(config)} {known.volume},{OPTIONS}"
         if not slot.startswith("unused"):  # as Proxmox' web interface attaches an unused disk
-            what, plug = f"plugged in as {slot} without its serial", f"qm set {vm.vmid} --delete {slot}; {plug}"
+            what = f"plugged in as {slot} without its serial"
+            plug = f"qm set {vm.vmid} --delete {slot}; {plug}"
         if not is_older:
             return Problem(f"its data disk is {what}", why, f"on {vm.node}, while it is off: {plug}")
         off = f"qm shutdown {vm.vmid} --timeout 300; " if vm.is_running else ""

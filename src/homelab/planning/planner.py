@@ -42,7 +42,8 @@ from homelab.state.vm_notes import stamp
 
 def plan_down(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
     """The plan for a stopped or paused VM, by the first rule that applies."""
-    stopped_vm, token = config.policy.stopped_vm, config.api.token
+    stopped_vm = config.policy.stopped_vm
+    token = config.api.token
     if choice := _keep_reason(node, stopped_vm):
         return NodePlan(node, Action.KEEP, choice, rule=Rule.CHOICE)
     if has_just_booted(node):
@@ -112,7 +113,8 @@ def _cordoned(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
 
     If it was switched off all the same, homelab did that to replace it, here or on another machine, and cordoned it.
     """
-    member, task = k3s.node(node.config.vm_name), node.power.last_power_task
+    member = k3s.node(node.config.vm_name)
+    task = node.power.last_power_task
     if member is None or member.system_uuid != node.found.config.uuid or not member.is_cordoned:
         return None
     is_off_by_homelab = task is not None and task.kind in STOP_TASKS
@@ -222,7 +224,8 @@ def _after_boot(node: NodeFacts) -> NodePlan:
     since = _since_boot(node)
     if not node.found.config.starts_on_boot:
         return start_plan(node, f"{node.reason}; host: {since}", Rule.GRACE)
-    starts, cure = "starts", f"run again when the host has been up for {GRACE_AFTER_BOOT_S // 60} minutes"
+    starts = "starts"
+    cure = f"run again when the host has been up for {GRACE_AFTER_BOOT_S // 60} minutes"
     if node.power.host_uptime_s is None:
         starts = "may be starting"
         cure = f"run again; if that stays so, give the API token Sys.Audit on /nodes/{node.name}"
@@ -278,7 +281,8 @@ def plan(config: Config, facts: Facts) -> Plan:
     started = (Action.START, Action.REPLACE)
     roles = {node.name: _server_role(node, facts) for node in limited if node.action in started}
     limited = tuple(_as_k3s_server(node, roles.get(node.name, "")) for node in limited)
-    is_k3s_started, k3s = any(roles.values()), facts.k3s
+    is_k3s_started = any(roles.values())
+    k3s = facts.k3s
     if is_k3s_started and k3s.problem:
         k3s = k3s._replace(problem=k3s.problem._replace(cure=f"start its server: {command()}"))
     return Plan(_told_if_none_runs(limited, others), k3s, config.warnings, others, is_k3s_started=is_k3s_started)
@@ -288,7 +292,8 @@ def _server_role(node: NodePlan, facts: Facts) -> str:
     """What to say of a VM that is started or recreated, if k3s may answer again then, and does not now; else empty."""
     if facts.k3s.problem is None:
         return ""
-    vm, tagged = node.facts.found, [one.vm for one in facts.nodes if one.vm and TAG_SERVER in one.vm.config.tags]
+    vm = node.facts.found
+    tagged = [one.vm for one in facts.nodes if one.vm and TAG_SERVER in one.vm.config.tags]
     servers = {*facts.k3s.known_servers, *(one.config.uuid for one in tagged)}
     if vm.config.uuid in servers:
         return f"it is {'the' if len(servers) == 1 else 'a'} k3s server"
@@ -352,7 +357,8 @@ def _within_limit(nodes: Sequence[NodePlan], limit: int) -> tuple[NodePlan, ...]
 
 
 def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
-    request, number = config.request, node.config.number
+    request = config.request
+    number = node.config.number
     if not node.config.is_enabled:
         return _plan_disabled(node, is_named=number in request.replaced)
     if node.verdict is Verdict.UNFINISHED and node.past.claimed_by:
@@ -410,7 +416,8 @@ def _plan_undo(node: NodeFacts) -> NodePlan:
 
     A rebuild that an earlier run began, and that has not changed the VM yet, is given up.
     """
-    old, begun = vm_notes.read(node.found.config).previous_system, node.past.rebuild
+    old = vm_notes.read(node.found.config).previous_system
+    begun = node.past.rebuild
     if begun and (begun.reads_old_disk or node.found.config.volume(begun.drive) == begun.volume):
         return NodePlan(node, Action.UNDO, "an earlier run had begun to rebuild it")
     if old is None:
@@ -447,7 +454,8 @@ def _changed_settings(node: NodeFacts) -> str:
     changed = changed_settings(node.config, node.found.config) if is_made_for_node else ()
     if not changed:
         return ""
-    config, disk = node.found.config, ""
+    config = node.found.config
+    disk = ""
     data = drive_of(config)
     drive = data or config.system_drive
     if drive and node.config.key("VM_DISK_SIZE") in changed:

@@ -69,7 +69,8 @@ def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> St
     if absolute:
         why, cure = combined(absolute)
         return step._replace(why=why, cure=cure)
-    record, made_from = vm_notes.read(node.facts.found.config), node.facts.past.image
+    record = vm_notes.read(node.facts.found.config)
+    made_from = node.facts.past.image
     by_name = f"to give it one: {command(f'renew {node.config.vm_name}')}"
     if newest and not is_named:
         if made_from and newest.sha256.startswith(made_from.sha256):
@@ -129,7 +130,8 @@ def in_order(steps: Sequence[Step], k3s: K3sFacts) -> list[Step]:
     def turn(step: Step) -> tuple[bool, bool, bool, float]:
         vm = step.node.facts.vm
         member = next((node for node in k3s.nodes if vm and node.system_uuid == vm.config.uuid), None)
-        is_server, is_answering = bool(member and member.is_server), member is not None and member == answering
+        is_server = bool(member and member.is_server)
+        is_answering = member is not None and member == answering
         return not step.is_begun, is_server, is_answering, system_of(step.node) or 0.0
 
     return sorted(steps, key=turn)
@@ -139,7 +141,8 @@ def system_of(node: NodePlan) -> float | None:
     """From when the VM's system is, in Unix time: the publication of its image or the last updates. None if unknown."""
     if node.facts.vm is None:
         return None
-    image, config = node.facts.past.image, node.facts.vm.config
+    image = node.facts.past.image
+    config = node.facts.vm.config
     made_at = (image.published_at if image else None) or config.created_at or None
     updated_at = vm_notes.read(config).updated_at
     return max(filter(None, (made_at, updated_at)), default=None)

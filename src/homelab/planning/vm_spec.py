@@ -196,8 +196,10 @@ def networks(bridges: Sequence[str], carried: CarriedOver) -> dict[str, str]:
     """
     cards = {}
     for position, bridge in enumerate(bridges):
-        key, wanted = f"net{position}", property_string(f"bridge={bridge}")
-        mac, old = carried.macs.get(key), property_string(carried.kept.get(key, ""))
+        key = f"net{position}"
+        wanted = property_string(f"bridge={bridge}")
+        mac = carried.macs.get(key)
+        old = property_string(carried.kept.get(key, ""))
         is_kept = old.get("bridge") == wanted["bridge"]
         kept = {name: old[name] for name in KEPT_NET_OPTIONS if name in old and is_kept}
         options = ",".join(f"{name}={text}" for name, text in {"bridge": "", **kept, **wanted}.items())
@@ -270,7 +272,8 @@ KEPT_NET_OPTIONS = ("tag", "trunks", "rate", "queues", "firewall", "mtu")
 
 def carried_over(node: NodePlan) -> CarriedOver | None:
     """What the new VM takes over: as recorded by the run that began the replacement, else from the old VM."""
-    begun, old = node.facts.past.replacing, node.facts.vm
+    begun = node.facts.past.replacing
+    old = node.facts.vm
     if begun and (old is None or node.facts.verdict is Verdict.UNFINISHED):
         return begun
     return taken_over(old.config, old.vmid, old.pool) if old else None

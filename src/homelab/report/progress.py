@@ -40,7 +40,8 @@ class Step:
             return ""
         if NUMBERS.sub("#", text) != NUMBERS.sub("#", self.text):
             self.started_at = now
-        self.text, self.printed_at = text, now
+        self.text = text
+        self.printed_at = now
         return self._with_node(text)
 
     def reminder(self, now: float) -> str:
@@ -85,7 +86,9 @@ class Steps:
     @contextmanager
     def shown(self, now: Callable[[], float], *, is_drawn: bool) -> Iterator[None]:
         """Show the steps inside the block, or until `stop`: drawn in place, or as reminders. `now` returns seconds."""
-        self._now, self._is_drawing, self._is_reminding = now, is_drawn, not is_drawn
+        self._now = now
+        self._is_drawing = is_drawn
+        self._is_reminding = not is_drawn
         is_over = threading.Event()
 
         def refresh_regularly() -> None:

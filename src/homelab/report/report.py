@@ -145,7 +145,8 @@ class Report:
 
         An unexpected exception in the block is raised again as HomelabError, with its traceback logged.
         """
-        root, own = logging.getLogger(), logging.getLogger(OWN_LOGGER)
+        root = logging.getLogger()
+        own = logging.getLogger(OWN_LOGGER)
         handler = _Handler(self._print_record, is_verbose=self.is_verbose)
         own.setLevel(logging.DEBUG if self.is_verbose else logging.WARNING)
         root.addHandler(handler)
@@ -412,7 +413,8 @@ class Report:
         self._steps.stop()
         order = [node.name for node in self._planned]
         with self._lock:
-            why, cure = "the run was ended while it was worked on", self._with_command(GO_ON)
+            why = "the run was ended while it was worked on"
+            cure = self._with_command(GO_ON)
             cut_off = [
                 Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in self._steps.unfinished()
             ]

@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from typing import TextIO
 from unicodedata import combining, east_asian_width
 
-CLEAR_LINE, CLEAR_BELOW = "\x1b[K", "\x1b[J"
+CLEAR_LINE = "\x1b[K"
+CLEAR_BELOW = "\x1b[J"
 CUT = "..."
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "magenta": "35", "cyan": "36"}
 
@@ -117,7 +118,8 @@ def cut(line: str, columns: int) -> str:
     widths = [0 if combining(one) else 2 if east_asian_width(one) in "WF" else 1 for one in line]
     if sum(widths) <= columns:
         return line
-    room, end = columns - len(CUT), 0
+    room = columns - len(CUT)
+    end = 0
     while room >= widths[end]:
         room -= widths[end]
         end += 1

@@ -81,7 +81,8 @@ class Interruption:
 
 def start_thread(work: Callable[[], None], name: str) -> threading.Event:
     """Run `work` in a daemon thread with a copy of the context variables. The event is set when `work` has ended."""
-    ended, context = threading.Event(), copy_context()
+    ended = threading.Event()
+    context = copy_context()
 
     def run() -> None:
         try:
@@ -214,7 +215,8 @@ def wait_for(
     """
     clock = wait.clock
     deadline = clock.now() + wait.timeout_s
-    delay_s, slept_s = wait.pace.first_s, 0.0
+    delay_s = wait.pace.first_s
+    slept_s = 0.0
     while True:
         is_last = clock.now() >= deadline or slept_s >= wait.timeout_s
         seen = look()

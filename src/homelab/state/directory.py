@@ -93,7 +93,8 @@ def make_folder(folder: Path) -> None:
     """
     try:
         private_files.make_folder(folder)
-        machine, earlier = _machine(), _line_of(folder / MACHINE_FILE)
+        machine = _machine()
+        earlier = _line_of(folder / MACHINE_FILE)
         is_copy = machine != earlier and "" not in (machine, earlier)
         if is_copy or not owner(folder):
             replace_file(folder / OWNER_FILE, f"{os.uname().nodename or 'somewhere'}-{secrets.token_hex(4)}")
@@ -161,7 +162,8 @@ def _read_cluster(folder: Path) -> Cluster | None:
     """None if the folder has no cluster file, or one that cannot be parsed."""
     try:
         known: Any = safe_json.read((folder / CLUSTER_FILE).read_text(encoding="utf-8"))
-        nodes, addresses = frozenset(map(str, known["nodes"])), frozenset(map(str, known["addresses"]))
+        nodes = frozenset(map(str, known["nodes"]))
+        addresses = frozenset(map(str, known["addresses"]))
         return Cluster(nodes, addresses, str(known.get("identity", "")))
     except (OSError, ValueError, KeyError, TypeError):
         return None

@@ -29,13 +29,20 @@ KEPT_S = 30 * 86_400
 REWRITTEN_AT_BYTES = 1 << 18
 RUN_S = 86_400
 """Longer than any run takes. Entries up to this much older than unfinished work may belong to the same run."""
-REPLACING, REPLACED, GIVEN_UP = "replacing", "replaced", "given-up"
-CORDONED, UNCORDONED = "cordoned", "uncordoned"
-LEFT, TAKEN_OVER = "left-k3s", "taken-over"
+REPLACING = "replacing"
+REPLACED = "replaced"
+GIVEN_UP = "given-up"
+CORDONED = "cordoned"
+UNCORDONED = "uncordoned"
+LEFT = "left-k3s"
+TAKEN_OVER = "taken-over"
 TAKEN_OUT = "taken-out"
-FOUNDING, FOUNDED = "founding", "founded"
-DESTROYING, DESTROYED = "destroying", "destroyed"
-RESTORING, RESTORED = "restoring", "restored"
+FOUNDING = "founding"
+FOUNDED = "founded"
+DESTROYING = "destroying"
+DESTROYED = "destroyed"
+RESTORING = "restoring"
+RESTORED = "restored"
 START_OF: Mapping[str, str] = MappingProxyType(
     {
         REPLACED: REPLACING,
@@ -196,7 +203,8 @@ class Journal:
         yield from (intent.at for intent in self.unfinished())
         begun: dict[tuple[str, str], float] = {}
         for entry in self._entries:
-            event, subject = entry["event"], str(entry.get("vm") or entry.get("uuid"))
+            event = entry["event"]
+            subject = str(entry.get("vm") or entry.get("uuid"))
             if event in START_OF:
                 begun.pop((START_OF[event], subject), None)
             elif event in START_OF.values():
@@ -250,7 +258,9 @@ def _is_valid(entry: Entry) -> bool:
 # --- the history of a VM ----------------------------------------------------------------------------------------------
 
 
-STARTED_UNATTENDED, START_FAILED, CREATING = "struck", "start-failed", "creating"
+STARTED_UNATTENDED = "struck"
+START_FAILED = "start-failed"
+CREATING = "creating"
 
 
 def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:

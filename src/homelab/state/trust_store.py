@@ -175,12 +175,14 @@ class TrustStore(NamedTuple):
 
         With `is_confirmed`, only a fingerprint that a person has confirmed, not one that was read over SSH.
         """
-        fingerprints, endpoint = self._certificates(), _endpoint(host, port)
+        fingerprints = self._certificates()
+        endpoint = _endpoint(host, port)
         return fingerprints.get(endpoint) or (None if is_confirmed else fingerprints.get(f"{BY_SSH}{endpoint}"))
 
     def keep_certificate(self, host: str, port: int, fingerprint: str, *, is_confirmed: bool = True) -> None:
         """Store a fingerprint, replacing an earlier one for this endpoint. Raises HomelabError if that fails."""
-        endpoint, fingerprints = _endpoint(host, port), self._certificates()
+        endpoint = _endpoint(host, port)
+        fingerprints = self._certificates()
         for key in (endpoint, f"{BY_SSH}{endpoint}"):
             fingerprints.pop(key, None)
         fingerprints[endpoint if is_confirmed else f"{BY_SSH}{endpoint}"] = fingerprint

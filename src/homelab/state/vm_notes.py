@@ -70,7 +70,8 @@ def save(
 
     Nothing is sent if there is nothing to change. Raises HomelabError, also if the VM has changed since it was read.
     """
-    config, values = record.config, {**settings, **changes(record)}
+    config = record.config
+    values = {**settings, **changes(record)}
     if values or delete:
         config = pve.set_vm(vm.node, vm.vmid, values, delete=delete, digest=config.digest)
     return vm._replace(config=config)
@@ -129,7 +130,8 @@ def without_record(text: str) -> str:
 def text_of(record: VmRecord) -> str:
     """The VM's notes with this record. What has changed goes to their end; all else stays, also what is not known."""
     text = record.config.notes
-    before, after = [*_lines_of(_parsed(text))], [*_lines_of(record)]
+    before = [*_lines_of(_parsed(text))]
+    after = [*_lines_of(record)]
     for kind in dict.fromkeys(line[0] for line in (*after, *before) if after.count(line) != before.count(line)):
         lines = (f"homelab: {words}" for its_kind, words in after if its_kind is kind)
         text = "\n\n".join([kind.sub("", text).strip(), *lines])
@@ -293,7 +295,8 @@ def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
 
 
 def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
-    at, image = read_stamp(fields["at"]), fields["image"]
+    at = read_stamp(fields["at"])
+    image = fields["image"]
     if at is None:
         raise ValueError("it has no time")
     return Rebuild(

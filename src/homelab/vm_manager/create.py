@@ -129,7 +129,8 @@ class Maker:
 
     def _unlocked(self, node: NodePlan) -> VmFacts:
         """Remove the lock of an interrupted creation; raises NodeFailed if a task still works on the VM."""
-        vm, title = node.facts.found, f"{node.facts.vm_title} is not finished"
+        vm = node.facts.found
+        title = f"{node.facts.vm_title} is not finished"
         why = f"it is locked ({vm.status.lock})"
         cure = f"if no task is running on it, on {vm.node}: qm unlock {vm.vmid}, then run again"
         if not vm.is_locked_by_creation:

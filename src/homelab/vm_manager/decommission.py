@@ -33,7 +33,8 @@ class Membership(NamedTuple):
 def read_membership(context: Context, k3s: K3sManager, vm: VmFacts, known: Sequence[VmFacts] = ()) -> Membership:
     """Among the `known` VMs, servers are found that have another name than their Node. Raises HomelabError."""
     cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [live_copy(vm, facts)])
-    risks, now = k3s.risks.of_deleting(vm, cluster), cluster
+    risks = k3s.risks.of_deleting(vm, cluster)
+    now = cluster
     if any(node.is_server and node.system_uuid == vm.config.uuid for node in cluster.nodes):
         now = with_machines_off(context, cluster, _vms_of_servers(context, cluster, known))
     found = guards.loss_guards(vm, now, risks)
@@ -63,13 +64,15 @@ def with_machines_off(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts
 
 def _vms_of_servers(context: Context, cluster: K3sFacts, known: Sequence[VmFacts]) -> list[VmFacts]:
     """Those that can be read now: of one whose node has just failed, Proxmox' list tells."""
-    pve, found = context.pve, []
+    pve = context.pve
+    found = []
     servers = {node.system_uuid: node.name for node in cluster.nodes if node.is_server}
     vmids = {vm.vmid for vm in known if vm.config.uuid in servers}
     for row in pve.cluster_vms():
         if not row.is_container and (row.name.lower() in servers.values() or row.vmid in vmids):
             with suppress(HomelabError):
-                status, config = pve.vm_status(row.node, row.vmid), pve.vm_config(row.node, row.vmid)
+                status = pve.vm_status(row.node, row.vmid)
+                config = pve.vm_config(row.node, row.vmid)
                 found.append(VmFacts(row.node, row.vmid, status, config))
     return found
 
@@ -83,7 +86,9 @@ def delete_member(
     keeps_added_disks: bool = False,
 ) -> VmConfig | None:
     """As delete_vm. Without `member`, k3s is left as it is. A VM that is still a member afterwards runs on."""
-    pve, k3s, leaves_first = context.pve, member.k3s if member else None, bool(member and member.leaves_first)
+    pve = context.pve
+    k3s = member.k3s if member else None
+    leaves_first = bool(member and member.leaves_first)
     if vm.is_locked_by_creation:
         check_unchanged(pve, vm)
         pve.unlock_vm(vm.node, vm.vmid)
@@ -111,7 +116,8 @@ def delete_member(
 
 def _uncordon(context: Context, k3s: K3sManager, vm: VmFacts) -> None:
     """Uncordon the Node of a VM that stays, if homelab has cordoned it, as soon as k3s answers; else warn."""
-    name, uuid = vm.config.name.lower(), vm.config.uuid
+    name = vm.config.name.lower()
+    uuid = vm.config.uuid
 
     def is_done() -> bool:
         k3s.members.uncordon_machine(uuid)

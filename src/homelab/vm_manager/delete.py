@@ -43,7 +43,8 @@ def delete_vm(
     Raises StillMember while the VM is still a member, though it may be off by then, and NodeFailed if it has changed
     since `vm` was read.
     """
-    name, uuid = vm.config.name.lower(), vm.config.uuid
+    name = vm.config.name.lower()
+    uuid = vm.config.uuid
     check_unchanged(pve, vm)
     prepared = members.changes.prepared(uuid, is_running=vm.is_running) if members else nullcontext(False)
     with prepared as needs_recheck:
@@ -79,7 +80,8 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     storage allows. So the VM stays with them, under another name and without all else; then its config is returned. If
     this is interrupted, it can be repeated: the VM's notes call its own disks old system disks meanwhile.
     """
-    node, vmid = vm.node, vm.vmid
+    node = vm.node
+    vmid = vm.vmid
     config = pve.vm_config(node, vmid)
     added = guards.data_drives(config)
     volumes = {drive.volume for drive in added}
@@ -142,7 +144,8 @@ def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
         except NotThere:
             continue
         except HomelabError:
-            used, title = set(volumes), f"perhaps {title}, which cannot be read,"
+            used = set(volumes)
+            title = f"perhaps {title}, which cannot be read,"
         found |= {volume: title for volume in volumes if volume in used}
     return found
 

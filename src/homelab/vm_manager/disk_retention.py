@@ -45,7 +45,8 @@ def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tup
     that somebody else made, or that once had one disk, since it may have volumes of that time. A snapshot may need any.
     """
     record = vm_notes.read(config)
-    data, unused = record.data_disk, {drive.volume for drive in config.unused_drives}
+    data = record.data_disk
+    unused = {drive.volume for drive in config.unused_drives}
     is_as_left = data_disk.is_in_use(config) and not (record.rebuild or data_disk.is_restored(config))
     had_one_disk = data is not None and data.since - config.created_at > DAY_S
     is_held = had_one_disk or DESCRIPTION not in config.notes or config.is_protected or "parent" in config.values
@@ -72,7 +73,8 @@ def _with_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> NodePlan:
 
 def _expired(context: Context, vm: VmFacts) -> list[tuple[OldSystem, Drive]]:
     """The old systems that may go, with their disks. Raises HomelabError."""
-    pve, keep_days = context.pve, context.config.policy.keep_old_disk_days
+    pve = context.pve
+    keep_days = context.config.policy.keep_old_disk_days
     if vm.status.uptime_s < DAY_S or not kept_long_enough(vm.config, context.clock.now(), keep_days):
         return []
     # Both clocks have to say so: one without a battery can be years off.
@@ -104,7 +106,8 @@ def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Ou
     """
     if not (node.old_disks or _reused(vm.config)):
         return
-    title, pve = node.facts.vm_title, context.pve
+    title = node.facts.vm_title
+    pve = context.pve
     try:
         now = vm._replace(config=pve.vm_config(vm.node, vm.vmid))
         if reused := _reused(now.config):

@@ -18,7 +18,9 @@ REBOOT_S = 600
 
 def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcome:
     """Update the packages of a VM that runs, and note that in the VM. Raises HomelabError."""
-    vm, title, pve = node.facts.found, node.facts.vm_title, context.pve
+    vm = node.facts.found
+    title = node.facts.vm_title
+    pve = context.pve
     patched = os_update.patch(k3s.guests.login(node.config, vm), context.clock, context.report.progress)
     if patched.needs_reboot:
         _reboot(context, k3s, node)
@@ -32,7 +34,8 @@ def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcom
 
 def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """From inside, so that Proxmox goes on calling it running. Raises HomelabError if it does not come back."""
-    vm, title = node.facts.found, node.facts.vm_title
+    vm = node.facts.found
+    title = node.facts.vm_title
     context.report.progress(f"{node.name}: restarting {title}, as its updates need")
     shell = k3s.guests.login(node.config, vm)
     with k3s.changes.paused(vm.config.uuid, is_running=True):

@@ -88,7 +88,8 @@ class VmidPool:
 
 def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: Size) -> VmSpec:
     """The VM to be created on this node. Raises HomelabError."""
-    wanted, facts = node.config, node.facts
+    wanted = node.config
+    facts = node.facts
     kept = None if facts.is_half_made else facts.vm
     sizes = data_disk.shared(size.disk_bytes)
     return VmSpec(
@@ -223,7 +224,8 @@ def refuse_duplicate(pve: Proxmox, spec: VmSpec) -> None:
 def _delete_failed(pve: Proxmox, spec: VmSpec) -> None:
     """Remove a VM that never ran; if that fails, the next run continues with it."""
     try:
-        config, status = pve.vm_config(spec.node, spec.vmid), pve.vm_status(spec.node, spec.vmid)
+        config = pve.vm_config(spec.node, spec.vmid)
+        status = pve.vm_status(spec.node, spec.vmid)
         if config.name == spec.name and TAG_UNFINISHED in config.tags and status.status == "stopped":
             pve.delete_vm(spec.node, spec.vmid)
     except HomelabError as error:

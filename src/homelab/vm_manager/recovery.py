@@ -22,7 +22,8 @@ def finish_earlier_writes(context: Context) -> None:
 
     A write that cannot be finished, for example since the node does not answer, is left for the next run.
     """
-    config, report = context.config, context.report
+    config = context.config
+    report = context.report
     nodes = {node.name for node in config.nodes_in_run}
     due = [intent for intent in context.journal.unfinished() if intent.node in nodes]
     if due:
@@ -128,7 +129,9 @@ def _remove_failed_creation(context: Context, intent: Intent) -> None:
 
     Only if the node's task list proves that this write created it: the VMID may have been reused since.
     """
-    pve, node, vmid = context.pve, intent.node, intent.vmid
+    pve = context.pve
+    node = intent.node
+    vmid = intent.vmid
     if not is_created_by(pve, intent):
         return
     if is_half_created(pve, node, vmid):
@@ -143,7 +146,9 @@ def _remove_failed_creation(context: Context, intent: Intent) -> None:
 
 def _remove_cut_off_import(context: Context, intent: Intent) -> None:
     """Remove the volume of a new system disk whose import was cut off, as when its host went down: no VM names it."""
-    pve, node, vmid = context.pve, intent.node, intent.vmid
+    pve = context.pve
+    node = intent.node
+    vmid = intent.vmid
     creation = creation_of(context.journal, node, vmid)
     if creation is None or pve.has_snapshots(node, vmid) or not _unnamed_disks(pve, creation):
         return
@@ -262,7 +267,8 @@ def warn_of_removed_nodes(
 
 def _leftovers(pve: Proxmox, journal: Journal, intent: Intent) -> str:
     """What the write left on the node, with the command to remove it; empty if nothing."""
-    node, vmid = intent.node, intent.vmid
+    node = intent.node
+    vmid = intent.vmid
     if file := FILE.fullmatch(intent.what):
         volume = file["volume"]
         return f"a part of the file may be left; on {node}: ls -A $(dirname $(pvesm path {volume}))"

@@ -23,7 +23,8 @@ def replace_in_turn(
 
     A VM that was named waits until the cluster is well again, unless it was not well before: the run may be its repair.
     """
-    k3s, named = vms.k3s, context.config.request.replaced
+    k3s = vms.k3s
+    named = context.config.request.replaced
     before = _workloads_if_well(k3s, nodes[0]) if len(nodes) > 1 and context.config.k3s.is_join_wanted else None
 
     def replace(node: NodePlan) -> bool:
@@ -50,7 +51,8 @@ def _workloads_if_well(k3s: K3sManager, first: NodePlan) -> Mapping[str, int] | 
 
 
 def _why_kept(node: NodePlan, last: NodePlan, error: HomelabError | None) -> Problem:
-    what, name = f"{node.facts.vm_title} is not replaced", last.config.vm_name
+    what = f"{node.facts.vm_title} is not replaced"
+    name = last.config.vm_name
     if error is None:
         return Problem(
             what, f"the replacement of {name} has failed, and this one may fail too", f"fix {last.name} first"

@@ -59,10 +59,12 @@ class Starter:
 
     def _start_failed(self, node: NodePlan, error: TaskFailed | TimedOut | Undecided) -> NodeFailed:
         """Why it does not start, and what the next run does about it."""
-        why, cure = (error.why if isinstance(error, TaskFailed) else str(error)), error.cure
+        why = error.why if isinstance(error, TaskFailed) else str(error)
+        cure = error.cure
         missing = next((guard for guard in node.facts.guards if guard.is_missing_disk), None)
         if missing:  # Proxmox may say no more than that the start takes long
-            why, cure = f"{why}; {missing.sentence}", missing.cure
+            why = f"{why}; {missing.sentence}"
+            cure = missing.cure
         elif isinstance(error, TaskFailed) and (node.problem is None or node.rule is Rule.HELD):
             by_name = f"or make the VM anew: {command(f'--replace {node.facts.found.config.name}')}"
             next_run = "else the next run by hand makes the VM anew" if self._is_replaced_next(node) else by_name

@@ -31,7 +31,8 @@ def require_start(pve: Proxmox, journal: Journal, wanted: VmSpec, vmid: int) -> 
 
     Raises CannotStartVms if it does not start, another NodeFailed if the test itself fails.
     """
-    host, kept = wanted.node, f"VM {wanted.name} (vmid={wanted.vmid}) is kept"
+    host = wanted.node
+    kept = f"VM {wanted.name} (vmid={wanted.vmid}) is kept"
     try:
         _create(pve, journal, wanted, vmid)
         reason = _start(pve, host, vmid)

@@ -134,7 +134,8 @@ def _size_of(volume: Volume) -> str:
 
 
 def _as_json(context: Context, made: Made, saved: Sequence[backup_status.Saved]) -> dict[str, object]:
-    manifest, by_vmid = made.backup.manifest, backup_status.as_json(saved)
+    manifest = made.backup.manifest
+    by_vmid = backup_status.as_json(saved)
     return {
         "exit_code": int(ExitCode.OK),
         "dry_run": context.is_dry_run,
@@ -172,12 +173,14 @@ def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab backup") ->
 
 def make_one_if_due(context: Context) -> None:
     """At the end of an unattended run. Raises nothing but for a second Ctrl-C: a failure is one more outcome."""
-    report, interruption = context.report, context.journal.interruption
+    report = context.report
+    interruption = context.journal.interruption
     if interruption.is_requested or not (report.plan and _can_be_saved(report.plan.k3s)):
         return  # the run itself tells of a cluster that does not answer
     of_all_nodes = replace(context, config=replace(context.config, request=Request(is_unattended=True)))
     try:
-        cluster, now = ClusterMemory(context.folder).recall(), context.clock.now()
+        cluster = ClusterMemory(context.folder).recall()
+        now = context.clock.now()
         if cluster and retention.is_due((series := retention.series_of(context, cluster)).last(now), now):
             retention.prepare(context, series)
             interruption.run_to_its_end(lambda: _make_unless_failed(of_all_nodes), report.on_interrupt)
@@ -215,7 +218,8 @@ def _can_be_saved(k3s: K3sFacts) -> bool:
 
 def name_last_if_servers_are_lost(context: Context, plan: Plan) -> None:
     """Point to `restore` if each server was a VM that is gone, or has come back from a backup and is still off."""
-    cluster, now = ClusterMemory(context.folder).recall(), context.clock.now()
+    cluster = ClusterMemory(context.folder).recall()
+    now = context.clock.now()
     nodes = {node.config.vm_name: node for node in (*(one.facts for one in plan.nodes), *plan.others)}
 
     def is_lost(server: KnownServer) -> bool:

@@ -35,7 +35,8 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     refuses to run if there is or was another cluster, and shows the command that gives that one up.
     """
     report.resumed_by = command(CREATE_CLUSTER)
-    k3s, servers = config.k3s, config.k3s.existing_servers
+    k3s = config.k3s
+    servers = config.k3s.existing_servers
     config = replace(config, k3s=k3s._replace(existing_servers=(), is_new_cluster=True))
     with context.opened(config, via, report, clock) as opened:
         creation = ClusterCreation(opened)
@@ -59,7 +60,8 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
         if opened.journal.interruption.is_requested:
             report.add([INTERRUPTED])
             return report.finish()
-        cluster, saved = creation.known() or cluster, ""
+        cluster = creation.known() or cluster
+        saved = ""
         try:
             saved = save_servers(config, addresses_of(cluster), stamp(clock.now()))
         except HomelabError as error:
@@ -98,7 +100,8 @@ def _first_server_node(config: Config) -> NodeConfig:
 
 def _create(context: Context, creation: ClusterCreation, vms: Mapping[str, VmFacts]) -> KnownCluster | None:
     """Create the cluster on the first server's VM. Returns None if that failed, which is added to the report."""
-    report, interruption = context.report, context.journal.interruption
+    report = context.report
+    interruption = context.journal.interruption
     clusters: list[KnownCluster] = []
     try:
         interruption.check()
@@ -132,7 +135,8 @@ def _with_servers(config: Config, cluster: KnownCluster) -> Config:
 
 def _finish(context: Context, cluster: KnownCluster, saved: str) -> None:
     """Fetch the kubeconfig, and say what the user has to do; `saved` is where the servers are written."""
-    report, config = context.report, context.config
+    report = context.report
+    config = context.config
     say = report.progress if report.is_json else report.say
     joined = replace(context, config=_with_servers(config, cluster))
     try:

@@ -45,7 +45,8 @@ def main(
 
 def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
     """Show the VM, check the guards, ask for confirmation, and delete it; returns the exit code."""
-    report, k3s = context.report, K3sManager(context)
+    report = context.report
+    k3s = K3sManager(context)
     node, vmid = _chosen(context, given, is_asked=not given.yes and can_ask(ask))
     runner.refuse_changed_identity(context.pve, node.name)
     recovery.finish_earlier_writes(context)

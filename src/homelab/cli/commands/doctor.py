@@ -42,7 +42,8 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
 
 def examine(context: Context) -> list[Finding]:
     """Run all checks in parallel, on each node those for creating or replacing its VM."""
-    k3s, preflight = K3sManager(context), Preflight(context, ImageManager(context))
+    k3s = K3sManager(context)
+    preflight = Preflight(context, ImageManager(context))
     facts = VMHealthChecker(context, k3s).observe()
     plan = vm_manager.plan(context.config, facts)
     nodes = [node for node in plan.nodes if node.config.is_enabled]
@@ -55,7 +56,8 @@ def examine(context: Context) -> list[Finding]:
 
 
 def _check_node(context: Context, preflight: Preflight, node: NodePlan, k3s: K3sFacts) -> list[Finding]:
-    name, facts = node.name, node.facts
+    name = node.name
+    facts = node.facts
     if name in context.unreached:
         return [Finding(name, context.unreached[name])]
     new_vm = NodePlan(facts, Action.REPLACE if facts.vm else Action.CREATE, node.reason)

@@ -57,7 +57,8 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
 
 def fetch(context: Context) -> Fetched:
     """Add the cluster to a kubeconfig file. Unless --output names that, let plain kubectl use the cluster too."""
-    config, report = context.config, context.report
+    config = context.config
+    report = context.report
     path = config.request.output or file_path(FILE)
     secret, url = admin_access(context, K3sManager(context).servers)
     text = secret.reveal()
@@ -93,7 +94,8 @@ def default_file(config: Config) -> kubeconfig.DefaultFile:
 
 def _lets_kubectl_in(context: Context, text: str, url: str) -> bool:
     """Write kubectl's own file where that takes nothing from the user; does plain kubectl use the cluster then?"""
-    default, report = default_file(context.config), context.report
+    default = default_file(context.config)
+    report = context.report
     named = [Path(name) for name in os.environ.get("KUBECONFIG", "").split(os.pathsep) if name]
     try:
         if default.write(kubeconfig.with_cluster_alone(text, url), may_create=not named):

@@ -52,7 +52,8 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
 
 def _renew(context: Context, names: Sequence[str]) -> int:
     """Say what each VM gets, then give it to them. Raises HomelabError if the cluster cannot be asked."""
-    report, k3s = context.report, K3sManager(context)
+    report = context.report
+    k3s = K3sManager(context)
     report.resumed_by = command("renew", *names)
     settle_earlier_runs(context)
     plan, steps = _find(context, k3s)
@@ -95,7 +96,8 @@ def _announce(context: Context, steps: Sequence[Step]) -> None:
 
 def renew_one_that_is_due(context: Context) -> None:
     """In an unattended run that found all well: renew the VM whose turn it is, if RENEW_AFTER_DAYS wants that now."""
-    policy, now = context.config.policy, context.clock.now()
+    policy = context.config.policy
+    now = context.clock.now()
     is_time = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
     if not (policy.renew_after_days and is_time and context.report.is_all_well):
         return
@@ -185,7 +187,8 @@ def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
 
 def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
     """One VM after the other, until one fails or the cluster is not well. Everything is reported."""
-    report, workloads_before = context.report, cache(partial(disruption.read_ready_pods, k3s.servers))
+    report = context.report
+    workloads_before = cache(partial(disruption.read_ready_pods, k3s.servers))
 
     def reasons_to_wait(step: Step) -> tuple[str, ...]:
         vm = step.node.facts.found

@@ -44,7 +44,8 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
 def _find(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
     """Where the VM is and its host key, from a login that checks both as a run does. Raises HomelabError."""
     found = named_vm(opened, SSH, name)
-    node, vm = found.config, found.vm
+    node = found.config
+    vm = found.vm
     if vm is None:
         raise NodeFailed(f"{node.name} has no VM", found.reason, f"this makes it: {command(RUN, node.name)}")
     if not vm.is_running:

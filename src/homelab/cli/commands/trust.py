@@ -200,7 +200,8 @@ class Review:
 
     def places_in_cluster(self) -> list[Place]:
         """The nodes that have not answered so far, at the addresses that the cluster has for them."""
-        missing, tried = self._missing(), {"", *(place.host for place in self._answering)}
+        missing = self._missing()
+        tried = {"", *(place.host for place in self._answering)}
         members = self._members() if missing and self.via is not Via.API else ()
         found = [(member.address, node) for node in missing if (member := find_member(node, members))]
         return [self._place(address, node) for address, node in found if address not in tried]

@@ -38,7 +38,8 @@ def main(
 
 
 def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask | None) -> int:
-    report, k3s = context.report, K3sManager(context)
+    report = context.report
+    k3s = K3sManager(context)
     report.resumed_by = command(f"upgrade --to {given.to}" if given.to else "upgrade")
     facts = VMHealthChecker(context, k3s).observe()
     if not facts.k3s.is_wanted:

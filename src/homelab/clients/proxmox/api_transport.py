@@ -129,7 +129,8 @@ class Session:
     def _verify(self, unknown: UnknownCertificate) -> None:
         """Trust an unknown certificate from now on, or raise the reason why it is rejected."""
         with self._verify_lock:
-            address, shown = self.address, unknown.shown
+            address = self.address
+            shown = unknown.shown
             known = address.trust.known
             if shown == known:
                 return
@@ -167,7 +168,8 @@ class Session:
         pinned = self.address.trust.fingerprint
         if pinned and self.address.number:
             return self._changed(shown, pinned)
-        what, why = f"API {self.address}", f"SSL routines::{why}"
+        what = f"API {self.address}"
+        why = f"SSL routines::{why}"
         if pinned:
             return NotPinned(what, why, self._tls_cure())
         return UnknownCertificate(what, why, self._tls_cure(), shown=shown)
@@ -283,7 +285,8 @@ class Api:
 
     def data(self, method: str, path: str, response: BaseHTTPResponse) -> Any:
         """The answer's data. Raises if the answer is an error or does not come from Proxmox."""
-        what, status = f"{method} {path}", response.status
+        what = f"{method} {path}"
+        status = response.status
         body = _json(response)
         if status == TARGET_NOT_REACHED or (method == "GET" and status in PROXY_ERRORS):
             error = TargetUnreachable if status == TARGET_NOT_REACHED else Busy

@@ -36,7 +36,8 @@ def last_backup(pve: Reads, vm: VmFacts, before: float = inf) -> LastBackup:
     `before` is when a later VM got that VMID, in Unix seconds.
     """
     found: list[tuple[int, str]] = []
-    doubts, places = [], []
+    doubts = []
+    places = []
     try:
         for storage in pve.storages(vm.node):
             if CONTENT not in storage.content or not storage.is_enabled:

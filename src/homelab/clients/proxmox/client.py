@@ -143,7 +143,8 @@ class Proxmox(Reads):
         its name. Fails if somebody else changes the VM at the same time.
         """
         before = self.vm_config(node, vmid, is_current=True)
-        old, wanted = before.volume(drive), property_string(disk).get("", "")
+        old = before.volume(drive)
+        wanted = property_string(disk).get("", "")
         text = disk if import_path is None else f"{disk},import-from={import_path}"
         params = {drive: text, **_digest_of(before)}
         path = f"/nodes/{node}/qemu/{vmid}/config"

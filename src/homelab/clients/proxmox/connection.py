@@ -142,7 +142,8 @@ class Link:
             if isinstance(failure, Busy) and not self._was_busy:
                 self._was_busy = True
                 return
-            self.uses_ssh, self.trouble = True, failure
+            self.uses_ssh = True
+            self.trouble = failure
         self._on_fallback(self.node, str(failure))
 
     def _connected_ssh(self) -> Ssh:

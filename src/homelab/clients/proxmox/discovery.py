@@ -39,7 +39,8 @@ from homelab.runtime.invocation import is_on_macos
 
 def find_member(node: NodeConfig, members: Iterable[Member]) -> Member | None:
     """The cluster member that a configured node refers to, by host name (without domain) or by address."""
-    known, name = list(members), short_name(node).lower()
+    known = list(members)
+    name = short_name(node).lower()
     by_name = [member for member in known if member.name.lower() == name]
     by_address = [member for member in known if member.address in (node.name, node.host)]
     return next(iter(by_name + by_address), None)
@@ -509,7 +510,8 @@ class _Search:
 
         With PROXMOX_CA_BUNDLE, only that CA and certificates confirmed by the user are trusted.
         """
-        token, ca_bundle = self.config.api.token, self.config.api.ca_bundle
+        token = self.config.api.token
+        ca_bundle = self.config.api.ca_bundle
         if token is None:
             raise Unreachable(f"API at {endpoint[0]}", "there is no API_TOKEN", "set API_TOKEN, or use --via ssh")
         known = verifier = None

@@ -186,7 +186,8 @@ def cure_for_refused_token(token: ApiToken, *, is_known_node: bool) -> str:
 
     `is_known_node`: other nodes may have accepted it in this run.
     """
-    user, token_id = token.user, token.token_id
+    user = token.user
+    token_id = token.token_id
     elsewhere = "if other nodes accept it: `pvecm status` on this one shows whether it is still in their cluster; else "
     if SECRET.fullmatch(token.secret.reveal()):
         check = (
@@ -206,6 +207,7 @@ def cure_for_refused_token(token: ApiToken, *, is_known_node: bool) -> str:
 
 
 def _grant(denied: re.Match[str], token: str) -> str:
-    path, privileges = denied["path"] or "/vms", denied["privileges"] or "VM.Allocate"
+    path = denied["path"] or "/vms"
+    privileges = denied["privileges"] or "VM.Allocate"
     user, _, token_id = token.partition("!")
     return f"the token lacks {privileges} on {path}: {cure_for_token(user, token_id)}"

@@ -72,7 +72,8 @@ def output(root: Root, argv: Sequence[str], *, good: tuple[int, ...] = (0,)) -> 
     """
     result = root.run(argv)
     if result.exit_code not in good:
-        what, why = " ".join(argv[:3]), result.stderr.strip()
+        what = " ".join(argv[:3])
+        why = result.stderr.strip()
         if result.is_inconclusive:
             raise undecided(what, result)
         raise Refused(what, why, cure_for(why) or LOOK_THERE, status=result.exit_code)

@@ -190,7 +190,8 @@ class _Connection(HTTPSConnection):
             raise HandshakeFailed(f"certificate verify failed: {error.verify_message}", shown) from error
 
     def _connect_with(self, context: ssl.SSLContext) -> None:
-        self.ssl_context, self.cert_reqs = context, context.verify_mode
+        self.ssl_context = context
+        self.cert_reqs = context.verify_mode
         super().connect()
 
     def _fetch_fingerprint(self) -> str:

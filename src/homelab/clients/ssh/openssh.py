@@ -50,9 +50,11 @@ def ssh_options(host: str, port: int, user: str | None, home: Path) -> Mapping[s
 
     `home` holds .ssh. Empty if ssh cannot run here. Raises Unreachable if ssh does not accept its configuration.
     """
-    config, is_there = home / ".ssh" / "config", has_config(home)
+    config = home / ".ssh" / "config"
+    is_there = has_config(home)
     try:
-        home_of_ssh, files = _home_of_ssh(), config_options(home)
+        home_of_ssh = _home_of_ssh()
+        files = config_options(home)
         ours = ["-l", user] if user else []
         ours += ["-p", str(port)] if port != SSH_PORT else []
         said = _run(["ssh", "-G", "-T", *files, *ours, "-o", f"IdentityFile={NO_KEY}", "--", host], host)

@@ -54,7 +54,8 @@ def host_options(host: str, port: int, settings: SshSettings) -> HostOptions:
     """
     found = ssh_options(host, port, settings.user, settings.home)
     files = _known_hosts_files(found, settings)
-    real_host, real_port = found.get("hostname", host), int(found.get("port", port))
+    real_host = found.get("hostname", host)
+    real_port = int(found.get("port", port))
     user = found.get("user", settings.user or "root")
     tokens = {"%": "%", "d": str(settings.home), "h": real_host, "n": host, "p": str(real_port), "r": user}
     tokens |= {"l": socket.gethostname(), "u": os.environ.get("LOGNAME") or os.environ.get("USER", "")}
@@ -134,7 +135,8 @@ def _proxy(found: Mapping[str, str], tokens: Mapping[str, str]) -> str:
     via = ["-J", ",".join(before)] if before else []
     jump, colon, jump_port = last.rpartition(":")
     if not colon or last.endswith("]"):
-        jump, jump_port = last, ""
+        jump = last
+        jump_port = ""
     at_port = ["-p", jump_port] if jump_port else []
     to = f"[{tokens['h']}]:{tokens['p']}"
     return shlex.join(["ssh", *via, *at_port, "-W", to, re.sub(r"[\[\]]", "", jump)])

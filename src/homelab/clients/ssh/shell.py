@@ -239,7 +239,8 @@ class Shell:
     def _log_in(self) -> tuple[paramiko.SSHClient, paramiko.Transport]:
         """Log in. If the host key is unknown, ask the user first and then connect again."""
         if self._jump:
-            host, port = self.machine.host, self.machine.port
+            host = self.machine.host
+            port = self.machine.port
             options = self._options()._replace(host=host, port=port)
             return log_in(options, self.machine, self._trust, self._jump.tunnel(host, port))
         try:
@@ -390,7 +391,8 @@ class _Run:
 
     def _drain(self) -> None:
         """Read stdout and stderr together; if one were not read, its full window would block the command."""
-        channel, arrived = self._channel, threading.Event()
+        channel = self._channel
+        arrived = threading.Event()
         channel.in_buffer.set_event(arrived)
         channel.in_stderr_buffer.set_event(arrived)
         while True:

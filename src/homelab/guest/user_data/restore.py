@@ -101,7 +101,8 @@ def _keep_archive(root: Sudo, scan: OsScan) -> str:
 
 def _restore_home(shell: Shell, result: Restored) -> Restored:
     """Copy what this system lacks. A system that `undo` brings back also gets newer files, and keeps its own beside."""
-    root, saved = Sudo(shell), f"{COPY}/home"
+    root = Sudo(shell)
+    saved = f"{COPY}/home"
     suffix = f".homelab-{stamp(result.saved_at or 0).replace(':', '')}"
     result = result._replace(left_out=tuple(root.run(["cat", f"{COPY}/left-out"]).stdout.splitlines()))
     if not _has_room(root, saved):
@@ -141,7 +142,8 @@ def _found(root: Sudo, folder: str, *tests: str, last: str = "") -> list[str]:
 
 
 def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> Restored:
-    root, saved = Sudo(shell), get_text(shell, f"{COPY}/fstab") or ""
+    root = Sudo(shell)
+    saved = get_text(shell, f"{COPY}/fstab") or ""
     if saved:  # before any line with a password is written
         restrict_fstab(shell, like=f"{COPY}/fstab")
     for path in misplaced_host_paths(saved):

@@ -42,8 +42,11 @@ from homelab.runtime import private_files, safe_json
 
 FORMAT = 1
 """Goes up only if an older homelab would restore the file wrongly: it ignores unknown keys and members."""
-MANIFEST, TOKEN, ENV = "manifest.json", "token", "env.json"
-SNAPSHOT, STATE_DB = "etcd.snapshot", "state.db"
+MANIFEST = "manifest.json"
+TOKEN = "token"
+ENV = "env.json"
+SNAPSHOT = "etcd.snapshot"
+STATE_DB = "state.db"
 SETUP_SCRIPTS = "setup-scripts"
 UNIT = re.compile(r"servers/([^/]+)/unit")
 LARGEST_DATABASE_BYTES = 8 * GIB
@@ -51,7 +54,8 @@ LARGEST_DATABASE_BYTES = 8 * GIB
 LARGEST_REST_BYTES = 64 * MIB
 """Of all other members together, which are held in memory."""
 MOST_MEMBERS = 2000
-GZIP, SQLITE = b"\x1f\x8b", b"SQLite format 3\x00"
+GZIP = b"\x1f\x8b"
+SQLITE = b"SQLite format 3\x00"
 HASH_BYTES = 32
 OLDER_ONE = "copy it again from where it came, or take an older backup"
 
@@ -89,7 +93,9 @@ def write(path: Path, backup: Backup, database: IO[bytes]) -> None:
     ):
         for name, (content, mode) in parts.items():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode, entry.mtime = content.seek(0, io.SEEK_END), mode, manifest.made_at
+            entry.size = content.seek(0, io.SEEK_END)
+            entry.mode = mode
+            entry.mtime = manifest.made_at
             tar.addfile(entry, _rewound(content))
 
 
@@ -235,9 +241,14 @@ class _Scan(NamedTuple):
 
 
 def _scan(content: IO[bytes]) -> _Scan:
-    digest, size_bytes, start, end = hashlib.sha256(), 0, b"", b""
+    digest = hashlib.sha256()
+    size_bytes = 0
+    start = b""
+    end = b""
     while chunk := content.read(MIB):
-        size_bytes, start, pending = size_bytes + len(chunk), start or chunk[:100], end + chunk
+        size_bytes = size_bytes + len(chunk)
+        start = start or chunk[:100]
+        pending = end + chunk
         digest.update(pending[:-HASH_BYTES])
         end = pending[-HASH_BYTES:]
     ends_with_hash = digest.digest() == end
@@ -251,6 +262,7 @@ def _check_database(scan: _Scan, *, is_etcd: bool) -> None:
         if scan.size_bytes % 512 != HASH_BYTES or not scan.ends_with_hash:
             raise ValueError("the snapshot does not end with its checksum, so etcd would refuse it")
         return
-    page_bytes, pages = int.from_bytes(scan.start[16:18]), int.from_bytes(scan.start[28:32])
+    page_bytes = int.from_bytes(scan.start[16:18])
+    pages = int.from_bytes(scan.start[28:32])
     if not scan.start.startswith(SQLITE) or scan.size_bytes != pages * (65536 if page_bytes == 1 else page_bytes):
         raise ValueError(f"{STATE_DB} is not a whole SQLite database")

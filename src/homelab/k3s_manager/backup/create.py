@@ -47,9 +47,11 @@ class Taking:
         """Write the file, except in a dry run. Raises HomelabError."""
         retention.prepare(self._context, self._series)
         (node, shell, files), *others = self._read_servers()
-        server, settings = K3sServer(shell, shell.machine.host), files.settings()
+        server = K3sServer(shell, shell.machine.host)
+        settings = files.settings()
         if settings.get(k3s_config.DATASTORE):
-            why, cure = "k3s has its data in a database of yours (datastore-endpoint)", "use that database's own backup"
+            why = "k3s has its data in a database of yours (datastore-endpoint)"
+            cure = "use that database's own backup"
             raise NodeFailed("homelab cannot save this cluster", why, cure)
         token = self._token(server, settings)
         manifest = Manifest(
@@ -124,7 +126,8 @@ class Taking:
     def _read_servers(self) -> list[tuple[K3sNode, Shell, ServerFiles]]:
         """The one to take the database from comes first: a VM of ours if possible, since a restore can make that."""
         servers = [node for node in self._facts.k3s.nodes if node.is_server or node.is_etcd]
-        found, errors = [], []
+        found = []
+        errors = []
         for node in sorted(servers, key=lambda one: (not one.is_etcd, one.system_uuid not in self._vms, one.name)):
             try:
                 shell = self._log_in(node)

@@ -15,7 +15,8 @@ from homelab.runtime.clock import start_thread
 
 ANSWER_TIMEOUT_S = 60
 """Enough for the disks of a NAS to spin up."""
-FSTAB, MOUNTS = Path("/etc/fstab"), Path("/proc/mounts")
+FSTAB = Path("/etc/fstab")
+MOUNTS = Path("/proc/mounts")
 OF_A_NODE = Path("/etc/pve/local")
 """On a Proxmox node, a link to the folder with its name."""
 ON_ANOTHER_MACHINE = re.compile(r"nfs4?|cifs|smb3|autofs|fuse\.(rclone|sshfs|s3fs)")
@@ -44,7 +45,8 @@ def listed(folder: Path) -> list[Path]:
             errors.append(error)
 
     if not start_thread(look, "backups").wait(ANSWER_TIMEOUT_S):
-        why, cure = f"no answer within {ANSWER_TIMEOUT_S} s", "start the machine that has this share"
+        why = f"no answer within {ANSWER_TIMEOUT_S} s"
+        cure = "start the machine that has this share"
         raise HomelabError(f"the folder for backups, {folder}, cannot be used", why, cure)
     if errors:
         raise unusable(folder, errors[0])

@@ -63,7 +63,8 @@ def data_folder_in(shell: Shell, name: str) -> str:
 
 def stop_k3s(shell: Shell, name: str) -> None:
     """Stop k3s and its pods, and keep them from starting with the VM. Raises NodeFailed if k3s runs on."""
-    root, units = Sudo(shell), install.unit_states(shell, name)
+    root = Sudo(shell)
+    units = install.unit_states(shell, name)
     for unit in units:
         _do(shell, name, ["systemctl", "disable", "--now", unit])
     for words in stopping(units):
@@ -81,7 +82,8 @@ def set_database_aside(shell: Shell, name: str, stamp: str, data_folder: str) ->
 
     The token that decrypts them, and config.yaml, are copied into it.
     """
-    root, folder = Sudo(shell), f"{data_folder}/server/db"
+    root = Sudo(shell)
+    folder = f"{data_folder}/server/db"
     if not _existing(shell, name, [folder]):
         return ""
     for path in (f"{data_folder}/server/token", install.CONFIG):
@@ -113,7 +115,9 @@ def load_database(shell: Shell, order: JoinOrder, releases: Releases, database: 
 
     Source: k3s' documentation, "Restoring Snapshots" and "Backup and Restore with SQLite".
     """
-    root, name, data_folder = Sudo(shell), order.name, k3s_config.data_folder(order.shared_flags)
+    root = Sudo(shell)
+    name = order.name
+    data_folder = k3s_config.data_folder(order.shared_flags)
     _do(shell, name, ["flock", LOCK, "true"], timeout_s=RESET_TIMEOUT_S + STEP_TIMEOUT_S)
     for unit in install.unit_states(shell, name).keys() - {order.unit}:
         install.remove_service(shell, unit)

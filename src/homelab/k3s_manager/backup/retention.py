@@ -15,7 +15,8 @@ from homelab.runtime import private_files
 from homelab.state.vm_notes import read_stamp, stamp
 
 DUE_AFTER_S = 20 * 3600
-KEPT_DAYS, KEPT_WEEKS = 7, 4
+KEPT_DAYS = 7
+KEPT_WEEKS = 4
 NAME = re.compile(r"homelab-(?P<home>[0-9a-f]{8})-(?P<day>[\d-]{10})T(?P<time>[\d-]{8})Z\.tar\.gz(?P<part>\.part)?")
 
 

@@ -60,7 +60,8 @@ def volumes_in(
 
 def _volume(document: Document, labels: Mapping[str, Labels], pods: Sequence[PlacedPod]) -> Volume:
     """A hostPath volume that may be on several Nodes is taken to be where its pod runs."""
-    spec, path = document["spec"], path_of(document)
+    spec = document["spec"]
+    path = path_of(document)
     claim = spec.get("claimRef")
     volume = Volume(
         name=str(document["metadata"]["name"]),

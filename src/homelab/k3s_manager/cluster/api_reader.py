@@ -50,7 +50,8 @@ class ApiReader:
     def _ask(self, access: Access) -> tuple[str, Answer]:
         """Raises at once if a server is not of the kubeconfig's cluster, or not of ours."""
         failures: dict[str, HomelabError] = {}
-        api, authority_pem = KubernetesApi(access), access.authority_pem
+        api = KubernetesApi(access)
+        authority_pem = access.authority_pem
         for address, url in self._endpoints():
             try:
                 nodes = parse_nodes(api.get(url, NODES), url)

@@ -51,7 +51,8 @@ def _options(settings: k3s_config.Settings) -> list[str]:
 
 def fetch_etcd(shell: Shell, settings: k3s_config.Settings, write: Sink, name: str) -> None:
     """Save a new snapshot and copy it. `name` is KEPT or TEMPORARY. Raises HomelabError."""
-    server, what = K3sServer(shell, shell.machine.host), "etcd cannot be saved"
+    server = K3sServer(shell, shell.machine.host)
+    what = "etcd cannot be saved"
     folder = str(settings.get(k3s_config.SNAPSHOT_DIR) or f"{k3s_config.data_folder(settings)}/server/db/snapshots")
 
     def own() -> list[str]:
@@ -75,7 +76,8 @@ def fetch_etcd(shell: Shell, settings: k3s_config.Settings, write: Sink, name: s
 
 def fetch_sqlite(shell: Shell, settings: k3s_config.Settings, write: Sink) -> None:
     """Copy state.db of a running k3s. Raises HomelabError."""
-    server, folder = K3sServer(shell, shell.machine.host), f"{k3s_config.data_folder(settings)}/server"
+    server = K3sServer(shell, shell.machine.host)
+    folder = f"{k3s_config.data_folder(settings)}/server"
     copy = f"{folder}/{TEMPORARY}.db"
     remove = ["sudo", "-n", "rm", "-f", *(f"{copy}{end}" for end in ("", "-wal", "-shm", "-journal"))]
     server.run(remove)
@@ -99,7 +101,8 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.Settings, write: Sink) -> No
 
 def _fetch(shell: Shell, path: str, write: Sink) -> None:
     """Raises NodeFailed if the file does not arrive whole."""
-    what, digest = f"{shell.where}: {path} cannot be copied to this machine", hashlib.sha256()
+    what = f"{shell.where}: {path} cannot be copied to this machine"
+    digest = hashlib.sha256()
 
     def take(chunk: bytes) -> None:
         digest.update(chunk)

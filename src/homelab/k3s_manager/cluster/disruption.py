@@ -89,7 +89,8 @@ def unsafe_volumes(objects: Sequence[Document], nodes: Collection[str]) -> tuple
     replicas = [one["spec"] for one in objects if one["kind"] == "Replica"]
     found: dict[str, list[str]] = {state: [] for state in ROBUSTNESS}
     for volume in (one for one in objects if one["kind"] == "Volume" and len(nodes) > 1):
-        status, name = volume.get("status"), volume["metadata"]["name"]
+        status = volume.get("status")
+        name = volume["metadata"]["name"]
         if not status or status["state"] != "attached" or status["robustness"] == "healthy":
             continue
         own = [one for one in replicas if one["volumeName"] == name]

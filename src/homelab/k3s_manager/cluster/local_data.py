@@ -152,7 +152,8 @@ def _fits(terms: Sequence[Document], labels: Labels, name: str) -> bool:
 
 def holds(requirement: Document, labels: Labels) -> bool:
     """Do the labels meet one expression of a selector?"""
-    key, values = requirement["key"], requirement.get("values", [])
+    key = requirement["key"]
+    values = requirement.get("values", [])
     match requirement["operator"]:
         case "In":
             return key in labels and labels[key] in values
@@ -294,7 +295,8 @@ def read_deletion_risks(
 
     `inspect` is called only if there seems to be data to lose or to move.
     """
-    name, uuid = vm.config.name.lower(), vm.config.uuid
+    name = vm.config.name.lower()
+    uuid = vm.config.uuid
     own = [node for node in k3s.nodes if node.system_uuid == uuid]
     membership = membership_of(vm.config)
     if not k3s.is_known or not (own or membership.is_member):

@@ -25,7 +25,8 @@ def address_to_reserve(node: NodeConfig, config: VmConfig, address: str) -> str:
     """What the user has to do about a k3s server that gets its address by DHCP; empty for a static one."""
     if own_address(node, config) or not address:
         return ""
-    name, mac = config.name.lower(), config.macs.get("net0", "")
+    name = config.name.lower()
+    mac = config.macs.get("net0", "")
     return f"{name} has to keep its address, as a k3s server: reserve {address} for {mac} in your router"
 
 
@@ -71,7 +72,8 @@ class Members:
         before = former_node(self._journal, plan.config.vm_name, vm.config)
         if before is None or not (before.labels or before.taints):
             return ()
-        name, configured = plan.config.vm_name, dict(plan.config.labels)
+        name = plan.config.vm_name
+        configured = dict(plan.config.labels)
         labels = [one for one in before.labels if one.partition("=")[0] not in configured]
         has_become_agent = before.role == TAG_SERVER and plan.config.role is Role.AGENT
         taints = [one for one in before.taints if not (has_become_agent and roles.TAINT_OF_SERVERS.match(one))]

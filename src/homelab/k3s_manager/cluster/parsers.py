@@ -55,12 +55,16 @@ def parse_uid(text: str | bytes, where: str) -> str:
 
 
 def _node(item: Mapping[str, Any]) -> K3sNode:
-    metadata, status = item["metadata"], item["status"]
-    labels, info = _fields(metadata.get("labels", {})), _fields(status["nodeInfo"])
+    metadata = item["metadata"]
+    status = item["status"]
+    labels = _fields(metadata.get("labels", {}))
+    info = _fields(status["nodeInfo"])
     annotations = _fields(metadata.get("annotations") or {})
     conditions = {_text(one, "type"): {**one, "status": _text(one, "status")} for one in status.get("conditions", [])}
-    ready, voter = conditions.get("Ready", {}), conditions.get("EtcdIsVoter", {})
-    is_voter, is_unhealthy = voter.get("status") == "True", voter.get("reason") == UNHEALTHY
+    ready = conditions.get("Ready", {})
+    voter = conditions.get("EtcdIsVoter", {})
+    is_voter = voter.get("status") == "True"
+    is_unhealthy = voter.get("reason") == UNHEALTHY
     version = _text(info, "kubeletVersion")
     votes_untold = ETCD in labels and not voter and not _tells_votes(version)
     return K3sNode(
@@ -137,7 +141,8 @@ def parse_members(text: str | bytes, where: str) -> tuple[EtcdMember, ...]:
 
 def _member(fields: Mapping[str, Any]) -> EtcdMember:
     urls = (*fields.get("peerURLs", ()), *fields.get("clientURLs", ()))
-    name, is_learner = _text({"name": "", **fields}, "name"), fields.get("isLearner") is True
+    name = _text({"name": "", **fields}, "name")
+    is_learner = fields.get("isLearner") is True
     return EtcdMember(name, is_learner, tuple(map(str, urls)), bool(fields.get("ID")))
 
 

@@ -265,7 +265,8 @@ def without_etcd(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
     """Why the VM cannot become a server; None if the cluster has etcd, or a database that its servers share."""
     if not nodes or any(one.is_etcd or k3s_config.DATASTORE in (one.settings or ()) for one in nodes):
         return None
-    what, cure = f"{node.config.vm_name} cannot become a k3s server", f"set {node.config.key('K3S_ROLE')}=agent"
+    what = f"{node.config.vm_name} cannot become a k3s server"
+    cure = f"set {node.config.key('K3S_ROLE')}=agent"
     if all(one.settings is None for one in nodes if one.is_server):
         return Problem(what, "the cluster has no etcd of its own, and takes agents only", cure)
     return Problem(
@@ -277,7 +278,9 @@ def without_etcd(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
 
 def unchanged_role(plan: NodePlan, current: Role) -> Problem | None:
     """The problem to report if K3S_ROLE_n differs from a member's current role, which is not changed."""
-    wanted, key, name = plan.config.role, plan.config.key("K3S_ROLE"), plan.config.vm_name
+    wanted = plan.config.role
+    key = plan.config.key("K3S_ROLE")
+    name = plan.config.vm_name
     if wanted in (Role.AUTO, current) or plan.rule in (Rule.ASKED, Rule.FORCED):  # why that failed is told already
         return None
     return Problem(
@@ -356,7 +359,8 @@ class RoleAssignment:
     def keep(self, plan: NodePlan, role: Role) -> None:
         """Note that the node has this role already, and pass the role planned for it on to another node."""
         with self._lock:
-            planned, self._roles[plan.name] = self._roles[plan.name], role
+            planned = self._roles[plan.name]
+            self._roles[plan.name] = role
             if planned is not role:
                 self._assign_next(planned, f"since {plan.config.vm_name} is {with_article(role)} already")
 

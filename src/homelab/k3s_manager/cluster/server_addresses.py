@@ -22,7 +22,8 @@ class ServerAddresses:
         """Note the servers among the Nodes; warn if K3S_EXISTING_NODE_IP lists an address where none is any more."""
         servers = [node for node in nodes if node.is_server]
         current = {address for node in servers for address in node.addresses}
-        seen, warnings = [], []
+        seen = []
+        warnings = []
         for node in servers:
             left = self._left_behind(self.remembered(node), current)
             seen.append(KnownServer(node.name, node.system_uuid, (*node.addresses, *left)))

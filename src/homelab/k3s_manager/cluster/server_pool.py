@@ -111,7 +111,8 @@ class Servers:
         Clocks may differ, so a machine that has reported since the last call is not silent.
         """
         reported_at, now = self.ask(lambda server: (server.last_report(node), server.time_s()))
-        before, self._reports[node] = self._reports.get(node, reported_at), reported_at
+        before = self._reports.get(node, reported_at)
+        self._reports[node] = reported_at
         return reported_at is not None and reported_at == before and now - reported_at > SILENT_S
 
     def keep_away_from(self, name: str) -> None:

@@ -80,7 +80,8 @@ class Inheritance:
 def read_inheritance(server: K3sServer, settings: k3s_config.Settings, nodes: Iterable[K3sNode]) -> Inheritance:
     """What a server with these settings passes on. Raises HomelabError if it cannot be read."""
     own = next((node for node in nodes if server.address in node.addresses), None)
-    for_servers, for_members = k3s_config.shared_by_servers(settings), k3s_config.shared_by_members(settings)
+    for_servers = k3s_config.shared_by_servers(settings)
+    for_members = k3s_config.shared_by_members(settings)
     registries = server.file(str(settings.get("private-registry") or REGISTRIES)) or ""
     member_files, _ = _read_files(server, [*_named_in_settings(for_members), *_named_in_file(REGISTRIES, registries)])
     server_files, missing = _read_files(server, _named_in_settings(for_servers))
@@ -146,10 +147,8 @@ def _not_yet_running(node: K3sNode, settings: k3s_config.Settings) -> Problem | 
 
 
 def _obstacle(server: K3sServer, datastore: str, missing: Sequence[MissingFile]) -> Obstacle | None:
-    what, by_hand = (
-        "a new k3s server could not get the settings of the others",
-        "a further server has to be set up by hand",
-    )
+    what = "a new k3s server could not get the settings of the others"
+    by_hand = "a further server has to be set up by hand"
     if LOCAL_DATASTORE.match(datastore):
         why = f"the data of the cluster is on {server.where} alone (datastore-endpoint)"
         return Obstacle(Problem(what, why, by_hand), can_be_removed=False)

@@ -118,7 +118,8 @@ def upgrade_path(servers: Collection[str], goal: str, newest: Mapping[str, str])
 
     Never more than one minor version at a time, and an etcd only where those before it may_join it. Raises NodeFailed.
     """
-    at, stops = min(servers, key=parse_version), []
+    at = min(servers, key=parse_version)
+    stops = []
     while parse_version(at) < parse_version(goal):
         at = _next_stop(at, goal, newest)
         stops.append(at)
@@ -142,7 +143,8 @@ def _next_stop(at: str, goal: str, newest: Mapping[str, str]) -> str:
 
 def _last_with_same_etcd(release: str, newest: Mapping[str, str]) -> str:
     """The newest release of the same line with the same minor version of etcd."""
-    line, etcd = line_of(release), etcd_in(release)[:2]
+    line = line_of(release)
+    etcd = etcd_in(release)[:2]
     last = newest.get(line, release)
     if etcd_in(last)[:2] != etcd:
         last = max((one for one in ETCD if line_of(one) == line and etcd_in(one)[:2] == etcd), key=parse_version)

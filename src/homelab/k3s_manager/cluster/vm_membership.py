@@ -66,7 +66,8 @@ class MembershipReader(NamedTuple):
             return tuple(membership for membership in pool.map(self._read, self.rows()) if membership)
 
     def rows(self) -> list[VmRow]:
-        names, vmids = {node.vm_name for node in self.nodes}, {node.vmid for node in self.nodes}
+        names = {node.vm_name for node in self.nodes}
+        vmids = {node.vmid for node in self.nodes}
         rows = (row for row in self.pve.cluster_vms() if not row.is_container)
         return [row for row in rows if row.name.lower() in names or row.vmid in vmids]
 

@@ -23,7 +23,8 @@ from homelab.runtime.clock import Clock, Pace, Wait, duration, wait_for
 
 JOB = "homelab-data-disk"
 """A unit of systemd, which goes on if homelab is killed; the next call waits for it."""
-JOB_FILE, RESULT_FILE = "/var/lib/homelab/data-disk.sh", "/var/lib/homelab/data-disk.result"
+JOB_FILE = "/var/lib/homelab/data-disk.sh"
+RESULT_FILE = "/var/lib/homelab/data-disk.result"
 NEW_FSTAB = f"{FSTAB}.homelab"
 PREVIOUS_FSTAB = f"{FSTAB}.homelab-previous"
 """Exists while directories of pods are switched over, so that a failure can be undone."""
@@ -146,7 +147,8 @@ class Mover:
 
     def _forecast(self, total_bytes: int) -> str:
         """Measured by writing: a copy is never faster than that."""
-        began, file = self._clock.now(), f"{DATA}/trial"
+        began = self._clock.now()
+        file = f"{DATA}/trial"
         trial = ["dd", "if=/dev/zero", f"of={file}", "bs=1M", f"count={TRIAL_MIB}", "conv=fsync", "status=none"]
         result = self._root.run(trial, timeout_s=600)
         took_s = max(self._clock.now() - began, 0.1)
@@ -181,7 +183,8 @@ class Mover:
             raise self._failed(" | ".join(log.strip().splitlines())[-300:] or "the copy was interrupted")
 
     def _wait(self, total_bytes: int, job: str = JOB) -> None:
-        began, before = self._clock.now(), self._used_on_disk() if total_bytes else 0
+        began = self._clock.now()
+        before = self._used_on_disk() if total_bytes else 0
         answered_at = began
 
         def is_running() -> bool:

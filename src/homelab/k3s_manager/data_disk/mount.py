@@ -101,7 +101,8 @@ def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
     if device := mounted_devices(shell).get(DATA):
         _put_uuid_into_fstab(shell, title, device)
         return
-    root, device = Sudo(shell), _find_disk(shell, title)
+    root = Sudo(shell)
+    device = _find_disk(shell, title)
     found = root.run(["blkid", "-p", "-o", "value", "-s", "TYPE", device]).stdout.strip()
     if not found and may_format:
         _do(root, title, ["mkfs.ext4", "-q", "-L", SERIAL, device], timeout_s=FORMAT_TIMEOUT_S)
@@ -119,7 +120,8 @@ def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
 
 def _find_disk(shell: Shell, title: str) -> str:
     """The device of the disk with homelab's serial. Its names in /dev/disk/by-id depend on the release of Proxmox."""
-    root, found = Sudo(shell), list[str]()
+    root = Sudo(shell)
+    found = list[str]()
     for look in range(LOOKS):
         if look:
             root.run(["sleep", "1"])
@@ -193,7 +195,8 @@ def start_k3s(shell: Shell, title: str) -> bool:
     It does not come up in a new system, or if the data disk was not found at the boot. What somebody has stopped since
     then stays off. Returns whether it was off; where it waits for the disk, systemd starts it as soon as that is found.
     """
-    root, was_off = Sudo(shell), False
+    root = Sudo(shell)
+    was_off = False
     for unit, state in unit_states(shell, title).items():
         started_as = root.run(["systemctl", "show", "-p", "InvocationID", "--value", f"{unit}.service"])
         was_stopped = state == "inactive" and (started_as.exit_code or started_as.stdout.strip())

@@ -223,7 +223,8 @@ def copy(shell: Shell, mover: Mover, found: Contents, now: float, image: KnownIm
     The records that name what is there are written last: without them, a system ignores the folders of pods.
     The disk is also scanned for what is not copied. `image` is the one that its OS was made from.
     """
-    root, on_disk = Sudo(shell), {*found.host_paths, *host_paths_in(found.fstab)}
+    root = Sudo(shell)
+    on_disk = {*found.host_paths, *host_paths_in(found.fstab)}
     not_copied = to_rsync_patterns(found.left_out)
     put_short_files(root, {f"{COPY}/not-copied": not_copied, **system_files.SCRIPTS})
     mover.run_all(list(_commands(found)), found.size_bytes)

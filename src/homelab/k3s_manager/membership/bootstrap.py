@@ -117,7 +117,8 @@ class ClusterCreation:
         url = self._context.config.k3s.server_url
         names = {"tls-san": [host_in(url)]} if url else {}
         labels = roles.zone(node, vm.node)
-        name, script = vm.config.name.lower(), self._releases.install_script()
+        name = vm.config.name.lower()
+        script = self._releases.install_script()
         return JoinOrder(name, Role.SERVER, "", Secret(""), version, script, {**names, **ranges_beside(route)}, labels)
 
     def _remember(self, server: K3sServer, vm: VmFacts) -> KnownCluster:
@@ -159,14 +160,16 @@ class ClusterCreation:
 
     def _answering_servers(self) -> dict[str, str]:
         """The addresses of the VMs in which a k3s server answers on port 6443, by name."""
-        probes, addresses = Probes(), {name: address for name, address in self._addresses() if address}
+        probes = Probes()
+        addresses = {name: address for name, address in self._addresses() if address}
         probes.start((address, K3S_PORT) for address in addresses.values())
         probes.wait_until(probes.all_done)
         return {name: address for name, address in addresses.items() if probes.is_open((address, K3S_PORT))}
 
     def _addresses(self) -> Iterator[tuple[str, str]]:
         """Name and address of each running VM, at last from `.env`; the address is empty if it is not known."""
-        pve, nodes = self._context.pve, self._context.config.nodes
+        pve = self._context.pve
+        nodes = self._context.config.nodes
         static = {node.vm_name: static_address(node.ip_config) for node in nodes}
         for row in MembershipReader(pve, nodes).rows():
             if row.is_running:

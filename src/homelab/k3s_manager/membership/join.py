@@ -185,7 +185,8 @@ class Joining:
 
         For a cluster that could not be asked until now: its Nodes are still as they were before.
         """
-        name, clock = node.name, self._context.clock
+        name = node.name
+        clock = self._context.clock
         deadline = clock.now() + NOTICED_WITHIN_S
         while node.is_ready and clock.now() < deadline:
             with suppress(*SERVER_FAILURES, ValueError):
@@ -227,7 +228,8 @@ class Joining:
             since = f"@{int(self._context.clock.now() - BACK_TIMEOUT_S)}"
         else:
             self._progress(f"{node.name}: starting {unit}")
-            since, timeout_s = install.restart_service(shell, unit), BACK_TIMEOUT_S
+            since = install.restart_service(shell, unit)
+            timeout_s = BACK_TIMEOUT_S
         try:
             self._wait(node.name, vm, timeout_s, lambda: install.service_log(shell, unit, since))
         except NotReady as error:
@@ -270,7 +272,8 @@ class Joining:
 
     def _renew_token(self, plan: NodePlan, vm: VmFacts, shell: Shell, local: LocalK3s) -> None:
         """For a member whose token was rotated, or whose certificate has expired. Restarts k3s."""
-        name, role = plan.config.vm_name, UNITS[local.unit]
+        name = plan.config.vm_name
+        role = UNITS[local.unit]
         check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
         self._progress(f"{name}: restarting k3s with a new token")
         self._note_start(vm)
@@ -365,8 +368,10 @@ class Joining:
         If a server fails before it is in the cluster, its service is disabled: it must not join later, when another VM
         has its place. Once it is in the cluster it is left running, since stopping it could cost etcd the quorum.
         """
-        name, clock = vm.config.name.lower(), self._context.clock
-        server_url, credentials = self.orders.server_url(name, shell), self.orders.credentials()
+        name = vm.config.name.lower()
+        clock = self._context.clock
+        server_url = self.orders.server_url(name, shell)
+        credentials = self.orders.credentials()
         join_checks.check_vm(shell, join_checks.Expected(name, server_url, credentials.authorities), clock)
         if credentials.inherited.has_vpn:
             join_checks.check_vpn(shell, name)
@@ -398,7 +403,9 @@ class Joining:
 
         Returns whether the cluster has etcd.
         """
-        nodes, name, clock = self._servers.nodes(), plan.config.vm_name, self._context.clock
+        nodes = self._servers.nodes()
+        name = plan.config.vm_name
+        clock = self._context.clock
         if problem := roles.without_etcd(plan, nodes):
             raise NodeFailed(*problem)
         if not any(node.is_etcd for node in nodes):

@@ -57,7 +57,8 @@ class JoinOrders:
     @contextmanager
     def order_for(self, plan: NodePlan, vm: VmFacts, role: Role, server_url: str) -> Iterator[JoinOrder]:
         """What k3s in the VM is told. The token of an agent is valid meanwhile."""
-        credentials, name = self.credentials(), plan.config.vm_name
+        credentials = self.credentials()
+        name = plan.config.vm_name
         if role is Role.SERVER and credentials.inherited.has_datastore:
             server_url = ""
         with self._token_for(name, role) as token:
@@ -139,7 +140,8 @@ class JoinOrders:
 
     def check_inheritance(self, name: str) -> None:
         """Raise NodeFailed if a new VM would lack what the one with this name has: the role of a server, or the VPN."""
-        inherited, node = self.credentials().inherited, self._servers.node(name)
+        inherited = self.credentials().inherited
+        node = self._servers.node(name)
         config = next((one for one in self._context.config.nodes if one.vm_name == name), None)
         if inherited.obstacle and node and node.is_server and config and config.role is not Role.AGENT:
             _, why, cure = inherited.obstacle.problem
@@ -159,7 +161,8 @@ class JoinOrders:
         )
 
     def _read_credentials(self, asked: K3sServer) -> Credentials:
-        authority_pem, settings = asked.authority_pem(), asked.settings()
+        authority_pem = asked.authority_pem()
+        settings = asked.settings()
         tokens = read_tokens(asked, authority_pem, self._context.report.hide, k3s_config.data_folder(settings))
         nodes = asked.nodes()
         inherited = read_inheritance(asked, settings, nodes)

@@ -17,7 +17,9 @@ def taken_name(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | Non
 
     A Ready Node of that name is seen to by the plan; that of a VM which was just deleted will soon not be Ready.
     """
-    node, old, replacing = k3s.node(plan.config.vm_name), plan.facts.vm, plan.facts.past.replacing
+    node = k3s.node(plan.config.vm_name)
+    old = plan.facts.vm
+    replacing = plan.facts.past.replacing
     if node is None or node.is_ready:
         return None
     own = {old.config.uuid if old else "", replacing.uuid if replacing else ""}
@@ -32,7 +34,9 @@ def taken_name(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | Non
 
 def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
     """Raise NodeFailed unless this Node, which has the VM's name and another UUID, may be removed for the VM."""
-    name, vm, uuid = node.name, facts.vm, node.system_uuid
+    name = node.name
+    vm = facts.vm
+    uuid = node.system_uuid
     if node.is_ready:
         raise NodeFailed(
             f"another machine is already a Ready Node named {name}",

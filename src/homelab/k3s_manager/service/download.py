@@ -49,7 +49,8 @@ def release_files(architecture: str, *, has_images: bool) -> tuple[ReleaseFile, 
 
 def releases_for(context: Context) -> Releases:
     """Releases that are cached on this machine and copied to at most MAX_PARALLEL VMs at a time."""
-    clock, report = context.clock, context.report
+    clock = context.clock
+    report = context.report
 
     def fetch_file(url: str, path: Path, sha256: str) -> None:
         http.fetch(http.Source(url, "K3S_ARTIFACT_URL"), path, sha256=sha256, clock=clock, say=report.progress)

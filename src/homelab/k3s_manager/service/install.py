@@ -100,9 +100,11 @@ def check_same_cluster(local: LocalK3s, name: str, authorities: frozenset[str], 
     if local.authorities & authorities:
         return
     if local.authorities:
-        belongs, why = "belongs", "it has the CA of a cluster that is not the one at K3S_EXISTING_NODE_IP"
+        belongs = "belongs"
+        why = "it has the CA of a cluster that is not the one at K3S_EXISTING_NODE_IP"
     elif local.state == "active":
-        belongs, why = "may belong", "it runs, and has no CA file to tell which"
+        belongs = "may belong"
+        why = "it runs, and has no CA file to tell which"
     else:
         return
     raise NodeFailed(

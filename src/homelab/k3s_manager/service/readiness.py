@@ -73,7 +73,8 @@ class Progress:
 
         Numbers and times do not make a line new: k3s that waits says the same again and again.
         """
-        lines, found = journal.splitlines(), known_errors.latest_error(journal)
+        lines = journal.splitlines()
+        found = known_errors.latest_error(journal)
         said = {VARYING.sub("#", line) for line in lines}
         is_busy = bool(lines) and any(step in lines[-1] for step in LONG_STEPS)
         if (is_busy or said - self._said) and found is None:
@@ -93,7 +94,9 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
 
     Raises NotReady if that takes too long, and sooner if the VM's log keeps showing a permanent error.
     """
-    began, seen, has_told = clock.now(), "", False
+    began = clock.now()
+    seen = ""
+    has_told = False
     progress = Progress(awaited.name, began)
 
     def is_ready() -> bool:

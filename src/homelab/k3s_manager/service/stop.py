@@ -32,7 +32,8 @@ def stopping(units: Collection[str]) -> list[list[str]]:
 
 def stop_for_shutdown(shell: Shell, title: str) -> None:
     """Stop k3s and its pods, unless k3s would then stay off if no shutdown follows. Raises HomelabError."""
-    root, states = Sudo(shell), unit_states(shell, title)
+    root = Sudo(shell)
+    states = unit_states(shell, title)
     if running := [unit for unit, state in states.items() if state in RUNNING_STATES]:
         put_short_files(root, {COMEBACK_FILE: f"sleep {COMEBACK_S}\nsystemctl start --no-block {' '.join(running)}\n"})
         if root.run(["systemd-run", f"--unit={COMEBACK}", "--collect", "sh", COMEBACK_FILE]).exit_code:

@@ -170,7 +170,8 @@ def _refused_in(line: str, settings: Mapping[str, object]) -> Iterator[str]:
 
 def unchecked_lines(running: str, goal: str) -> tuple[str, ...]:
     """The lines on the way from the release `running` to `goal` whose removals are not in the tables."""
-    first, last = parse_version(FIRST_KNOWN)[1], max(parse_version(line)[1] for line in FEATURE_GATES)
+    first = parse_version(FIRST_KNOWN)[1]
+    last = max(parse_version(line)[1] for line in FEATURE_GATES)
     minors = range(parse_version(running)[1] + 1, parse_version(goal)[1] + 1)
     return tuple(f"v1.{minor}" for minor in minors if not first <= minor <= last)
 

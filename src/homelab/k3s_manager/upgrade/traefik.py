@@ -116,7 +116,8 @@ def _old_matchers_in(document: Document) -> Iterator[str]:
 def old_matchers(rule: str) -> Iterator[str]:
     """The parts of a rule that Traefik 3 refuses, or with which it matches other requests than Traefik 2."""
     for matcher in MATCHER.finditer(rule):
-        name, values = matcher["name"].lower(), TEXT.findall(matcher["values"])
+        name = matcher["name"].lower()
+        values = TEXT.findall(matcher["values"])
         if (
             name in GONE
             or (len(values) > 1 and name not in WITH_TWO_VALUES)
@@ -142,7 +143,8 @@ def refusals_of_traefik_3(found: Traefik2Objects, running: str, goal: str) -> tu
 def _of_old_group(found: Traefik2Objects, traefik_3: str, running: str) -> Iterator[Problem]:
     if not found.objects:
         return
-    kinds, before = ",".join(found.kinds), ""
+    kinds = ",".join(found.kinds)
+    before = ""
     if parse_version(running) < parse_version(BOTH_GROUPS_SINCE):
         before = f"first {command(f'upgrade --to {BOTH_GROUPS_SINCE}')}, whose Traefik reads both groups; "
     copy = (

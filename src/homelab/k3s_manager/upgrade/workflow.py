@@ -115,7 +115,8 @@ class Upgrading:
 
     def plan(self, wanted: str = "") -> UpgradePlan:
         """The path to a release, or to the newest of a line such as v1.35. Raises HomelabError if there is none now."""
-        nodes, newest = self._servers.nodes(), self._joining.releases.newest()
+        nodes = self._servers.nodes()
+        newest = self._joining.releases.newest()
         servers = [node.version for node in nodes if node.is_server]
         goal = goal_of(servers, newest, wanted)
         stops = upgrade_path(servers, goal, newest)
@@ -246,7 +247,8 @@ class Upgrading:
 
     def _upgrade(self, member: K3sMember, release: str) -> bool:
         """Raises HomelabError, so that no other member follows."""
-        name, began = member.name, self._clock.now()
+        name = member.name
+        began = self._clock.now()
         with self._report.at_work(name):
             with ExitStack() as stack:
                 if line_of(member.node.version) != line_of(release):
@@ -271,7 +273,8 @@ class Upgrading:
 
         It stays where the old one could no longer read the data of etcd.
         """
-        name, before = member.name, member.node.version
+        name = member.name
+        before = member.node.version
         others = [node.version for node in self._servers.nodes() if node.is_etcd and node.name != name]
         if member.installed != release:  # else an earlier upgrade was cut off after that
             _run(Sudo(member.shell), ["cp", "-p", BINARY, OLD_PROGRAM])
@@ -284,7 +287,8 @@ class Upgrading:
         try:
             self._restart(member, release)
         except HomelabError as error:
-            what, why = f"{name}: k3s {release} does not start", error.why or error.what
+            what = f"{name}: k3s {release} does not start"
+            why = error.why or error.what
             if member.node.is_etcd and not may_return(before, (release, *others)):
                 why += f"; k3s {before} is not put back, since its etcd refuses the data of the newer one"
                 cure = f"{error.cure}; k3s tries again by itself; once it runs, the same command goes on"
@@ -367,7 +371,8 @@ class Upgrading:
             return
         self._report.progress(f"{member.name}: saving etcd")
         server = K3sServer(member.shell, member.shell.machine.host)
-        settings, snapshot = server.settings(), bytearray()
+        settings = server.settings()
+        snapshot = bytearray()
         try:
             datastore.fetch_etcd(member.shell, settings, snapshot.extend, datastore.KEPT)
         except NodeFailed as error:

@@ -114,7 +114,8 @@ def _data_guards(risks: DeletionRisks, consent: str) -> Iterator[Guard]:
 
 def _quorum_guards(k3s: K3sFacts) -> Iterator[Guard]:
     """For a VM that has already been removed from the cluster."""
-    healthy, voters = len(k3s.healthy_voters), len(k3s.voters)
+    healthy = len(k3s.healthy_voters)
+    voters = len(k3s.voters)
     if voters and healthy <= voters // 2:
         yield Guard(
             f"etcd has lost its quorum without it ({healthy} of {voters} voters are healthy)",
@@ -209,7 +210,8 @@ def _server_guards(vm: VmFacts, own: set[str], k3s: K3sFacts, risks: DeletionRis
 
 def loss_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS) -> tuple[Guard, ...]:
     """Reasons that even `delete_vm --force` respects: without this VM the cluster would be, or might be, lost."""
-    may_be_server, is_server = k3s.role_tag(vm) != TAG_AGENT, k3s.knows_as_server(vm)
+    may_be_server = k3s.role_tag(vm) != TAG_AGENT
+    is_server = k3s.knows_as_server(vm)
     if not k3s.is_wanted and was_member(vm) and may_be_server:
         guard = _no_cluster_configured_guard()
         by_tag = "" if is_server else f"; or, if it is no server that is needed, {_marking_agent(vm)}"

@@ -19,7 +19,8 @@ from homelab.runtime.invocation import command
 
 def of_node(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
     """The node with the guards that its stakes lead to, apart from those that an option overrides."""
-    stakes, name = node.stakes, node.config.vm_name
+    stakes = node.stakes
+    name = node.config.vm_name
     if stakes is None:
         return node
     if node.is_half_made:
@@ -41,7 +42,8 @@ def against_new_system(
     vm: VmFacts, node: NodeConfig, k3s: K3sFacts, stakes: Stakes, request: Request
 ) -> tuple[Guard, ...]:
     """Fewer than against deleting, since the VM and all its disks stay."""
-    name, is_undone = node.vm_name, node.number in request.undone
+    name = node.vm_name
+    is_undone = node.number in request.undone
     consent = "" if is_undone else consent_to_replace(name)
     found = rebuild_guards(vm, name, stakes.attached, is_named=node.number in request.replaced - request.unnamed)
     if stakes.keeps_member and not stakes.has_new_cluster:

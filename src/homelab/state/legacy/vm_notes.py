@@ -10,7 +10,8 @@ def completed(record: VmRecord) -> VmRecord:
 
     That of the data disk is as good, unless the VM was to leave the cluster and join anew.
     """
-    rebuild, data = record.rebuild, record.data_disk
+    rebuild = record.rebuild
+    data = record.data_disk
     if rebuild is None or rebuild.generation or rebuild.boot_id or data is None:
         return record
     return record._replace(rebuild=rebuild._replace(generation=data.generation))

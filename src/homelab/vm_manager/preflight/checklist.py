@@ -47,12 +47,16 @@ def examine(
     context: Context, images: ImageManager, node: NodePlan, k3s: K3sFacts, asker: Asker, image_bytes: int = 0
 ) -> Survey:
     """Check all needs that are the asker's, see Survey.ask. `image_bytes` is the image's virtual size, 0 if unknown."""
-    pve, config, name = context.pve, context.config, node.name
+    pve = context.pve
+    config = context.config
+    name = node.name
     at = Survey(context, images, _in_vlans(pve, node))
     at.ask(lambda: _privileges(at))
     if at.rights.problem and pve.link(name).switch_to_ssh(at.rights.problem):
         at = Survey(context, images, _in_vlans(pve, node))  # as root, who sees and may do more
-    wanted, vm, joins = at.wanted, at.rebuilt_vm, config.k3s.are_members_wanted
+    wanted = at.wanted
+    vm = at.rebuilt_vm
+    joins = config.k3s.are_members_wanted
     run, plan, doctor = Asker
     needs: tuple[tuple[Asker, Callable[[], object]], ...] = (
         (run, lambda: host.check_keys(name, config.guest, config.ssh.key_path)),
@@ -143,7 +147,8 @@ def _own_cloud_init_files(at: Survey, vm: VmFacts) -> None:
 def _room_for_disks(at: Survey, image_bytes: int) -> Problem | None:
     if at.hides_storage(at.wanted.disk_storage):
         return None
-    storage, facts = check_storage(at.wanted, at.storages, _content_commands(at)), at.node.facts
+    storage = check_storage(at.wanted, at.storages, _content_commands(at))
+    facts = at.node.facts
     if facts.past.rebuild:  # its new disk may be there already
         return None
     deleted = facts.vm if facts.is_half_made else None
@@ -151,7 +156,8 @@ def _room_for_disks(at: Survey, image_bytes: int) -> Problem | None:
 
 
 def _vmid_without_volumes(at: Survey) -> Problem | None:
-    vmid, facts = at.wanted.vmid, at.node.facts
+    vmid = at.wanted.vmid
+    facts = at.node.facts
     is_new = facts.vm is None and facts.past.replacing is None
     return check_vmid(at.pve, at.wanted, vmid, at.storages) if vmid and is_new else None
 
@@ -185,7 +191,8 @@ def _image_within_reach(at: Survey) -> Problem | None:
 
 def _room_for_upload(at: Survey) -> Problem | None:
     """Warns if /var/tmp on the node, where the API stores uploads, has no room for the image."""
-    free_bytes, size_bytes = at.host.root_free_bytes, at.images.size_bytes()
+    free_bytes = at.host.root_free_bytes
+    size_bytes = at.images.size_bytes()
     if free_bytes is None or free_bytes >= size_bytes or at.pve.uses_ssh(at.name):
         return None
     return Problem(

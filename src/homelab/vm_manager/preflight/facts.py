@@ -25,8 +25,13 @@ class Survey:
     """
 
     def __init__(self, context: Context, images: ImageManager, node: NodePlan) -> None:
-        self.context, self.pve, self.config = context, context.pve, context.config
-        self.images, self.node, self.name, self.wanted = images, node, node.name, node.config
+        self.context = context
+        self.pve = context.pve
+        self.config = context.config
+        self.images = images
+        self.node = node
+        self.name = node.name
+        self.wanted = node.config
         self.findings: list[Finding] = []
         self.rights = PrivilegeCheck()
         """What the API token lacks, once that is checked."""

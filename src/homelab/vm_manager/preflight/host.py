@@ -17,7 +17,8 @@ from homelab.runtime.clock import Clock
 # --- release, clock, memory -------------------------------------------------------------------------------------------
 
 
-OLDEST, NEWEST = (8, 2), (9, 2)
+OLDEST = (8, 2)
+NEWEST = (9, 2)
 MOST_SKEW_S = 60
 """More than this makes logs misleading, and certificates and tokens invalid."""
 
@@ -131,7 +132,8 @@ def check_login(node: str, guest: GuestConfig, keys: LoginKeys) -> Problem | Non
     if not accepted or keys.public & set(accepted) or any("cert-authority" in word for word in accepted):
         return None
     private = ", ".join(map(str, keys.files)) or "any key of this machine"
-    why, cure = f"{guest.public_keys_file} does not hold the public key of {private}", _cure(guest, keys)
+    why = f"{guest.public_keys_file} does not hold the public key of {private}"
+    cure = _cure(guest, keys)
     if keys.is_complete:
         raise NodeFailed(f"{node}: this machine could not log in to the VM", why, cure)
     return Problem(f"{node}: this machine may be unable to log in to the VM", why, cure)

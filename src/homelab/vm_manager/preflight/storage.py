@@ -50,19 +50,20 @@ def check_storage(node: NodeConfig, node_storages: Sequence[StorageState], comma
     storage = next((one for one in node_storages if one.name == node.disk_storage), None)
     if storage is None:
         listed = ", ".join(sorted(one.name for one in node_storages)) or "none"
-        what, why = f"storage {node.disk_storage} does not exist", f"the node has: {listed}"
+        what = f"storage {node.disk_storage} does not exist"
+        why = f"the node has: {listed}"
         cures = others or [f"set {node.key('IMG_STORAGE')} to one that takes disks"]
     elif not storage.is_enabled:
-        what, why = (
-            f"storage {storage.name} is disabled",
-            "in Datacenter > Storage it is off, or limited to other nodes",
-        )
+        what = f"storage {storage.name} is disabled"
+        why = "in Datacenter > Storage it is off, or limited to other nodes"
         cures = [*others, f"if it is off, on a node: pvesm set {storage.name} --disable 0"]
     elif "images" not in storage.content:
-        what, why = f"storage {storage.name} takes no VM disks", f"its content is {', '.join(sorted(storage.content))}"
+        what = f"storage {storage.name} takes no VM disks"
+        why = f"its content is {', '.join(sorted(storage.content))}"
         cures = others if storage.kind in WITHOUT_DISKS and others else [commands[storage.name], *others]
     elif not storage.is_active:
-        what, why = f"storage {storage.name} is not active", "its disk or its server may be away"
+        what = f"storage {storage.name} is not active"
+        why = "its disk or its server may be away"
         cures = [f"on {node.name}: pvesm status", *others]
     else:
         return storage

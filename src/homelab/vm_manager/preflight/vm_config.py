@@ -42,7 +42,8 @@ def check_sockets(node: NodeConfig, vm: VmFacts, size: Size, host: HostStatus) -
 
 def check_vcpus(node: NodeConfig, vm: VmFacts, size: Size) -> None:
     """Raise NodeFailed if the VM would not start, since it is to begin with more processors than it gets."""
-    vcpus, most = _number(vm, "vcpus"), size.cores * (_number(vm, "sockets") or 1)
+    vcpus = _number(vm, "vcpus")
+    most = size.cores * (_number(vm, "sockets") or 1)
     if vcpus > most:
         raise NodeFailed(
             f"{node.name}: the VM cannot have {size.cores} core{'s' * (size.cores > 1)}",
@@ -71,7 +72,8 @@ def check_own_file(pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user:
     `keys` are those with which this machine logs in, in base64; none if that is not known. Raises another HomelabError
     if the file cannot be read, which takes root over SSH.
     """
-    volume, root = own_files(vm)[kind], pve.root(vm.node)
+    volume = own_files(vm)[kind]
+    root = pve.root(vm.node)
     path = root.path_of(volume)
     try:
         text = output(root, ["cat", path])

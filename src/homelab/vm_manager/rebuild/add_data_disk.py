@@ -56,7 +56,8 @@ def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
 
 def check_room_with_new_system(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """Raise NodeFailed unless the storage takes both the copy of the VM's k3s data and a new system disk after it."""
-    vm, pve = node.facts.found, context.pve
+    vm = node.facts.found
+    pve = context.pve
     if data_disk.drive_of(vm.config) is None:  # else an earlier run has begun to copy
         used_bytes = size_of_data(k3s, node)
         size_gib = _size_gib(node, used_bytes)
@@ -81,7 +82,8 @@ def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts
 
     Its notes say first that the disk is empty: otherwise k3s would be thought to be on it.
     """
-    vm, pve = node.facts.found, context.pve
+    vm = node.facts.found
+    pve = context.pve
     config = pve.vm_config(vm.node, vm.vmid)
     if data_disk.drive_of(config) is None:
         size_gib = _size_gib(node, used_bytes)

@@ -35,7 +35,9 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
 
     The VM of `node` runs its new system. Raises HomelabError.
     """
-    vm, pve, say = node.facts.found, context.pve, context.report.progress
+    vm = node.facts.found
+    pve = context.pve
+    say = context.report.progress
     k3s.guests.forget(vm)
     shell = k3s.guests.login(node.config, vm, to_copy=True)
     if data_disk.drive_of(vm.config) and old_disk.is_copied(shell):
@@ -68,11 +70,14 @@ def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Reb
     The VM of `node` runs its new system. If the copy fails, the rebuild goes on with what the data disk has, unless
     pods would lack a folder that is known, or was seen on the disk. Raises HomelabError.
     """
-    vm, pve, name = node.facts.found, context.pve, node.config.vm_name
+    vm = node.facts.found
+    pve = context.pve
+    name = node.config.vm_name
     k3s.guests.forget(vm)
     shell = k3s.guests.login(node.config, vm, to_copy=True)
     context.report.progress(f"{node.name}: reading the old disk of {node.facts.vm_title}")
-    host_paths, found = _folders_of_pods(k3s, vm), None
+    host_paths = _folders_of_pods(k3s, vm)
+    found = None
     needed: Sequence[str] = unmoved_folders(k3s, vm)
     try:
         _plug_in(pve, vm, rebuild.volume)

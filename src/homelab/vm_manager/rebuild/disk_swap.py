@@ -117,7 +117,8 @@ class Rebuilder:
             record = record._replace(noted_key=None, is_key_unseen=False)
         if is_in_use(config) and record.data_disk is None:  # noted later, it would seem newer than this system
             record = with_use_noted(record, rebuild.at)
-        claim, tags = Claim(self._journal.owner, self._journal.now + CLAIMED_S), record.tags | {TAG_UNFINISHED}
+        claim = Claim(self._journal.owner, self._journal.now + CLAIMED_S)
+        tags = record.tags | {TAG_UNFINISHED}
         vm_notes.save(self._pve, vm, record._replace(replaced_at=rebuild.at, rebuild=rebuild, claim=claim, tags=tags))
         self.begun.add(node.name)
         return rebuild
@@ -149,7 +150,9 @@ class Rebuilder:
 
     def come_up(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         """Put the disk in, start the VM and wait for a login, and provision a new OS. Can be repeated."""
-        host, vmid, guest = node.facts.found.node, node.facts.found.vmid, self._guest
+        host = node.facts.found.node
+        vmid = node.facts.found.vmid
+        guest = self._guest
         if not self.has_new_disk(node.facts.found, rebuild):
             self._delete_taken_out(node.facts.found, rebuild)
             self._switch_off(node)
@@ -243,13 +246,15 @@ class Rebuilder:
 
         `is_image_bad`: the new system has run, and could not be used.
         """
-        host, vmid = vm.node, vm.vmid
+        host = vm.node
+        vmid = vm.vmid
         if rebuild.copies_data and is_in_use(self._pve.vm_config(host, vmid)):
             why = "its k3s goes on with the data disk, which that system does not know"
             raise NodeFailed(f"{vm.title} cannot have its old system back", why, f"to finish the new one: {command()}")
         self._take_old_disk_out(vm, rebuild)
         config = self._pve.vm_config(host, vmid)
-        failed, has_new_disk = config.volume(rebuild.drive), self.has_new_disk(vm, rebuild)
+        failed = config.volume(rebuild.drive)
+        has_new_disk = self.has_new_disk(vm, rebuild)
         is_waiting = not has_new_disk and failed != rebuild.volume  # somebody started the VM: it comes at its next stop
         if has_new_disk:
             if rebuild.is_lost or rebuild.volume not in {drive.volume for drive in config.unused_drives}:

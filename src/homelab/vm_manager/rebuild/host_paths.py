@@ -27,7 +27,8 @@ def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old
     It has to if the old one does not answer and has such folders, or has no hourly job that scans it; and if the
     cluster cannot tell which folders its pods use. Raises NodeFailed.
     """
-    vm, is_untold = plan.facts.found, k3s.last_facts.problem is not None
+    vm = plan.facts.found
+    is_untold = k3s.last_facts.problem is not None
     if not may_read_old_disk or (vm.is_running and is_answering(context, k3s, vm)):
         _move_host_paths(context, k3s, plan)
         return may_read_old_disk and is_untold
@@ -60,7 +61,8 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     from homelab.k3s_manager.data_disk.host_paths import bring_to_data_disk
     from homelab.k3s_manager.data_disk.migrate import Mover
 
-    vm, pve = plan.facts.found, context.pve
+    vm = plan.facts.found
+    pve = context.pve
     folders = k3s.risks.folders_to_move(vm)
     noted = vm_notes.read(vm.config).host_paths
     if not is_in_use(vm.config):  # without a data disk, the guards count them as lost
@@ -84,7 +86,8 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
 
 def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error: HomelabError) -> None:
     """Raise NodeFailed for folders of pods that cannot come along, unless their loss is allowed."""
-    why, name = f"pods have files in {', '.join(folders)}: {error}", plan.config.vm_name
+    why = f"pods have files in {', '.join(folders)}: {error}"
+    name = plan.config.vm_name
     if plan.config.number not in context.config.request.data_loss:
         consent = f"to accept the loss: {consent_to_replace(name)}"
         raise NodeFailed(plan.facts.vm_title, why, f"{error.cure or 'run again'}; or, {consent}") from error
@@ -95,7 +98,8 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
     """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
     from homelab.guest.user_data.restore import missing_mounts
 
-    rebuild, name = vm_notes.read(vm.config).rebuild, plan.config.vm_name
+    rebuild = vm_notes.read(vm.config).rebuild
+    name = plan.config.vm_name
     if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
         return
     shell = k3s.guests.login(plan.config, vm)

@@ -41,7 +41,8 @@ class SystemChanges:
         If it fails, raises TakenBack, or HalfRebuilt if the next run has to go on; anything else is raised before the
         VM is changed. `check_guards` raises NodeFailed if the VM has to stay as it is.
         """
-        vm, begun = node.facts.found, node.facts.past.rebuild
+        vm = node.facts.found
+        begun = node.facts.past.rebuild
         runs_old_system = vm.is_running and (begun is None or not self._rebuilder.has_new_disk(vm, begun))
 
         def check() -> None:
@@ -75,7 +76,8 @@ class SystemChanges:
 
         On a system that is not new, it does whatever `.env` says: k3s starts there as soon as it has its data.
         """
-        vm, begun = node.facts.found, node.facts.past.rebuild
+        vm = node.facts.found
+        begun = node.facts.past.rebuild
         if begun is None and is_new:
             return node.facts.copies_data or StakesReader(self._context, self._k3s).stays_member(node.config, vm)
         return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
@@ -121,7 +123,9 @@ class SystemChanges:
         """Once the old member has left, the old system is no way back any more: the next run goes on."""
         from homelab.k3s_manager.data_disk.mount import leave_k3s
 
-        vm, k3s, name = node.facts.found, self._k3s, node.config.vm_name
+        vm = node.facts.found
+        k3s = self._k3s
+        name = node.config.vm_name
         may_have_left = node.facts.past.rebuild is not None
         try:
             if self._must_leave_first(vm, rebuild):

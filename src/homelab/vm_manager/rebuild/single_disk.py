@@ -59,9 +59,11 @@ def check_unattended(context: Context, node: NodePlan, size_bytes: int) -> None:
 def check_may_plug(vm: VmFacts) -> None:
     """Raise NodeFailed if Proxmox would not let a disk come and go while the VM runs."""
     if vm.config.is_protected:
-        why, setting = "its protection is on", "--protection 0"
+        why = "its protection is on"
+        setting = "--protection 0"
     elif not vm.config.takes_disks_while_running:
-        why, setting = "it takes no disks while it runs", "--delete hotplug"
+        why = "it takes no disks while it runs"
+        setting = "--delete hotplug"
     else:
         return
     cure = f"on {vm.node}: qm set {vm.vmid} {setting}; then run again"
@@ -84,7 +86,8 @@ class Preparation:
 
         If the old system does not start or lets nobody in, the new one is to copy the data from the old disk.
         """
-        vm, cluster = node.facts.found, self._k3s.observe()
+        vm = node.facts.found
+        cluster = self._k3s.observe()
         check_unchanged(self._context.pve, vm, "rebuilt")
         note_due(self._context, vm)
         unusable = self._started(node)
@@ -143,7 +146,8 @@ class Preparation:
 
     def _shut_out(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
         """Why nobody can log in to a VM that runs. Raises if k3s does not answer, unless that is since the VM hangs."""
-        vm, trouble = node.facts.found, None
+        vm = node.facts.found
+        trouble = None
         try:
             self._k3s.guests.login(node.config, vm)
         except Interrupted:
@@ -178,7 +182,8 @@ class Preparation:
         """Bring the k3s data of a VM that runs to a data disk, if a new system has room too. Raises HomelabError."""
         from homelab.k3s_manager.membership.leave import check_quorum_meanwhile
 
-        context, k3s = self._context, self._k3s
+        context = self._context
+        k3s = self._k3s
         if self._request.is_unattended:
             check_unattended(context, node, size_of_data(k3s, node))
         check_room_with_new_system(context, k3s, node)
@@ -195,7 +200,8 @@ class Preparation:
 
     def _has_moved(self, node: NodePlan) -> bool:
         """A login notes that the data disk is in use, if it is. False if that cannot be seen."""
-        vm, pve = node.facts.found, self._context.pve
+        vm = node.facts.found
+        pve = self._context.pve
         with suppress(HomelabError):
             self._k3s.guests.mount_again(node.config, vm._replace(config=pve.vm_config(vm.node, vm.vmid)))
             return is_in_use(pve.vm_config(vm.node, vm.vmid))

@@ -98,7 +98,8 @@ class Replacer:
 
         A VM that runs with the disk that it had is left so: nothing has happened, or somebody has started it.
         """
-        vm, has_new_disk = node.facts.found, self.rebuilder.has_new_disk(node.facts.found, begun)
+        vm = node.facts.found
+        has_new_disk = self.rebuilder.has_new_disk(node.facts.found, begun)
         if begun.is_new and (has_new_disk or not vm.is_running):
             result = self.replace(node)
             if vm.is_running:  # only k3s' part is left, which has lines of its own; --cron would tell this each time
@@ -137,7 +138,8 @@ class Replacer:
 
     def _new_system(self, node: NodePlan) -> SystemDisk:
         """Raises HomelabError if anything is missing that the new system needs."""
-        vm, begun = node.facts.found, node.facts.past.rebuild
+        vm = node.facts.found
+        begun = node.facts.past.rebuild
         self.journal.interruption.check()
         check = check_same_member if self.changes.stays_member(node) else check_replaceable
         check(self.context, self.k3s, node.config.vm_name)
@@ -151,7 +153,8 @@ class Replacer:
 
     def _old_system(self, volume: str, node: NodePlan) -> SystemDisk:
         """Raises NodeFailed if the volume is gone, before the VM is shut down for it."""
-        vm, storage = node.facts.found, volume.partition(":")[0]
+        vm = node.facts.found
+        storage = volume.partition(":")[0]
         there = self.pve.disks_of_vm(vm.node, storage, vm.vmid)
         if there is not None and volume not in {row.volume for row in there}:
             raise NodeFailed(
@@ -163,7 +166,8 @@ class Replacer:
 
     def _refuse_if_guarded(self, node: NodePlan) -> None:
         """Check the guards again; raises NodeFailed."""
-        vm, cluster = node.facts.found, self.k3s.observe()
+        vm = node.facts.found
+        cluster = self.k3s.observe()
         found = self.stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=node.facts.copies_data)
         refuse_if_guarded(vm, respected_by_allow_data_loss(found) if node.facts.leaves_data else found, "rebuilt")
 
@@ -179,7 +183,8 @@ class Replacer:
         if forget:
             remarks.append(f"has another SSH host key now; if your ssh refuses it: {forget}")
         if rebuild and rebuild.is_new and not rebuild.is_lost and (node.facts.moves_data or not is_in_use(now.config)):
-            old, deleting = rebuild.old_system, f"{command('status')} says how to delete it"
+            old = rebuild.old_system
+            deleting = f"{command('status')} says how to delete it"
             remarks.append(
                 f"keeps its old disk ({old.volume}, {old.size}), which may hold the only copy of something; {deleting}"
             )
@@ -188,7 +193,8 @@ class Replacer:
 
     def _not_replaced(self, node: NodePlan, error: HomelabError) -> Result:
         """The VM has the system that it had. If it is down, it is started instead, unless it is kept off or in use."""
-        title, vm = node.facts.vm_title, node.facts.found
+        title = node.facts.vm_title
+        vm = node.facts.found
         now = single_disk.no_longer_due(self.context, self.pve.vm(vm.node, vm.vmid))
         why = error.why if error.what.startswith(title) else str(error)
         if node.action is Action.FINISH:  # what an earlier run had begun is over, and the VM like any that is down

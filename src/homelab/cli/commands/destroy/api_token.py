@@ -44,7 +44,8 @@ def to_delete(context: Context) -> ApiToken | None:
 
 def texts_of_others(context: Context) -> Iterator[str]:
     """Tokens that an earlier `init` may have made; another `.env` may use them."""
-    given, names = context.config.api.token, []
+    given = context.config.api.token
+    names = []
     with suppress(HomelabError):  # only root may look
         names = sorted(filter(api_token.is_of_init, _names(context, api_token.USER)))
     for name in names:
@@ -61,7 +62,8 @@ def _names(context: Context, user: str) -> list[str]:
 
 def delete(context: Context, token: ApiToken) -> None:
     """Remove a token that `init` has made, as root over SSH or by itself. Raises HomelabError."""
-    link, removal = next(iter(context.pve.links.values())), api_token.removal(token.token_id)
+    link = next(iter(context.pve.links.values()))
+    removal = api_token.removal(token.token_id)
     try:
         if link.uses_ssh:
             output(link.root, removal)

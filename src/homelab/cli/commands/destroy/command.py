@@ -70,7 +70,8 @@ def main(
 
 def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
     """The command, with its connections open."""
-    report, k3s = context.report, K3sManager(with_known_servers(context))
+    report = context.report
+    k3s = K3sManager(with_known_servers(context))
     if given.keep_rest:
         return _keep_rest(context, k3s)
     if not given.dry_run:
@@ -157,7 +158,8 @@ def _is_confirmed(word: str, given: str | None, ask: Ask | None) -> bool:
 
 def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiToken | None) -> int:
     """Delete one after the other; what fails does not stop the rest. Returns the exit code."""
-    report, interruption = context.report, context.journal.interruption
+    report = context.report
+    interruption = context.journal.interruption
     context.marker.acquire()
     local_files.end_schedule(context.config.file, report)
     destroyed.note(context.folder)  # for runs by hand, and those that are scheduled where it cannot be seen
@@ -184,7 +186,8 @@ def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiTo
 
 def _done(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
     """Take the steps, each with its node, until the user interrupts it; returns how many have not failed."""
-    report, done = context.report, []
+    report = context.report
+    done = []
 
     def take(node: str, step: Callable[[], None]) -> bool:
         with report.at_work(node):
@@ -232,7 +235,8 @@ def _remove_marks(context: Context, vm: VmFacts) -> None:
 
 def _finish(context: Context, found: Inventory, token: ApiToken | None) -> int:
     """Remove the lock of this run, the folders here and, last of all, the token with which this works."""
-    report, env_file = context.report, context.config.file
+    report = context.report
+    env_file = context.config.file
     servers = context.config.k3s.existing_servers
     if found.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(KEY):
         try:

@@ -74,7 +74,8 @@ class Inventory(NamedTuple):
 
 def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
     """Look at all VMs, the storages, and the k3s cluster. Raises HomelabError if the VMs cannot be listed."""
-    pve, names = context.pve, {node.vm_name for node in context.config.nodes}
+    pve = context.pve
+    names = {node.vm_name for node in context.config.nodes}
     resources = pve.resources()
     rows = [row for row in resources.guests if not row.is_container]
     nodes = sorted(pve.links)
@@ -84,11 +85,13 @@ def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
         places = dict(zip(nodes, pool.map(lambda node: storage_files.usable(context, node), nodes), strict=True))
         usable = {node: states for node, states in places.items() if not isinstance(states, Problem)}
         files = list(storage_files.files(context, usable))
-        facts, found = asked.result(), [one for one in read if isinstance(one, VmFacts)]
+        facts = asked.result()
+        found = [one for one in read if isinstance(one, VmFacts)]
         made = [vm for vm in found if plan.is_made_by_homelab(vm.config, names)]
         answers = list(pool.map(partial(_is_copy, context, found), made))
         copies = [vm for vm, is_copy in zip(made, answers, strict=True) if is_copy]
-        vms, made = [vm for vm in found if vm not in copies], [vm for vm in made if vm not in copies]
+        vms = [vm for vm in found if vm not in copies]
+        made = [vm for vm in made if vm not in copies]
         own = list(pool.map(partial(_examined, context, k3s, facts, found), made))
     member_removal, own = _with_reasons_of_cluster(context, facts, plan.in_order(own, facts), vms)
     problems = [one for one in (*read, *answers, *places.values(), *files) if isinstance(one, Problem)]
@@ -109,8 +112,10 @@ def _with_reasons_of_cluster(
     context: Context, facts: K3sFacts, own: Sequence[OwnVm], vms: Sequence[VmFacts]
 ) -> tuple[MemberRemoval, list[OwnVm]]:
     """Whether the k3s cluster ends, and homelab's VMs with the reasons that follow. `vms` are all but for copies."""
-    seen, known = with_machines_off(context, facts, vms) if facts.is_known else facts, _known_cluster(context)
-    going, kept = [one.vm for one in own if not one.reasons], {one.vm.config.uuid for one in own if one.reasons}
+    seen = with_machines_off(context, facts, vms) if facts.is_known else facts
+    known = _known_cluster(context)
+    going = [one.vm for one in own if not one.reasons]
+    kept = {one.vm.config.uuid for one in own if one.reasons}
     staying = {vm.config.name.lower() for vm in vms} - {vm.config.name.lower() for vm in going}
     begun = vms_of_ending_cluster(context.journal)
     removal = plan.member_removal(
@@ -175,7 +180,8 @@ def _unreached(context: Context) -> Iterator[Problem]:
 
 def _examined(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> OwnVm:
     """The VM with all reasons against deleting it but those of the cluster as a whole, its volumes and its backup."""
-    (verdict, why, cure), known = power_verdict(vm), _known_cluster(context)
+    (verdict, why, cure) = power_verdict(vm)
+    known = _known_cluster(context)
     found = [*plan.left_alone(vm, context.config.nodes), *plan.reasons_to_keep(vm)]
     if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock is a reason of its own
         found.append(Guard(why, cure))
@@ -189,7 +195,8 @@ def _examined(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[
             may_force = not (guard.is_absolute or guards.data_drives(vm.config))  # that deletes added disks too
             cure = f"{guard.cure}; or delete it all the same: {force}" if may_force else guard.cure
             found.append(guard._replace(cure=cure))
-    risks, member = k3s.risks.of_deleting(vm, facts), membership_of(vm.config)
+    risks = k3s.risks.of_deleting(vm, facts)
+    member = membership_of(vm.config)
     is_elsewhere = risks.other_cluster != "" or (known and member.ca_hash and not known.is_called(member.ca_hash))
     if is_elsewhere:
         cure = f"destroy it with its own .env ({command('--env FILE destroy')}); if that cluster is gone for good: "
@@ -203,7 +210,8 @@ def _examined(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[
 
 def with_known_servers(context: Context) -> Context:
     """With the servers that earlier runs saw, if `.env` names none, as while `create-cluster` is not finished."""
-    k3s, known = context.config.k3s, _known_cluster(context)
+    k3s = context.config.k3s
+    known = _known_cluster(context)
     if k3s.existing_servers or known is None:
         return context
     addresses = tuple(next(filter(is_address, server.addresses), server.name) for server in known.servers)

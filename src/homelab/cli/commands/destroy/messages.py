@@ -59,7 +59,8 @@ def title(vm: VmFacts) -> str:
 
 
 def _of_vm(own: OwnVm) -> Iterator[str]:
-    vm, added = own.vm, guards.data_drives(own.vm.config)
+    vm = own.vm
+    added = guards.data_drives(own.vm.config)
     backup = "its backups cannot be read" if own.backup is None else "no backup"
     yield f"{title(vm)}, {vm.status.qmpstatus}; {f'newest backup: {own.backup}' if own.backup else backup}"
     of_pods = [drive for drive in vm.config.drives if guards.OF_KUBERNETES.search(drive.volume)]

@@ -98,7 +98,8 @@ def without_marks(config: VmConfig) -> dict[str, str]:
 
     Where its own earlier system is, stays in its notes as a plain sentence.
     """
-    text, given = config.notes, MEMBER_TAGS
+    text = config.notes
+    given = MEMBER_TAGS
     new = without_own_notes(text)
     if has_replaced_system_of_owner(config):
         given |= {TAG}

@@ -61,7 +61,8 @@ def files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> I
 
 def delete_file(context: Context, file: File) -> None:
     """Delete an image or a snippet, unless a VM uses it or its content is not homelab's. Raises HomelabError."""
-    pve, cure = context.pve, f"if nobody needs it, on {file.node}: pvesm free {file.volume}"
+    pve = context.pve
+    cure = f"if nobody needs it, on {file.node}: pvesm free {file.volume}"
     if has_root := pve.has_root(file.node):
         if pve.is_used_by_vms(file.node, file.volume):
             raise NodeFailed(f"{file.volume} stays", "a VM uses it", cure)

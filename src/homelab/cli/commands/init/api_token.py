@@ -73,7 +73,8 @@ class LostToken(NamedTuple):
 
 def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
     """The token that `init` has made for this file, if root on a node sees none of its name."""
-    token, env_file = config.api.token, config.file
+    token = config.api.token
+    env_file = config.file
     if not (token and env_file) or writer.is_in_environment(KEY) or not is_made_by_init(config):
         return None
     with suppress(Unreachable):  # a token that works needs no SSH
@@ -85,7 +86,8 @@ def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostTo
 
 def make_again(lost: LostToken, prompts: Prompts, backup_suffix: str) -> None:
     """Make a token of the same name and write it into the file, if the user agrees. Raises HomelabError."""
-    report, env_file = prompts.questions.report, lost.env_file
+    report = prompts.questions.report
+    env_file = lost.env_file
     name = f"{lost.token.user}!{lost.token.token_id}"
     prompts.say(f"Proxmox no longer has the API token {name}, which init had made for {env_file}.")
     if not prompts.can_go_on:

@@ -81,7 +81,8 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
         options = parse_arguments(argv, prog)
     except SystemExit as usage:
         return int(usage.code or 0)
-    report, clock = Report(is_verbose=options.is_verbose), clock or SystemClock()
+    report = Report(is_verbose=options.is_verbose)
+    clock = clock or SystemClock()
     if options.is_example:
         report.say(config.example().rstrip())
         return ExitCode.OK

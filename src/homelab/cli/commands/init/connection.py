@@ -28,7 +28,8 @@ from homelab.runtime.urls import with_port
 
 USUAL_NAMES = ("pve", "pve.local", "proxmox", "proxmox.local")
 LOOK_UP_S = 3.0
-AGAIN, TOKEN = "again", "token"
+AGAIN = "again"
+TOKEN = "token"
 """Answers."""
 UNAUTHORIZED = 401
 

@@ -82,9 +82,11 @@ class Inventory:
 
     def _node(self, member: Member) -> FoundNode | None:
         """Examine a node. Returns None, and says why, if it cannot be read or has no suitable storage."""
-        pve, host = self.first.pve, self.first.host if member.is_local else member.address or member.name
+        pve = self.first.pve
+        host = self.first.host if member.is_local else member.address or member.name
         try:
-            storages, bridges = tuple(pve.storages(member.name)), pve.bridges(member.name)
+            storages = tuple(pve.storages(member.name))
+            bridges = pve.bridges(member.name)
             thick = frozenset(one.name for one in storages if takes_disks(one) and not is_thin(pve, member.name, one))
         except HomelabError as error:
             self.prompts.say(f"  {member.name} is left out: {error}")
@@ -156,7 +158,8 @@ class Inventory:
         if not proposed:
             self.prompts.say("  There are none for certain: the VMs get theirs from your router, by DHCP.")
             return {}
-        default, width = next(iter(proposed.values())), max(map(len, proposed))
+        default = next(iter(proposed.values()))
+        width = max(map(len, proposed))
         is_free = "nobody has" if self.first.root else "no VM has, and at which no SSH answers"
         self.prompts.explain(
             "",
@@ -182,7 +185,9 @@ class Inventory:
 
     def _find_holders(self, guests: Sequence[Guest], addresses: Sequence[str]) -> list[str]:
         """For each address the machine that uses it, as seen from the first node; empty if it is free."""
-        pve, node, port = self.first.pve, self.first.name, self.general.ssh.guest_port
+        pve = self.first.pve
+        node = self.first.name
+        port = self.general.ssh.guest_port
         with Workers(PINGS_AT_ONCE) as pool:
             return list(pool.map(lambda address: holder_of(address, pve, node, port, guests), addresses))
 
@@ -243,7 +248,8 @@ class Inventory:
 
         A VM of homelab is the right one even if it lacks this machine's key: doctor names the command that adds it.
         """
-        ssh, user = self.general.ssh, self.general.guest.user
+        ssh = self.general.ssh
+        user = self.general.guest.user
         try:
             self.shells.server(server, ssh.guest_port, user).connect()
         except HomelabError as error:

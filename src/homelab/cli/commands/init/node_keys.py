@@ -128,7 +128,8 @@ class OtherNodes:
 
 def _next_address(last: IPv4Interface, taken: Collection[str], find_holders: FindHolders) -> str:
     """The first free address after the last of a row, else before it; empty if none was found."""
-    network, place = last.network, int(last.ip) - int(last.network[0])
+    network = last.network
+    place = int(last.ip) - int(last.network[0])
     places = chain(range(place + 1, network.num_addresses - 1), range(place - 1, 0, -1))
     candidates = (str(network[one]) for one in places)
     return next(iter(first_free((one for one in candidates if one not in taken), 1, find_holders)), "")
@@ -161,7 +162,8 @@ def node_block(
     number: int, node: FoundNode, others: OtherNodes, own_ip_config: str = "", fingerprint: str = ""
 ) -> Block:
     """The settings of a node and its VM: first its own, then those that it shares. Empty ones are left out."""
-    storage, wanted_bytes = others.storage_for(node), mode(one.disk_bytes for one in reversed(others.config.nodes))
+    storage = others.storage_for(node)
+    wanted_bytes = mode(one.disk_bytes for one in reversed(others.config.nodes))
     is_found_like_others = bool(others.nodes) and not others.has_any("NODE_HOST") and node.host == node.address
     of_storage = f"the VM's disk: {storage.free_bytes // GIB} GiB are free there"
     of_address = "the VM's own address: take it out of your router's DHCP range"
@@ -190,7 +192,8 @@ def node_block(
 
 def _own_bridge(node: FoundNode, others: OtherNodes) -> tuple[str, str]:
     """The node's bridge and why; empty if those of the others will do, or the default."""
-    usual, bridge = others.usual("NETWORK_IFACES"), node.bridge
+    usual = others.usual("NETWORK_IFACES")
+    bridge = node.bridge
     if bridge is None or others.bridges_for(node) or (bridge.name == USUAL_BRIDGE and not usual):
         return "", ""
     if usual:

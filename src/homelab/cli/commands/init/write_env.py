@@ -93,7 +93,8 @@ class FirstFile:
 
     def _confirm(self, token: ApiToken | None, reason: str) -> None:
         """Show the file. Raises NotWanted unless the user agrees to it."""
-        say, hidden = self.prompts.say, [one._replace(value=REDACTED.reveal()) for one in self.secrets]
+        say = self.prompts.say
+        hidden = [one._replace(value=REDACTED.reveal()) for one in self.secrets]
         self.prompts.show(f"{self.path} will be:", self._text(token, reason, hidden).splitlines())
         if self.only_in_environment:
             say(f"Not in the file, since it is set in your environment: {', '.join(self.only_in_environment)}.")

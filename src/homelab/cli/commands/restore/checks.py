@@ -29,8 +29,11 @@ def obstacles(survey: Survey, config: Config) -> tuple[Problem, ...]:
 
 
 def _of_another_home(survey: Survey, config: Config) -> Iterator[Problem]:
-    cluster, known, members = survey.cluster, survey.known, survey.backup.manifest.members
-    what, other_file = "the backup is from another home", "name a backup of this home, or that home's .env with --env"
+    cluster = survey.cluster
+    known = survey.known
+    members = survey.backup.manifest.members
+    what = "the backup is from another home"
+    other_file = "name a backup of this home, or that home's .env with --env"
     names = [member.name for member in members if member.vm]
     if names and not {node.vm_name for node in config.nodes} & set(names):
         why = f"its VMs are {', '.join(names)}, and .env has none of them"
@@ -70,7 +73,8 @@ def _living(survey: Survey) -> Iterator[Problem]:
 
 def _unusable(survey: Survey) -> Iterator[Problem]:
     for place in survey.places:
-        facts, vm = place.facts, place.facts.vm
+        facts = place.facts
+        vm = place.facts.vm
         without = f"to do without {facts.name}: {place.config.key('NODE_ENABLED')}=0"
         if facts.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN):
             what = f"{vm.title} cannot be used" if vm else f"Proxmox does not say that VM {place.name} is off or gone"
@@ -111,7 +115,8 @@ def old_address(place: Place) -> str:
 
 def _candidates(survey: Survey) -> list[Place]:
     """The servers whose settings are in the backup, beginning with the one whose database it has."""
-    saved, taken_on = {server.name for server in survey.backup.servers}, survey.backup.manifest.taken_on
+    saved = {server.name for server in survey.backup.servers}
+    taken_on = survey.backup.manifest.taken_on
     places = (one for one in survey.places if one.member and one.name in saved and one.config.role is not Role.AGENT)
     return sorted(places, key=lambda place: place.name != taken_on)
 
@@ -128,7 +133,8 @@ def _without_first_server(survey: Survey) -> Iterator[Problem]:
 
 def _other_address(survey: Survey, place: Place) -> Problem | None:
     """That the server would not have its old address, without which k3s never finishes loading a snapshot."""
-    vm, then = place.facts.vm, static_address(_old_ip_config(place))
+    vm = place.facts.vm
+    then = static_address(_old_ip_config(place))
     now = own_address(place.config, vm.config) if vm else static_address(place.config.ip_config)
     if not survey.backup.manifest.has_etcd or now in (then, old_address(place)):
         return None

@@ -50,7 +50,8 @@ def main(
     clock = clock or SystemClock()
 
     def work(given: argparse.Namespace, report: Report) -> int:
-        via, backup = Via(given.via), archive.read(given.file)
+        via = Via(given.via)
+        backup = archive.read(given.file)
         with ended_like_ctrl_c():
             settings = write_env.settings_for(backup, given, report, clock)
             settings = _with_setup_scripts(settings, backup, given, report)
@@ -88,7 +89,8 @@ def _for_restore(settings: Config, backup: Backup) -> Config:
 
 def _restore(context: Context, settings: Config, backup: Backup, given: argparse.Namespace, ask: Ask | None) -> int:
     """`settings` are those of `.env`, as the user has them."""
-    report, token = context.report, backup.token.reveal().strip()
+    report = context.report
+    token = backup.token.reveal().strip()
     report.hide(Secret(token), Secret(token.rpartition(":")[2]))
     report.resumed_by = command("restore", shlex.quote(str(given.file.absolute())))
     progress = Progress(context.journal, archive.database_sha256(given.file))
@@ -217,7 +219,8 @@ def _waiting_pods(settings: Config, backup: Backup, progress: Progress) -> Itera
 
 def _save_servers(context: Context, settings: Config) -> str:
     """Write the servers into `.env` if it lists none, or an address where none is now; returns a message about it."""
-    cluster, listed = ClusterMemory(context.folder).recall(), settings.k3s.existing_servers
+    cluster = ClusterMemory(context.folder).recall()
+    listed = settings.k3s.existing_servers
     addresses = create_cluster.addresses_of(cluster) if cluster else context.config.k3s.existing_servers
     if listed and all(one in addresses for one in listed if is_address(one)):
         return ""

@@ -119,10 +119,12 @@ def cluster_in(backup: Backup) -> KnownCluster:
 def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
     """Raises HomelabError."""
     health = VMHealthChecker(context, K3sManager(context))
-    inventory, members = health.inventory(), {member.name: member for member in backup.manifest.members}
+    inventory = health.inventory()
+    members = {member.name: member for member in backup.manifest.members}
     seen = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)
     places = tuple(Place(facts, members.get(facts.config.vm_name), _hold_on(facts, progress)) for facts in seen)
-    known, saved = ClusterMemory(context.folder).recall(), cluster_in(backup)
+    known = ClusterMemory(context.folder).recall()
+    saved = cluster_in(backup)
     servers = tuple(dict.fromkeys((*saved.servers, *(known.servers if known and known.is_same_as(saved) else ()))))
     names = {one.system_uuid: one.name for one in members.values()} | {one.uuid: one.name for one in servers}
     strays = {names[vm.config.uuid]: vm for vm in _other_vms(context, inventory, places, names)}
@@ -133,7 +135,8 @@ def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
 
 
 def _hold_on(facts: NodeFacts, progress: Progress) -> Hold | None:
-    name, vm = facts.config.vm_name, facts.vm
+    name = facts.config.vm_name
+    vm = facts.vm
     if vm is None:
         return None
     is_new = progress.has_done(Step.MAKING, name) and not membership_of(vm.config).is_member
@@ -144,7 +147,8 @@ def _other_vms(
     context: Context, inventory: Inventory, places: Sequence[Place], uuids: Mapping[str, str]
 ) -> Iterator[VmFacts]:
     """Those with one of these system UUIDs, running ones last. Of one that cannot be read, Proxmox says nothing."""
-    pve, own = context.pve, {place.facts.vm.vmid for place in places if place.facts.vm}
+    pve = context.pve
+    own = {place.facts.vm.vmid for place in places if place.facts.vm}
     offline: OfflineVms = {}
     for row in sorted(inventory.rows, key=lambda row: row.is_running):
         if row.is_container or row.vmid in own:

@@ -23,7 +23,8 @@ OF_SYSTEM = re.compile(r"/+(boot|dev|etc|lib|proc|run|sys|usr(?!/local/))(/|$)")
 
 def of_plan(survey: Survey) -> Iterator[str]:
     """What comes back and how, a line for each machine."""
-    manifest, first = survey.backup.manifest, first_server(survey)
+    manifest = survey.backup.manifest
+    first = first_server(survey)
     yield (
         f"The cluster of {stamp(manifest.made_at)} comes back, with k3s {manifest.k3s_release}. "
         "What has changed in it since is lost."
@@ -39,7 +40,8 @@ def of_plan(survey: Survey) -> Iterator[str]:
 
 
 def _origin(survey: Survey, place: Place) -> str:
-    vm, saved = place.facts.vm, place.member.vm if place.member else None
+    vm = place.facts.vm
+    saved = place.member.vm if place.member else None
     if vm is None or (place.is_to_be_made and place.is_taken):
         return f"is made on {place.config.name}{', with its old MAC address' if saved else ''}"
     if place.is_to_be_made and saved and vm.config.macs != saved.config.macs:  # a run has made it meanwhile
@@ -85,7 +87,8 @@ def _claims(volumes: Sequence[Volume]) -> str:
 def waiting_for(manifest: Manifest, name: str, folder: str) -> Problem:
     """That a folder is blocked on the Node `name`, and how to let its pods start."""
     volumes = [one for one in held_on(manifest, name) if PurePosixPath(one.path).is_relative_to(folder)]
-    path, filled = shlex.quote(folder), shlex.quote(f"{folder}.new")
+    path = shlex.quote(folder)
+    filled = shlex.quote(f"{folder}.new")
 
     def replacing(by: str) -> str:
         return command("ssh", name, shlex.quote(f"sudo rm {path} && sudo {by} {path}"))

@@ -140,7 +140,8 @@ def _storages(own: Mapping[str, str], node: FoundNode, choices: Choices) -> dict
 
 def _bridges(own: Mapping[str, str], node: FoundNode, choices: Choices) -> dict[str, str]:
     """A VLAN stays on its bridge's successor. Any network card but the first may be left out."""
-    old, there = parsers.bridges(own.get("NETWORK_IFACES", USUAL_BRIDGE)), [one.name for one in node.bridges]
+    old = parsers.bridges(own.get("NETWORK_IFACES", USUAL_BRIDGE))
+    there = [one.name for one in node.bridges]
     options = list(dict.fromkeys([*([node.bridge.name] if node.bridge else []), *there]))
     new = []
     for position, name in enumerate(old):

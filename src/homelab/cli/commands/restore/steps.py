@@ -75,7 +75,8 @@ class Procedure:
 
     def make_vms(self) -> dict[str, VmFacts]:
         """Have an ordinary run make the VMs that are gone. Returns all VMs by node; raises NodeFailed if one lacks."""
-        context, places = self._context, self._survey.places
+        context = self._context
+        places = self._survey.places
         kept = tuple(NodePlan(place.facts, Action.KEEP, place.facts.reason) for place in places)
         context.report.note_plan(Plan(kept, K3sFacts(is_wanted=False)))
         for place in (one for one in places if one.facts.vm is None):
@@ -98,7 +99,8 @@ class Procedure:
         Old VMs start k3s when they boot. So the next one is started only when that of the one before is disabled: two
         old servers would have a quorum, and be a second cluster.
         """
-        context, first = self._context, first_server(self._survey)
+        context = self._context
+        first = first_server(self._survey)
         for place in sorted(self._survey.places, key=lambda one: one is not first):
             context.journal.interruption.check()
             with context.report.at_work(place.config.name):
@@ -143,7 +145,8 @@ class Procedure:
 
     def _prepare(self, place: Place, vm: VmFacts) -> None:
         """End the k3s that the VM has, give it the release of the backup, and block the volumes that it lacks."""
-        name, shell = place.name, self._guests.login(place.config, vm)
+        name = place.name
+        shell = self._guests.login(place.config, vm)
         data_folder = restore.data_folder_in(shell, name)
         local = install.look_at_k3s(shell, name, data_folder)
         if not self._progress.has_done(Step.PREPARED, name, vm.config):  # else its CA is of a failed attempt
@@ -164,7 +167,8 @@ class Procedure:
     # --- the first server ------------------------------------------------------------------------------------
 
     def _load(self, place: Place, shell: Shell) -> None:
-        context, manifest = self._context, self._manifest
+        context = self._context
+        manifest = self._manifest
         self._say(f"{place.name}: loading the database, with k3s {manifest.k3s_release}")
         saved = next(server for server in self._survey.backup.servers if server.name == place.name)
         data_folder = restore.data_folder_in(shell, place.name)
@@ -173,7 +177,8 @@ class Procedure:
             *(Secret(str(settings[one])) for one in (*k3s_config.SECRETS, "agent-token") if one in settings)
         )
         inherited = Inheritance(server_files=saved.to_write(data_folder))
-        token, script = Secret(self._survey.backup.token.reveal().strip()), self._releases.install_script()
+        token = Secret(self._survey.backup.token.reveal().strip())
+        script = self._releases.install_script()
         order = JoinOrder(place.name, Role.SERVER, "", token, manifest.k3s_release, script, settings, (), inherited)
         with archive.open_database(self._file) as content:
             database = restore.Database(content, self._progress.backup, manifest.has_etcd)
@@ -181,7 +186,8 @@ class Procedure:
 
     def _run(self, place: Place, vm: VmFacts, shell: Shell) -> K3sServer:
         """Start k3s, and wait until its Node is Ready. Until its kubelet has reported, that is as in the backup."""
-        name, server = place.name, K3sServer(shell, shell.machine.host)
+        name = place.name
+        server = K3sServer(shell, shell.machine.host)
         boot_id = shell.run(["cat", BOOT_ID]).stdout.strip()
 
         def look() -> K3sNode | None:

@@ -100,12 +100,14 @@ def _lines(context: Context, gone: list[Gone], *, is_everything: bool) -> Iterat
 
 def _bringing_back(context: Context, gone: Gone, vmid: int) -> Iterator[str]:
     """With the storage and bridges of `.env`, since those of the backup may be no more."""
-    login, node = context.pve.login(gone.node.name), network_validator.with_vlans(context.pve, gone.node)
+    login = context.pve.login(gone.node.name)
+    node = network_validator.with_vlans(context.pve, gone.node)
     yield f"{login} {shlex.join(['qmrestore', gone.last.volume, str(vmid), '--storage', node.disk_storage])}"
     there = {one.name for one in context.pve.bridges(node.name)}
     changes = []
     for key in sorted(gone.vm.config.macs):
-        card, position = gone.vm.values[key], int(key.removeprefix("net"))
+        card = gone.vm.values[key]
+        position = int(key.removeprefix("net"))
         if (bridge := re.search(r"(?<=bridge=)[^,]+", card)) is None or bridge[0] in there:
             continue
         if position < len(node.bridges):
@@ -118,7 +120,9 @@ def _bringing_back(context: Context, gone: Gone, vmid: int) -> Iterator[str]:
 
 def _starting(context: Context, gone: Gone, vmid: int) -> Iterator[str]:
     """For a VM that needs nothing of the file. It lets in the keys of its time, which this machine's may not be."""
-    guest, node, values = context.config.guest, gone.node.name, gone.vm.values
+    guest = context.config.guest
+    node = gone.node.name
+    values = gone.vm.values
     yield f"{context.pve.login(node)} qm start {vmid}"
     yield "sleep 60"
     if guest.public_keys_file and with_keys_of(guest, gone.vm.config):

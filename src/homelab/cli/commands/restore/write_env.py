@@ -70,8 +70,10 @@ def settings_for(backup: Backup, given: argparse.Namespace, report: Report, cloc
 
 def _env_for_address(backup: Backup, given: argparse.Namespace, prompts: Prompts, clock: Clock) -> Path:
     """Write the file, unless the one that is there works with that Proxmox; returns its path."""
-    report, existing = prompts.questions.report, writer.existing_file(given.env)
-    path, before = existing or config.path_for_new(given.env), _loaded(existing)
+    report = prompts.questions.report
+    existing = writer.existing_file(given.env)
+    path = existing or config.path_for_new(given.env)
+    before = _loaded(existing)
     environment = config.without_file()[1]
     own = {key: text for key, text in writer.written(existing).values.items() if key not in environment}
     values, left_out = _for_this_machine(backup.env, own, environment)
@@ -129,7 +131,8 @@ def _loaded(path: Path | None) -> Config | None:
 
 def _works(settings: Config, first: FirstNode, connection: Connection) -> bool:
     """Are these the settings for this very Proxmox, as an earlier attempt has written them?"""
-    token, are_members = settings.api.token, all(find_member(node, first.members) for node in settings.nodes_in_run)
+    token = settings.api.token
+    are_members = all(find_member(node, first.members) for node in settings.nodes_in_run)
     return are_members and token is not None and connection.accepts(token, first)
 
 

@@ -15,7 +15,8 @@ from homelab.model.settings import Request
 
 def offer_rebuilds(context: Context) -> None:
     """A yes does what `--replace NAME` does. Nobody is asked where a guard forbids that, nor after one has failed."""
-    report, questions = context.report, Questions(context.report)
+    report = context.report
+    questions = Questions(context.report)
     for node in context.config.nodes if questions.can_be_asked else ():
         if node.name not in report.hanging or context.journal.interruption.is_requested:
             continue

@@ -128,7 +128,8 @@ def _prepare_daemon(call: Call, env_file: Path, keys: Sequence[Path], report: Re
 
 def show(env_file: Path | None, report: Report) -> int:
     """Say when homelab runs with this `.env`, how to see the last run, and who is notified."""
-    timers, daemons = _may_read(systemd.entries(), env_file), _may_read(launchd.entries(), env_file)
+    timers = _may_read(systemd.entries(), env_file)
+    daemons = _may_read(launchd.entries(), env_file)
     in_crontab = _may_read(crontab.entries(), env_file)
     texts = [
         *map(systemd.description, timers),

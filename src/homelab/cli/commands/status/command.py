@@ -96,7 +96,8 @@ def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
 
 def _address(pve: Proxmox, node: NodeFacts, k3s: K3sFacts) -> str:
     """The VM's address, from its k3s Node, else its static configuration, else the guest agent."""
-    member, vm = member_of(node, k3s), node.vm
+    member = member_of(node, k3s)
+    vm = node.vm
     known = next(filter(is_address, member.addresses), "") if member else ""
     if known or vm is None:
         return known
@@ -147,7 +148,8 @@ def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
     """Those that are still in the VM, the newest first; none during a rebuild, which may need them."""
     record = vm_notes.read(vm.config)
     places = {drive.volume: drive.key for drive in vm.config.unused_drives}
-    olds, back_to = () if record.rebuild else record.old_systems, record.previous_system
+    olds = () if record.rebuild else record.old_systems
+    back_to = record.previous_system
     return tuple(
         KeptDisk(
             vm.node,
@@ -193,7 +195,9 @@ class Row(NamedTuple):
 
 def node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> Row:
     """The row of a node that was examined."""
-    node, vm, member = plan.facts, plan.facts.vm, member_of(plan.facts, k3s)
+    node = plan.facts
+    vm = plan.facts.vm
+    member = member_of(plan.facts, k3s)
     image = node.past.image if vm else None
     return Row(
         node=node.name,
@@ -351,7 +355,8 @@ class Status(NamedTuple):
 
 def as_json(status: Status) -> dict[str, object]:
     """The same data as the table, with exact times and sizes."""
-    problem, backups = status.k3s.problem, backup_status.as_json(status.backups)
+    problem = status.k3s.problem
+    backups = backup_status.as_json(status.backups)
     return {
         "exit_code": int(status.exit_code),
         "time": stamp(status.now),
