@@ -66,6 +66,7 @@ GENERATED = """
     /etc/{ld.so.cache,shells,mailcap,ca-certificates.conf,ca-certificates.conf.dpkg-old,.pwd.lock,.updated}
     /etc/{passwd,group,shadow,gshadow,subuid,subgid}{,-}
     /etc/{alternatives,rc0.d,rc1.d,rc2.d,rc3.d,rc4.d,rc5.d,rc6.d,rcS.d,ssl/certs}/*@
+    /etc/runit/runsvdir/default/*@
     /etc/ssl/certs/ca-certificates.crt
     /etc/console-setup/cached_*
     /etc/apt/apt.conf.d/01autoremove-kernels
