@@ -51,10 +51,10 @@ def anchors(text):
 
 
 def commands():
-    """The arguments of each `homelab` that is shown, in a block or in a sentence."""
+    """Return the arguments of each `homelab` command in the manual, without the optional ones of a synopsis."""
     lines = re.findall(r"^ *(?:\$ )?homelab\b(.*)$", "\n".join(CODE.findall(BOTH)), re.MULTILINE)
     lines += re.findall(r"`homelab((?: [^`]*)?)`", BOTH)
-    return sorted({re.split(r"#|2>&1|\|", line)[0].strip() for line in lines})
+    return sorted({re.split(r"#|2>&1|\||\[", line)[0].strip() for line in lines})
 
 
 @pytest.mark.parametrize("phrase", PROMISED)
@@ -70,7 +70,7 @@ def test_scenario_that_users_know_is_kept(number):
 @pytest.mark.parametrize("arguments", commands())
 def test_command_that_is_shown_can_be_typed(arguments):
     words = parser.in_plain_form(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
-    if words[-1:] == ["--help"]:
+    if words[-1:] == ["--help"] or words == ["--version"]:
         return
     if parser.place_of_own_command(words) is None:
         parser.parse_arguments(words)
@@ -93,3 +93,24 @@ def test_link_leads_somewhere(page, target):
     path, _, anchor = target.partition("#")
     assert (PROJECT / path).exists()
     assert not anchor or anchor in anchors((PROJECT / (path or page)).read_text(encoding="utf-8"))
+
+
+def test_table_of_contents_links_every_section_scenario_and_symptom():
+    runbook = PAGES["RUNBOOK.md"]
+    contents, _, body = runbook.partition("\n## Contents\n")[2].partition("\n## ")
+    symptoms = body.partition("\n## Troubleshooting\n")[2].partition("\n## ")[0]
+    expected = {
+        *re.findall(r"^## (.+)$", f"## {body}", re.MULTILINE),
+        *re.findall(r"^### (Scenario .+)$", body, re.MULTILINE),
+        *re.findall(r"^### (.+)$", symptoms, re.MULTILINE),
+    }
+
+    assert expected - set(re.findall(r"\[(.+)\]\(#", contents)) == set()
+
+
+def test_sections_that_messages_refer_to_exist():
+    text = "\n".join(file.read_text(encoding="utf-8") for file in (PROJECT / "src").rglob("*.py"))
+    titles = set(re.findall(r'RUNBOOK\.md, "([^"{]+)"', text))
+
+    assert titles
+    assert titles - set(headings(PAGES["RUNBOOK.md"])) == set()

@@ -15,6 +15,7 @@ from support.installed import installed
 PROJECT = Path(__file__).parents[2]
 README = (PROJECT / "README.md").read_text(encoding="utf-8")
 RUNBOOK = (PROJECT / "RUNBOOK.md").read_text(encoding="utf-8")
+QUICK_START = README.partition("\n## Quick start\n")[2].partition("\n## ")[0]
 BLOCK = re.compile(r"^```bash\n(.*?)^```", re.MULTILINE | re.DOTALL)
 START = ".venv/bin/python -m pvelab --seed healthy -- bash"
 TIMEOUT_S = 100
@@ -63,13 +64,12 @@ def test_output_shown_is_that_of_a_run_with_nothing_to_do(environment):
     assert (done.returncode, done.stdout, done.stderr) == (0, shown, "")
 
 
-def test_first_screen_of_the_readme_leads_from_proxmox_alone_to_the_address_of_an_app(environment, tmp_path):
-    screen = README.partition("## Install, run, test")[2].partition("\n## ")[0]
-    install, create, app = BLOCK.findall(screen)
-    (removal,) = re.findall(r"`(kubectl delete .*?)`", screen)
-    # scripts/setup has tests of its own, and needs a package index: here only its link is made
+def test_quick_start_leads_from_bare_proxmox_to_the_url_of_an_app(environment, tmp_path):
+    install, create, app = BLOCK.findall(QUICK_START)
+    (removal,) = re.findall(r"`(kubectl delete .*?)`", QUICK_START)
+    # uv needs a package index, so the test only creates the link that uv would create.
     program = shutil.which("homelab", path=environment["PATH"])
-    install = install.replace("scripts/setup", f"mkdir -p ~/.local/bin && ln -s {program} ~/.local/bin")
+    install = install.replace("uv tool install .", f"mkdir -p ~/.local/bin && ln -s {program} ~/.local/bin")
     install = install.replace("192.168.4.11", "${PVE_IPS%%,*} --yes")
     lines = f"{install}{create}kubectl get nodes -o wide\n{app}{removal}\nkubectl get service,deployment"
 
@@ -89,18 +89,22 @@ def test_first_screen_of_the_readme_leads_from_proxmox_alone_to_the_address_of_a
         assert done.stderr.endswith("No resources found in default namespace.\n")
 
 
-def test_first_screen_can_be_pasted_into_any_shell():
+def test_quick_start_can_be_pasted_into_any_shell():
     """zsh takes no comments from a terminal, and a line after `init` would be its first answer."""
-    blocks = BLOCK.findall(README.partition("\n## What you get")[0])
+    blocks = BLOCK.findall(QUICK_START)
 
     assert not re.search("[#<>]", "".join(blocks))
     assert blocks[0].splitlines()[-1].startswith("homelab init ")
-    assert "`scripts/test`" in README.partition("\n## What you get")[0]
+
+
+@pytest.mark.parametrize("command", ["scripts/demo", "scripts/test", "uv tool install .", "pipx install ."])
+def test_first_screen_of_the_readme_shows_how_to_try_install_and_test(command):
+    assert f"`{command}`" in README.partition("\n## ")[0]
 
 
 @needs_clients
 def test_commands_typed_in_the_lab_end_well_and_repair_what_they_break(environment, tmp_path):
-    first, inside = BLOCK.findall(RUNBOOK.partition("\n## Try it in the lab\n")[2])
+    first, inside = BLOCK.findall(RUNBOOK.partition("\n## Try it in the emulator\n")[2])
     assert first.strip() == START
 
     done = ended(in_lab("healthy", "bash", script(tmp_path, inside)), environment)
