@@ -19,6 +19,7 @@ from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import Shells
 from homelab.config.files import home
 from homelab.context.cluster_lock import RunMarker
+from homelab.context.privileges import all_missing
 from homelab.context.trust import Identities, Questions
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable
 from homelab.model import ClusterStatus
@@ -145,8 +146,6 @@ def _find_nodes(
     """Find the nodes. If the API token may not list them, the error names all privileges that it lacks."""
 
     def missing_privileges(hidden: MembersHidden) -> Refused:
-        from homelab.context.privileges import all_missing
-
         return all_missing(Proxmox({hidden.link.node: hidden.link}, clock), config, hidden)
 
     try:

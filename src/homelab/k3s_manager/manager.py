@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
 
 from homelab.clients import kubeconfig
 from homelab.clients.ssh.shell import Shell
@@ -24,6 +23,8 @@ from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
 from homelab.k3s_manager.cluster.server_pool import Servers
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
 from homelab.k3s_manager.data_disk.data_risks import Risks
+from homelab.k3s_manager.membership.join import Joining
+from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import (
     TAG_SERVER,
     K3sFacts,
@@ -36,10 +37,6 @@ from homelab.model.settings import is_address
 from homelab.runtime.clock import Pace, Wait, wait_for
 from homelab.state.journal import vm_of_new_cluster
 from homelab.state.trust_store import ClusterMemory
-
-if TYPE_CHECKING:
-    from homelab.k3s_manager.membership.join import Joining
-    from homelab.k3s_manager.membership.leave import MembershipChanges
 
 STARTING_S = 60
 
@@ -69,8 +66,6 @@ class K3sManager(DeprecatedK3sMethods):
     @property
     def joining(self) -> Joining:
         """Imported and created on first use, since most runs have no VM to join or remove."""
-        from homelab.k3s_manager.membership.join import Joining
-
         with self._lock:
             if self.loaded_joining is None:
                 self.loaded_joining = Joining(self._context, self.servers, self.members, self.roles)

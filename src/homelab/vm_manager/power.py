@@ -6,6 +6,8 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.guest.login import Guests
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.k3s_manager.service.stop import stop_for_shutdown
 from homelab.model import (
     NodePlan,
     VmFacts,
@@ -22,9 +24,6 @@ def power_on(context: Context, vm: VmFacts) -> None:
 
 def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """Stop k3s and the pods of a Ready member that is about to shut down. If that fails, it only takes longer."""
-    from homelab.k3s_manager.data_disk.mount import mount_data
-    from homelab.k3s_manager.service.stop import stop_for_shutdown
-
     vm = plan.facts.found
     if not k3s.last_facts.has_ready(vm):
         return

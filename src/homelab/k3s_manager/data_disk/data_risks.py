@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
+from homelab.guest.login import Guests
+from homelab.guest.path_inspection import Finding, inspect_paths
+from homelab.k3s_manager.cluster.local_data import Survival, read_deletion_risks
 from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.model import DeletionRisks, K3sFacts, VmFacts
 from homelab.planning.data_disk import FOLDERS, is_in_use
 from homelab.state import vm_notes
 
-if TYPE_CHECKING:
-    from homelab.guest.path_inspection import Finding
-
 
 class Risks:
-    """bound_data is imported late: a run with nothing to do does not need it."""
+    """Assesses which workload data a deletion or a rebuild of a VM would lose."""
 
     def __init__(self, context: Context, servers: Servers) -> None:
         self._context = context
@@ -31,8 +31,6 @@ class Risks:
 
     def of_deleting(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
         """What the cluster would lose if this VM were deleted: local data, its vote in etcd."""
-        from homelab.k3s_manager.cluster.local_data import read_deletion_risks
-
         return read_deletion_risks(self._servers, vm, facts, inspect=partial(self._inspect, vm, facts))
 
     def of_new_system(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
@@ -41,8 +39,6 @@ class Risks:
         `folders_to_move` do not count. To move them takes a system that runs, or one whose disk the next can read;
         one without a data disk is started.
         """
-        from homelab.k3s_manager.cluster.local_data import Survival, read_deletion_risks
-
         record = vm_notes.read(vm.config)
         will_run = vm.is_running or not is_in_use(vm.config)
         may_move = will_run or may_read_old_disk
@@ -74,10 +70,6 @@ class Risks:
 
     def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, Finding]:
         """Examine the paths in the VM without changing it. Return nothing if the VM cannot be asked."""
-        from homelab.guest.login import Guests
-        from homelab.guest.path_inspection import inspect_paths
-        from homelab.k3s_manager.data_disk.mount import mount_data
-
         node = next((one for one in self._context.config.nodes if one.vm_name == vm.config.name), None)
         is_mid_rebuild = vm_notes.read(vm.config).rebuild is not None  # the data may be on the other OS disk
         if node is None or is_mid_rebuild or not (vm.is_running and facts.has_ready(vm)):

@@ -8,6 +8,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.data_disk.migrate import Mover, check_folders, used_bytes
 from homelab.k3s_manager.preflight import check_data_folder
 from homelab.model import GIB, NodePlan, Outcome, Status, StorageState, VmFacts
 from homelab.planning import data_disk
@@ -27,8 +28,6 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
 
     The VM goes on meanwhile, with one short stop of k3s, unless it sees the disk only after a restart.
     """
-    from homelab.k3s_manager.data_disk.migrate import Mover
-
     size_bytes = size_of_data(k3s, node)
     vm = with_data_disk(context, node, size_bytes)
     if data_disk.drive_of(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
@@ -45,8 +44,6 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
 
 def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
     """In bytes, what a VM that runs would have on a data disk. Raises HomelabError, also if it cannot be there."""
-    from homelab.k3s_manager.data_disk.migrate import check_folders, used_bytes
-
     if k3s.servers.config.is_join_wanted:
         check_data_folder(node.config.vm_name, k3s.servers.node(node.config.vm_name))
     shell = k3s.guests.login(node.config, node.facts.found)

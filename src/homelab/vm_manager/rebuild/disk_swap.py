@@ -32,6 +32,7 @@ from homelab.state.journal import note_taken_out, taken_out
 from homelab.vm_manager import power
 from homelab.vm_manager.provision import note_new_disk, prepare_first_start
 from homelab.vm_manager.rebuild import host_paths, user_data
+from homelab.vm_manager.rebuild.copy_old_disk import copy_folders, copy_member, take_out
 
 CHANGED = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
 ADDED = re.compile(r"agent|serial0|ide\d")
@@ -172,8 +173,6 @@ class Rebuilder:
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
         now = self._pve.vm(host, vmid)
         if rebuild.reads_old_disk:
-            from homelab.vm_manager.rebuild.copy_old_disk import copy_folders, copy_member
-
             copy = copy_member if rebuild.copies_data else copy_folders
             now = copy(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
         self._k3s.guests.forget(now)
@@ -190,8 +189,6 @@ class Rebuilder:
     def _take_old_disk_out(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """If it is still plugged in, for a copy that was broken off."""
         if rebuild.reads_old_disk:
-            from homelab.vm_manager.rebuild.copy_old_disk import take_out
-
             take_out(self._pve, vm, rebuild)
 
     def _switch_off(self, node: NodePlan) -> None:

@@ -9,7 +9,10 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.guest.paths import is_below
 from homelab.guest.qemu_agent import does_agent_answer
+from homelab.guest.user_data.restore import missing_mounts
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.data_disk.host_paths import bring_to_data_disk
+from homelab.k3s_manager.data_disk.migrate import Mover
 from homelab.model import (
     NodePlan,
     Outcome,
@@ -58,9 +61,6 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
 
     Raises NodeFailed if that cannot be done, unless their loss is allowed.
     """
-    from homelab.k3s_manager.data_disk.host_paths import bring_to_data_disk
-    from homelab.k3s_manager.data_disk.migrate import Mover
-
     vm = plan.facts.found
     pve = context.pve
     folders = k3s.risks.folders_to_move(vm)
@@ -96,8 +96,6 @@ def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error:
 
 def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
     """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
-    from homelab.guest.user_data.restore import missing_mounts
-
     rebuild = vm_notes.read(vm.config).rebuild
     name = plan.config.vm_name
     if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:

@@ -14,6 +14,9 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, or_none
 from homelab.health_checker.risks import StakesReader
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.data_disk.mount import leave_k3s, start_k3s
+from homelab.k3s_manager.service.first_start import start_failure
+from homelab.k3s_manager.service.install import time_in
 from homelab.model import NodePlan, Rebuild, VmFacts
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import consent_to_replace, must_leave_etcd_before_stop
@@ -99,10 +102,6 @@ class SystemChanges:
     def _start_k3s(self, node: NodePlan, rebuild: Rebuild, vm: VmFacts) -> None:
         """Start k3s. Raise NodeFailed if a new OS cannot run it and the old OS can still be restored."""
         # The code that works inside a VM is imported late, because a run that changes nothing does not need it.
-        from homelab.k3s_manager.data_disk.mount import start_k3s
-        from homelab.k3s_manager.service.first_start import start_failure
-        from homelab.k3s_manager.service.install import time_in
-
         shell = self._k3s.guests.login(node.config, vm)
         name = node.config.vm_name
         can_roll_back = rebuild.is_new and not (rebuild.is_lost or rebuild.copies_data)
@@ -121,8 +120,6 @@ class SystemChanges:
 
     def _as_new_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         """Once the old member has left, the old system is no way back any more: the next run goes on."""
-        from homelab.k3s_manager.data_disk.mount import leave_k3s
-
         vm = node.facts.found
         k3s = self._k3s
         name = node.config.vm_name

@@ -9,6 +9,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, TaskFailed, TimedOut
 from homelab.health_checker.risks import StakesReader
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.membership.leave import check_quorum_meanwhile
 from homelab.model import GIB, Due, Guard, K3sFacts, NodePlan, VmFacts
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import combined, respected_by_allow_data_loss
@@ -180,8 +181,6 @@ class Preparation:
 
     def _move(self, node: NodePlan) -> None:
         """Bring the k3s data of a VM that runs to a data disk, if a new system has room too. Raises HomelabError."""
-        from homelab.k3s_manager.membership.leave import check_quorum_meanwhile
-
         context = self._context
         k3s = self._k3s
         if self._request.is_unattended:
