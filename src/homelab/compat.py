@@ -221,7 +221,7 @@ class DeprecatedK3sMethods:
     @property
     @deprecated
     def packages(self) -> PackageInstaller:
-        return self._k3s.joining.packages
+        return self._k3s.package_installer
 
     @deprecated
     def keep_host_key(self, config: VmConfig) -> None:

@@ -10,7 +10,7 @@ from homelab.context.lifecycle import secrets_in
 from homelab.errors import CannotBegin, ConfigError, HomelabError, NodeFailed
 from homelab.health_checker import VMHealthChecker
 from homelab.health_checker.vm_lookup import Inventory, vm_of_node
-from homelab.k3s_manager import K3sManager
+from homelab.main import Managers
 from homelab.model import NodeFacts, Verdict
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
@@ -50,7 +50,7 @@ def named_vm(context: Context, command: str, name: str) -> NodeFacts:
 
 
 def _health(context: Context) -> VMHealthChecker:
-    return VMHealthChecker(context, K3sManager(context))
+    return Managers.create(context).health
 
 
 def _vmids(config: Config, inventory: Inventory) -> dict[int, int]:

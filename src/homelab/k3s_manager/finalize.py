@@ -67,9 +67,7 @@ class Completion:
         """Note in Proxmox which cluster the VM is in, and give its Node what people had given to the one before it."""
         lines = self._k3s.members.take_over(plan, vm)
         self._members_seen.add(vm.config.uuid)
-        joining = self._k3s.loaded_joining
-        has_joined_now = joining is not None and vm.config.uuid in joining.started_uuids
-        if has_joined_now or TAG_UNFINISHED in vm.config.tags:
+        if vm.config.uuid in self._k3s.joining.started_uuids or TAG_UNFINISHED in vm.config.tags:
             self._k3s.joining.orders.delete_token_of(plan.config.vm_name)
             return (*lines, *self._note_role(plan, vm))
         if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
@@ -131,7 +129,7 @@ class Completion:
         try:
             self._context.journal.interruption.check()
             agent = ask_agent(self._context.pve, vm)
-            lines = self._k3s.joining.packages.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
+            lines = self._k3s.package_installer.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
         except Interrupted:
             return ()
         member = before.node(plan.config.vm_name) if plan.was_running else None

@@ -12,6 +12,8 @@ from homelab.compat import OPENED, DeprecatedK3sMethods, shows_call
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, TimedOut
 from homelab.guest.login import Guests
+from homelab.guest.packages import PackageInstaller
+from homelab.guest.provisioning import Provisioner
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestServers
 from homelab.k3s_manager.cluster.api_reader import ApiReader
@@ -23,6 +25,7 @@ from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
 from homelab.k3s_manager.cluster.server_pool import Servers
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
 from homelab.k3s_manager.data_disk.data_risks import Risks
+from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.k3s_manager.membership.join import Joining
 from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import (
@@ -44,7 +47,7 @@ STARTING_S = 60
 class K3sManager(DeprecatedK3sMethods):
     """The cluster behind K3S_EXISTING_NODE_IP. If that is not set, no server is contacted and no VM joins.
 
-    `last_facts` are those of the last `observe`. `loaded_joining` is None until `joining` is used.
+    `last_facts` are those of the last `observe`.
     """
 
     @shows_call(f"{OPENED}K3sManager(context)")
@@ -57,24 +60,13 @@ class K3sManager(DeprecatedK3sMethods):
         self._api = ApiReader(self._config, self._kubeconfig, self.servers, self._progress)
         self.members = Members(self.servers, context.journal)
         self.roles = RoleAssignment(context.report.note)
-        self.loaded_joining: Joining | None = None
-        self._lock = threading.Lock()
+        self.guests = Guests(context, mount_data)
+        self.package_installer = PackageInstaller(context, self.guests)
+        self.provisioner = Provisioner(context, self.guests, self.package_installer)
+        self.joining = Joining(context, self.servers, self.members, self.roles, self.guests)
         self.addresses = ServerAddresses(context.config, self.servers)
         self.risks = Risks(context, self.servers)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
-
-    @property
-    def joining(self) -> Joining:
-        """Imported and created on first use, since most runs have no VM to join or remove."""
-        with self._lock:
-            if self.loaded_joining is None:
-                self.loaded_joining = Joining(self._context, self.servers, self.members, self.roles)
-            return self.loaded_joining
-
-    @property
-    def guests(self) -> Guests:
-        """Logs in to VMs."""
-        return self.joining.guests
 
     @property
     def changes(self) -> MembershipChanges:
@@ -182,11 +174,20 @@ class K3sManager(DeprecatedK3sMethods):
 
     def keep_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
         """See Joining.keep_member. A VM that was a Ready member before the run is not even logged in to."""
-        has_left = self.loaded_joining is not None and vm.config.uuid in self.changes.removed  # since `facts` were read
+        has_left = vm.config.uuid in self.changes.removed  # since `facts` were read
         node = facts.node(plan.config.vm_name) if facts.is_known and not has_left else None
         if plan.was_running and node and is_member(node, vm):
             return (*self.members.keep(plan, node), *self.members.follow_settings(plan, node))
         return self.joining.keep_member(plan, vm, facts)
+
+    def ensure_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
+        """Make the VM a Ready node of the cluster, and join it if it is not a node yet. Raises HomelabError."""
+        if outcomes := self.keep_member(plan, vm, facts):
+            return outcomes
+        shell = self.guests.login(plan.config, vm)
+        self._context.report.add(self.joining.wait_for_cloud_init(plan, vm, shell))  # reported even if the join fails
+        with self.package_installer.installing(plan, vm, shell):  # in parallel with the join, which saves minutes
+            return self.joining.join(plan, vm, shell)
 
 
 def _is_starting(facts: K3sFacts) -> bool:

@@ -30,7 +30,7 @@ from homelab.planning.vm_spec import carried_over
 from homelab.state import journal
 from homelab.vm_manager import power
 from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
-from homelab.vm_manager.preflight.runner import Preflight
+from homelab.vm_manager.preflight.runner import require_resources
 from homelab.vm_manager.provision import (
     VmidPool,
     build_spec,
@@ -73,7 +73,7 @@ class Maker:
         return self._make(node, spec, image, what)
 
     def spec(self, node: NodePlan, image: ImageOnNode) -> VmSpec:
-        size = Preflight(self.context, self.images).require_resources(node, image.disk_bytes)
+        size = require_resources(self.context, self.images, node, image.disk_bytes)
         return build_spec(self.pve, self.config, node, size)
 
     def _make(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> Result:

@@ -16,6 +16,7 @@ from homelab.model import (
     Action,
     NodePlan,
     Outcome,
+    Plan,
     VmFacts,
 )
 from homelab.state import journal
@@ -41,6 +42,14 @@ class VmManager:
         self.maker = Maker(context, images, k3s)
         self.starter = Starter(context, health)
         self.replacer = Replacer(context, k3s, self.maker, self.starter)
+
+    def reserve_vmids(self, plan: Plan) -> None:
+        """Reserve the VMIDs of new VMs, so that they follow the order of the nodes."""
+        self.maker.reserve_vmids(plan)
+
+    def provision(self, node: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Provision the VM's OS if it is new, and return the warnings. Raises HomelabError if k3s must not start."""
+        return self.k3s.provisioner.provision(node, vm)
 
     def apply(self, node: NodePlan) -> Result:
         """Carry out the node's plan. Errors become outcomes."""

@@ -17,6 +17,14 @@ from homelab.state import destroyed, restore_progress
 from homelab.state.journal import Intent, Journal, creation_of, is_being_destroyed
 
 
+def settle_earlier_runs(context: Context) -> None:
+    """Finish the writes that earlier runs left unfinished. Raises HomelabError if no run is allowed now."""
+    check_run_allowed(context)
+    if context.journal.unfinished() and not context.is_dry_run:
+        with context.report.at_work(text="finishing what earlier runs began"):
+            finish_earlier_writes(context)
+
+
 def finish_earlier_writes(context: Context) -> None:
     """Wait for writes that are still going on, and clean up after interrupted ones, on the nodes of this run.
 

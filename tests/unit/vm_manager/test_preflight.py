@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from homelab import network_validator
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.transport import Place
 from homelab.clients.ssh.host_keys import ChangedHostKey
@@ -131,7 +132,7 @@ def _said(answer: Any) -> Any:
 def preflight(cluster: Cluster, *, lacks: PrivilegeCheck | HomelabError = NOTHING_LACKING, **changes: Any) -> Preflight:
     cluster.lacks = lacks
     run = context(cluster, config=changes.get("config", CONFIG), clock=cluster.now)
-    return Preflight(run, cast(ImageManager, changes.get("images", Image())))
+    return Preflight(run, cast(ImageManager, changes.get("images", Image())), network_validator.check)
 
 
 @pytest.fixture(autouse=True)

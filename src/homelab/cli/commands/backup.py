@@ -16,11 +16,11 @@ from homelab.cli.parser import add_usual_options
 from homelab.config import files
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed
-from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory, retention
 from homelab.k3s_manager.backup.manifest import Backup, Volume, volume_to_json
 from homelab.k3s_manager.cluster import k3s_config
+from homelab.main import Managers
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
 from homelab.model.settings import Request
 from homelab.model.sizes import UNITS
@@ -54,7 +54,7 @@ def make(context: Context, k3s: K3sManager) -> Made:
     """Take a backup, then delete old ones; a dry run only reads. Raises HomelabError."""
     from homelab.k3s_manager.backup.create import Taking  # most scheduled runs take none
 
-    facts = VMHealthChecker(context, k3s).observe()
+    facts = Managers.create(context, k3s).health.observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
     if not facts.k3s.is_wanted or k3s.cluster is None:

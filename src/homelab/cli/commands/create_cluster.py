@@ -50,13 +50,13 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
         cluster = creation.known()
         if cluster is None:
             creation.check_release()
-            vms = main.bring_up(opened)
+            vms = main.reconcile(opened)
             cluster = _create(opened, creation, vms)
             if cluster is None:
                 return report.finish()
             report.keep_only_changes()
         joined = replace(opened, config=_with_servers(opened.config, cluster))
-        main.bring_up(joined)
+        main.reconcile(joined)
         if opened.journal.interruption.is_requested:
             report.add([INTERRUPTED])
             return report.finish()

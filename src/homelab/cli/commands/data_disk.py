@@ -10,8 +10,7 @@ from homelab.cli.commands.run.command import run
 from homelab.cli.common import exit_code_with_vms
 from homelab.cli.parser import VM_NAME, add_usual_options
 from homelab.context import Context
-from homelab.health_checker import VMHealthChecker
-from homelab.k3s_manager import K3sManager
+from homelab.main import Managers
 from homelab.model.settings import RequestByName
 from homelab.planning.data_disk import is_in_use
 from homelab.runtime.clock import Clock
@@ -28,7 +27,7 @@ def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog:
 
 
 def _move(context: Context) -> int:
-    found = VMHealthChecker(context, K3sManager(context)).observe().nodes
+    found = Managers.create(context).health.observe().nodes
     named = [node.vm for node in found if node.vm and node.config.number in context.config.request.moved]
     if vms := [vm for vm in named if vm.is_running and not is_in_use(vm.config)]:
         away = "The apps in this VM are away for about a minute, after the copy"

@@ -9,11 +9,11 @@ from homelab.cli.commands import create_cluster
 from homelab.clients.proxmox.discovery import with_node_keys
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
-from homelab.health_checker import VMHealthChecker, missing_storage
-from homelab.image_manager import ImageManager
+from homelab.health_checker import missing_storage
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.preflight import check_joinable, settings_problems
+from homelab.main import Managers
 from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, without_name
 from homelab.model.settings import Config, Via
 from homelab.report import Report
@@ -42,9 +42,10 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
 
 def examine(context: Context) -> list[Finding]:
     """Run all checks in parallel, on each node those for creating or replacing its VM."""
-    k3s = K3sManager(context)
-    preflight = Preflight(context, ImageManager(context))
-    facts = VMHealthChecker(context, k3s).observe()
+    managers = Managers.create(context)
+    k3s = managers.k3s
+    preflight = managers.preflight
+    facts = managers.health.observe()
     plan = vm_manager.plan(context.config, facts)
     nodes = [node for node in plan.nodes if node.config.is_enabled]
     with Workers(len(nodes) + 1) as pool:

@@ -13,12 +13,10 @@ from homelab.clients.proxmox.vm_locks import has_backup
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.guest.user_data import os_scan
-from homelab.health_checker import VMHealthChecker
-from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
 from homelab.k3s_manager.cluster.rolling import Turn, take_turns
-from homelab.main import bring_up, planned, settle_earlier_runs
+from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome, Plan, Status, without_name
 from homelab.model.settings import Request, RequestByName
 from homelab.planning.data_disk import is_in_use
@@ -38,6 +36,7 @@ from homelab.runtime.thread_pool import Workers
 from homelab.vm_manager.rebuild import os_changes
 from homelab.vm_manager.rebuild.add_data_disk import check_room_with_new_system
 from homelab.vm_manager.rebuild.user_data import fetch_command
+from homelab.vm_manager.recovery import settle_earlier_runs
 
 
 def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab renew") -> int:
@@ -136,9 +135,9 @@ def _find(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
     """What the VMs that were named get, or all of them, in order, and the plan that this is from."""
     named = context.config.request.replaced
     looking = _renewing(context, named or frozenset(node.number for node in context.config.nodes_in_run))
-    images = ImageManager(looking)
-    plan = planned(looking, VMHealthChecker(looking, k3s), images)
-    newest = images.newest()
+    managers = Managers.create(looking, k3s)
+    plan = make_plan(looking, managers)
+    newest = managers.images.newest()
     return plan, in_order([step_for(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
 
 
@@ -225,10 +224,10 @@ def _renew_one(context: Context, step: Step) -> None:
     """Look at the VM once more, and give it what it is to get. What an earlier run had begun is settled first."""
     alone = _renewing(context, frozenset({step.node.config.number}))
     if step.is_begun and (begun := step.node.facts.past.rebuild):
-        now = bring_up(alone).get(step.node.name)
+        now = reconcile(alone).get(step.node.name)
         if now is None or now.config.volume(begun.drive) != begun.volume or context.report.has_failed(step.node.name):
             return
-    bring_up(alone, plan_updates if step.work is Work.UPDATES else None)
+    reconcile(alone, plan_updates if step.work is Work.UPDATES else None)
 
 
 def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab renew") -> argparse.Namespace:

@@ -10,10 +10,7 @@ from homelab.cli.common import Ask, agrees, exit_code_with_vms
 from homelab.cli.parser import VM_NAME, add_usual_options
 from homelab.context import Context
 from homelab.errors import ExitCode
-from homelab.health_checker import VMHealthChecker
-from homelab.image_manager import ImageManager
-from homelab.k3s_manager import K3sManager
-from homelab.main import planned
+from homelab.main import Managers, make_plan
 from homelab.model import Action, NodePlan
 from homelab.model.settings import RequestByName
 from homelab.planning.data_disk import is_in_use
@@ -41,8 +38,9 @@ def main(
 
 def _is_wanted(context: Context, ask: Ask | None) -> bool:
     """Say what goes back in time, and ask. True without a question if there is nothing to be changed."""
-    k3s = K3sManager(context)
-    plan = planned(context, VMHealthChecker(context, k3s), ImageManager(context))
+    managers = Managers.create(context)
+    k3s = managers.k3s
+    plan = make_plan(context, managers)
     node = next((node for node in plan.nodes if node.action is Action.UNDO), None)
     if node is None:
         return True  # the run reports why

@@ -11,12 +11,12 @@ from homelab.cli.common import Ask, agrees, exit_code_with_vms
 from homelab.cli.parser import add_usual_options
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
-from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.cluster.versions import line_of, may_return
 from homelab.k3s_manager.upgrade.removed_flags import unchecked_lines
 from homelab.k3s_manager.upgrade.workflow import Upgrading
+from homelab.main import Managers
 from homelab.model import K3sFacts
 from homelab.runtime.clock import Clock, SystemClock
 from homelab.runtime.invocation import command
@@ -41,7 +41,7 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
     report = context.report
     k3s = K3sManager(context)
     report.resumed_by = command(f"upgrade --to {given.to}" if given.to else "upgrade")
-    facts = VMHealthChecker(context, k3s).observe()
+    facts = Managers.create(context, k3s).health.observe()
     if not facts.k3s.is_wanted:
         raise NodeFailed("there is no k3s cluster to upgrade", "K3S_EXISTING_NODE_IP is not set", "set it to a server")
     if facts.k3s.problem:

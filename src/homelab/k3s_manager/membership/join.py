@@ -23,14 +23,13 @@ from homelab.errors import (
 )
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import Guests
-from homelab.guest.packages import PackageInstaller, has_new_system
-from homelab.guest.provisioning import Provisioner
+from homelab.guest.packages import has_new_system
 from homelab.k3s_manager.cluster import k3s_config, roles
 from homelab.k3s_manager.cluster.node_sync import Members, is_member
 from homelab.k3s_manager.cluster.roles import RoleAssignment
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S, SERVER_FAILURES, Servers
-from homelab.k3s_manager.data_disk.mount import mount_data, start_k3s
+from homelab.k3s_manager.data_disk.mount import start_k3s
 from homelab.k3s_manager.membership import join_checks
 from homelab.k3s_manager.membership.join_config import JoinOrders
 from homelab.k3s_manager.membership.leave import MembershipChanges, remove_leftovers
@@ -66,7 +65,9 @@ class Joining:
     Each of `server_vms_done` is set once a server's VM is up, or has failed.
     """
 
-    def __init__(self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment) -> None:
+    def __init__(
+        self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment, guests: Guests
+    ) -> None:
         self._context = context
         self._servers = servers
         self._members = members
@@ -81,9 +82,7 @@ class Joining:
             assigned.note_role,
             context.report.warn,
         )
-        self.guests = Guests(context, mount_data)
-        self.packages = PackageInstaller(context, self.guests)
-        self.provisioner = Provisioner(context, self.guests, self.packages)
+        self.guests = guests
         self.releases = releases_for(context)
         self.orders = JoinOrders(context, servers, self.releases)
         self.started_uuids: set[str] = set()

@@ -17,6 +17,7 @@ from homelab.errors import HomelabError, Problem
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager.membership.name_conflicts import taken_name
 from homelab.model import MIB, K3sFacts, NodePlan, Severity, StorageState, VmFacts
+from homelab.model.settings import NodeConfig
 from homelab.network_validator import as_path
 from homelab.planning import vm_spec
 from homelab.vm_manager.preflight import addresses, host, vm_config
@@ -29,6 +30,9 @@ from homelab.vm_manager.preflight.storage import (
     content_commands,
 )
 from homelab.vm_manager.recovery import refuse_if_half_created
+
+BridgeCheck = Callable[[Proxmox, NodeConfig], tuple[Problem, ...]]
+"""Returns the problems of the bridges that a node's VM needs."""
 
 # --- the list ---------------------------------------------------------------------------------------------------------
 
@@ -44,7 +48,14 @@ class Asker(IntEnum):
 
 
 def examine(
-    context: Context, images: ImageManager, node: NodePlan, k3s: K3sFacts, asker: Asker, image_bytes: int = 0
+    context: Context,
+    images: ImageManager,
+    node: NodePlan,
+    k3s: K3sFacts,
+    asker: Asker,
+    image_bytes: int = 0,
+    *,
+    check_bridges: BridgeCheck = network_validator.check,
 ) -> Survey:
     """Check all needs that are the asker's, see Survey.ask. `image_bytes` is the image's virtual size, 0 if unknown."""
     pve = context.pve
@@ -72,7 +83,7 @@ def examine(
         (plan, lambda: host.check_clock(pve, name, context.clock) if at.host else None),
         (plan, lambda: _vmid_without_volumes(at)),
         (plan, lambda: host.check_name_server(pve, wanted, config.guest)),
-        (plan, lambda: _network(at)),
+        (plan, lambda: _network(at, check_bridges)),
         (plan, lambda: addresses.check_address(pve, at.node, k3s, config.ssh.guest_port)),
         (plan, lambda: host.check_login(name, config.guest, _login_keys(at)) if joins else None),
         (plan, lambda: addresses.check_default_route(at.node) if joins else None),
@@ -212,12 +223,12 @@ def _in_vlans(pve: Proxmox, node: NodePlan) -> NodePlan:
     return node
 
 
-def _network(at: Survey) -> None:
+def _network(at: Survey, check_bridges: BridgeCheck) -> None:
     """Its bridges are up, as far as the token may see them, and homelab can find a VM on them."""
     zone = "/sdn/zones/localnetwork"
     shown = tuple(one for one in at.wanted.bridges if f"{zone}/{as_path(one)}" not in at.rights.hidden)
     with at.reading("its bridges"):
-        problems = network_validator.check(at.pve, at.wanted._replace(bridges=shown))
+        problems = check_bridges(at.pve, at.wanted._replace(bridges=shown))
     for problem in problems:
         at.add(problem)
     if not problems and at.config.k3s.are_members_wanted:

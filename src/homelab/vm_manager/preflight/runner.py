@@ -10,7 +10,7 @@ from homelab.image_manager import ImageManager
 from homelab.model import Action, K3sFacts, NodePlan, Plan, Severity, Size
 from homelab.planning import vm_spec
 from homelab.runtime.thread_pool import Workers
-from homelab.vm_manager.preflight.checklist import Asker, check_setup_scripts, examine
+from homelab.vm_manager.preflight.checklist import Asker, BridgeCheck, check_setup_scripts, examine
 from homelab.vm_manager.preflight.facts import Survey
 
 
@@ -28,10 +28,13 @@ def refuse_changed_identity(pve: Proxmox, node: str) -> None:
 
 
 class Preflight:
-    def __init__(self, context: Context, images: ImageManager) -> None:
+    """Checks that the Proxmox nodes have everything that their new VMs need."""
+
+    def __init__(self, context: Context, images: ImageManager, check_bridges: BridgeCheck) -> None:
         self.context = context
         self.pve = context.pve
         self.images = images
+        self.check_bridges = check_bridges
         self.report = context.report
 
     def check(self, plan: Plan) -> Plan:
@@ -64,16 +67,21 @@ class Preflight:
         """Check everything that a new VM needs; of a node that may be another machine nothing else is said."""
         identity = Survey(self.context, self.images, node)
         is_known = identity.ask(lambda: refuse_changed_identity(self.pve, node.name))
-        return examine(self.context, self.images, node, k3s, asker) if is_known else identity
+        return (
+            examine(self.context, self.images, node, k3s, asker, check_bridges=self.check_bridges)
+            if is_known
+            else identity
+        )
 
-    def require_resources(self, node: NodePlan, image_bytes: int) -> Size:
-        """The size of the node's new VM. Raises HomelabError if the node no longer has all that it takes.
 
-        For the moment before the VM is made, when the virtual size of the image is known. What cannot be read again
-        prevents a replacement, but not a node's first VM.
-        """
-        found = examine(self.context, self.images, node, K3sFacts(is_wanted=False), Asker.RUN, image_bytes)
-        is_refused = any(one.severity is Severity.ERROR for one in found.findings)
-        if is_refused or (found.obstacles and vm_spec.carried_over(node)):
-            raise NodeFailed(*found.obstacles[0])
-        return found.size
+def require_resources(context: Context, images: ImageManager, node: NodePlan, image_bytes: int) -> Size:
+    """The size of the node's new VM. Raises HomelabError if the node no longer has all that it takes.
+
+    For the moment before the VM is made, when the virtual size of the image is known. What cannot be read again
+    prevents a replacement, but not a node's first VM.
+    """
+    found = examine(context, images, node, K3sFacts(is_wanted=False), Asker.RUN, image_bytes)
+    is_refused = any(one.severity is Severity.ERROR for one in found.findings)
+    if is_refused or (found.obstacles and vm_spec.carried_over(node)):
+        raise NodeFailed(*found.obstacles[0])
+    return found.size

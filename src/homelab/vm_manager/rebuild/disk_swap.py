@@ -179,7 +179,7 @@ class Rebuilder:
         self._k3s.guests.login(node.config, now)
         if is_in_use(now.config):
             host_paths.check_mounts_of_pods(self._context, self._k3s, node, now)
-        self._k3s.joining.provisioner.provision(node, now)
+        self._k3s.provisioner.provision(node, now)
         return now
 
     def _has_let_us_in(self, host: str, vmid: int) -> bool:

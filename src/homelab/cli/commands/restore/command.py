@@ -17,13 +17,10 @@ from homelab.cli.common import NO_TERMINAL, Ask, agrees, exit_code_of, typed
 from homelab.cli.parser import SKIP_SETUP_SCRIPT, add_usual_options, path
 from homelab.context import Context
 from homelab.errors import GO_ON, CannotBegin, ExitCode, HomelabError, Interrupted, Problem
-from homelab.health_checker import VMHealthChecker
-from homelab.image_manager import ImageManager
-from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.k3s_manager.service.download import releases_for
-from homelab.main import bring_up, planned, settle_earlier_runs
+from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome
 from homelab.model.settings import Config, Role, Secret, StoppedVm, Via, is_address
 from homelab.report import Report
@@ -34,7 +31,7 @@ from homelab.state.journal import is_being_destroyed
 from homelab.state.restore_progress import Progress
 from homelab.state.trust_store import ClusterMemory
 from homelab.state.vm_notes import stamp
-from homelab.vm_manager.recovery import refusal_of_runs
+from homelab.vm_manager.recovery import refusal_of_runs, settle_earlier_runs
 
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "interrupted", GO_ON))
 
@@ -144,7 +141,7 @@ def _unmakeable(context: Context, survey: Survey, progress: Progress) -> Iterato
     releases.install_script()
     if not progress.is_begun and any(place.facts.vm is None for place in survey.places):
         making = with_vms_to_make(context, survey)
-        plan = planned(making, VMHealthChecker(making, K3sManager(making)), ImageManager(making))
+        plan = make_plan(making, Managers.create(making))
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
 
 
@@ -192,7 +189,7 @@ def _join_others(context: Context, settings: Config, backup: Backup, progress: P
         return ExitCode.OK
     k3s = context.config.k3s._replace(existing_servers=(progress.server_address,), is_new_cluster=False)
     context = replace(context, config=replace(context.config, k3s=k3s))
-    bring_up(context)
+    reconcile(context)
     if context.journal.interruption.is_requested:
         report.add([INTERRUPTED])
         return report.finish()

@@ -10,12 +10,11 @@ from homelab.clients.proxmox.queries import OfflineVms, identified
 from homelab.clients.tcp_probe import Probes
 from homelab.context import Context
 from homelab.errors import HomelabError
-from homelab.health_checker import VMHealthChecker
 from homelab.health_checker.vm_lookup import Inventory
-from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup.manifest import Backup, Member
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
+from homelab.main import Managers
 from homelab.model import TAG_SERVER, TAG_UNFINISHED, KnownCluster, KnownServer, NodeFacts, VmFacts
 from homelab.model.settings import NodeConfig, is_address
 from homelab.state.restore_progress import Hold, Progress, Step
@@ -118,7 +117,7 @@ def cluster_in(backup: Backup) -> KnownCluster:
 
 def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
     """Raises HomelabError."""
-    health = VMHealthChecker(context, K3sManager(context))
+    health = Managers.create(context).health
     inventory = health.inventory()
     members = {member.name: member for member in backup.manifest.members}
     seen = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)

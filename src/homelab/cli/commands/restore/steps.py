@@ -85,7 +85,7 @@ class Procedure:
                 self._guests.keys.keep(carried.uuid, "")  # the new system has other host keys
                 note_deleting(context.journal, place.name, place.config.name, carried)
         vms = {place.config.name: place.facts.found for place in places if not place.is_to_be_made}
-        vms |= main.bring_up(with_vms_to_make(context, self._survey)) if len(vms) < len(places) else {}
+        vms |= main.reconcile(with_vms_to_make(context, self._survey)) if len(vms) < len(places) else {}
         context.journal.interruption.check()
         if lacking := [place.config for place in places if place.config.name not in vms]:
             without = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in lacking)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from homelab.context import Context
-from homelab.main import bring_up
+from homelab.main import reconcile
 
 
 def run(context: Context) -> int:
     """Bring every node to its wanted state and say what came of it; returns the exit code."""
-    bring_up(context)
+    reconcile(context)
     if context.report.hanging:
         from homelab.cli.commands.run import unresponsive_vms
 

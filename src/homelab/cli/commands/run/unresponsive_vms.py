@@ -6,9 +6,7 @@ from homelab import main
 from homelab.context import Context
 from homelab.context.trust import Questions
 from homelab.errors import Problem
-from homelab.health_checker import VMHealthChecker
-from homelab.image_manager import ImageManager
-from homelab.k3s_manager import K3sManager
+from homelab.main import Managers
 from homelab.model import Action, NodePlan, Outcome
 from homelab.model.settings import Request
 
@@ -21,12 +19,12 @@ def offer_rebuilds(context: Context) -> None:
         if node.name not in report.hanging or context.journal.interruption.is_requested:
             continue
         asking = context.asking(Request(replaced=frozenset({node.number})))
-        (plan,) = main.planned(asking, VMHealthChecker(asking, K3sManager(asking)), ImageManager(asking)).nodes
+        (plan,) = main.make_plan(asking, Managers.create(asking)).nodes
         if plan.action is not Action.REPLACE:
             report.add(Outcome.failed(node.name, problem) for problem in plan.problems)
         elif questions.agreed(_lines(plan, report.hanging[node.name]), f"Rebuild {node.vm_name}?"):
             report.drop_failures(node.name)
-            main.bring_up(asking)
+            main.reconcile(asking)
             if report.has_failed(node.name):
                 return
 

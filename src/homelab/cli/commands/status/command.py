@@ -17,11 +17,10 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.guest.address import known_address
-from homelab.health_checker import VMHealthChecker
-from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.versions import offers
+from homelab.main import Managers
 from homelab.model import (
     DAY_S,
     GIB,
@@ -87,7 +86,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
 
 def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
     """The plan of a run, and the address of each node's VM, empty if it is not known."""
-    plan = main.planned(context, VMHealthChecker(context, k3s), ImageManager(context))
+    plan = main.make_plan(context, Managers.create(context, k3s))
     plan = disk_retention.with_expired(context, plan)
     with Workers() as pool:
         addresses = pool.map(lambda node: _address(context.pve, node.facts, plan.k3s), plan.nodes)

@@ -1,12 +1,12 @@
-"""What main keeps together: work on all nodes at once."""
+"""Tests the work on all Proxmox nodes in parallel."""
 
 from __future__ import annotations
 
 import pytest
 
-from homelab import main
 from homelab.model import Action, NodePlan, Verdict
 from homelab.report import Report
+from homelab.vm_manager import parallel
 from unit.builders import node_facts, node_plan
 from unit.contexts import context
 
@@ -21,7 +21,7 @@ def test_defect_met_on_one_node_is_its_failure_and_the_others_go_on(capsys: pyte
         done.append(node.name)
 
     plans = [node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, number=number)) for number in (1, 2)]
-    main.side_by_side(work, plans, context(None, report=report), None)
+    parallel.for_each_node(context(None, report=report), None, plans, work)
 
     assert done == ["pve2"]
     assert report.finish() == 1

@@ -1,0 +1,40 @@
+"""Runs the work on all Proxmox nodes in parallel."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from homelab.context import Context
+from homelab.model import Action, NodePlan
+from homelab.runtime.clock import start_thread
+from homelab.vm_manager.manager import VmManager
+from homelab.vm_manager.rolling_rebuild import replace_in_turn
+
+
+def for_each_node(
+    context: Context, vms: VmManager, nodes: Sequence[NodePlan], work: Callable[[NodePlan], None]
+) -> None:
+    """Call `work` for all nodes at once, except that running VMs are rebuilt one at a time.
+
+    The first Ctrl-C lets writes in flight finish and starts nothing new. The second one exits immediately.
+    An unexpected exception is reported as a failure of its node and does not stop the others.
+    """
+    report = context.report
+    in_turn = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
+
+    def guarded(node: NodePlan, job: Callable[[], None]) -> None:
+        try:
+            job()
+        except Exception as defect:  # noqa: BLE001
+            report.add_defect(node.name, defect)
+
+    def work_on(node: NodePlan) -> None:
+        with report.at_work(node.name):
+            guarded(node, partial(work, node))
+
+    started = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in in_turn]
+    if in_turn:
+        turns = partial(replace_in_turn, context, vms, in_turn, work_on)
+        started.append(start_thread(partial(guarded, in_turn[0], turns), in_turn[0].name))
+    context.journal.interruption.wait_for(started, report.on_interrupt)
