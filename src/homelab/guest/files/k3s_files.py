@@ -443,4 +443,7 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    try:
+        main(sys.argv[1:])
+    except OSError as failure:
+        sys.exit(f"cannot copy the files that k3s needs: {failure}")
