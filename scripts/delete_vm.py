@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Manual override: delete one VM, so that the next run makes it anew. Usage: delete_vm.py <node-name> <vmid>."""
 
+import sys
+
 import own_python
 
 
@@ -10,9 +12,9 @@ def main() -> int:
     from homelab.runtime import process
 
     process.begin()
-    from homelab.cli.commands import delete_vm
+    from homelab.cli import app
 
-    return delete_vm.main()
+    return app.main(["delete-vm", *sys.argv[1:]], prog="scripts/delete_vm.py")
 
 
 if __name__ == "__main__":

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from homelab.cli import parser
-from homelab.cli.commands import module as command_module
 from homelab.errors import ExitCode
 
 PROJECT = Path(__file__).parents[2]
@@ -72,10 +71,7 @@ def test_command_that_is_shown_can_be_typed(arguments):
     words = parser.in_plain_form(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
     if words[-1:] == ["--help"] or words == ["--version"]:
         return
-    if parser.place_of_own_command(words) is None:
-        parser.parse_arguments(words)
-    elif words[0] != parser.DEMO:
-        command_module(words[0]).parse_arguments(words[1:], "homelab")
+    parser.parse_arguments(words)
 
 
 def test_way_of_the_clone_is_named_once():

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.cli.commands.delete_vm"}
+DOORS = {"pvelab.lab", "pvelab.account", "pvelab.__main__", "homelab.main", "homelab.cli.app"}
 ALLOWED = {
     "tests/e2e": DOORS,
     "tests/support/scenarios": DOORS,
@@ -31,7 +31,7 @@ def taken(path):
         elif isinstance(node, ast.ImportFrom) and node.module in (
             "homelab",
             "pvelab",
-            "homelab.cli.commands",
+            "homelab.cli",
             "homelab.runtime",
         ):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)

@@ -56,7 +56,7 @@ MAY_ACCESS_FILES = frozenset(
         "cli.commands.schedule.launchd",
         "cli.commands.schedule.systemd",
         "cli.commands.ssh",
-        "cli.parser",
+        "cli.options",
         "clients",
         "config.build",
         "config.env_file",

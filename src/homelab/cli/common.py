@@ -1,12 +1,17 @@
-"""How commands with a command line of their own begin, ask, and end."""
+"""What all commands share: the `App` that they run with, and how they ask questions."""
 
 from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
 
 from homelab import config, context
+from homelab.cli.command_table import COMMANDS
+from homelab.cli.vm_names import with_vmids_looked_up
 from homelab.config.node_names import needs_vmids
 from homelab.context import Context
 from homelab.errors import CannotBegin, HomelabError
@@ -15,55 +20,52 @@ from homelab.report import Report
 from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
 from homelab.runtime.invocation import reading
 
+NO_REQUEST = RequestByName()
 NO_TERMINAL = "there is no terminal to ask on"
 Ask = Callable[[str], str]
 """Shows a question, and returns what was typed, as `input` does."""
 
 
-def exit_code_of(parse: Callable[[], Namespace], work: Callable[[Namespace, Report], int]) -> int:
-    """Parse the command line and do the work. Wrong usage, and errors that end the work, are reported."""
-    try:
-        given = parse()
-    except SystemExit as usage:
-        return int(usage.code or 0)
-    report = Report(is_json=getattr(given, "json", False), is_verbose=getattr(given, "verbose", False))
+@dataclass(frozen=True, slots=True)
+class App:
+    """What the dispatcher gives to every command, in addition to its parsed arguments."""
 
-    def work_with_env() -> int:
-        with reading(given.env):  # commands that are shown name the same file
-            return work(given, report)
+    report: Report
+    clock: Clock
+    ask: Ask | None
+    env_file: Path | None
+    via: Via
 
-    return report.exit_code_of(work_with_env)
+    @contextmanager
+    def use_config(self, request: RequestByName = NO_REQUEST) -> Iterator[Config]:
+        """Load `.env` and add the request to it. Inside the block, SIGTERM is handled like Ctrl-C.
 
+        Proxmox is contacted only if the request names a VM by its VMID.
+        """
+        settings = config.load(self.env_file, self.via)
+        with ended_like_ctrl_c():
+            if needs_vmids(settings, request):
+                yield with_vmids_looked_up(settings, request, self.via, self.report, self.clock)
+            else:
+                yield config.with_request(settings, request)
 
-def exit_code_with_vms(
-    parse: Callable[[], Namespace],
-    work: Callable[[Context, Namespace], int],
-    clock: Clock | None,
-    request: Callable[[Namespace], RequestByName] = lambda _: RequestByName(),
-) -> int:
-    """The same for work on Proxmox: with the settings, connections and state of a run that is asked for `request`.
-
-    With --dry-run, nothing is changed.
-    """
-
-    def open_and_work(given: Namespace, report: Report) -> int:
-        via = Via(given.via)
-        ticking = clock or SystemClock()
-        settings = with_request(config.load(given.env, via), request(given), via, report, ticking)
-        is_dry_run = getattr(given, "dry_run", False)
-        with ended_like_ctrl_c(), context.opened(settings, via, report, ticking, is_dry_run=is_dry_run) as opened:
-            return work(opened, given)
-
-    return exit_code_of(parse, open_and_work)
+    @contextmanager
+    def open_context(self, request: RequestByName = NO_REQUEST, *, is_dry_run: bool = False) -> Iterator[Context]:
+        """Load `.env` as `use_config` does, and open the connections, locks and state of a run."""
+        with (
+            self.use_config(request) as settings,
+            context.opened(settings, self.via, self.report, self.clock, is_dry_run=is_dry_run) as opened,
+        ):
+            yield opened
 
 
-def with_request(settings: Config, by_name: RequestByName, via: Via, report: Report, clock: Clock) -> Config:
-    """As config.with_request; Proxmox is asked first, but only if a VM is named by its VMID."""
-    if not needs_vmids(settings, by_name):
-        return config.with_request(settings, by_name)
-    from homelab.cli.vm_names import with_vmids_looked_up
-
-    return with_vmids_looked_up(settings, by_name, via, report, clock)
+def run_command(name: str, args: Namespace, clock: Clock | None, ask: Ask | None) -> int:
+    """Run a command and return its exit code. An error that ends the command is reported."""
+    command = COMMANDS[name].load()
+    report = Report(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose)
+    app = App(report, clock or SystemClock(), ask, args.env, Via(args.via))
+    with reading(args.env):  # commands in messages name the same file
+        return report.exit_code_of(lambda: int(command.run(args, app)))
 
 
 def can_ask(ask: Ask | None) -> bool:

@@ -72,8 +72,6 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
         undone=undone,
         moved=moved,
         data_storage=by_name.data_storage,
-        is_confirmed=by_name.is_confirmed,
-        output=by_name.output,
         skips_setup_script=by_name.skips_setup_script,
     )
     return replace(config, request=request)

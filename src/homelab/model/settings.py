@@ -279,8 +279,6 @@ class RequestByName(NamedTuple):
     moved: tuple[str, ...] = ()
     renewed: tuple[str, ...] = ()
     data_storage: str = ""
-    is_confirmed: bool = False
-    output: Path | None = None
     skips_setup_script: bool = False
 
 
@@ -290,7 +288,7 @@ class Request(NamedTuple):
     `only`: the nodes of this run; None: all. `replaced`: --replace and --force-replace; `forced`: only the latter.
     `data_loss`: --allow-data-loss. `undone`: the VMs whose old system is to come back. `moved`: those whose k3s data is
     to be on a disk of its own, on `data_storage` if that is not that of the VM. `unnamed`: those of `replaced` that
-    `renew` has chosen, not a person. `is_confirmed`: --yes. `output` is the file that a command writes. `is_restore`:
+    `renew` has chosen, not a person. `is_restore`:
     the run is a part of `restore`.
     """
 
@@ -303,8 +301,6 @@ class Request(NamedTuple):
     moved: frozenset[int] = frozenset()
     unnamed: frozenset[int] = frozenset()
     data_storage: str = ""
-    is_confirmed: bool = False
-    output: Path | None = None
     is_restore: bool = False
     skips_setup_script: bool = False
 

@@ -2,29 +2,43 @@
 
 from __future__ import annotations
 
+import inspect
 import re
+import subprocess
+import sys
 from importlib import metadata
 from pathlib import Path
 
 import pytest
 
-from homelab.cli.parser import COMMANDS, Options, in_plain_form, parse_arguments, place_of_own_command
+from homelab.cli.command_table import COMMANDS
+from homelab.cli.options import read_request
+from homelab.cli.parser import in_plain_form, parse_arguments
 from homelab.main import main
-from homelab.model.settings import RequestByName, Via
+from homelab.model.settings import RequestByName
+
+
+def args_of(words):
+    return parse_arguments(words)[1]
+
+
+def general_options(words):
+    args = args_of(words)
+    return args.env, args.via, args.dry_run, args.json, args.verbose, args.quiet
 
 
 def test_no_arguments_mean_a_real_run_over_whatever_wire_works() -> None:
-    assert parse_arguments([]) == Options(
-        None, Via.AUTO, is_dry_run=False, is_json=False, is_verbose=False, is_quiet=False
-    )
+    assert parse_arguments([])[0] == "run"
+    assert general_options([]) == (None, "auto", False, False, False, False)
+    assert read_request(args_of([])) == RequestByName()
 
 
 def test_all_arguments_are_taken() -> None:
-    options = parse_arguments(["--env", "lab.env", "--via", "ssh", "--dry-run", "--json", "--verbose"])
-    assert options == Options(Path("lab.env"), Via.SSH, is_dry_run=True, is_json=True, is_verbose=True, is_quiet=False)
-    assert parse_arguments(["--quiet"]).is_quiet
-    assert parse_arguments(["--cron"]).request == RequestByName(is_unattended=True)
-    assert parse_arguments(["-v"]).is_verbose
+    options = general_options(["--env", "lab.env", "--via", "ssh", "--dry-run", "--json", "--verbose"])
+    assert options == (Path("lab.env"), "ssh", True, True, True, False)
+    assert args_of(["--quiet"]).quiet
+    assert read_request(args_of(["--cron"])) == RequestByName(is_unattended=True)
+    assert args_of(["-v"]).verbose
 
 
 def test_names_may_be_given_more_than_once() -> None:
@@ -32,12 +46,13 @@ def test_names_may_be_given_more_than_once() -> None:
     words += ["--allow-data-loss", "pve1"]
 
     request = RequestByName(("pve1", "pve2"), ("pve1",), ("k3s-vm-pve2",), data_loss=("pve1",))
-    assert parse_arguments(words).request == request
+    assert read_request(args_of(words)) == request
 
 
 def test_arguments_of_the_process_are_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["homelab", "--via", "api"])
-    assert parse_arguments().via is Via.API
+    monkeypatch.setattr("homelab.cli.commands.run.command.run", lambda _args, app: 7 if app.via.value == "api" else 1)
+    assert main() == 7
 
 
 def test_command_stands_before_or_behind_the_options() -> None:
@@ -45,14 +60,14 @@ def test_command_stands_before_or_behind_the_options() -> None:
 
     assert before == parse_arguments(["--env", "lab.env", "--json", "--node", "pve1", "doctor"])
     assert before == parse_arguments(["--env", "lab.env", "doctor", "--json", "--node", "pve1"])
-    assert (before.command, before.request.nodes) == ("doctor", ("pve1",))
+    assert (before[0], before[1].node) == ("doctor", ["pve1"])
 
 
 def test_plan_is_a_dry_run_with_the_options_of_a_run() -> None:
     options = ["--node", "pve1", "--replace", "pve1", "--json"]
 
-    assert parse_arguments(["plan", *options]) == parse_arguments(["--dry-run", *options])
-    assert parse_arguments(["--cron", "plan"]) == parse_arguments(["--cron", "--dry-run"])
+    assert args_of(["plan", *options]) == args_of(["--dry-run", *options])
+    assert args_of(["--cron", "plan"]) == args_of(["--cron", "--dry-run"])
 
 
 @pytest.mark.parametrize(
@@ -66,7 +81,7 @@ def test_plan_is_a_dry_run_with_the_options_of_a_run() -> None:
     ],
 )
 def test_only_forgetting_the_cluster_is_confirmed_and_it_is_about_all_nodes(words, said, capsys):
-    assert parse_arguments(["forget-cluster", "--yes"]).request.is_confirmed
+    assert args_of(["forget-cluster", "--yes"]).yes
     with pytest.raises(SystemExit):
         parse_arguments(words)
 
@@ -196,16 +211,29 @@ def test_run_is_the_same_as_no_command():
 def test_node_or_file_may_be_called_as_a_command(name):
     words = ["--env", name, "--via", "ssh", "--node", name, "--replace", name]
 
-    assert (in_plain_form(words), place_of_own_command(words)) == (words, None)
-    assert parse_arguments(words).command == ""
+    assert in_plain_form(words) == words
+    assert parse_arguments(words)[0] == "run"
 
 
-def test_command_with_options_of_its_own_may_follow_them_and_is_never_taken_for_a_run(capsys):
-    assert place_of_own_command(["-v", "--env=x.env", "--via", "api", "renew", "pve1"]) == 4
-    with pytest.raises(SystemExit):
-        parse_arguments(["renew"])
+def test_command_with_options_of_its_own_may_follow_them_and_is_never_taken_for_a_run():
+    name, args = parse_arguments(["-v", "--env=x.env", "--via", "api", "renew", "pve1"])
 
-    assert "renew has options of its own" in capsys.readouterr().err
+    assert (name, args.names, args.verbose, args.env, args.via) == ("renew", ["pve1"], True, Path("x.env"), "api")
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_follows_the_convention(name):
+    module = COMMANDS[name].load()
+
+    assert list(inspect.signature(module.add_arguments).parameters) == ["parser"]
+    assert list(inspect.signature(module.run).parameters) == ["args", "app"]
+
+
+def test_top_level_help_imports_no_command():
+    code = "import sys; from homelab.cli.app import main; main(['--help']); print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+
+    assert not {"homelab.cli.commands", "homelab.cli.common", "homelab.config"} & set(done.stdout.split())
 
 
 def test_version_is_that_of_the_project_file_in_a_clone_and_of_the_package_elsewhere(shown, monkeypatch, tmp_path):

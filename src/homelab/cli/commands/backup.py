@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab.cli import backup_status
-from homelab.cli.common import exit_code_with_vms
-from homelab.cli.parser import add_usual_options
+from homelab.cli.common import App
+from homelab.cli.options import CommandParser, add_usual_options
 from homelab.config import files
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory, retention
+from homelab.k3s_manager.backup.create import Taking
 from homelab.k3s_manager.backup.manifest import Backup, Volume, volume_to_json
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.main import Managers
@@ -26,7 +27,7 @@ from homelab.model.settings import Request
 from homelab.model.sizes import UNITS
 from homelab.planning.data_disk import is_restored
 from homelab.report.redact import redacted
-from homelab.runtime.clock import Clock, duration
+from homelab.runtime.clock import duration
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import Workers
 from homelab.state.trust_store import ClusterMemory
@@ -52,8 +53,6 @@ class Made(NamedTuple):
 
 def make(context: Context, k3s: K3sManager) -> Made:
     """Take a backup, then delete old ones; a dry run only reads. Raises HomelabError."""
-    from homelab.k3s_manager.backup.create import Taking  # most scheduled runs take none
-
     facts = Managers.create(context, k3s).health.observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
@@ -70,9 +69,24 @@ def make(context: Context, k3s: K3sManager) -> Made:
 # --- by hand ----------------------------------------------------------------------------------------------------------
 
 
-def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab backup") -> int:
-    """Make a backup, or with --dry-run only say what would be in it; returns the exit code."""
-    return exit_code_with_vms(lambda: parse_arguments(argv, prog), lambda context, _: _make_and_tell(context), clock)
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Save the k3s cluster in one file in BACKUP_DIR: its database, token and settings, and what made "
+        f"the VMs, but not the data of volumes. Backups of {retention.KEPT_DAYS} days and "
+        f"{retention.KEPT_WEEKS} weeks are "
+        "kept. Scheduled runs make one a day."
+    )
+    parser.epilog = "exit codes: 0 done, 1 failed, 2 wrong usage or .env, 4 another run is going on, 130 interrupted"
+    parser.add_argument("--dry-run", action="store_true", help="show what would be in it, and change nothing")
+    parser.add_argument("--json", action="store_true", help="write the result to stdout as JSON")
+    add_usual_options(parser)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Make a backup, or with --dry-run only say what would be in it."""
+    with app.open_context(is_dry_run=args.dry_run) as context:
+        return _make_and_tell(context)
 
 
 def _make_and_tell(context: Context) -> int:
@@ -150,22 +164,6 @@ def _as_json(context: Context, made: Made, saved: Sequence[backup_status.Saved])
         "deleted": [str(path) for path in made.deleted],
         "warnings": list(context.report.warnings),
     }
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab backup") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Save the k3s cluster in one file in BACKUP_DIR: its database, token and settings, and what made "
-        f"the VMs, but not the data of volumes. Backups of {retention.KEPT_DAYS} days and "
-        f"{retention.KEPT_WEEKS} weeks are "
-        "kept. Scheduled runs make one a day.",
-        epilog="exit codes: 0 done, 1 failed, 2 wrong usage or .env, 4 another run is going on, 130 interrupted",
-    )
-    parser.add_argument("--dry-run", action="store_true", help="show what would be in it, and change nothing")
-    parser.add_argument("--json", action="store_true", help="write the result to stdout as JSON")
-    add_usual_options(parser)
-    return parser.parse_args(argv)
 
 
 # --- by itself --------------------------------------------------------------------------------------------------------

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import argparse
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from homelab import context, main
+from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands import kubeconfig
 from homelab.cli.commands.run import command as run_command
-from homelab.cli.parser import CREATE_CLUSTER
+from homelab.cli.common import App
+from homelab.cli.options import RUN_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.config.writer import is_in_environment, set_key
 from homelab.context import Context
 from homelab.errors import GO_ON, HomelabError, Interrupted, NodeFailed, Problem
@@ -28,7 +31,23 @@ KEY = "K3S_EXISTING_NODE_IP"
 INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", GO_ON))
 
 
-def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Make the VMs and a new k3s cluster on them, where there is none yet; then do\n"
+        "what the command kubeconfig does. If it is broken off, the same command goes on."
+    )
+    parser.epilog = RUN_EXIT_CODES
+    add_shared_options(parser, "--node", "--skip-setup-script")
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Create the cluster, or resume an interrupted creation."""
+    with app.use_config(read_request(args)) as config:
+        return _create_cluster(config, app.via, app.report, app.clock)
+
+
+def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> int:
     """Create the VMs and the cluster, join the other VMs, and write the servers into `.env`.
 
     If it is interrupted, the same command continues. Once `.env` names the cluster on these VMs, it is a plain run. It
@@ -41,7 +60,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     with context.opened(config, via, report, clock) as opened:
         creation = ClusterCreation(opened)
         if not creation.is_begun and creation.has_created(servers):
-            return run_command.run(replace(opened, config=replace(opened.config, k3s=k3s)))
+            return run_command.run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
         if not creation.is_begun and (
             obstacles := [_configured_cluster(config, servers)] if servers else creation.obstacles()
         ):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from functools import partial
 
-from homelab.cli.common import NO_TERMINAL, Ask, can_ask, exit_code_with_vms, typed
-from homelab.cli.parser import DELETE_VM, VM_NAME, add_usual_options
+from homelab.cli.command_table import DELETE_VM
+from homelab.cli.common import NO_TERMINAL, App, Ask, can_ask, typed
+from homelab.cli.options import VM_NAME, CommandParser, add_usual_options
 from homelab.cli.vm_names import named_vm
 from homelab.context import Context
 from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere
@@ -17,7 +17,6 @@ from homelab.k3s_manager import K3sManager
 from homelab.model import Guard, VmFacts
 from homelab.model.settings import NodeConfig, RequestByName, is_address
 from homelab.planning import guards
-from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.vm_notes import stamp
@@ -28,19 +27,38 @@ from homelab.vm_manager.preflight import runner
 from homelab.vm_manager.rebuild import os_changes
 
 NOT_THERE = 3
-PROG = "scripts/delete_vm.py"
 
 
-def main(
-    argv: Sequence[str] | None = None, *, clock: Clock | None = None, ask: Ask | None = None, prog: str = PROG
-) -> int:
-    """Exit code: 0 deleted, 1 failed or refused, 2 usage or configuration, 3 not there, 4 locked, 130 interrupted."""
-    return exit_code_with_vms(
-        lambda: parse_arguments(argv, prog),
-        lambda context, given: delete(context, given, ask),
-        clock,
-        lambda given: RequestByName(data_loss=tuple(given.allow_data_loss)),
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = "Delete one VM with its disks, after taking it out of the k3s cluster."
+    parser.epilog = (
+        "exit codes: 0 deleted, 1 failed or refused, 2 wrong usage or .env, 3 not there, "
+        "4 another run is going on, 130 interrupted"
     )
+    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("vm", nargs="?", metavar="VMID", help="after a node: any VM on it, also one that .env lacks")
+    parser.add_argument("--yes", action="store_true", help="do not ask")
+    parser.add_argument(
+        "--force",
+        action="store_true",
+        help="also a VM with data disks, or not created by homelab; protection and locks stay",
+    )
+    parser.add_argument(
+        "--allow-data-loss",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="give up the volumes of k3s that are on this VM",
+    )
+    add_usual_options(parser)
+    parser.read_words = parser.parse_intermixed_args
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Delete the VM. The help text lists the exit codes."""
+    with app.open_context(RequestByName(data_loss=tuple(args.allow_data_loss))) as context:
+        return delete(context, args, app.ask)
 
 
 def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
@@ -190,30 +208,3 @@ def _find(context: Context, node: NodeConfig, vmid: int) -> VmFacts | None:
         if problem := context.unreached.get(node.name):
             raise NodeFailed(*problem) from error
         raise
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = PROG) -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Delete one VM with its disks, after taking it out of the k3s cluster.",
-        epilog="exit codes: 0 deleted, 1 failed or refused, 2 wrong usage or .env, 3 not there, "
-        "4 another run is going on, 130 interrupted",
-    )
-    parser.add_argument("name", metavar="NAME", help=VM_NAME)
-    parser.add_argument("vm", nargs="?", metavar="VMID", help="after a node: any VM on it, also one that .env lacks")
-    parser.add_argument("--yes", action="store_true", help="do not ask")
-    parser.add_argument(
-        "--force",
-        action="store_true",
-        help="also a VM with data disks, or not created by homelab; protection and locks stay",
-    )
-    parser.add_argument(
-        "--allow-data-loss",
-        action="append",
-        default=[],
-        metavar="NAME",
-        help="give up the volumes of k3s that are on this VM",
-    )
-    add_usual_options(parser)
-    return parser.parse_intermixed_args(argv)

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
 
+from homelab.cli.common import App
+from homelab.cli.options import CommandParser
 from homelab.runtime import invocation
-from homelab.runtime.clock import Clock, ended_like_ctrl_c
+from homelab.runtime.clock import ended_like_ctrl_c
 
 KILLED_BY_SIGNAL = 128
 
 
-def main(words: Sequence[str], *, clock: Clock | None = None, prog: str) -> int:  # noqa: ARG001
-    """Run the demo in a process with the same Python and module path; returns its exit code. `clock` is not used."""
-    command = [sys.executable, "-P", "-m", "pvelab.demo", "--typed-as", prog, *words]
+def add_arguments(parser: CommandParser) -> None:
+    """Pass all arguments on unparsed, including --help, because pvelab has its own parser."""
+    parser.read_words = lambda words: argparse.Namespace(**vars(parser.parse_args([])), prog=parser.prog, words=words)
+
+
+def run(args: argparse.Namespace, app: App) -> int:  # noqa: ARG001
+    """Run the demo in a process with the same Python and module path, and return its exit code."""
+    command = [sys.executable, "-P", "-m", "pvelab.demo", "--typed-as", args.prog, *args.words]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path), invocation.TYPED_AS: invocation.as_called()}
     with ended_like_ctrl_c(), subprocess.Popen(command, env=environment) as demo:
         while True:

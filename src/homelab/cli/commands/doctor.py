@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Iterable, Mapping, Sequence
 
 from homelab import context, vm_manager
 from homelab.cli.commands import create_cluster
+from homelab.cli.common import App
+from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox.discovery import with_node_keys
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
@@ -25,7 +28,20 @@ from homelab.vm_manager.preflight.checklist import Asker
 from homelab.vm_manager.preflight.runner import Preflight
 
 
-def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = "Check everything that a run needs, on every node, and change nothing."
+    parser.epilog = CHECK_EXIT_CODES
+    add_shared_options(parser, "--node", takes_names=True)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Check the named nodes, or all nodes."""
+    with app.use_config(read_request(args)) as config:
+        return check(config, app.via, app.report, app.clock)
+
+
+def check(config: Config, via: Via, report: Report, clock: Clock) -> int:
     """Print all problems with their cures. Exit code: 0 none, 1 some, also if a node could not be checked."""
     try:
         with context.opened(config, via, report, clock, is_dry_run=True) as opened:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
+
 from homelab import context
+from homelab.cli.common import App
+from homelab.cli.options import TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.context import Context
 from homelab.context.trust import Questions
@@ -24,7 +28,23 @@ NEXT = (
 )
 
 
-def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Give up the k3s cluster that homelab remembers, after it was rebuilt or\n"
+        "abandoned. The next run takes the one that answers as its own."
+    )
+    parser.epilog = TASK_EXIT_CODES
+    add_shared_options(parser, "--yes")
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Forget the remembered cluster."""
+    with app.use_config(read_request(args)) as config:
+        return _forget(config, app.via, app.report, app.clock, is_confirmed=args.yes)
+
+
+def _forget(config: Config, via: Via, report: Report, clock: Clock, *, is_confirmed: bool) -> int:
     """Show the remembered cluster and the one that answers, ask, and forget. Exit code: 0 forgotten, 1 not.
 
     A cluster with a server that still answers is not forgotten, unless it is the one that the next run finds again.
@@ -40,7 +60,7 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
             report.say(f"answers now: {answering}")
         with report.at_work(text="asking the servers of the old cluster"):
             survivors = find_survivors(k3s.servers, known, listed)
-        if not _may_be_forgotten(survivors, known, report, is_confirmed=config.request.is_confirmed):
+        if not _may_be_forgotten(survivors, known, report, is_confirmed=is_confirmed):
             report.say("nothing was forgotten")
             return ExitCode.FAILED
         _remove_marks(opened, known.ca_hash if known else "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import sys
@@ -9,7 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from homelab import context
-from homelab.cli import parser
+from homelab.cli.command_table import KUBECONFIG
+from homelab.cli.common import App
+from homelab.cli.options import STDOUT, TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients import kubeconfig
 from homelab.config.files import as_typed, file_path, identity
 from homelab.context import Context
@@ -37,17 +40,33 @@ class Fetched(NamedTuple):
     next_line: str
 
 
-def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Add the k3s cluster to ~/kubeconfig. If there is no ~/.kube/config, write that\n"
+        "too, so that kubectl needs no option. One of your own is never changed."
+    )
+    parser.epilog = TASK_EXIT_CODES
+    add_shared_options(parser, "--output", hidden=("--node",))
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Write the kubeconfig to the default files, or to the one that --output names."""
+    with app.use_config(read_request(args)) as config:
+        return _write_kubeconfig(config, app.via, app.report, app.clock, args.output)
+
+
+def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, output: Path | None) -> int:
     """Write the kubeconfig and print a command that uses it; returns the exit code."""
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         if not config.k3s.is_join_wanted:
             cure = way_to_cluster(K3sManager(opened).observe())
             raise NodeFailed("there is no k3s cluster to ask", "K3S_EXISTING_NODE_IP is not set", cure)
-        if config.request.output == parser.STDOUT:
+        if output == STDOUT:
             text, url = admin_access(opened, K3sManager(opened).servers)
             report.say_secret(kubeconfig.with_cluster_alone(text.reveal(), url).rstrip())
             return ExitCode.OK
-        fetched = fetch(opened)
+        fetched = fetch(opened, output)
     if report.is_json:
         report.say_json({"exit_code": 0, "kubeconfig": str(fetched.path), "command": fetched.command})
     else:
@@ -55,18 +74,18 @@ def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
     return ExitCode.OK
 
 
-def fetch(context: Context) -> Fetched:
+def fetch(context: Context, output: Path | None = None) -> Fetched:
     """Add the cluster to a kubeconfig file. Unless --output names that, let plain kubectl use the cluster too."""
     config = context.config
     report = context.report
-    path = config.request.output or file_path(FILE)
+    path = output or file_path(FILE)
     secret, url = admin_access(context, K3sManager(context).servers)
     text = secret.reveal()
     new = kubeconfig.add_context(path, text, url, config.k3s.kubeconfigs)
     report.progress(f"{path} leads to the k3s cluster at {url}, as the context {new.name}")
     option = "" if new.is_current else f" --context {new.name}"
     with_file = f"kubectl --kubeconfig {as_typed(path)}{option} get nodes"
-    if config.request.output:
+    if output:
         next_line = with_file
     elif _lets_kubectl_in(context, text, url):
         next_line = "kubectl get nodes"
@@ -85,7 +104,7 @@ def fetch_or_warn(context: Context) -> str:
         return fetch(context).next_line
     except HomelabError as error:
         context.report.problem(error.problem, "warning")
-        return command(parser.KUBECONFIG)
+        return command(KUBECONFIG)
 
 
 def default_file(config: Config) -> kubeconfig.DefaultFile:

@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 
 from homelab import config
-from homelab.cli.common import exit_code_of
-from homelab.cli.parser import path
+from homelab.cli.common import App
+from homelab.cli.options import CommandParser, path
 from homelab.errors import CannotBegin, ExitCode
 from homelab.model.settings import MessageConfig, Via
 from homelab.report import Report, notifications
-from homelab.runtime.clock import Clock
 
 TEST = "This is a test: notifications of unattended runs arrive here."
 
 
-def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab notify") -> int:  # noqa: ARG001
-    """Returns 0 if all receivers answered."""
-
-    def notify(given: argparse.Namespace, report: Report) -> int:
-        return run(report, config.load(given.env, Via.SSH).messages, is_test=given.test)
-
-    return exit_code_of(lambda: parse_arguments(argv, prog), notify)
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = "Show who is notified of runs with --cron: PING_URL and NOTIFY_URL in .env."
+    parser.add_argument("--test", action="store_true", help="send each of them a message now")
+    parser.add_argument("--env", type=path, metavar="FILE", help="read this file instead of .env")
 
 
-def run(report: Report, receivers: MessageConfig, *, is_test: bool) -> int:
+def run(args: argparse.Namespace, app: App) -> int:
+    """Show or test the receivers. Return 0 if all of them answered."""
+    return _show_or_test(app.report, config.load(args.env, Via.SSH).messages, is_test=args.test)
+
+
+def _show_or_test(report: Report, receivers: MessageConfig, *, is_test: bool) -> int:
     """Show the receivers, or send each of them a message."""
     given = {"PING_URL": receivers.ping_url, "NOTIFY_URL": receivers.notify_url}
     urls = {key: url for key, url in given.items() if url}
@@ -45,13 +46,3 @@ def run(report: Report, receivers: MessageConfig, *, is_test: bool) -> int:
         else:
             report.say(f"{notifications.host_of(url)} got a test message ({key})")
     return code
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab notify") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog, description="Show who is notified of runs with --cron: PING_URL and NOTIFY_URL in .env."
-    )
-    parser.add_argument("--test", action="store_true", help="send each of them a message now")
-    parser.add_argument("--env", type=path, metavar="FILE", help="read this file instead of .env")
-    return parser.parse_args(argv)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from functools import cache, partial
 
 from homelab.cli import backup_status
-from homelab.cli.common import exit_code_with_vms
-from homelab.cli.parser import SKIP_SETUP_SCRIPT, VM_NAME, add_usual_options
+from homelab.cli.common import App
+from homelab.cli.options import SKIP_SETUP_SCRIPT, VM_NAME, CommandParser, add_usual_options
 from homelab.clients.proxmox.vm_locks import has_backup
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
@@ -30,7 +30,7 @@ from homelab.planning.renew import (
     with_customizations,
     without_fresh_system,
 )
-from homelab.runtime.clock import Clock, minute_of_day
+from homelab.runtime.clock import minute_of_day
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import Workers
 from homelab.vm_manager.rebuild import os_changes
@@ -39,14 +39,24 @@ from homelab.vm_manager.rebuild.user_data import fetch_command
 from homelab.vm_manager.recovery import settle_earlier_runs
 
 
-def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab renew") -> int:
-    """Renew, or with --dry-run only say what would be done; returns the exit code of a run."""
-    return exit_code_with_vms(
-        lambda: parse_arguments(argv, prog),
-        lambda context, given: _renew(context, given.names),
-        clock,
-        lambda given: RequestByName(renewed=tuple(given.names), skips_setup_script=given.skip_setup_script),
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Give each VM whose system is from an older image a fresh Ubuntu, one after the other; in k3s it "
+        "goes on as it was. A VM with packages, cron jobs or files of yours on its system disk gets updates instead, "
+        "unless you name it. If it is broken off, the same command goes on."
     )
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{VM_NAME}; default: all")
+    parser.add_argument("--dry-run", action="store_true", help="show what each VM would get, and change nothing")
+    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
+    add_usual_options(parser)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Renew the VMs, or with --dry-run only say what would be done."""
+    request = RequestByName(renewed=tuple(args.names), skips_setup_script=args.skip_setup_script)
+    with app.open_context(request, is_dry_run=args.dry_run) as context:
+        return _renew(context, args.names)
 
 
 def _renew(context: Context, names: Sequence[str]) -> int:
@@ -228,18 +238,3 @@ def _renew_one(context: Context, step: Step) -> None:
         if now is None or now.config.volume(begun.drive) != begun.volume or context.report.has_failed(step.node.name):
             return
     reconcile(alone, plan_updates if step.work is Work.UPDATES else None)
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab renew") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Give each VM whose system is from an older image a fresh Ubuntu, one after the other; in k3s it "
-        "goes on as it was. A VM with packages, cron jobs or files of yours on its system disk gets updates instead, "
-        "unless you name it. If it is broken off, the same command goes on.",
-    )
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{VM_NAME}; default: all")
-    parser.add_argument("--dry-run", action="store_true", help="show what each VM would get, and change nothing")
-    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
-    add_usual_options(parser)
-    return parser.parse_args(argv)

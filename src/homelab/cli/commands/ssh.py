@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
 
-from homelab import config, context
-from homelab.cli.common import exit_code_of
-from homelab.cli.parser import RUN, SSH, VM_NAME, add_usual_options
+from homelab import context
+from homelab.cli.command_table import RUN, SSH
+from homelab.cli.common import App
+from homelab.cli.options import VM_NAME, CommandParser, add_usual_options
 from homelab.cli.vm_names import named_vm
 from homelab.clients.ssh import interactive
 from homelab.clients.ssh.connect import Machine
@@ -17,28 +17,33 @@ from homelab.config.files import home
 from homelab.errors import ExitCode, Misunderstood, NodeFailed
 from homelab.guest.login import HOST_KEY
 from homelab.k3s_manager import K3sManager
-from homelab.model.settings import Via
-from homelab.report import Report
-from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
 from homelab.runtime.invocation import command
 
 
-def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab ssh") -> int:
-    """Returns the exit code of ssh, which is that of the command. Takes no lock, so it works during a run."""
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.usage = "%(prog)s [-h] [OPTIONS] NAME [COMMAND ...]"
+    parser.description = (
+        "Log in to a VM, or run a command there. Its address, user and host key are found as by a run; "
+        "your known_hosts is not changed."
+    )
+    parser.epilog = "exit codes: that of COMMAND; 1 the VM is not reached, 2 wrong usage or .env, 255 ssh failed"
+    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    command_line = parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="as for ssh")
+    command_line.required = False  # else argparse names it as missing beside NAME
+    add_usual_options(parser)
 
-    def log_in(given: argparse.Namespace, report: Report) -> int:
-        report.is_quiet = not sys.stderr.isatty()  # a script gets only what the command prints
-        via = Via(given.via)
-        settings = config.load(given.env, via)
-        with ended_like_ctrl_c():
-            with context.opened(settings, via, report, clock or SystemClock(), is_dry_run=True) as opened:
-                machine, key = _find(opened, given.name)
-            try:
-                return interactive.run(machine, key, given.command, home())
-            except KeyboardInterrupt:
-                return ExitCode.INTERRUPTED
 
-    return exit_code_of(lambda: parse_arguments(argv, prog), log_in)
+def run(args: argparse.Namespace, app: App) -> int:
+    """Log in and return the exit code of ssh. This takes no lock, so it works during a run."""
+    app.report.is_quiet = not sys.stderr.isatty()  # a script gets only what the command prints
+    with app.use_config() as settings:
+        with context.opened(settings, app.via, app.report, app.clock, is_dry_run=True) as opened:
+            machine, key = _find(opened, args.name)
+        try:
+            return interactive.run(machine, key, args.command, home())
+        except KeyboardInterrupt:
+            return ExitCode.INTERRUPTED
 
 
 def _find(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
@@ -59,19 +64,3 @@ def _find(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
     except ValueError as error:
         why = shown.stderr.strip() or f"{HOST_KEY} holds no key"
         raise Misunderstood(f"{vm.title}: its SSH host key cannot be read", why, shell.login) from error
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab ssh") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        usage="%(prog)s [-h] [OPTIONS] NAME [COMMAND ...]",
-        description="Log in to a VM, or run a command there. Its address, user and host key are found as by a run; "
-        "your known_hosts is not changed.",
-        epilog="exit codes: that of COMMAND; 1 the VM is not reached, 2 wrong usage or .env, 255 ssh failed",
-    )
-    parser.add_argument("name", metavar="NAME", help=VM_NAME)
-    command_line = parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="as for ssh")
-    command_line.required = False  # else argparse names it as missing beside NAME
-    add_usual_options(parser)
-    return parser.parse_args(argv)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import NamedTuple
 
+from homelab.cli.common import App
+from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox import tls
 from homelab.clients.proxmox.discovery import configured_hosts, find_member, read_cluster_status
 from homelab.clients.proxmox.ssh_transport import Ssh
@@ -22,7 +25,6 @@ from homelab.model import Member
 from homelab.model.settings import Config, NodeConfig, Via
 from homelab.report import Report
 from homelab.report.report import problem_to_json
-from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.state.trust_store import TrustStore
 
@@ -136,7 +138,22 @@ class Place(NamedTuple):
     node: NodeConfig | None = None
 
 
-def run(config: Config, via: Via, report: Report, _: Clock) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Show certificates and SSH host keys of nodes and k3s servers, and ask about\nthose that are new."
+    )
+    parser.epilog = CHECK_EXIT_CODES
+    add_shared_options(parser, "--node", takes_names=True)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Review the host keys and certificates of the named nodes, or of all nodes."""
+    with app.use_config(read_request(args)) as config:
+        return _review_all(config, app.via, app.report)
+
+
+def _review_all(config: Config, via: Via, report: Report) -> int:
     """Check all machines, ask about unknown keys and certificates, and print the result.
 
     Returns 0 if everything is trusted and every node was reached, else 1.

@@ -3,37 +3,36 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 
-from homelab.cli.commands.run.command import run
-from homelab.cli.common import Ask, agrees, exit_code_with_vms
-from homelab.cli.parser import VM_NAME, add_usual_options
+from homelab.cli.commands.run.command import run_workflow
+from homelab.cli.common import App, Ask, agrees
+from homelab.cli.options import VM_NAME, CommandParser, add_usual_options
 from homelab.context import Context
 from homelab.errors import ExitCode
 from homelab.main import Managers, make_plan
 from homelab.model import Action, NodePlan
 from homelab.model.settings import RequestByName
 from homelab.planning.data_disk import is_in_use
-from homelab.runtime.clock import Clock
 from homelab.state import vm_notes
 from homelab.state.vm_notes import stamp
 from homelab.vm_manager.rebuild import os_changes
 
 
-def main(
-    argv: Sequence[str] | None = None, *, clock: Clock | None = None, ask: Ask | None = None, prog: str = "homelab undo"
-) -> int:
-    """Ask, then run for this VM alone; returns the exit code of a run."""
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = "Have a VM boot again from the system disk that it had before."
+    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("--yes", action="store_true", help="do not ask")
+    add_usual_options(parser)
 
-    def undo(context: Context, given: argparse.Namespace) -> int:
-        if not given.yes and not _is_wanted(context, ask):
-            context.report.say("nothing was changed")
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Ask for confirmation, then run the workflow for this VM alone."""
+    with app.open_context(RequestByName(undone=(args.name,))) as context:
+        if not args.yes and not _is_wanted(context, app.ask):
+            app.report.say("nothing was changed")
             return ExitCode.FAILED
-        return run(context)
-
-    return exit_code_with_vms(
-        lambda: parse_arguments(argv, prog), undo, clock, lambda given: RequestByName(undone=(given.name,))
-    )
+        return run_workflow(context)
 
 
 def _is_wanted(context: Context, ask: Ask | None) -> bool:
@@ -59,14 +58,3 @@ def _description(node: NodePlan) -> str:
         f"{node.facts.vm_title} boots from the disk that it had until {since}. What was written since, {what} "
         "stays on its present disk, which it keeps: the same command brings that back."
     )
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab undo") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog, description="Have a VM boot again from the system disk that it had before."
-    )
-    parser.add_argument("name", metavar="NAME", help=VM_NAME)
-    parser.add_argument("--yes", action="store_true", help="do not ask")
-    add_usual_options(parser)
-    return parser.parse_args(argv)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Sequence
 
 from homelab.cli import backup_status
-from homelab.cli.common import Ask, agrees, exit_code_with_vms
-from homelab.cli.parser import add_usual_options
+from homelab.cli.common import App, Ask, agrees
+from homelab.cli.options import CommandParser, add_usual_options
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.k3s_manager import K3sManager
@@ -18,23 +17,26 @@ from homelab.k3s_manager.upgrade.removed_flags import unchecked_lines
 from homelab.k3s_manager.upgrade.workflow import Upgrading
 from homelab.main import Managers
 from homelab.model import K3sFacts
-from homelab.runtime.clock import Clock, SystemClock
+from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 
 
-def main(
-    argv: Sequence[str] | None = None,
-    *,
-    clock: Clock | None = None,
-    ask: Ask | None = None,
-    prog: str = "homelab upgrade",
-) -> int:
-    """Upgrade, or with --dry-run only say by which releases; returns the exit code."""
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Bring a newer k3s to all members of the cluster, one after the other: by default the newest patch "
+        "of the present line, by way of any release that etcd needs. If it is broken off, the same command goes on."
+    )
+    parser.add_argument("--to", type=_goal, metavar="v1.N", help="the newest of this line, or a release: v1.33.10+k3s1")
+    parser.add_argument("--dry-run", action="store_true", help="show by which releases it would go, and change nothing")
+    parser.add_argument("--yes", action="store_true", help="do not ask about members outside of the VMs")
+    add_usual_options(parser)
 
-    def upgrade(context: Context, given: argparse.Namespace) -> int:
-        return _upgrade(context, clock or SystemClock(), given, ask)
 
-    return exit_code_with_vms(lambda: parse_arguments(argv, prog), upgrade, clock)
+def run(args: argparse.Namespace, app: App) -> int:
+    """Upgrade k3s, or with --dry-run only list the releases that would be installed."""
+    with app.open_context(is_dry_run=args.dry_run) as context:
+        return _upgrade(context, app.clock, args, app.ask)
 
 
 def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask | None) -> int:
@@ -103,20 +105,6 @@ def _way_back(k3s: K3sFacts, running: str, goal: str) -> str:
     if may_return(running, (goal,)):
         return f"{by_itself}, and etcd is saved here first"
     return f"{by_itself}; once all servers have the newer etcd, only the copy of etcd that is saved here first"
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab upgrade") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Bring a newer k3s to all members of the cluster, one after the other: by default the newest patch "
-        "of the present line, by way of any release that etcd needs. If it is broken off, the same command goes on.",
-    )
-    parser.add_argument("--to", type=_goal, metavar="v1.N", help="the newest of this line, or a release: v1.33.10+k3s1")
-    parser.add_argument("--dry-run", action="store_true", help="show by which releases it would go, and change nothing")
-    parser.add_argument("--yes", action="store_true", help="do not ask about members outside of the VMs")
-    add_usual_options(parser)
-    return parser.parse_args(argv)
 
 
 def _goal(text: str) -> str:

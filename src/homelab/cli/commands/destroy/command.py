@@ -14,8 +14,8 @@ from homelab.cli.commands.destroy import api_token, local_files, messages, stora
 from homelab.cli.commands.destroy.inventory import Inventory, take_inventory, with_known_servers
 from homelab.cli.commands.destroy.plan import without_marks
 from homelab.cli.commands.schedule.command import is_scheduled
-from homelab.cli.common import NO_TERMINAL, Ask, exit_code_of, typed
-from homelab.cli.parser import add_usual_options
+from homelab.cli.common import NO_TERMINAL, App, Ask, typed
+from homelab.cli.options import CommandParser, add_usual_options
 from homelab.config.writer import is_in_environment
 from homelab.context import Context
 from homelab.context.lifecycle import cache_folder
@@ -24,8 +24,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.rolling import Turn, take_turns
 from homelab.model import VmFacts
 from homelab.model.settings import ApiToken, Via
-from homelab.report import Report
-from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
+from homelab.runtime.clock import ended_like_ctrl_c
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
 from homelab.state.journal import end_destroying, is_being_destroyed, note_destroying, vms_of_ending_cluster
@@ -38,34 +37,41 @@ UNAUTHORIZED = 401
 """The status with which Proxmox refuses a token that it does not know."""
 
 
-def main(
-    argv: Sequence[str] | None = None,
-    *,
-    clock: Clock | None = None,
-    ask: Ask | None = None,
-    prog: str = "homelab destroy",
-) -> int:
-    """Show what goes and what stays, have a word typed, and delete; returns the exit code."""
-    clock = clock or SystemClock()
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Delete all that homelab has made: VMs with their disks, images, the API token of init, and its "
+        "folders here. Disks that people have added stay. If it is broken off, the same command goes on."
+    )
+    parser.epilog = (
+        "exit codes: 0 all is deleted, 1 nothing is, 2 wrong usage or .env, 3 something is left, 4 another run "
+        "is going on, 130 interrupted"
+    )
+    parser.add_argument("--dry-run", action="store_true", help="show what would be deleted, and change nothing")
+    parser.add_argument("--yes", metavar="NAME", help="do not ask; NAME is the word that the question wants typed")
+    parser.add_argument(
+        "--keep-rest", action="store_true", help="delete nothing more, after a destroy that was broken off"
+    )
+    add_usual_options(parser)
 
-    def run(given: argparse.Namespace, via: Via, report: Report) -> int:
-        settings = config.load(given.env, via)
-        with context.opened(settings, via, report, clock, is_dry_run=given.dry_run) as opened:
-            return destroy(opened, given, ask)
 
-    def work(given: argparse.Namespace, report: Report) -> int:
-        via = Via(given.via)
-        with ended_like_ctrl_c():
-            try:
-                return run(given, via, report)
-            except Refused as refused:
-                is_unknown = refused.status == UNAUTHORIZED and via is Via.AUTO
-                if not (is_unknown and api_token.is_made_by_init(config.load(given.env, via))):
-                    raise
-            report.note("The API token that init had made is gone, as after an earlier destroy: going on by SSH")
-            return run(given, Via.SSH, report)
+def run(args: argparse.Namespace, app: App) -> int:
+    """Show what is deleted and what is kept, ask for confirmation, and delete."""
 
-    return exit_code_of(lambda: parse_arguments(argv, prog), work)
+    def destroy_via(via: Via) -> int:
+        settings = config.load(args.env, via)
+        with context.opened(settings, via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+            return destroy(opened, args, app.ask)
+
+    with ended_like_ctrl_c():
+        try:
+            return destroy_via(app.via)
+        except Refused as refused:
+            is_unknown = refused.status == UNAUTHORIZED and app.via is Via.AUTO
+            if not (is_unknown and api_token.is_made_by_init(config.load(args.env, app.via))):
+                raise
+        app.report.note("The API token that init had made is gone, as after an earlier destroy: going on by SSH")
+        return destroy_via(Via.SSH)
 
 
 def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
@@ -279,21 +285,3 @@ def _texts_of_rest(context: Context, found: Inventory, token: ApiToken | None) -
     saved = " with its copies of etcd" if local_files.has_snapshots(context.folder) else ""
     yield f"On this machine: {context.folder}{saved}, {cache_folder()}"
     yield from local_files.kept_backups(context.config)
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab destroy") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Delete all that homelab has made: VMs with their disks, images, the API token of init, and its "
-        "folders here. Disks that people have added stay. If it is broken off, the same command goes on.",
-        epilog="exit codes: 0 all is deleted, 1 nothing is, 2 wrong usage or .env, 3 something is left, 4 another run "
-        "is going on, 130 interrupted",
-    )
-    parser.add_argument("--dry-run", action="store_true", help="show what would be deleted, and change nothing")
-    parser.add_argument("--yes", metavar="NAME", help="do not ask; NAME is the word that the question wants typed")
-    parser.add_argument(
-        "--keep-rest", action="store_true", help="delete nothing more, after a destroy that was broken off"
-    )
-    add_usual_options(parser)
-    return parser.parse_args(argv)

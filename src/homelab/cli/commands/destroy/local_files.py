@@ -97,7 +97,7 @@ def _has_only_the_note(folder: Path) -> bool:
 
 
 def _has_only_our_context(path: Path) -> bool:
-    import yaml
+    import yaml  # noqa: PLC0415 - slow to load
 
     try:
         return [one["name"] for one in yaml.safe_load(path.read_text(encoding="utf-8"))["contexts"]] == [CONTEXT]

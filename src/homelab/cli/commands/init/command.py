@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from homelab import config
+from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands import doctor
 from homelab.cli.commands.init.add_nodes import ExistingFile, add_new_nodes, read_existing
 from homelab.cli.commands.init.connection import Connection
@@ -21,13 +22,14 @@ from homelab.cli.commands.init.discovery import Inventory
 from homelab.cli.commands.init.node_keys import OtherNodes
 from homelab.cli.commands.init.prompts import NotWanted, Prompts
 from homelab.cli.commands.init.write_env import SERVERS, FirstFile, connection_block, only_in_environment, servers_block
-from homelab.cli.parser import CREATE_CLUSTER, path
+from homelab.cli.common import App
+from homelab.cli.options import CommandParser, path
 from homelab.context import lifecycle
 from homelab.context.trust import Identities, Questions
 from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Interrupted
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
-from homelab.runtime.clock import Clock, SystemClock, day_of, ended_like_ctrl_c
+from homelab.runtime.clock import Clock, day_of, ended_like_ctrl_c
 from homelab.runtime.invocation import command, reading
 from homelab.state import destroyed
 
@@ -71,24 +73,32 @@ class Options:
     address: str
     env_file: Path | None
     takes_defaults: bool
-    is_verbose: bool
     is_example: bool
 
 
-def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab init") -> int:
-    """Run `init`; returns one of the exit codes in EPILOG."""
-    try:
-        options = parse_arguments(argv, prog)
-    except SystemExit as usage:
-        return int(usage.code or 0)
-    report = Report(is_verbose=options.is_verbose)
-    clock = clock or SystemClock()
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = DESCRIPTION
+    parser.epilog = EPILOG
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help="of one Proxmox node")
+    parser.add_argument("--env", type=path, metavar="FILE", help="the file to write")
+    parser.add_argument("--yes", action="store_true", help="take every default, and ask nothing")
+    parser.add_argument("--example", action="store_true", help="only show every setting, each with its explanation")
+    parser.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Write or extend `.env`. Return one of the exit codes in EPILOG."""
+    options = Options(args.address, args.env, args.yes, args.example)
+    report = app.report
+    clock = app.clock
     if options.is_example:
         report.say(config.example().rstrip())
         return ExitCode.OK
     if_interrupted = "interrupted: nothing was written"
     try:
-        with ended_like_ctrl_c(), reading(options.env_file):
+        with ended_like_ctrl_c():
             if existing := read_existing(options.env_file):
                 with report.details():
                     names = add_new_nodes(existing, options.address, prompts_for(options, report), clock)
@@ -201,7 +211,7 @@ def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.A
     """Run doctor with the new file, for all `nodes` if none are named. Its findings do not change the exit code."""
     report.say("This is what doctor finds with it:")
     try:
-        doctor.run(config.with_request(config.load(path, via), RequestByName(tuple(nodes))), via, report, clock)
+        doctor.check(config.with_request(config.load(path, via), RequestByName(tuple(nodes))), via, report, clock)
     except ConfigError as error:
         report.refuse(error)
 
@@ -214,17 +224,3 @@ def next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) 
     if is_joining:
         return f"Next, this makes the VMs, which join your k3s cluster:\n  {command(*options)}"
     return f"Next, this makes the VMs and a k3s cluster on them:\n  {command(CREATE_CLUSTER, *options)}"
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str) -> Options:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog, description=DESCRIPTION, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help="of one Proxmox node")
-    parser.add_argument("--env", type=path, metavar="FILE", help="the file to write")
-    parser.add_argument("--yes", action="store_true", help="take every default, and ask nothing")
-    parser.add_argument("--example", action="store_true", help="only show every setting, each with its explanation")
-    parser.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
-    given = parser.parse_args(argv)
-    return Options(given.address, given.env, given.yes, given.verbose, given.example)

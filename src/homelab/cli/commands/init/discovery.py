@@ -9,6 +9,7 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import PurePosixPath
 
+from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands.init.connection import FirstNode
 from homelab.cli.commands.init.defaults import (
     Block,
@@ -21,7 +22,6 @@ from homelab.cli.commands.init.defaults import (
 )
 from homelab.cli.commands.init.node_keys import DHCP, OtherNodes, addresses_in, free_numbers, node_block
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.parser import CREATE_CLUSTER
 from homelab.clients.proxmox.parsers import rows, text
 from homelab.clients.proxmox.tls import NODE_CERTIFICATES
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, host_name

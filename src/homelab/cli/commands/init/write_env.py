@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands.init import api_token
 from homelab.cli.commands.init.connection import FirstNode
 from homelab.cli.commands.init.defaults import Block, Setting, env_text, token_block
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.parser import CREATE_CLUSTER
 from homelab.clients.proxmox.api_token import USER, free_name
 from homelab.config import writer
 from homelab.errors import HomelabError

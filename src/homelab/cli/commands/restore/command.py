@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 
 from homelab import context
@@ -13,8 +13,8 @@ from homelab.cli.commands.restore import messages, setup_scripts, vzdump, write_
 from homelab.cli.commands.restore.checks import NOT_RESTORED, obstacles
 from homelab.cli.commands.restore.inventory import Survey, take_survey
 from homelab.cli.commands.restore.steps import Procedure, with_vms_to_make
-from homelab.cli.common import NO_TERMINAL, Ask, agrees, exit_code_of, typed
-from homelab.cli.parser import SKIP_SETUP_SCRIPT, add_usual_options, path
+from homelab.cli.common import NO_TERMINAL, App, Ask, agrees, typed
+from homelab.cli.options import SKIP_SETUP_SCRIPT, CommandParser, add_usual_options, path
 from homelab.context import Context
 from homelab.errors import GO_ON, CannotBegin, ExitCode, HomelabError, Interrupted, Problem
 from homelab.k3s_manager.backup import archive
@@ -22,9 +22,9 @@ from homelab.k3s_manager.backup.manifest import Backup
 from homelab.k3s_manager.service.download import releases_for
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome
-from homelab.model.settings import Config, Role, Secret, StoppedVm, Via, is_address
+from homelab.model.settings import Config, Role, Secret, StoppedVm, is_address
 from homelab.report import Report
-from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
+from homelab.runtime.clock import ended_like_ctrl_c
 from homelab.runtime.invocation import command
 from homelab.state import destroyed, restore_progress
 from homelab.state.journal import is_being_destroyed
@@ -36,26 +36,32 @@ from homelab.vm_manager.recovery import refusal_of_runs, settle_earlier_runs
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "interrupted", GO_ON))
 
 
-def main(
-    argv: Sequence[str] | None = None,
-    *,
-    clock: Clock | None = None,
-    ask: Ask | None = None,
-    prog: str = "homelab restore",
-) -> int:
-    """Say what comes back and how, ask, and restore; returns the exit code."""
-    clock = clock or SystemClock()
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Bring the k3s cluster of a backup back, when all its servers are gone or off. Missing VMs are "
+        "made as they were; those that are there, as from Proxmox' backups, keep their volumes. If it is broken off, "
+        "the same command goes on."
+    )
+    parser.add_argument("file", type=path, metavar="FILE", help="a file that the command backup has made")
+    write_env.add_arguments(parser)
+    parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
+    parser.add_argument("--yes", action="store_true", help="do not ask")
+    off = "this k3s server, which is no VM here, is off and stays so; repeatable"
+    parser.add_argument("--off", action="append", default=[], metavar="NAME", help=off)
+    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
+    add_usual_options(parser)
 
-    def work(given: argparse.Namespace, report: Report) -> int:
-        via = Via(given.via)
-        backup = archive.read(given.file)
-        with ended_like_ctrl_c():
-            settings = write_env.settings_for(backup, given, report, clock)
-            settings = _with_setup_scripts(settings, backup, given, report)
-            with context.opened(_for_restore(settings, backup), via, report, clock, is_dry_run=given.dry_run) as opened:
-                return _restore(opened, settings, backup, given, ask)
 
-    return exit_code_of(lambda: parse_arguments(argv, prog), work)
+def run(args: argparse.Namespace, app: App) -> int:
+    """Show what is restored and how, ask for confirmation, and restore."""
+    backup = archive.read(args.file)
+    with ended_like_ctrl_c():
+        settings = write_env.settings_for(backup, args, app.report, app.clock)
+        settings = _with_setup_scripts(settings, backup, args, app.report)
+        restoring = _for_restore(settings, backup)
+        with context.opened(restoring, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+            return _restore(opened, settings, backup, args, app.ask)
 
 
 def _with_setup_scripts(settings: Config, backup: Backup, given: argparse.Namespace, report: Report) -> Config:
@@ -222,22 +228,3 @@ def _save_servers(context: Context, settings: Config) -> str:
     if listed and all(one in addresses for one in listed if is_address(one)):
         return ""
     return create_cluster.save_servers(settings, addresses, stamp(context.clock.now()))
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab restore") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Bring the k3s cluster of a backup back, when all its servers are gone or off. Missing VMs are "
-        "made as they were; those that are there, as from Proxmox' backups, keep their volumes. If it is broken off, "
-        "the same command goes on.",
-    )
-    parser.add_argument("file", type=path, metavar="FILE", help="a file that the command backup has made")
-    write_env.add_arguments(parser)
-    parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
-    parser.add_argument("--yes", action="store_true", help="do not ask")
-    off = "this k3s server, which is no VM here, is off and stays so; repeatable"
-    parser.add_argument("--off", action="append", default=[], metavar="NAME", help=off)
-    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
-    add_usual_options(parser)
-    return parser.parse_args(argv)

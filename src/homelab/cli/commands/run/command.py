@@ -2,27 +2,79 @@
 
 from __future__ import annotations
 
-from homelab.context import Context
+import argparse
+from pathlib import Path
+
+from homelab import config
+from homelab.cli.commands import backup, renew
+from homelab.cli.commands.run import unresponsive_vms
+from homelab.cli.common import App
+from homelab.cli.options import RUN_EXIT_CODES, RUN_OPTIONS, CommandParser, add_shared_options, read_request
+from homelab.clients.proxmox import offline
+from homelab.context import Context, lifecycle
 from homelab.main import reconcile
+from homelab.report import Report, notifications
+
+_SETTINGS = """\
+Settings are read from the file that --env or the variable HOMELAB_ENV names,
+else from the first .env that is found: in a clone of the project in src/homelab
+and in the project's own folder; then in the current folder, and in
+~/.config/homelab. The environment overrides the file. init --example explains
+every setting."""
 
 
-def run(context: Context) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Bring every Proxmox VE node that .env names to one healthy Ubuntu VM, joined to\n"
+        "the k3s cluster. What is already right is left alone, so run it at any time.\n"
+        "The word run can be left out, unless a NAME follows."
+    )
+    parser.epilog = f"{RUN_EXIT_CODES}\n\ncreate-cluster, undo, data-disk and renew have the same codes.\n\n{_SETTINGS}"
+    add_shared_options(parser, *RUN_OPTIONS, "--dry-run", takes_names=True)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Run the workflow. With --cron, also send the notifications, even if the run fails."""
+    report = app.report
+    report.is_dry_run = args.dry_run
+    report.is_cron = args.cron and not args.dry_run
+    is_offline = False
+
+    def work() -> int:
+        nonlocal is_offline
+        with app.use_config(read_request(args)) as settings:
+            is_offline = report.is_cron and offline.stays_offline(settings, app.clock)
+            if is_offline:
+                report.news = lambda _notices, _examined: ()  # only --json and the exit code say it
+                raise offline.error()
+            with lifecycle.opened(settings, app.via, report, app.clock, is_dry_run=args.dry_run) as context:
+                return run_workflow(context)
+
+    code = report.exit_code_of(work)
+    if report.is_cron and not is_offline:
+        tell_end(args.env, report, code, app.clock.now())
+    return code
+
+
+def run_workflow(context: Context) -> int:
     """Bring every node to its wanted state and say what came of it; returns the exit code."""
     reconcile(context)
     if context.report.hanging:
-        from homelab.cli.commands.run import unresponsive_vms
-
         unresponsive_vms.offer_rebuilds(context)
     if context.report.plan and context.report.plan.k3s.problem:
-        from homelab.cli.commands import backup
-
         backup.name_last_if_servers_are_lost(context, context.report.plan)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
-        from homelab.cli.commands import renew
-
         renew.renew_one_that_is_due(context)
     if context.config.backup.is_scheduled and context.report.is_cron:
-        from homelab.cli.commands import backup
-
         backup.make_one_if_due(context)
     return context.report.finish()
+
+
+def tell_end(env_file: Path | None, report: Report, code: int, now: float) -> None:
+    """Tell those that PING_URL and NOTIFY_URL name how an unattended run ended, also one with a wrong `.env`."""
+
+    end = notifications.End(code, report.printed, report.in_full())
+    folder = lifecycle.state_root() / "messages"
+    for problem in notifications.send(config.messages(env_file), end, folder, config.file_id(env_file), now):
+        report.problem(problem, "warning")

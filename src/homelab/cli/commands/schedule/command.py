@@ -15,8 +15,8 @@ from homelab import config
 from homelab.cli.commands.schedule import crontab, launchd, systemd
 from homelab.cli.commands.schedule.command_line import PASSED_ON, Call, scheduled_call
 from homelab.cli.commands.schedule.entries import NAME_THE_FILE, Entry
-from homelab.cli.common import exit_code_of
-from homelab.cli.parser import path
+from homelab.cli.common import App
+from homelab.cli.options import CommandParser, path
 from homelab.clients.ssh.private_keys import login_keys, opens_without_passphrase
 from homelab.config.env_file import file_to_read, is_known, read
 from homelab.config.files import as_typed
@@ -24,29 +24,41 @@ from homelab.config.loader import expanded
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.model.settings import Config, MessageConfig, Via
 from homelab.report import Report, notifications
-from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command, is_on_macos
 
 
-def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None, prog: str = "homelab schedule") -> int:  # noqa: ARG001
-    """Exit code: 0 as asked, 1 if homelab is not scheduled or something failed, 2 usage or configuration.
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Run homelab --cron every 30 minutes: by a systemd user timer, by cron where there is none, "
+        "or on macOS by a launch daemon. Each .env has a schedule of its own."
+    )
+    what = parser.add_mutually_exclusive_group()
+    what.add_argument("--show", action="store_true", help="only say whether it is scheduled, and when it runs next")
+    what.add_argument("--off", action="store_true", help="remove what this command has installed for this .env")
+    parser.add_argument("--env", type=path, metavar="FILE", help="scheduled runs read this file instead of .env")
+    parser.add_argument(
+        "--via", choices=[via.value for via in Via], default=Via.AUTO.value, help="how scheduled runs reach Proxmox"
+    )
 
-    3 if root has yet to install the launch daemon.
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Install, show or remove the schedule.
+
+    Return 0 on success, 1 if homelab is not scheduled or something failed, and 3 if root has yet to install the
+    launch daemon.
     """
-
-    def work(given: argparse.Namespace, report: Report) -> int:
-        env_file = file_to_read(given.env, os.environ)
-        if given.off:
-            code = remove(env_file, report)
-        elif given.show or install(env_file, Via(given.via), report):
-            code = show(env_file, report)
-        else:
-            code = ExitCode.PARTLY
-        for other in _for_other_files(env_file, "--show"):
-            report.say(f"Another .env has its own schedule: {other}")
-        return code
-
-    return exit_code_of(lambda: parse_arguments(argv, prog), work)
+    report = app.report
+    env_file = file_to_read(args.env, os.environ)
+    if args.off:
+        code = remove(env_file, report)
+    elif args.show or install(env_file, app.via, report):
+        code = show(env_file, report)
+    else:
+        code = ExitCode.PARTLY
+    for other in _for_other_files(env_file, "--show"):
+        report.say(f"Another .env has its own schedule: {other}")
+    return code
 
 
 def is_scheduled(env_file: Path | None) -> bool:
@@ -178,20 +190,3 @@ def _remaining(env_file: Path | None) -> Iterator[Problem]:
         yield Problem(f"{unit.name}.service may still run homelab", "", systemd.removal(unit.name))
     if env_file is None and (cure := "; or ".join(_for_other_files(None, "--off"))):
         yield Problem("nothing was removed", "there is no .env here that says which schedule is meant", cure)
-
-
-def parse_arguments(argv: Sequence[str] | None, prog: str = "homelab schedule") -> argparse.Namespace:
-    """Parse the command line. Raises SystemExit as argparse does."""
-    parser = argparse.ArgumentParser(
-        prog=prog,
-        description="Run homelab --cron every 30 minutes: by a systemd user timer, by cron where there is none, "
-        "or on macOS by a launch daemon. Each .env has a schedule of its own.",
-    )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument("--show", action="store_true", help="only say whether it is scheduled, and when it runs next")
-    what.add_argument("--off", action="store_true", help="remove what this command has installed for this .env")
-    parser.add_argument("--env", type=path, metavar="FILE", help="scheduled runs read this file instead of .env")
-    parser.add_argument(
-        "--via", choices=[via.value for via in Via], default=Via.AUTO.value, help="how scheduled runs reach Proxmox"
-    )
-    return parser.parse_args(argv)

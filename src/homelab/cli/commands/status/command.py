@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -13,6 +14,8 @@ from homelab.cli.commands import backup, create_cluster
 from homelab.cli.commands.status import latest_releases, outdated_scripts
 from homelab.cli.commands.status.latest_releases import Published
 from homelab.cli.commands.status.outdated_scripts import OutdatedScript
+from homelab.cli.common import App
+from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
@@ -51,7 +54,20 @@ from homelab.vm_manager import disk_retention
 from homelab.vm_manager.recovery import refusal_of_runs
 
 
-def run(config: Config, via: Via, report: Report, clock: Clock) -> int:
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = "Show every node with its VM, its k3s and what a run would do, on one screen."
+    parser.epilog = CHECK_EXIT_CODES
+    add_shared_options(parser, "--node", takes_names=True)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Show the status of the named nodes, or of all nodes."""
+    with app.use_config(read_request(args)) as config:
+        return _print_status(config, app.via, app.report, app.clock)
+
+
+def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int:
     """Print the status. Exit code: 0 if a run would have nothing to do and no problem to report, else 1."""
     answer = latest_releases.ask(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:

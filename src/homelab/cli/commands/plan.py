@@ -1,0 +1,24 @@
+"""`homelab plan`: another name for `homelab --dry-run`."""
+
+from __future__ import annotations
+
+import argparse
+
+from homelab.cli.commands.run import command as run_command
+from homelab.cli.common import App
+from homelab.cli.options import RUN_OPTIONS, CommandParser, add_shared_options
+
+
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Show what a run would do, and change nothing. plan renew and plan upgrade show\nthe steps of those commands."
+    )
+    parser.epilog = "exit codes: those of the run; 0 if it has work to do and nothing is in its way"
+    add_shared_options(parser, *RUN_OPTIONS, hidden=("--dry-run",), takes_names=True)
+    parser.set_defaults(dry_run=True)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Show what a run would do."""
+    return run_command.run(args, app)
