@@ -1,1 +1,1 @@
-"""Reaches a k3s server, reads and labels nodes, and knows roles, tokens and versions."""
+"""Access to the k3s cluster: its servers, Nodes, roles, join tokens and versions."""

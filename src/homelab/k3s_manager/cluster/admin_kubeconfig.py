@@ -1,4 +1,4 @@
-"""Fetches the administrator's kubeconfig from a server, and finds the address at which it works from here."""
+"""Fetches the admin kubeconfig from a server and finds an API URL that is reachable from this machine."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from homelab.model.settings import Secret
 
 
 def admin_access(context: Context, servers: Servers) -> tuple[Secret, str]:
-    """The administrator's kubeconfig, and the API URL to use with it from this machine.
+    """Return the admin kubeconfig and the API URL to use with it from this machine.
 
-    The URL is the first that answers: K3S_SERVER_URL, then the servers. If none does, warns and returns the first.
+    Try K3S_SERVER_URL first and then each server. If none responds, warn and return the first URL.
     """
     text = servers.ask(K3sServer.kubeconfig)
     context.report.hide(text)

@@ -1,4 +1,4 @@
-"""Finds k3s servers among the VMs through their guest agents, as where SSH is refused."""
+"""Finds k3s servers among the VMs through their guest agents, for example when SSH access is refused."""
 
 from __future__ import annotations
 
@@ -25,49 +25,49 @@ class _Guest(NamedTuple):
     config: VmConfig
 
 
-def _holder(address: str, guests: Sequence[_Guest]) -> _Guest | None:
-    """The VM with this address; None if several report it."""
+def _guest_with_address(address: str, guests: Sequence[_Guest]) -> _Guest | None:
+    """Return the VM with this address, or None unless exactly one VM reports it."""
     holders = [guest for guest in guests if address in guest.addresses]
     return holders[0] if len(holders) == 1 else None
 
 
 class GuestServers(NamedTuple):
-    """Finds k3s servers among the VMs by asking every guest agent for its addresses."""
+    """Finds k3s servers among the VMs by querying every guest agent for its addresses."""
 
     pve: Proxmox
 
     def find(self, addresses: Collection[str], uuids: Collection[str]) -> Iterator[K3sServer]:
-        """VMs with one of these addresses, then VMs with one of these UUIDs at their current address.
+        """Yield the VMs with one of these addresses, then the VMs with one of these UUIDs at their current address.
 
-        Ignores an address reported by several VMs, and VMs whose agent does not answer.
+        Skip an address that several VMs report, and VMs whose guest agent does not respond.
         """
-        guests = self._guests()
+        guests = self._read_guests()
         for address in addresses:
-            if holder := _holder(address, guests):
-                yield self._server(holder, address)
+            if match := _guest_with_address(address, guests):
+                yield self._server(match, address)
         for guest in guests:
             if guest.config.uuid in uuids and guest.net0_address and guest.net0_address not in addresses:
                 yield self._server(guest, guest.net0_address)
 
     def command_to_add_key(self, address: str, refused: KeyRefused) -> str:
-        """See login.command_to_add_key; empty if no VM is found at this address."""
-        holder = _holder(address, self._guests())
-        if not holder:
+        """Return the command that authorizes our SSH key on the VM at this address, or "" if there is no such VM."""
+        guest = _guest_with_address(address, self._read_guests())
+        if not guest:
             return ""
-        return command_to_add_key(self.pve, holder.row.node, holder.row.vmid, holder.config, refused)
+        return command_to_add_key(self.pve, guest.row.node, guest.row.vmid, guest.config, refused)
 
     def _server(self, guest: _Guest, address: str) -> K3sServer:
         return K3sServer(GuestByAgent(self.pve, guest.row.node, guest.row.vmid), address)
 
-    def _guests(self) -> list[_Guest]:
+    def _read_guests(self) -> list[_Guest]:
         try:
             rows = [row for row in self.pve.cluster_vms() if not row.is_container]
         except HomelabError:
             return []
         with Workers(PARALLEL_READS) as pool:
-            return [guest for guest in pool.map(self._guest, rows) if guest]
+            return [guest for guest in pool.map(self._read_guest, rows) if guest]
 
-    def _guest(self, row: VmRow) -> _Guest | None:
+    def _read_guest(self, row: VmRow) -> _Guest | None:
         try:
             interfaces = self.pve.agent_interfaces(row.node, row.vmid)
             config = self.pve.vm_config(row.node, row.vmid)

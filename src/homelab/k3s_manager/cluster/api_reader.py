@@ -24,70 +24,75 @@ UNAUTHORIZED = 401
 class ApiReader:
     """Reads the cluster's state through the Kubernetes API, with the credentials of the user's kubeconfig.
 
-    Connects to the servers in K3S_EXISTING_NODE_IP, not to the one in the kubeconfig. After any failure, the rest of
-    the run uses SSH instead. `access` reads the kubeconfig.
+    It connects to the servers in K3S_EXISTING_NODE_IP, not to the one in the kubeconfig. After any failure, the rest of
+    the run uses SSH instead.
     """
 
     config: K3sConfig
     access: Callable[[], Access | None]
+    """Reads the kubeconfig."""
     servers: Servers
     progress: Callable[[str], None]
     _is_disabled: bool = field(default=False)
 
     def look(self) -> tuple[str, Answer] | None:
-        """The address that answered and the state it reported; None if SSH has to be used."""
+        """Return the address that responded and the state it reported, or None if SSH must be used."""
         if self._is_disabled:
             return None
         try:
             access = self.access()
-            found = self._ask(access) if access else None
+            response = self._query_endpoints(access) if access else None
         except HomelabError as error:
             self.progress(f"{error}; the cluster is asked over SSH")
-            found = None
-        self._is_disabled = found is None
-        return found
+            response = None
+        self._is_disabled = response is None
+        return response
 
-    def _ask(self, access: Access) -> tuple[str, Answer]:
-        """Raises at once if a server is not of the kubeconfig's cluster, or not of ours."""
+    def _query_endpoints(self, access: Access) -> tuple[str, Answer]:
+        """Query the first endpoint that responds.
+
+        Raise at once if it is not in both our cluster and the kubeconfig's.
+        """
         failures: dict[str, HomelabError] = {}
         api = KubernetesApi(access)
-        authority_pem = access.authority_pem
+        ca_pem = access.authority_pem
         for address, url in self._endpoints():
             try:
                 nodes = parse_nodes(api.get(url, NODES), url)
-                uid = _uid(api, url)
+                uid = _read_uid(api, url)
             except UntrustedServer:
                 self.servers.is_api_foreign = True
                 raise
             except HomelabError as error:
                 if isinstance(error, Refused) and error.status == UNAUTHORIZED and access.certificate_pem:
-                    self.servers.warn(_expired(access))
+                    self.servers.warn(_expiry_warning(access))
                     raise
                 failures[address] = error
                 continue
-            answer = Answer("", authority_pem, nodes, uid)
-            if wrong_cluster := self.servers.wrong_cluster_error(address, answer):
+            state = Answer("", ca_pem, nodes, uid)
+            if wrong_cluster := self.servers.wrong_cluster_error(address, state):
                 self.servers.is_api_foreign = True
                 raise wrong_cluster
             self.servers.warn_skipped(failures, f"{address} is asked")
-            return address, answer
+            return address, state
         raise next(iter(failures.values()))
 
     def _endpoints(self) -> list[tuple[str, str]]:
-        """Host and URL of each listed server, then of K3S_SERVER_URL."""
-        listed = [(address, url_at(address)) for address in self.config.existing_servers]
-        shared = self.config.server_url
-        return [*listed, *([(host_in(shared), shared)] if shared else [])]
+        """Return the host and URL of each listed server, followed by those of K3S_SERVER_URL."""
+        endpoints = [(address, url_at(address)) for address in self.config.existing_servers]
+        if url := self.config.server_url:
+            endpoints.append((host_in(url), url))
+        return endpoints
 
 
-def _expired(access: Access) -> str:
-    """kubectl is refused as well, so this is worth a warning although the run goes on over SSH."""
+def _expiry_warning(access: Access) -> str:
+    """Build the warning about a rejected kubeconfig. The run continues over SSH, but the user's kubectl fails too."""
     renew = command("kubeconfig", "--output", shlex.quote(str(access.source)))
     return f"k3s does not accept the kubeconfig {access.source}, whose certificate lasts a year; to renew it: {renew}"
 
 
-def _uid(api: KubernetesApi, url: str) -> str:
-    """The uid of the namespace kube-system; empty if the kubeconfig's user may not read it."""
+def _read_uid(api: KubernetesApi, url: str) -> str:
+    """Return the UID of the kube-system namespace, or "" if the kubeconfig's user may not read it."""
     try:
         return parse_uid(api.get(url, KUBE_SYSTEM), url)
     except Refused as error:
@@ -97,5 +102,5 @@ def _uid(api: KubernetesApi, url: str) -> str:
 
 
 def host_in(url: str) -> str:
-    """The host of https://HOST:PORT."""
+    """Return the host part of https://HOST:PORT."""
     return url.removeprefix("https://").rpartition(":")[0].strip("[]")

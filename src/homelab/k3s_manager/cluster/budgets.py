@@ -59,9 +59,9 @@ def blocking_budgets(node_name: str, budgets: Sequence[Document], pods: Sequence
     for pod in pods:
         if pod["spec"].get("nodeName") != node_name or not needs_eviction(pod):
             continue
-        own = budgets_of(pod, budgets)
-        if len(own) == 1 and refuses(own[0], pod) and may_recover(own[0], pods):
-            blocking[name_of(own[0])] = own[0]
+        matching = budgets_of(pod, budgets)
+        if len(matching) == 1 and refuses(matching[0], pod) and may_recover(matching[0], pods):
+            blocking[name_of(matching[0])] = matching[0]
     return tuple(_describe(budget, pods) for budget in blocking.values())
 
 
@@ -78,7 +78,7 @@ def _selects(budget: Document, pod: Document) -> bool:
         return False
     labels = pod["metadata"].get("labels") or {}
     has_labels = all(labels.get(key) == value for key, value in (selector.get("matchLabels") or {}).items())
-    return has_labels and all(holds(one, labels) for one in selector.get("matchExpressions") or [])
+    return has_labels and all(holds(expression, labels) for expression in selector.get("matchExpressions") or [])
 
 
 def _is_gone_for_good(pod: Document) -> bool:
@@ -92,7 +92,9 @@ def _is_finished(pod: Document) -> bool:
 
 def _is_ready(pod: Document) -> bool:
     conditions = pod.get("status", {}).get("conditions") or []
-    return not is_terminating(pod) and any((one["type"], one["status"]) == ("Ready", "True") for one in conditions)
+    if is_terminating(pod):
+        return False
+    return any((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
 
 
 def _owner_kinds(pod: Document) -> set[str]:

@@ -12,32 +12,32 @@ CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-
 
 
 def hashes(pem: str) -> frozenset[str]:
-    """The CA hashes that a join token of this cluster may contain (`K10<hash>::...`); none if `pem` has no certificate.
+    """Return the CA hashes that a join token (`K10<hash>::...`) may contain. Empty if `pem` has no certificate.
 
-    For a single certificate k3s hashes the PEM text as it is served; for a bundle the root certificate, which can be
-    any but the first. Source: k3s, pkg/clientaccess/token.go, hashCA.
+    For a single certificate, k3s hashes the PEM text as it is served. For a bundle, it hashes the root certificate,
+    which can be any except the first. Source: k3s, pkg/clientaccess/token.go, hashCA.
     """
-    found = _fingerprints(pem)
-    if len(found) == 1:
+    digests = _fingerprints(pem)
+    if len(digests) == 1:
         return frozenset({hashlib.sha256(pem.encode()).hexdigest()})
-    return frozenset(found[1:])
+    return frozenset(digests[1:])
 
 
 def cluster_ids(pem: str) -> tuple[str, ...]:
-    """All hashes that identify a cluster with this CA: first the one in its tokens, then those of its certificates.
+    """Return all hashes that identify a cluster with this CA: the one in its tokens, then those of its certificates.
 
     They do not depend on line breaks in `pem`.
     """
-    found = _fingerprints(pem)
-    if len(found) != 1:
-        return tuple(reversed(found))
+    digests = _fingerprints(pem)
+    if len(digests) != 1:
+        return tuple(reversed(digests))
     lines = textwrap.wrap("".join(CERTIFICATE.findall(pem)[0].split()), 64)
     text = "\n".join(["-----BEGIN CERTIFICATE-----", *lines, "-----END CERTIFICATE-----", ""])
-    return (hashlib.sha256(text.encode()).hexdigest(), *found)
+    return (hashlib.sha256(text.encode()).hexdigest(), *digests)
 
 
 def fingerprints(pem: str) -> frozenset[str]:
-    """SHA-256 of each certificate. Does not depend on line breaks in `pem`, so copies of a CA can be compared."""
+    """Return the SHA-256 of each certificate. Line breaks in `pem` do not matter, so copies of a CA compare equal."""
     return frozenset(_fingerprints(pem))
 
 

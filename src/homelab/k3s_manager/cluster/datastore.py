@@ -1,4 +1,4 @@
-"""Has a k3s server save its database, etcd or SQLite, and copies that to this machine."""
+"""Saves the datastore of a k3s server (etcd or SQLite) and downloads it to this machine."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
 SAVE_TIMEOUT_S = 180
 COPY_TIMEOUT_S = 600
 KEPT = "homelab"
-"""Begins the names of snapshots that stay on the server."""
+"""Name prefix of snapshots that stay on the server."""
 TEMPORARY = "backup-by-homelab"
-"""Begins the names of those that are deleted there once they are copied."""
+"""Name prefix of snapshots that are deleted from the server after the download."""
 SAVE_BY_HAND = (
     f"on that server: sudo k3s etcd-snapshot save --name {KEPT} (with --data-dir, if k3s has another one); is its disk "
     "full? then run again"
@@ -25,92 +25,97 @@ COPY_SQLITE = (
     'import sqlite3,sys; s=sqlite3.connect(f"file:{sys.argv[1]}?mode=ro",uri=True); c=sqlite3.connect(sys.argv[2]); '
     's.backup(c); print(c.execute("pragma quick_check").fetchone()[0]); c.close()'
 )
-"""A consistent copy while k3s writes. Ubuntu has Python, but not the program sqlite3."""
+"""Takes a consistent copy while k3s is writing. It uses Python because Ubuntu does not ship the sqlite3 program."""
 
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
 def save_etcd(server: K3sServer, settings: k3s_config.Settings, name: str = KEPT) -> str:
-    """Save a snapshot on the server's disk. Returns the command's output if that failed, else an empty text."""
-    words = [*K3S, "etcd-snapshot", "save", "--name", name, *_options(settings)]
-    result = server.attempt(words, timeout_s=SAVE_TIMEOUT_S)
+    """Save a snapshot on the server's disk. Return the command's output if it failed, otherwise ""."""
+    argv = [*K3S, "etcd-snapshot", "save", "--name", name, *_snapshot_flags(settings)]
+    result = server.attempt(argv, timeout_s=SAVE_TIMEOUT_S)
     return "" if result.exit_code == 0 else result.stdout + result.stderr or "no message"
 
 
-def _options(settings: k3s_config.Settings) -> list[str]:
-    """The command reads config.yaml, but in earlier releases neither the flags in the unit nor its environment.
+def _snapshot_flags(settings: k3s_config.Settings) -> list[str]:
+    """Return the flags for `k3s etcd-snapshot`.
 
-    Where snapshots go to S3 too, it would fail whenever that does not answer. Several releases cannot restore
-    compressed snapshots (k3s issue 14526).
+    The command reads config.yaml, but in earlier releases it ignores the unit's flags and environment. S3 is turned off
+    because the command would fail whenever S3 is unavailable. Compression is turned off because several releases cannot
+    restore compressed snapshots (k3s issue 14526).
     """
-    places = [
+    directory_flags = [
         f"--{name}={settings[name]}" for name in (k3s_config.DATA_DIR, k3s_config.SNAPSHOT_DIR) if settings.get(name)
     ]
-    return places + [f"--{name}=false" for name in ("etcd-s3", "etcd-snapshot-compress") if settings.get(name)]
+    return directory_flags + [f"--{name}=false" for name in ("etcd-s3", "etcd-snapshot-compress") if settings.get(name)]
 
 
 def fetch_etcd(shell: Shell, settings: k3s_config.Settings, write: Sink, name: str) -> None:
-    """Save a new snapshot and copy it. `name` is KEPT or TEMPORARY. Raises HomelabError."""
+    """Save a new snapshot and download it. `name` is KEPT or TEMPORARY. Raises HomelabError."""
     server = K3sServer(shell, shell.machine.host)
     what = "etcd cannot be saved"
-    folder = str(settings.get(k3s_config.SNAPSHOT_DIR) or f"{k3s_config.data_folder(settings)}/server/db/snapshots")
+    snapshot_dir = str(
+        settings.get(k3s_config.SNAPSHOT_DIR) or f"{k3s_config.data_folder(settings)}/server/db/snapshots"
+    )
 
-    def own() -> list[str]:
-        return [one for one in server.names_in(folder) if one.startswith(f"{name}-")]
+    def list_snapshots() -> list[str]:
+        return [file_name for file_name in server.names_in(snapshot_dir) if file_name.startswith(f"{name}-")]
 
-    older = own()
+    existing = list_snapshots()
     try:
         if failure := save_etcd(server, settings, name):
             raise NodeFailed(what, f"{server.where}: {last_line(failure)}", SAVE_BY_HAND)
-        if not (saved := [one for one in own() if one not in older]):
-            raise NodeFailed(what, f"{server.where}: no new snapshot in {folder}", SAVE_BY_HAND)
-        _fetch(shell, f"{folder}/{saved[0]}", write)
+        if not (saved := [file_name for file_name in list_snapshots() if file_name not in existing]):
+            raise NodeFailed(what, f"{server.where}: no new snapshot in {snapshot_dir}", SAVE_BY_HAND)
+        _download(shell, f"{snapshot_dir}/{saved[0]}", write)
     finally:
         with suppress(HomelabError):  # the next backup deletes what is left
-            if name == TEMPORARY and (left := own()):
-                server.attempt([*K3S, "etcd-snapshot", "delete", *_options(settings), *left], timeout_s=SAVE_TIMEOUT_S)
+            if name == TEMPORARY and (leftovers := list_snapshots()):
+                server.attempt(
+                    [*K3S, "etcd-snapshot", "delete", *_snapshot_flags(settings), *leftovers], timeout_s=SAVE_TIMEOUT_S
+                )
 
 
 # --- SQLite -----------------------------------------------------------------------------------------------------------
 
 
 def fetch_sqlite(shell: Shell, settings: k3s_config.Settings, write: Sink) -> None:
-    """Copy state.db of a running k3s. Raises HomelabError."""
+    """Download a copy of state.db while k3s is running. Raises HomelabError."""
     server = K3sServer(shell, shell.machine.host)
-    folder = f"{k3s_config.data_folder(settings)}/server"
-    copy = f"{folder}/{TEMPORARY}.db"
-    remove = ["sudo", "-n", "rm", "-f", *(f"{copy}{end}" for end in ("", "-wal", "-shm", "-journal"))]
-    server.run(remove)
+    server_dir = f"{k3s_config.data_folder(settings)}/server"
+    copy = f"{server_dir}/{TEMPORARY}.db"
+    remove_copy = ["sudo", "-n", "rm", "-f", *(f"{copy}{suffix}" for suffix in ("", "-wal", "-shm", "-journal"))]
+    server.run(remove_copy)
     try:
-        words = ["sudo", "-n", "python3", "-c", COPY_SQLITE, f"{folder}/db/state.db", copy]
-        result = server.attempt(words, timeout_s=COPY_TIMEOUT_S)
+        argv = ["sudo", "-n", "python3", "-c", COPY_SQLITE, f"{server_dir}/db/state.db", copy]
+        result = server.attempt(argv, timeout_s=COPY_TIMEOUT_S)
         if result.exit_code or result.stdout.strip() != "ok":
             raise NodeFailed(
                 "the SQLite database of k3s cannot be saved",
                 f"{server.where}: {last_line(result.stderr or result.stdout)}",
-                f"it needs python3 there, and room for a copy: {shell.login} 'python3 -V; sudo df -h {folder}'",
+                f"it needs python3 there, and room for a copy: {shell.login} 'python3 -V; sudo df -h {server_dir}'",
             )
-        _fetch(shell, copy, write)
+        _download(shell, copy, write)
     finally:
         with suppress(HomelabError):
-            server.attempt(remove)
+            server.attempt(remove_copy)
 
 
 # --- copying ----------------------------------------------------------------------------------------------------------
 
 
-def _fetch(shell: Shell, path: str, write: Sink) -> None:
-    """Raises NodeFailed if the file does not arrive whole."""
+def _download(shell: Shell, path: str, write: Sink) -> None:
+    """Stream a file to `write` and verify its checksum. Raise NodeFailed if the download is incomplete."""
     what = f"{shell.where}: {path} cannot be copied to this machine"
     digest = hashlib.sha256()
 
-    def take(chunk: bytes) -> None:
+    def on_chunk(chunk: bytes) -> None:
         digest.update(chunk)
         try:
             write(chunk)
         except OSError as error:
             raise NodeFailed(what, str(error.strerror), "make room on this machine, then run again") from error
 
-    shell.stream(["sudo", "-n", "cat", path], take, timeout_s=COPY_TIMEOUT_S)
+    shell.stream(["sudo", "-n", "cat", path], on_chunk, timeout_s=COPY_TIMEOUT_S)
     if digest.hexdigest() != sha256_of(Sudo(shell), path, COPY_TIMEOUT_S):
         raise NodeFailed(what, "it did not arrive whole", "run again")

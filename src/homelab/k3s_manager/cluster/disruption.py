@@ -1,4 +1,4 @@
-"""Says why a member of the cluster may not go down now: what is missing, being rebuilt, or not back yet."""
+"""Decides whether a node can be taken down now, based on the health of Nodes, etcd, workloads and Longhorn."""
 
 from __future__ import annotations
 
@@ -17,29 +17,33 @@ from homelab.model import K3sNode
 WORKLOADS = "deployments,statefulsets"
 BUDGETS = "poddisruptionbudgets"
 LONGHORN = ("volumes.longhorn.io", "replicas.longhorn.io")
-SHOWN = 3
-"""So many volumes are named in a reason."""
+MAX_VOLUMES_SHOWN = 3
+"""Maximum number of volumes to name in a message."""
 NOTHING: Mapping[str, int] = MappingProxyType({})
 
 # --- Nodes and etcd ---------------------------------------------------------------------------------------------------
 
 
 def what_is_missing(nodes: Sequence[K3sNode], members: Sequence[EtcdMember], except_name: str = "") -> str:
-    """Why no member may be restarted now, apart from the one called `except_name`; empty if all are well."""
-    off = [node.name for node in nodes if node.name != except_name and not is_well(node)]
-    gone = members_without_node(members, nodes)
+    """Describe the unhealthy Nodes and etcd members, ignoring the Node `except_name`. Return "" if all are healthy."""
+    unhealthy = [node.name for node in nodes if node.name != except_name and not is_well(node)]
+    without_node = members_without_node(members, nodes)
     learners = [member.name for member in members if member.is_learner]
-    found = {"not Ready": off, "in etcd without a Node": gone, "in etcd without a vote": learners}
-    return "; ".join(f"{why}: {', '.join(names)}" for why, names in found.items() if names)
+    names_by_problem = {
+        "not Ready": unhealthy,
+        "in etcd without a Node": without_node,
+        "in etcd without a vote": learners,
+    }
+    return "; ".join(f"{problem}: {', '.join(names)}" for problem, names in names_by_problem.items() if names)
 
 
 def is_well(node: K3sNode) -> bool:
-    """Is it Ready, and a healthy voter if it is in etcd?"""
+    """Check whether the Node is Ready and, if it is an etcd member, a healthy voter."""
     return node.is_ready and (not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy))
 
 
 def read_missing(servers: Servers, nodes: Sequence[K3sNode], except_name: str = "") -> str:
-    """See what_is_missing. Asks etcd for its members, if the cluster has one."""
+    """Query etcd for its members, if the cluster has etcd, and describe what is unhealthy (see what_is_missing)."""
     has_etcd = any(node.is_etcd for node in nodes)
     return what_is_missing(nodes, servers.ask(K3sServer.etcd_members) if has_etcd else (), except_name)
 
@@ -48,22 +52,24 @@ def read_missing(servers: Servers, nodes: Sequence[K3sNode], except_name: str = 
 
 
 def ready_pods(objects: Sequence[Document]) -> dict[str, int]:
-    """How many pods of each Deployment and StatefulSet are ready, by a name such as `deployment web/blog`."""
-    return {_title(one): int(one.get("status", {}).get("readyReplicas") or 0) for one in _workloads(objects)}
+    """Count the ready pods of each Deployment and StatefulSet, keyed by a name such as `deployment web/blog`."""
+    return {
+        _title(workload): int(workload.get("status", {}).get("readyReplicas") or 0) for workload in _workloads(objects)
+    }
 
 
 def lost_pods(objects: Sequence[Document], before: Mapping[str, int]) -> tuple[str, ...]:
-    """The workloads with fewer ready pods than `before`, unless a person has scaled them down."""
-    wanted = {_title(one): int(one["spec"].get("replicas", 1)) for one in _workloads(objects)}
-    expected = {title: min(before.get(title, 0), number) for title, number in wanted.items()}
-    now = ready_pods(objects)
+    """Describe the workloads that have fewer ready pods than `before`, unless they were scaled down."""
+    desired = {_title(workload): int(workload["spec"].get("replicas", 1)) for workload in _workloads(objects)}
+    expected = {title: min(before.get(title, 0), count) for title, count in desired.items()}
+    ready = ready_pods(objects)
     return tuple(
-        f"{title} has {now[title]} of {number} pods" for title, number in expected.items() if now[title] < number
+        f"{title} has {ready[title]} of {count} pods" for title, count in expected.items() if ready[title] < count
     )
 
 
 def _workloads(objects: Sequence[Document]) -> Iterator[Document]:
-    return (one for one in objects if one["kind"] in ("Deployment", "StatefulSet"))
+    return (item for item in objects if item["kind"] in ("Deployment", "StatefulSet"))
 
 
 def _title(workload: Document) -> str:
@@ -78,57 +84,68 @@ ROBUSTNESS = {
     "faulted": "has no healthy replica of",
     "unknown": "does not know the state of",
 }
-"""By a volume's status.robustness, unless that is `healthy`."""
+"""Message fragment for each value of a volume's status.robustness other than `healthy`."""
 
 
 def unsafe_volumes(objects: Sequence[Document], nodes: Collection[str]) -> tuple[str, ...]:
-    """Longhorn's volumes that are attached and not healthy, apart from those that get no further replicas.
+    """Describe the attached Longhorn volumes that are unhealthy, except those that will get no more replicas.
 
-    `nodes` are the names of all Nodes. With one alone there is nothing to wait for: no other has, or gets, a replica.
+    `nodes` are the names of all Nodes. A single-node cluster has nothing to wait for, because no other Node has or will
+    get a replica.
     """
-    replicas = [one["spec"] for one in objects if one["kind"] == "Replica"]
-    found: dict[str, list[str]] = {state: [] for state in ROBUSTNESS}
-    for volume in (one for one in objects if one["kind"] == "Volume" and len(nodes) > 1):
+    replicas = [item["spec"] for item in objects if item["kind"] == "Replica"]
+    claims_by_state: dict[str, list[str]] = {state: [] for state in ROBUSTNESS}
+    volumes = [item for item in objects if item["kind"] == "Volume"] if len(nodes) > 1 else []
+    for volume in volumes:
         status = volume.get("status")
         name = volume["metadata"]["name"]
         if not status or status["state"] != "attached" or status["robustness"] == "healthy":
             continue
-        own = [one for one in replicas if one["volumeName"] == name]
-        if status["robustness"] != "degraded" or _gets_replicas(volume, own, nodes):
-            found[status["robustness"]].append(_claim(volume))
-    return tuple(f"Longhorn {ROBUSTNESS[state]} {_listed(names)}" for state, names in found.items() if names)
+        volume_replicas = [replica for replica in replicas if replica["volumeName"] == name]
+        if status["robustness"] != "degraded" or _will_gain_replicas(volume, volume_replicas, nodes):
+            claims_by_state[status["robustness"]].append(_display_name(volume))
+    return tuple(
+        f"Longhorn {ROBUSTNESS[state]} {_summarize_volumes(names)}" for state, names in claims_by_state.items() if names
+    )
 
 
-def _gets_replicas(volume: Document, replicas: Sequence[Document], nodes: Collection[str]) -> bool:
-    """Will a degraded volume have more healthy replicas than now?
+def _will_gain_replicas(volume: Document, replicas: Sequence[Document], nodes: Collection[str]) -> bool:
+    """Check whether a degraded volume will gain healthy replicas.
 
-    It stays as it is where all replicas that have a Node are healthy, and no Node is left for the others: there are too
-    few, or Longhorn says that none can take one. Source: longhorn-manager, controller/volume_controller.go.
+    It will not if all scheduled replicas are healthy and no Node is left for the others, either because there are too
+    few Nodes or because Longhorn reports that none can take one. Source: longhorn-manager,
+    controller/volume_controller.go.
     """
-    placed = [one for one in replicas if one.get("nodeID") in nodes]
-    healthy = {one["nodeID"] for one in placed if one.get("healthyAt") and not one.get("failedAt")}
-    if any(not one.get("healthyAt") or one.get("failedAt") for one in placed):
+    scheduled = [replica for replica in replicas if replica.get("nodeID") in nodes]
+    healthy_nodes = {
+        replica["nodeID"] for replica in scheduled if replica.get("healthyAt") and not replica.get("failedAt")
+    }
+    if any(not replica.get("healthyAt") or replica.get("failedAt") for replica in scheduled):
         return True
-    conditions = {one["type"].lower(): one["status"] for one in volume["status"].get("conditions") or []}
-    return conditions.get("scheduled") != "False" and len(healthy) < min(volume["spec"]["numberOfReplicas"], len(nodes))
+    conditions = {
+        condition["type"].lower(): condition["status"] for condition in volume["status"].get("conditions") or []
+    }
+    return conditions.get("scheduled") != "False" and len(healthy_nodes) < min(
+        volume["spec"]["numberOfReplicas"], len(nodes)
+    )
 
 
-def _claim(volume: Document) -> str:
-    """The claim by which people know the volume, else its own name."""
-    user = volume["status"].get("kubernetesStatus") or {}
-    return f"{user['namespace']}/{user['pvcName']}" if user.get("pvcName") else str(volume["metadata"]["name"])
+def _display_name(volume: Document) -> str:
+    """Return the name that users know the volume by: its claim if it has one, otherwise its own name."""
+    binding = volume["status"].get("kubernetesStatus") or {}
+    return f"{binding['namespace']}/{binding['pvcName']}" if binding.get("pvcName") else str(volume["metadata"]["name"])
 
 
-def _listed(names: Sequence[str]) -> str:
-    more = ", ..." if len(names) > SHOWN else ""
-    return f"{len(names)} volume{'s' if len(names) > 1 else ''} ({', '.join(names[:SHOWN])}{more})"
+def _summarize_volumes(names: Sequence[str]) -> str:
+    more = ", ..." if len(names) > MAX_VOLUMES_SHOWN else ""
+    return f"{len(names)} volume{'s' if len(names) > 1 else ''} ({', '.join(names[:MAX_VOLUMES_SHOWN])}{more})"
 
 
 # --- reading from the cluster -----------------------------------------------------------------------------------------
 
 
 def read_ready_pods(servers: Servers) -> dict[str, int]:
-    """See ready_pods; none if no cluster is configured. Raises HomelabError."""
+    """Count each workload's ready pods, or return {} if no cluster is configured. Raises HomelabError."""
     if not servers.config.is_join_wanted:
         return {}
     objects = servers.ask(lambda server: server.objects(WORKLOADS, "-A"))
@@ -137,9 +154,10 @@ def read_ready_pods(servers: Servers) -> dict[str, int]:
 
 
 def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOTHING) -> tuple[str, ...]:
-    """Why the machine of the Node called `name` may not go down now; empty if it may.
+    """Return the reasons why the Node `name` cannot be taken down now. An empty result means that it can.
 
-    `before` is what read_ready_pods gave before the first machine went down. What cannot be read is a reason, too.
+    `before` is the result of read_ready_pods from before the first node went down. A failure to read the cluster also
+    counts as a reason.
     """
     if not servers.config.is_join_wanted:
         return ()
@@ -147,7 +165,7 @@ def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOT
     try:
         nodes = servers.nodes()
         reasons += filter(None, [read_missing(servers, nodes, except_name=name)])
-        objects = servers.ask(_state)
+        objects = servers.ask(_read_objects)
         with understanding("an object of Kubernetes"):
             reasons += unsafe_volumes(objects, {node.name for node in nodes})
             reasons += _read_blocking_budgets(servers, name, nodes, objects)
@@ -176,23 +194,27 @@ def budgets_to_wait_for(servers: Servers, name: str) -> tuple[str, ...]:
         return ()
 
 
-def _state(server: K3sServer) -> list[Document]:
-    """Workloads, disruption budgets and, if the cluster has Longhorn, its volumes and replicas.
+def _read_objects(server: K3sServer) -> list[Document]:
+    """Read workloads, disruption budgets and, if Longhorn is installed, its volumes and replicas.
 
-    In one call, since each takes half a second on a small machine. It would fail if one kind were unknown.
+    They are read in one kubectl call, because each call takes half a second on a small machine. That call would fail on
+    an unknown kind, so the Longhorn CRD is checked first.
     """
     has_longhorn = server.kubectl("get", "crd", LONGHORN[0], "--ignore-not-found", "-o", "name").stdout.strip()
-    return server.objects(",".join([WORKLOADS, BUDGETS, *(LONGHORN if has_longhorn else ())]), "-A")
+    kinds = [WORKLOADS, BUDGETS]
+    if has_longhorn:
+        kinds += LONGHORN
+    return server.objects(",".join(kinds), "-A")
 
 
 def _read_blocking_budgets(
     servers: Servers, name: str, nodes: Sequence[K3sNode], objects: Sequence[Document]
 ) -> tuple[str, ...]:
-    """See blocking_budgets. Reads pods only in the namespaces that have an exhausted budget."""
+    """Describe the budgets that block a drain. Pods are read only in namespaces that have an exhausted budget."""
     if not any(node.name != name and node.is_ready and not node.is_cordoned for node in nodes):
         return ()  # a node is not drained if no other can take its pods
-    budgets = [one for one in objects if one["kind"] == "PodDisruptionBudget"]
-    namespaces = sorted({one["metadata"]["namespace"] for one in budgets if may_recover(one)})
+    budgets = [item for item in objects if item["kind"] == "PodDisruptionBudget"]
+    namespaces = sorted({budget["metadata"]["namespace"] for budget in budgets if may_recover(budget)})
 
     def read_pods(server: K3sServer) -> list[Document]:
         return [pod for namespace in namespaces for pod in server.objects("pods", "-n", namespace)]

@@ -1,4 +1,4 @@
-"""Reads how k3s is configured, as k3s does it, and tells which settings all members or servers of a cluster share."""
+"""Parses the k3s configuration the way k3s does, and selects the settings that servers or all nodes must share."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ import yaml
 from homelab.errors import Misunderstood
 
 Settings = dict[str, object]
-"""By the name of the flag, without dashes. A flag that can be repeated has a list."""
+"""Values by flag name, without the leading dashes. A repeatable flag has a list."""
 
 CURE = "correct that file on the server"
 DATA_DIR = "data-dir"
 DATA_FOLDER = "/var/lib/rancher/k3s"
-"""The default of data-dir."""
+"""The default value of data-dir."""
 SNAPSHOT_DIR = "etcd-snapshot-dir"
 DATASTORE = "datastore-endpoint"
 STORAGE_PATH = "default-local-storage-path"
 CONFIG_FILE = "/etc/rancher/k3s/config.yaml"
 LISTS = frozenset({"airgap-extra-registry", "cluster-cidr", "cluster-dns", "disable", "service-cidr", "tls-san"})
-"""The flags that can be repeated, beside those whose names end with -arg."""
+"""The repeatable flags, in addition to those whose names end in -arg."""
 SHORT_NAMES: Mapping[str, str] = MappingProxyType(
     {"c": "config", "d": DATA_DIR, "i": "node-ip", "o": "write-kubeconfig", "s": "server", "t": "token"}
 )
@@ -43,11 +43,17 @@ VARIABLES: Mapping[str, str] = MappingProxyType(
         "K3S_VPN_AUTH_FILE": "vpn-auth-file",
     }
 )
-"""Environment variables with the flags that they stand for. Source: k3s, pkg/cli/cmds."""
+"""Maps environment variables to the flags that they set. Source: k3s, pkg/cli/cmds."""
 UNPACKED = re.compile(r"/data/[^/]+$")
-"""The folder into which k3s unpacks itself. Earlier releases set K3S_DATA_DIR to it."""
+"""Matches the directory that k3s unpacks itself into. Earlier releases set K3S_DATA_DIR to it."""
 SECRETS = frozenset(
-    {DATASTORE, "etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-session-token", "vpn-auth"}  # beside tokens
+    {
+        DATASTORE,
+        "etcd-s3-access-key",
+        "etcd-s3-secret-key",
+        "etcd-s3-session-token",
+        "vpn-auth",
+    }  # in addition to tokens
 )
 
 # --- reading ----------------------------------------------------------------------------------------------------------
@@ -56,7 +62,7 @@ SECRETS = frozenset(
 def read_settings(
     unit: str, text_of: Callable[[str], str | None], names_in: Callable[[str], Iterable[str]], where: str
 ) -> Settings:
-    """All settings of the server `where`. `text_of` reads one of its files, None if there is none."""
+    """Read all settings of the server `where`. `text_of` returns the text of a file, or None if it does not exist."""
     variables = environment(unit, [text_of(path) or "" for path in environment_files(unit)])
     config = config_file(unit, variables)
     drop_ins = [name for name in names_in(f"{config}.d") if name.endswith((".yaml", ".yml"))]
@@ -66,73 +72,77 @@ def read_settings(
 
 
 def settings_of(files: Mapping[str, str], unit: str, variables: Mapping[str, str] = MappingProxyType({})) -> Settings:
-    """All settings of a server. `files` are its config files by path, `unit` is the systemd unit with its drop-ins.
+    """Merge a server's config `files` (by path), its systemd `unit` with drop-ins, and its environment.
 
-    They are merged as k3s does it, which puts the files' settings before the flags of the unit: a later file replaces
-    a key, or extends its list if it is written `key+`. Flags replace values from files, but lists are joined. An
-    environment variable counts only if neither has the setting.
+    The precedence is that of k3s. A later file replaces a key, or extends its list if the key is written `key+`. Flags
+    in the unit override values from files, except that lists are concatenated. An environment variable applies only if
+    neither a file nor a flag has the setting.
     """
-    found: Settings = {flag: variables[name] for name, flag in VARIABLES.items() if variables.get(name)}
+    settings: Settings = {flag: variables[name] for name, flag in VARIABLES.items() if variables.get(name)}
     for path, text in files.items():
         for key, value in document(path, text).items():
             name = SHORT_NAMES.get(key.removesuffix("+"), key.removesuffix("+"))
-            found[name] = [*_listed(found.get(name)), *_listed(value)] if key.endswith("+") else value
-    for key, value in _flags(_command(unit)).items():
-        found[key] = list(dict.fromkeys([*_listed(found.get(key)), *_listed(value)])) if _is_list(key) else value
-    return found
+            settings[name] = [*_as_list(settings.get(name)), *_as_list(value)] if key.endswith("+") else value
+    for key, value in _parse_flags(_exec_start_argv(unit)).items():
+        settings[key] = (
+            list(dict.fromkeys([*_as_list(settings.get(key)), *_as_list(value)])) if _is_list(key) else value
+        )
+    return settings
 
 
 def running_settings(arguments: Sequence[str], variables: Mapping[str, str]) -> Settings:
-    """The settings that a Node shows in its annotations, with secrets masked."""
-    found = {flag: variables[name] for name, flag in VARIABLES.items() if variables.get(name)}
-    if UNPACKED.search(found.get(DATA_DIR, "")):
-        del found[DATA_DIR]
-    return {**found, **_flags(arguments)}
+    """Return the settings from the arguments and variables in a Node's annotations, where k3s masks secrets."""
+    from_environment = {flag: variables[name] for name, flag in VARIABLES.items() if variables.get(name)}
+    if UNPACKED.search(from_environment.get(DATA_DIR, "")):
+        del from_environment[DATA_DIR]
+    return {**from_environment, **_parse_flags(arguments)}
 
 
 def data_folder(settings: Mapping[str, object]) -> str:
-    """Where a server with these settings keeps its data."""
+    """Return the data directory of a server with these settings."""
     return str(settings.get(DATA_DIR) or DATA_FOLDER).rstrip("/")
 
 
 def document(path: str, text: str) -> Settings:
     """Parse a k3s config file. Errors name only the line number, since the file may hold tokens."""
     try:
-        found = yaml.safe_load(text) or {}
+        parsed = yaml.safe_load(text) or {}
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = error.problem_mark if isinstance(error, yaml.MarkedYAMLError) else None
         why = f"line {mark.line + 1} is not YAML" if mark else "it is not YAML"
         raise Misunderstood(f"{path} is not understood", why, CURE) from None
-    if not isinstance(found, dict):
+    if not isinstance(parsed, dict):
         raise Misunderstood(f"{path} is not understood", "it holds no keys", CURE)
-    return {str(key): value for key, value in found.items()}
+    return {str(key): value for key, value in parsed.items()}
 
 
 def config_file(unit: str, variables: Mapping[str, str]) -> str:
-    """The path of the config file that k3s reads first. Its drop-ins are in a folder of that name with `.d`."""
-    return variables.get("K3S_CONFIG_FILE") or str(_flags(_command(unit)).get("config", CONFIG_FILE))
+    """Return the path of the main config file. Its drop-ins are in the directory of that name plus `.d`."""
+    return variables.get("K3S_CONFIG_FILE") or str(_parse_flags(_exec_start_argv(unit)).get("config", CONFIG_FILE))
 
 
 def environment_files(unit: str) -> list[str]:
-    """The files with environment variables that a unit names."""
-    values = _values(unit, "EnvironmentFile")
+    """Return the paths of the unit's environment files."""
+    values = _unit_values(unit, "EnvironmentFile")
     return [value.removeprefix("-").replace("%N", "k3s").replace("%p", "k3s").strip('"') for value in values]
 
 
 def environment(unit: str, files: Iterable[str]) -> dict[str, str]:
-    """The variables that a unit sets, and those in the texts of its environment files, which replace them."""
-    found: dict[str, str] = {}
-    for text in (*_values(unit, "Environment"), *files):
+    """Return the variables that a unit sets, overridden by those in the texts of its environment files."""
+    variables: dict[str, str] = {}
+    for text in (*_unit_values(unit, "Environment"), *files):
         for line in text.splitlines():
             try:
-                words = shlex.split(line, comments=True)
+                assignments = shlex.split(line, comments=True)
             except ValueError:
                 continue  # systemd ignores such a line too
-            found.update((name, value) for name, sign, value in (word.partition("=") for word in words) if sign)
-    return found
+            variables.update(
+                (name, value) for name, sign, value in (assignment.partition("=") for assignment in assignments) if sign
+            )
+    return variables
 
 
-def _listed(value: object) -> list[object]:
+def _as_list(value: object) -> list[object]:
     if value is None:
         return []
     return list(value) if isinstance(value, list) else [value]
@@ -142,14 +152,14 @@ def _is_list(name: str) -> bool:
     return name in LISTS or name.endswith("-arg")
 
 
-def _values(unit: str, key: str) -> list[str]:
+def _unit_values(unit: str, key: str) -> list[str]:
     lines = unit.replace("\\\n", " ").splitlines()
     return [line.partition("=")[2].strip() for line in lines if line.startswith(f"{key}=")]
 
 
-def _command(unit: str) -> list[str]:
-    """The arguments of the last ExecStart in a unit and its drop-ins."""
-    commands = [command for command in _values(unit, "ExecStart") if command]
+def _exec_start_argv(unit: str) -> list[str]:
+    """Return the arguments of the last ExecStart in a unit and its drop-ins."""
+    commands = [command for command in _unit_values(unit, "ExecStart") if command]
     try:
         return shlex.split(commands[-1]) if commands else []
     except ValueError as error:
@@ -158,82 +168,89 @@ def _command(unit: str) -> list[str]:
         ) from error
 
 
-def _flags(words: Sequence[str]) -> Settings:
-    """The settings in a command line, given as `--key value`, `--key=value` or `--switch`."""
-    found: Settings = {}
-    left = list(words)
-    while left:
-        word = left.pop(0)
-        if not word.startswith("-"):
+def _parse_flags(argv: Sequence[str]) -> Settings:
+    """Parse the settings in a command line, written as `--key value`, `--key=value` or `--switch`."""
+    settings: Settings = {}
+    remaining = list(argv)
+    while remaining:
+        argument = remaining.pop(0)
+        if not argument.startswith("-"):
             continue
-        name, has_value, text = word.lstrip("-").partition("=")
+        name, has_value, text = argument.lstrip("-").partition("=")
         name = SHORT_NAMES.get(name, name)
-        if not has_value:  # the value of kube-apiserver-arg and its like may begin with dashes
-            text = left.pop(0) if left and (name.endswith("-arg") or not left[0].startswith("-")) else "true"
+        if not has_value:  # the value of kube-apiserver-arg and similar flags may begin with dashes
+            text = (
+                remaining.pop(0)
+                if remaining and (name.endswith("-arg") or not remaining[0].startswith("-"))
+                else "true"
+            )
         value: object = {"true": True, "false": False}.get(text.lower(), text)
-        found[name] = [*_listed(found.get(name)), value] if _is_list(name) else value
-    return found
+        settings[name] = [*_as_list(settings.get(name)), value] if _is_list(name) else value
+    return settings
 
 
 # --- sharing ----------------------------------------------------------------------------------------------------------
 
 
 SHARED_BY_MEMBERS = frozenset({"flannel-cni-conf", "flannel-conf", "vpn-auth", "vpn-auth-file"})
-"""What the members' network is made of: without it an agent does not reach the others either."""
+"""Pod network settings. Agents need them too in order to reach the other nodes."""
 NOT_SHARED = re.compile(
-    # its name, its place in the cluster, and what belongs to its hardware
+    # the node's identity, its role in the cluster, and hardware-specific settings
     r"(agent-)?token(-file)?|cluster-(init|reset.*|secret)|server|node-.+|with-node-id|flannel-iface|data-dir"
     r"|(advertise|bind)-address|advertise-port|etcd-snapshot-dir|write-kubeconfig.*"
-    # what `k3s agent` has too: it concerns containers, the kubelet and the log
+    # settings that `k3s agent` also has: container runtime, kubelet and logging
     r"|(kubelet|kube-proxy)-arg|docker|container-runtime-endpoint|image-.+|default-runtime|snapshotter|pause-image"
     r"|private-registry|airgap-extra-registry|disable-default-registry-endpoint|nonroot-devices|resolv-conf"
     r"|protect-kernel-defaults|selinux|lb-server-port|prefer-bundled-bin|rootless|enable-pprof"
     r"|config|debug|v|vmodule|log|l|alsologtostderr"
-    # the parts of a server that another machine runs for it
+    # server components that are disabled because another machine runs them
     r"|disable-(agent|apiserver|controller-manager|etcd)"
 )
-"""Settings that a new server does not take over. All others have effects on the whole cluster, also those of releases
-to come. Source: k3s, pkg/cli/cmds/server.go and agent.go."""
+"""Settings that a new server does not copy.
+
+All other settings, including those of future releases, are assumed to affect the whole cluster. Source: k3s,
+pkg/cli/cmds/server.go and agent.go.
+"""
 OWN_ADDRESS = re.compile(r"-*(advertise|bind|initial|listen)[\w-]*=.*?(?!0\.0\.0\.0|127\.)\b\d+(\.\d+){3}")
-"""An argument of a component that names the address of its machine."""
+"""Matches a component argument that contains the address of its own machine."""
 
 
 def shared_by_servers(settings: Mapping[str, object]) -> Settings:
-    """The settings that all servers have to share, since k3s applies those of each server to the whole cluster.
+    """Return the settings that all servers must share, because k3s applies each server's values cluster-wide.
 
-    Volumes of local-path are in the data folder if nothing else is said, on every node: that of the last server to
-    start. So where it is not the usual one, its path is set.
+    By default, every node stores local-path volumes under the data directory of the server that started last. The
+    storage path is therefore set explicitly if the data directory is not the default one.
     """
     shared: Settings = {}
     for name, value in settings.items():
         if NOT_SHARED.fullmatch(name) or name in SHARED_BY_MEMBERS or value is None:
             continue
-        kept = [one for one in value if not OWN_ADDRESS.match(str(one))] if isinstance(value, list) else value
+        kept = [item for item in value if not OWN_ADDRESS.match(str(item))] if isinstance(value, list) else value
         if kept != []:
             shared[name] = kept
-    if (folder := data_folder(settings)) != DATA_FOLDER:
-        shared.setdefault(STORAGE_PATH, f"{folder}/storage")
+    if (data_dir := data_folder(settings)) != DATA_FOLDER:
+        shared.setdefault(STORAGE_PATH, f"{data_dir}/storage")
     return shared
 
 
 def shared_by_members(settings: Mapping[str, object]) -> Settings:
-    """The settings that agents need as well as servers."""
+    """Return the settings that both agents and servers need."""
     return {name: value for name, value in settings.items() if name in SHARED_BY_MEMBERS}
 
 
 def differences(servers: Mapping[str, Mapping[str, object] | None]) -> dict[str, tuple[str, ...]]:
-    """The shared settings in which these servers differ, each with those whose value is not that of the first one.
+    """Map each shared setting on which the servers disagree to the servers that differ from the first one.
 
-    Servers that do not show their settings are left out, and so are secrets, which are masked.
-    Names for the certificate may differ, since each server adds its own. A switch that is off counts as not set.
+    Servers with unknown settings are ignored, and so are secrets, which are masked. tls-san may differ, because each
+    server adds its own names. A switch that is off counts as not set.
     """
     shared = {
-        name: {**shared_by_servers(found), **shared_by_members(found)}
-        for name, found in servers.items()
-        if found is not None
+        name: {**shared_by_servers(settings), **shared_by_members(settings)}
+        for name, settings in servers.items()
+        if settings is not None
     }
-    keys = sorted({key for found in shared.values() for key in found} - SECRETS - {"tls-san"})
-    values = {key: {name: _comparable(found.get(key)) for name, found in shared.items()} for key in keys}
+    keys = sorted({key for settings in shared.values() for key in settings} - SECRETS - {"tls-san"})
+    values = {key: {name: _comparable(settings.get(key)) for name, settings in shared.items()} for key in keys}
     return {
         key: tuple(name for name, value in by_server.items() if value != next(iter(by_server.values())))
         for key, by_server in values.items()
@@ -242,5 +259,5 @@ def differences(servers: Mapping[str, Mapping[str, object] | None]) -> dict[str,
 
 
 def _comparable(value: object) -> frozenset[str]:
-    texts = (str(one) for one in _listed(value) if one not in (False, ""))
+    texts = (str(item) for item in _as_list(value) if item not in (False, ""))
     return frozenset(part for text in texts for part in text.split(","))

@@ -27,32 +27,36 @@ from homelab.model import TAG_SERVER, DeletionRisks, K3sFacts, K3sNode, VmFacts
 HOST_NAME_LABEL = "kubernetes.io/hostname"
 UNUSED_PHASES = frozenset({"Available", "Pending"})
 FINISHED_PHASES = frozenset({"Succeeded", "Failed"})
-ONCE = frozenset({"Never", "OnFailure"})
+RUN_ONCE_POLICIES = frozenset({"Never", "OnFailure"})
 PER_NODE_OWNERS = frozenset({"DaemonSet", "Node"})
 STORES = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
-"""Where a cluster's own storage keeps its volumes."""
+"""Directories in which in-cluster storage systems keep their volumes."""
 Labels = Mapping[str, str]
 Inspect = Callable[[Collection[str]], Mapping[str, Finding]]
-"""Examines paths in a VM. A path is absent from the result if the VM cannot be asked."""
+"""Examines paths in a VM. A path is absent from the result if the VM cannot be queried."""
 
 # --- where pods run ---------------------------------------------------------------------------------------------------
 
 
 class PlacedPod(NamedTuple):
-    """A pod that runs on `node`, or waits for it. `name` and `claims` are NAMESPACE/NAME.
-
-    `is_pinned`: no replacement for it would start on another node. `folders` are its writable host paths that can hold
-    workload data, and `mounted` also has the read-only ones. `template_of` is empty for a real pod. Otherwise it is
-    the kind of the workload `name`, which has no pod with these folders here now but may have left data on the node.
-    """
+    """A pod that runs on `node` or is waiting for it."""
 
     name: str
+    """NAMESPACE/NAME."""
     node: str
     is_pinned: bool
+    """No replacement for the pod would start on another node."""
     claims: tuple[str, ...]
+    """Its PersistentVolumeClaims, as NAMESPACE/NAME."""
     folders: tuple[str, ...]
+    """Its writable host paths that can hold workload data."""
     mounted: tuple[str, ...] = ()
+    """The same host paths, plus the read-only ones."""
     template_of: str = ""
+    """Empty for a real pod, otherwise the kind of the workload `name`.
+
+    That workload currently has no pod with these directories on the node, but may have left data there.
+    """
 
 
 def placed_pods(
@@ -67,7 +71,9 @@ def placed_pods(
     with `workloads` (see WORKLOAD_KINDS).
     """
     by_claim = {_claim_of(volume): volume for volume in volumes}
-    with_node_name = {(one["kind"], name_of(one)) for one in workloads if pod_spec_of(one).get("nodeName")}
+    with_node_name = {
+        (workload["kind"], name_of(workload)) for workload in workloads if pod_spec_of(workload).get("nodeName")
+    }
     placed = []
     for pod in filter(_is_active, pods):
         spec = pod["spec"]
@@ -81,7 +87,9 @@ def placed_pods(
         is_pinned = set(eligible) <= {node} or not owners or is_per_node or bool(owners & with_node_name)
         mounted = host_paths_of(spec, only_writable=False)
         placed.append(PlacedPod(name_of(pod), node, is_pinned, claims, host_paths_of(spec), mounted))
-    templates = [one for workload in workloads for one in _placed_templates(workload, nodes, by_claim, placed)]
+    templates = [
+        template for workload in workloads for template in _placed_templates(workload, nodes, by_claim, placed)
+    ]
     return placed + templates
 
 
@@ -99,41 +107,42 @@ def _placed_templates(
     if not (is_dormant(workload) or (is_pinned and kind != "Job")):
         return
     for node in eligible:
-        shown = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.folders)}
-        new_claims = tuple(claim for claim in claims if claim not in shown)
-        folders = tuple(path for path in host_paths_of(spec) if path not in shown)
-        if new_claims or folders:
-            yield PlacedPod(name_of(workload), node, is_pinned, new_claims, folders, folders, kind)
+        covered = {item for pod in pods if pod.node == node for item in (*pod.claims, *pod.folders)}
+        new_claims = tuple(claim for claim in claims if claim not in covered)
+        new_paths = tuple(path for path in host_paths_of(spec) if path not in covered)
+        if new_claims or new_paths:
+            yield PlacedPod(name_of(workload), node, is_pinned, new_claims, new_paths, new_paths, kind)
 
 
 def _is_active(pod: Document) -> bool:
-    """Tell whether a pod is meant to keep running. One that is Terminating is, and one that uses STORES always counts.
+    """Check whether a pod is meant to keep running. Terminating pods and pods that use STORES count as active.
 
-    A shutdown of its machine ends a pod too: as Terminated, or as if it had done its work, which only a Job's pod has.
+    A node shutdown also ends pods. They then have the reason Terminated or appear to have completed, although only a
+    Job's pod can really complete.
     """
     if any(is_below(path, STORES) for path in host_paths_of(pod["spec"])):
         return True
     status = pod.get("status", {})
     is_over = status.get("phase", "") in FINISHED_PHASES and status.get("reason") != "Terminated"
-    return not (is_over and pod["spec"].get("restartPolicy") in ONCE)
+    return not (is_over and pod["spec"].get("restartPolicy") in RUN_ONCE_POLICIES)
 
 
 def _eligible_nodes(spec: Document, volumes: Sequence[Document], nodes: Mapping[str, Labels]) -> list[str]:
     """Return the nodes that the pod's nodeSelector, its node affinity and the affinity of its volumes all allow."""
     affinity = spec.get("affinity", {}).get("nodeAffinity", {})
-    own_terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [])
-    constraints = [terms for terms in (own_terms, *map(_terms_of, volumes)) if terms]
+    pod_terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [])
+    constraints = [terms for terms in (pod_terms, *map(_terms_of, volumes)) if terms]
     return [
         name
         for name, labels in nodes.items()
         if all(labels.get(key) == value for key, value in spec.get("nodeSelector", {}).items())
-        and all(_fits(terms, labels, name) for terms in constraints)
+        and all(_matches_terms(terms, labels, name) for terms in constraints)
     ]
 
 
 def only_node_of(volume: Document, nodes: Mapping[str, Labels]) -> str:
-    """The one Node that the volume's node affinity allows; empty if it allows none or several, or if it has none."""
-    fitting = [name for name, labels in nodes.items() if _fits(_terms_of(volume), labels, name)]
+    """Return the only Node that the volume's node affinity allows, or "" if there is not exactly one."""
+    fitting = [name for name, labels in nodes.items() if _matches_terms(_terms_of(volume), labels, name)]
     return fitting[0] if len(fitting) == 1 else ""
 
 
@@ -141,17 +150,17 @@ def _terms_of(volume: Document) -> list[Document]:
     return list(volume["spec"].get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms", []))
 
 
-def _fits(terms: Sequence[Document], labels: Labels, name: str) -> bool:
-    """Does the Node with these labels match one of the node selector terms?"""
+def _matches_terms(terms: Sequence[Document], labels: Labels, name: str) -> bool:
+    """Check whether the Node with these labels matches any of the node selector terms."""
     return any(
-        all(holds(one, labels) for one in term.get("matchExpressions", []))
-        and all(holds(one, {"metadata.name": name}) for one in term.get("matchFields", []))
+        all(holds(requirement, labels) for requirement in term.get("matchExpressions", []))
+        and all(holds(requirement, {"metadata.name": name}) for requirement in term.get("matchFields", []))
         for term in terms
     )
 
 
 def holds(requirement: Document, labels: Labels) -> bool:
-    """Do the labels meet one expression of a selector?"""
+    """Check whether the labels satisfy one expression of a selector."""
     key = requirement["key"]
     values = requirement.get("values", [])
     match requirement["operator"]:
@@ -177,17 +186,16 @@ def holds(requirement: Document, labels: Labels) -> bool:
 
 
 class LocalData(NamedTuple):
-    """A volume or host path that exists only on one node. `path` is empty if only a storage driver knows it.
-
-    `unpinned_pod` names a pod that uses it and would start on another node without it. `is_presumed`: only a pod
-    template suggests that it is on this node.
-    """
+    """A volume or host path that exists on only one node."""
 
     path: str
+    """Empty if only a storage driver knows the path."""
     description: str
     is_volume: bool = False
     unpinned_pod: str = ""
+    """A pod that uses the data and would start on another node without it."""
     is_presumed: bool = False
+    """Only a pod template suggests that the data is on this node."""
 
 
 def local_data(
@@ -197,21 +205,21 @@ def local_data(
 
     A hostPath volume without node affinity is taken to be where the pod that claims it runs.
     """
-    own_pods = [pod for pod in pods if pod.node == name]
-    found = []
+    node_pods = [pod for pod in pods if pod.node == name]
+    node_data = []
     for volume in volumes:
         if volume.get("status", {}).get("phase", "") in UNUSED_PHASES:
             continue
         path = path_of(volume)
         data = LocalData(path and canonical(path), _describe_volume(volume), is_volume=True)
         if only_node_of(volume, nodes) == name:
-            found.append(data)
+            node_data.append(data)
         elif "hostPath" in volume["spec"] and not _terms_of(volume):
-            found += [_used_by(pod, data) for pod in own_pods if _claim_of(volume) in pod.claims]
-    for pod in own_pods:
-        user = f"{pod.template_of or 'pod'} {pod.name}"
-        found += [_used_by(pod, LocalData(path, f"host path {path} ({user})")) for path in pod.folders]
-    return found
+            node_data += [_used_by(pod, data) for pod in node_pods if _claim_of(volume) in pod.claims]
+    for pod in node_pods:
+        consumer = f"{pod.template_of or 'pod'} {pod.name}"
+        node_data += [_used_by(pod, LocalData(path, f"host path {path} ({consumer})")) for path in pod.folders]
+    return node_data
 
 
 def _used_by(pod: PlacedPod, data: LocalData) -> LocalData:
@@ -221,43 +229,48 @@ def _used_by(pod: PlacedPod, data: LocalData) -> LocalData:
 
 
 def confirmed(data: Sequence[LocalData], findings: Mapping[str, Finding]) -> list[LocalData]:
-    """Leave out what the VM's disk shows not to be local workload data. A path without a finding stays."""
+    """Drop the entries that inspection showed not to be local workload data. A path without a finding is kept."""
     return [
-        one
-        for one in data
-        if (one.is_volume and not one.is_presumed) or may_hold_data(findings.get(one.path), is_presumed=one.is_presumed)
+        item
+        for item in data
+        if (item.is_volume and not item.is_presumed)
+        or may_hold_data(findings.get(item.path), is_presumed=item.is_presumed)
     ]
 
 
 def may_hold_data(finding: Finding | None, *, is_presumed: bool) -> bool:
-    """Tell whether a host path counts as local data. A missing one does while a real pod can write to it."""
+    """Check whether a host path counts as local data. A missing one does while a real pod can write to it."""
     if finding is Finding.MISSING:
         return not is_presumed
     return finding is None or finding.is_local_data
 
 
 def assess(data: Sequence[LocalData], kept: Sequence[str], *, may_move: bool, is_drained: bool) -> DeletionRisks:
-    """Work out what is lost if only the directories `kept` survive, and those that can move if they `may_move`.
+    """Return what is lost if only the `kept` directories survive, plus the movable ones if `may_move` is set.
 
-    If the node `is_drained` first, the directory of an unpinned pod does not move: the pod would leave without it.
+    If the node is drained first (`is_drained`), an unpinned pod's directory cannot be moved, because the pod would
+    start elsewhere without it.
     """
-    at_risk = [one for one in data if not is_below(one.path, kept)]
-    unpinned = [one for one in at_risk if one.unpinned_pod and is_drained]
+    at_risk = [item for item in data if not is_below(item.path, kept)]
+    unpinned = [item for item in at_risk if item.unpinned_pod and is_drained]
     movable = {
-        one.path
-        for one in at_risk
-        if kept and one.path and can_move(one.path) and not any(is_below(it.path, [one.path]) for it in unpinned)
+        item.path
+        for item in at_risk
+        if kept
+        and item.path
+        and can_move(item.path)
+        and not any(is_below(other.path, [item.path]) for other in unpinned)
     }
-    lost = [one for one in at_risk if one in unpinned or not (may_move and one.path in movable)]
+    lost = [item for item in at_risk if item in unpinned or not (may_move and item.path in movable)]
     return DeletionRisks(
-        data=tuple(dict.fromkeys(one.description for one in lost)),
+        data=tuple(dict.fromkeys(item.description for item in lost)),
         movable=tuple(sorted(movable)),
-        unpinned_pods=tuple(sorted({one.unpinned_pod for one in unpinned if kept})),
+        unpinned_pods=tuple(sorted({item.unpinned_pod for item in unpinned if kept})),
     )
 
 
 def path_of(volume: Document) -> str:
-    """Where it lies on its Node; empty if a driver knows that alone."""
+    """Return the volume's path on its Node, or "" if only a storage driver knows it."""
     spec = volume["spec"]
     return str((spec.get("local") or spec.get("hostPath") or {}).get("path", ""))
 
@@ -297,35 +310,37 @@ def read_deletion_risks(
     """
     name = vm.config.name.lower()
     uuid = vm.config.uuid
-    own = [node for node in k3s.nodes if node.system_uuid == uuid]
+    vm_nodes = [node for node in k3s.nodes if node.system_uuid == uuid]
     membership = membership_of(vm.config)
-    if not k3s.is_known or not (own or membership.is_member):
+    if not k3s.is_known or not (vm_nodes or membership.is_member):
         return DeletionRisks()
     if servers.cluster and not membership.is_in(servers.cluster, k3s.nodes):
         return DeletionRisks(other_cluster=membership.ca_hash or None)
-    names = [node.name for node in own]
+    names = [node.name for node in vm_nodes]
     if name not in names and not any(node.name == name and node.is_ready for node in k3s.nodes):
         names.append(name)  # its Node is gone, or was that of the VM from which this one was cloned
-    is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in own)
+    is_server = TAG_SERVER in vm.config.tags or any(node.is_server for node in vm_nodes)
     has_etcd = any(node.is_etcd for node in k3s.nodes)
-    risks = _data(servers, names, k3s.nodes, survival, inspect)
-    return risks._replace(nodeless_members=_nodeless_members(servers, k3s.nodes) if is_server and has_etcd else ())
+    risks = _read_data_risks(servers, names, k3s.nodes, survival, inspect)
+    return risks._replace(
+        nodeless_members=_read_members_without_node(servers, k3s.nodes) if is_server and has_etcd else ()
+    )
 
 
-def _data(
+def _read_data_risks(
     servers: Servers, names: Sequence[str], nodes: Sequence[K3sNode], survival: Survival, inspect: Inspect | None
 ) -> DeletionRisks:
-    # Of a node that has been deleted, only the host name is known.
+    # For a deleted Node, the host name is the only known label.
     labels = {name: {HOST_NAME_LABEL: name} for name in names} | {node.name: node.labels for node in nodes}
 
     def read(server: K3sServer) -> tuple[list[LocalData], set[str]]:
         volumes = server.objects("pv")
         selectors = (f"spec.nodeName={name}" for name in ("", *names))  # the empty name selects Pending pods
-        pods = [pod for one in selectors for pod in server.objects("pods", "-A", "--field-selector", one)]
+        pods = [pod for selector in selectors for pod in server.objects("pods", "-A", "--field-selector", selector)]
         workloads = server.objects(WORKLOAD_KINDS, "-A")
         with understanding(f"{names[0] if names else 'the VM'}: what is bound to it"):
             placed = [pod for pod in placed_pods(labels, pods, volumes, workloads) if pod.node in names]
-            data = [one for name in names for one in local_data(name, labels, volumes, placed)]
+            data = [item for name in names for item in local_data(name, labels, volumes, placed)]
         return data, {path for pod in placed for path in pod.mounted}
 
     def assessed(data: Sequence[LocalData]) -> DeletionRisks:
@@ -335,14 +350,14 @@ def _data(
         data, mounted = servers.ask(read)
     except HomelabError:
         return DeletionRisks(data=None)
-    doubtful = {one.path for one in data if one.is_presumed or not one.is_volume}
+    paths_to_inspect = {item.path for item in data if item.is_presumed or not item.is_volume}
     unconfirmed = assessed(data)
-    if inspect and doubtful and (unconfirmed.data or unconfirmed.movable):
-        data = confirmed(data, inspect(doubtful))
-    return assessed(data)._replace(mounted=tuple(sorted(mounted | {one.path for one in data if one.path})))
+    if inspect and paths_to_inspect and (unconfirmed.data or unconfirmed.movable):
+        data = confirmed(data, inspect(paths_to_inspect))
+    return assessed(data)._replace(mounted=tuple(sorted(mounted | {item.path for item in data if item.path})))
 
 
-def _nodeless_members(servers: Servers, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:
+def _read_members_without_node(servers: Servers, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:
     try:
         return members_without_node(servers.ask(K3sServer.etcd_members), nodes)
     except HomelabError:
@@ -350,12 +365,12 @@ def _nodeless_members(servers: Servers, nodes: Sequence[K3sNode]) -> tuple[str, 
 
 
 def members_without_node(members: Iterable[EtcdMember], nodes: Sequence[K3sNode]) -> tuple[str, ...]:
-    """Names of the voting etcd members without a Node. Each Node accounts for one member of its name."""
-    free = {node.name for node in nodes if node.is_etcd}
-    found = []
+    """Return the names of voting etcd members that have no Node. Each Node accounts for one member of its name."""
+    unmatched_nodes = {node.name for node in nodes if node.is_etcd}
+    orphaned = []
     for member in members:
-        if member.node in free:
-            free.remove(member.node)
+        if member.node in unmatched_nodes:
+            unmatched_nodes.remove(member.node)
         elif not member.is_learner:
-            found.append(member.name)
-    return tuple(found)
+            orphaned.append(member.name)
+    return tuple(orphaned)

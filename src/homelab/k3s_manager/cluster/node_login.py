@@ -1,4 +1,4 @@
-"""Logs in to the machine of any Node: a VM of ours, or one outside of `.env`."""
+"""Opens an SSH session to the machine of any Node, whether or not it is a VM configured in `.env`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from homelab.model.settings import is_address
 
 
 def log_in_to_member(context: Context, guests: Guests, node: K3sNode, own: NodeFacts | None) -> Shell:
-    """`own` is the node of `.env` whose VM it is, if there is one. Raises HomelabError."""
+    """Return a connected shell on the Node's machine. Raises HomelabError.
+
+    `own` holds the facts of the Proxmox node in `.env` that hosts this VM, if there is one.
+    """
     if own:
         return guests.login(own.config, own.found)
     config = context.config
-    known = [one for one in node.addresses if one in config.k3s.existing_servers]
-    address = next(iter([*known, *filter(is_address, node.addresses)]), node.name)
+    listed = [address for address in node.addresses if address in config.k3s.existing_servers]
+    address = next(iter([*listed, *filter(is_address, node.addresses)]), node.name)
     shell = context.shells.server(address, config.ssh.guest_port, config.guest.user)
     shell.connect()
     return shell

@@ -1,4 +1,4 @@
-"""Updates VMs that are Ready members already: uncordons their Nodes and sets labels from `.env`."""
+"""Updates the Nodes of VMs that have already joined and are Ready: uncordons them and applies labels from `.env`."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from homelab.state.journal import TAKEN_OVER, UNCORDONED, Journal, former_node, 
 
 
 def is_member(node: K3sNode | None, vm: VmFacts) -> bool:
-    """Is this the VM's own Node, Ready, and a healthy etcd voter if it is an etcd member?"""
+    """Check whether the Node belongs to this VM, is Ready and, if it is an etcd member, is a healthy voter."""
     if node is None or not node.is_ready or node.system_uuid != vm.config.uuid:
         return False
     return not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy)
 
 
 def address_to_reserve(node: NodeConfig, config: VmConfig, address: str) -> str:
-    """What the user has to do about a k3s server that gets its address by DHCP; empty for a static one."""
+    """Return the advice to reserve a k3s server's DHCP address, or "" if the address is static or unknown."""
     if own_address(node, config) or not address:
         return ""
     name = config.name.lower()
@@ -31,27 +31,30 @@ def address_to_reserve(node: NodeConfig, config: VmConfig, address: str) -> str:
 
 
 class Members:
-    """Reports on members, and undoes what an earlier run left behind or `.env` has changed."""
+    """Reports on joined Nodes, cleans up after earlier runs, and applies changes made in `.env`."""
 
     def __init__(self, servers: Servers, journal: Journal) -> None:
         self._servers = servers
         self._journal = journal
 
     def keep(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
-        """Uncordon the Node if homelab cordoned it. Returns the outcomes to report."""
+        """Uncordon the Node if homelab cordoned it, and return the outcomes to report."""
         name = plan.config.vm_name
-        line = Outcome(plan.name, Status.OK, f"{name} already in cluster, skipping")
+        already_joined = Outcome(plan.name, Status.OK, f"{name} already in cluster, skipping")
         if not node.is_cordoned:
-            if is_cordoned_by_us(self._journal, node.system_uuid):  # somebody uncordoned it: the next one is not ours
+            if is_cordoned_by_us(self._journal, node.system_uuid):  # a user uncordoned it; a later cordon is theirs
                 self._journal.note(UNCORDONED, uuid=node.system_uuid)
-            return (line,)
+            return (already_joined,)
         if self.uncordon(node):
-            return (line, Outcome(plan.name, Status.CHANGED, f"{name} takes pods again: an earlier run had drained it"))
+            return (
+                already_joined,
+                Outcome(plan.name, Status.CHANGED, f"{name} takes pods again: an earlier run had drained it"),
+            )
         cure = f"if it is to take pods again: kubectl uncordon {name}"
-        return (line, Outcome(plan.name, Status.SKIPPED, f"{name} is cordoned", "no new pods go there", cure))
+        return (already_joined, Outcome(plan.name, Status.SKIPPED, f"{name} is cordoned", "no new pods go there", cure))
 
     def uncordon(self, node: K3sNode) -> bool:
-        """Uncordon the Node, unless a person has cordoned it. Returns whether it is uncordoned now."""
+        """Uncordon the Node unless a user cordoned it. Return whether it was uncordoned."""
         if not is_cordoned_by_us(self._journal, node.system_uuid):
             return False
         try:
@@ -62,34 +65,34 @@ class Members:
         return True
 
     def uncordon_machine(self, uuid: str) -> None:
-        """Let the Node of a machine that was paused take pods again. What fails here, the next run does."""
+        """Uncordon the Node of a machine that was paused. Errors are ignored, because the next run retries."""
         with suppress(HomelabError):
             if node := self._servers.node_of(uuid):
                 self.uncordon(node)
 
     def take_over(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-        """Give a VM's new Node the labels and taints that people had given to the one before, once."""
-        before = former_node(self._journal, plan.config.vm_name, vm.config)
-        if before is None or not (before.labels or before.taints):
+        """Copy the user-defined labels and taints of a VM's previous Node to its new Node. This is done only once."""
+        previous = former_node(self._journal, plan.config.vm_name, vm.config)
+        if previous is None or not (previous.labels or previous.taints):
             return ()
         name = plan.config.vm_name
         configured = dict(plan.config.labels)
-        labels = [one for one in before.labels if one.partition("=")[0] not in configured]
-        has_become_agent = before.role == TAG_SERVER and plan.config.role is Role.AGENT
-        taints = [one for one in before.taints if not (has_become_agent and roles.TAINT_OF_SERVERS.match(one))]
-        given = {"label": labels, "taint": taints}
-        commands = [[verb, "node", name, *words, "--overwrite"] for verb, words in given.items() if words]
+        labels = [label for label in previous.labels if label.partition("=")[0] not in configured]
+        has_become_agent = previous.role == TAG_SERVER and plan.config.role is Role.AGENT
+        taints = [taint for taint in previous.taints if not (has_become_agent and roles.TAINT_OF_SERVERS.match(taint))]
+        values_by_verb = {"label": labels, "taint": taints}
+        commands = [[verb, "node", name, *args, "--overwrite"] for verb, args in values_by_verb.items() if args]
         what = f"the labels and taints of its previous Node: {', '.join([*labels, *taints])}"
 
-        def give(server: K3sServer) -> None:
-            for words in commands:
-                server.kubectl(*words)
+        def run_commands(server: K3sServer) -> None:
+            for args in commands:
+                server.kubectl(*args)
 
         try:
             if commands:
-                self._servers.ask(give)
+                self._servers.ask(run_commands)
         except HomelabError as error:
-            cure = "; ".join(f"kubectl {' '.join(words)}" for words in commands)
+            cure = "; ".join(f"kubectl {' '.join(args)}" for args in commands)
             return (Outcome(plan.name, Status.SKIPPED, f"{name} lacks {what}", str(error), cure),)
         self._journal.note(TAKEN_OVER, uuid=vm.config.uuid)
         return (Outcome(plan.name, Status.CHANGED, f"{name} has {what}"),) if commands else ()
@@ -100,7 +103,7 @@ class Members:
         return (*role, *self.add_labels(plan, node))
 
     def add_labels(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
-        """Set labels that `.env` has and the Node lacks."""
+        """Set the labels from `.env` that the Node lacks."""
         if not (missing := roles.missing_labels(plan.config, node)):
             return ()
         labels = ", ".join(missing)

@@ -1,4 +1,4 @@
-"""Parses what Kubernetes and etcd list: Nodes, other objects, and members."""
+"""Parses the output of Kubernetes and etcd: Nodes, other objects, and etcd members."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 ETCD = "node-role.kubernetes.io/etcd"
 NODE_ARGUMENTS = "k3s.io/node-args"
 AGENT_ARGUMENTS = re.compile(r'\[("-[^"]*",)*"agent"')
-"""How that annotation begins on an agent: options of k3s itself may stand before the command."""
+"""Matches the start of that annotation on an agent. Global k3s options may precede the subcommand."""
 UNHEALTHY = "Unhealthy"
 """Reason of the condition EtcdIsVoter=False if a voter does not answer. Learners and non-members have other reasons."""
-TELLS_VOTES_FROM = {25: 16, 26: 11, 27: 8, 28: 4}
-"""The first patch of each minor version of k3s that sets that condition (November 2023); all later ones do."""
+VOTER_CONDITION_SINCE = {25: 16, 26: 11, 27: 8, 28: 4}
+"""For each k3s minor version, the first patch release that sets EtcdIsVoter (November 2023). Later ones all do."""
 Document = Mapping[str, Any]
-"""An object of Kubernetes."""
+"""A Kubernetes object."""
 
 
 @contextmanager
 def understanding(what: str) -> Iterator[None]:
-    """Raise Misunderstood if `what` lacks something that it should have, so that nothing is overlooked."""
+    """Convert errors from missing or malformed fields of `what` into Misunderstood, so that nothing is overlooked."""
     try:
         yield
     except (KeyError, TypeError, AttributeError, ValueError) as error:
@@ -45,86 +45,90 @@ def parse_items(text: str | bytes, where: str) -> list[Document]:
 def parse_nodes(text: str | bytes, where: str) -> tuple[K3sNode, ...]:
     """Parse the output of `kubectl get nodes -o json`."""
     with understanding(f"{where}: the list of Nodes"):
-        return tuple(_node(item) for item in safe_json.read(text)["items"])
+        return tuple(_parse_node(item) for item in safe_json.read(text)["items"])
 
 
 def parse_uid(text: str | bytes, where: str) -> str:
-    """The metadata.uid of one object in JSON."""
+    """Return the metadata.uid of one object in JSON."""
     with understanding(f"{where}: an object of Kubernetes"):
-        return _text(_fields(safe_json.read(text)["metadata"]), "uid")
+        return _get_string(_as_mapping(safe_json.read(text)["metadata"]), "uid")
 
 
-def _node(item: Mapping[str, Any]) -> K3sNode:
+def _parse_node(item: Mapping[str, Any]) -> K3sNode:
     metadata = item["metadata"]
     status = item["status"]
-    labels = _fields(metadata.get("labels", {}))
-    info = _fields(status["nodeInfo"])
-    annotations = _fields(metadata.get("annotations") or {})
-    conditions = {_text(one, "type"): {**one, "status": _text(one, "status")} for one in status.get("conditions", [])}
+    labels = _as_mapping(metadata.get("labels", {}))
+    info = _as_mapping(status["nodeInfo"])
+    annotations = _as_mapping(metadata.get("annotations") or {})
+    conditions = {
+        _get_string(condition, "type"): {**condition, "status": _get_string(condition, "status")}
+        for condition in status.get("conditions", [])
+    }
     ready = conditions.get("Ready", {})
     voter = conditions.get("EtcdIsVoter", {})
     is_voter = voter.get("status") == "True"
     is_unhealthy = voter.get("reason") == UNHEALTHY
-    version = _text(info, "kubeletVersion")
-    votes_untold = ETCD in labels and not voter and not _tells_votes(version)
+    version = _get_string(info, "kubeletVersion")
+    is_presumed_voter = ETCD in labels and not voter and not _reports_voter_status(version)
     return K3sNode(
-        name=_text(metadata, "name"),
+        name=_get_string(metadata, "name"),
         is_ready=ready.get("status") == "True" and "deletionTimestamp" not in metadata,
-        system_uuid=_text(info, "systemUUID").lower(),
+        system_uuid=_get_string(info, "systemUUID").lower(),
         version=version,
         is_server=CONTROL_PLANE in labels,
         is_etcd=ETCD in labels,
-        is_etcd_voter=is_voter or is_unhealthy or votes_untold,
-        addresses=tuple(_text(address, "address") for address in status.get("addresses", [])),
-        boot_id=_text({"bootID": "", **info}, "bootID"),
-        is_cordoned=bool(_fields(item.get("spec", {})).get("unschedulable")),
+        is_etcd_voter=is_voter or is_unhealthy or is_presumed_voter,
+        addresses=tuple(_get_string(address, "address") for address in status.get("addresses", [])),
+        boot_id=_get_string({"bootID": "", **info}, "bootID"),
+        is_cordoned=bool(_as_mapping(item.get("spec", {})).get("unschedulable")),
         is_etcd_healthy=not is_unhealthy,
         voting_since=read_stamp(str(voter.get("lastTransitionTime"))) if is_voter else None,
         not_ready_since=None if ready.get("status") == "True" else read_stamp(str(ready.get("lastTransitionTime"))),
-        labels={key: _text(labels, key) for key in labels},
-        taints=tuple(map(_taint, _fields(item.get("spec", {})).get("taints") or ())),
+        labels={key: _get_string(labels, key) for key in labels},
+        taints=tuple(map(_format_taint, _as_mapping(item.get("spec", {})).get("taints") or ())),
         is_being_deleted="deletionTimestamp" in metadata,
-        settings=_settings(annotations),
+        settings=_parse_settings(annotations),
         is_started_as_agent=AGENT_ARGUMENTS.match(str(annotations.get(NODE_ARGUMENTS))) is not None,
     )
 
 
-def _tells_votes(version: str) -> bool:
-    """Does a server of this release say whether it votes? Else each member of etcd counts, for its quorum too."""
+def _reports_voter_status(version: str) -> bool:
+    """Check whether this release sets EtcdIsVoter. If not, every etcd member counts as a voter, also for quorum."""
     numbers = re.match(r"v1\.(\d{1,3})\.(\d{1,3})", version)
     if numbers is None:
         return True
     minor, patch = map(int, numbers.groups())
-    return minor >= min(TELLS_VOTES_FROM) and patch >= TELLS_VOTES_FROM.get(minor, 0)
+    return minor >= min(VOTER_CONDITION_SINCE) and patch >= VOTER_CONDITION_SINCE.get(minor, 0)
 
 
-def _settings(annotations: Mapping[str, Any]) -> Mapping[str, object] | None:
-    """What k3s was started with. None if that is not noted, or not understood."""
+def _parse_settings(annotations: Mapping[str, Any]) -> Mapping[str, object] | None:
+    """Return the settings that k3s was started with, or None if the annotations are missing or malformed."""
     try:
-        arguments = safe_json.read(_text(annotations, NODE_ARGUMENTS))
-        variables = _fields(safe_json.read(_text({"k3s.io/node-env": "{}", **annotations}, "k3s.io/node-env")))
+        arguments = safe_json.read(_get_string(annotations, NODE_ARGUMENTS))
+        variables = _as_mapping(
+            safe_json.read(_get_string({"k3s.io/node-env": "{}", **annotations}, "k3s.io/node-env"))
+        )
         return k3s_config.running_settings(
-            [str(one) for one in arguments], {key: str(variables[key]) for key in variables}
+            [str(argument) for argument in arguments], {key: str(variables[key]) for key in variables}
         )
     except (ValueError, KeyError, TypeError):
         return None
 
 
-def _taint(fields: Mapping[str, Any]) -> str:
-    """As kubectl takes it: `key=value:effect`."""
+def _format_taint(fields: Mapping[str, Any]) -> str:
+    """Format a taint the way kubectl accepts it: `key=value:effect`."""
     value = f"={fields['value']}" if fields.get("value") else ""
-    return f"{_text(fields, 'key')}{value}:{_text(fields, 'effect')}"
+    return f"{_get_string(fields, 'key')}{value}:{_get_string(fields, 'effect')}"
 
 
 class EtcdMember(NamedTuple):
-    """A member of etcd. k3s names it `<node>-<8 hex digits>`; it has no name before its first start.
-
-    `urls` are its peer and client URLs.
-    """
+    """A member of the etcd cluster."""
 
     name: str
+    """`<node>-<8 hex digits>`, or empty before the member's first start."""
     is_learner: bool = False
     urls: tuple[str, ...] = ()
+    """Its peer and client URLs."""
     has_id: bool = True
 
     @property
@@ -136,28 +140,28 @@ class EtcdMember(NamedTuple):
 def parse_members(text: str | bytes, where: str) -> tuple[EtcdMember, ...]:
     """Parse the response of /db/info. A cluster with SQLite lists no members."""
     with understanding(f"{where}: the list of etcd members"):
-        return tuple(_member(_fields(member)) for member in safe_json.read(text)["members"])
+        return tuple(_parse_member(_as_mapping(member)) for member in safe_json.read(text)["members"])
 
 
-def _member(fields: Mapping[str, Any]) -> EtcdMember:
+def _parse_member(fields: Mapping[str, Any]) -> EtcdMember:
     urls = (*fields.get("peerURLs", ()), *fields.get("clientURLs", ()))
-    name = _text({"name": "", **fields}, "name")
+    name = _get_string({"name": "", **fields}, "name")
     is_learner = fields.get("isLearner") is True
     return EtcdMember(name, is_learner, tuple(map(str, urls)), bool(fields.get("ID")))
 
 
 def without_role(nodes: Sequence[K3sNode]) -> set[str]:
-    """The Nodes that may be members of etcd, and do not say so: k3s labels a new server 30 s after it is Ready."""
+    """Return the names of Nodes that may be unlabelled etcd members. k3s labels a server 30 s after it is Ready."""
     if not any(node.is_etcd for node in nodes):
         return set()
-    open_roles = (node for node in nodes if "+k3s" in node.version and not (node.is_etcd or node.is_started_as_agent))
-    return {node.name for node in open_roles if not (node.settings or {}).get("disable-etcd")}
+    candidates = (node for node in nodes if "+k3s" in node.version and not (node.is_etcd or node.is_started_as_agent))
+    return {node.name for node in candidates if not (node.settings or {}).get("disable-etcd")}
 
 
 def with_roles(nodes: Sequence[K3sNode], members: Sequence[EtcdMember] | None) -> tuple[K3sNode, ...]:
-    """The Nodes, with those `without_role` as servers that are not healthy yet, if they are among etcd's `members`.
+    """Return the Nodes, with unlabelled etcd members marked as servers that are not healthy yet.
 
-    None: the members are unknown, so that each of them may be one.
+    If `members` is None (unknown), every Node that may be an etcd member is treated as one.
     """
     names = without_role(nodes)
     servers = names if members is None else names & {member.node for member in members}
@@ -170,13 +174,13 @@ def with_roles(nodes: Sequence[K3sNode], members: Sequence[EtcdMember] | None) -
     )
 
 
-def _fields(value: Any) -> Mapping[str, Any]:
+def _as_mapping(value: Any) -> Mapping[str, Any]:
     if not isinstance(value, Mapping):
         raise TypeError(f"fields, not {type(value).__name__}")
     return value
 
 
-def _text(fields: Mapping[str, Any], key: str) -> str:
+def _get_string(fields: Mapping[str, Any], key: str) -> str:
     value = fields[key]
     if not isinstance(value, str):
         raise TypeError(f"{key} is no text but {type(value).__name__}")

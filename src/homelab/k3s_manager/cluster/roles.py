@@ -30,40 +30,38 @@ from homelab.runtime.invocation import command
 
 
 def zone(config: NodeConfig, node: str) -> tuple[str, ...]:
-    """The label that a Node registers with, as key=value: its Proxmox node, unless K3S_LABELS_n sets the zone."""
+    """Return the zone label (key=value) that a Node registers with: its Proxmox node, unless K3S_LABELS_n sets one."""
     return () if ZONE_LABEL in dict(config.labels) else (f"{ZONE_LABEL}={node}",)
 
 
 def missing_labels(config: NodeConfig, node: K3sNode) -> tuple[str, ...]:
-    """The labels of K3S_LABELS_n that a Node lacks, as key=value.
+    """Return the labels from K3S_LABELS_n that a Node lacks, as key=value.
 
-    They are set through the API alone: k3s sets those in its config.yaml again whenever it starts, also old ones. An
-    existing Node's zone is not changed.
+    These labels are set only through the API, because k3s reapplies the labels in its config.yaml on every start, even
+    outdated ones. The zone of an existing Node is not changed.
     """
     return tuple(f"{key}={value}" for key, value in config.labels if node.labels.get(key) != value)
 
 
-LABEL_OF_SOFTWARE = re.compile(
+SYSTEM_LABEL = re.compile(
     r"(?:[\w.-]+\.)?(?:kubernetes|k8s|k3s)\.io/|(?:p2p\.k3s|plan\.upgrade)\.cattle\.io/|node\.cilium\.io/"
 )
-LABEL_OF_PEOPLE = re.compile(
+USER_LABEL = re.compile(
     r"node-role\.kubernetes\.io/(?!control-plane|master|etcd)|topology\.kubernetes\.io/region"
     r"|node\.kubernetes\.io/exclude-from-external-load-balancers"
 )
-TAINT_OF_SOFTWARE = re.compile(r"node\.(?:cloudprovider\.)?(?:kubernetes|cilium)\.io/")
-"""Software sets its own again on a new Node; LABEL_OF_PEOPLE are exceptions from its names."""
+SYSTEM_TAINT = re.compile(r"node\.(?:cloudprovider\.)?(?:kubernetes|cilium)\.io/")
+"""Software sets its labels and taints again on a new Node. USER_LABEL lists the exceptions under its prefixes."""
 TAINT_OF_SERVERS = re.compile(r"node-role\.kubernetes\.io/|CriticalAddonsOnly\b")
-"""People set them to keep other pods away from the control plane."""
+"""Taints that users set to keep other pods off the control plane."""
 
 
 def as_former(node: K3sNode) -> FormerNode:
-    """What a VM's next Node is to be like: of labels and taints those that people have set, such as by kubectl."""
+    """Return what to preserve for the VM's next Node: the role, and the labels and taints that users have set."""
     labels = (
-        f"{key}={value}"
-        for key, value in node.labels.items()
-        if LABEL_OF_PEOPLE.match(key) or not LABEL_OF_SOFTWARE.match(key)
+        f"{key}={value}" for key, value in node.labels.items() if USER_LABEL.match(key) or not SYSTEM_LABEL.match(key)
     )
-    taints = tuple(taint for taint in node.taints if not TAINT_OF_SOFTWARE.match(taint))
+    taints = tuple(taint for taint in node.taints if not SYSTEM_TAINT.match(taint))
     return FormerNode(TAG_SERVER if node.is_server else TAG_AGENT, tuple(labels), taints)
 
 
@@ -76,7 +74,7 @@ WANTED_VOTERS = 3
 def assign(
     plans: Sequence[NodePlan], nodes: Sequence[K3sNode], replaced_tags: Mapping[str, str] = NOTHING
 ) -> dict[str, Role]:
-    """The role of each plan's VM, by Proxmox node name.
+    """Return the role of each plan's VM, by Proxmox node name.
 
     VMs without a known role become agents. If etcd has fewer than three voters and there are enough such VMs to reach
     three, the first of them become servers instead. `replaced_tags` has the role tags, by UUID, of the VMs that this
@@ -90,16 +88,14 @@ def assign(
     servers_here = sum(role is Role.SERVER for role in known.values())
     missing = WANTED_VOTERS - servers_elsewhere - servers_here
     chosen = undecided[:missing] if is_etcd and 0 < missing <= len(undecided) else []
-    return {
-        name: role if role is not Role.AUTO else Role.SERVER if name in chosen else Role.AGENT
-        for name, role in known.items()
-    }
+    decided = {name: Role.SERVER if name in chosen else Role.AGENT for name in undecided}
+    return known | decided
 
 
 def _known_role(plan: NodePlan, nodes: Sequence[K3sNode], replaced_tags: Mapping[str, str]) -> Role:
-    """K3S_ROLE_n, else the Node's role, else the role tag of the VM or of the one it replaces, else Role.AUTO.
+    """Return the first known of: K3S_ROLE_n, the Node's role, the role tag of the VM or its predecessor, Role.AUTO.
 
-    A VM that is a member keeps its role, whatever K3S_ROLE_n says.
+    A VM that has already joined keeps its role, regardless of K3S_ROLE_n.
     """
     node = next((node for node in nodes if node.name == plan.config.vm_name), None)
     is_member = node is not None and plan.facts.vm is not None and node.system_uuid == plan.facts.vm.config.uuid
@@ -121,9 +117,10 @@ def role_of(node: K3sNode) -> Role:
 
 
 def _predecessor_tag(tag: str, nodes: Sequence[K3sNode]) -> str:
-    """The role tag of the VM that an earlier run replaced.
+    """Return the role tag to inherit from the VM that an earlier run replaced.
 
-    Empty for a server if another one would make the number of voters even: one may have taken its place meanwhile.
+    A server tag is dropped if one more server would make the number of voters even, because another server may have
+    taken its place in the meantime.
     """
     voters = sum(node.is_etcd for node in nodes)
     makes_voters_odd = voters > 0 and voters % 2 == 0
@@ -131,32 +128,32 @@ def _predecessor_tag(tag: str, nodes: Sequence[K3sNode]) -> str:
 
 
 def check_roles(plan: Plan) -> Plan:
-    """Drop new VMs that could not join with their role, and add the labels that members lack.
+    """Drop new VMs that could not join in their role from the plan, and add the labels that existing Nodes lack.
 
-    Warns if the number of etcd voters would become even, or if the cluster stops working after one more failure. An
-    only server is no reason to warn unless there are enough agents to have three.
+    Add a warning if the number of etcd voters would become even, or if one more failure would stop the cluster. A
+    single server causes a warning only if there are enough agents to reach three servers.
     """
     if not plan.k3s.is_known:
         return plan
-    nodes = tuple((_checked if node.makes_vm else _with_labels)(node, plan.k3s.nodes) for node in plan.nodes)
+    nodes = tuple(_check_node(node, plan.k3s.nodes) for node in plan.nodes)
     nodes = _without_second_server(nodes, plan.k3s)
     roles = assign([node for node in nodes if node.ends_running], plan.k3s.nodes)
     voters = {node.name for node in plan.k3s.voters}
-    new = {node.config.vm_name for node in _new_servers(nodes, plan.k3s)}
-    count = len(voters | new)
+    new_voters = {node.config.vm_name for node in _new_servers(nodes, plan.k3s)}
+    voter_count = len(voters | new_voters)
     warnings = plan.warnings
     configs = [*(node.config for node in plan.nodes), *(node.config for node in plan.others)]
     agents = possible_servers(configs, plan.k3s, {name for name, role in roles.items() if role is Role.AGENT})
-    if voters and new and count % 2 == 0:
-        warnings += (f"the cluster will have {even_voters(count, agents)}",)
-    elif not new:
-        own = {node.config.vm_name for node in nodes if node.config.is_enabled}
-        warnings += _with_one_server(plan.k3s, agents) or _without_reserve(plan.k3s, own, agents)
+    if voters and new_voters and voter_count % 2 == 0:
+        warnings += (f"the cluster will have {even_voters(voter_count, agents)}",)
+    elif not new_voters:
+        managed_vms = {node.config.vm_name for node in nodes if node.config.is_enabled}
+        warnings += _single_server_warnings(plan.k3s, agents) or _quorum_warnings(plan.k3s, managed_vms, agents)
     return plan._replace(nodes=nodes, warnings=warnings)
 
 
 def _new_servers(nodes: Sequence[NodePlan], k3s: K3sFacts) -> list[NodePlan]:
-    """The nodes whose VM would become a k3s server."""
+    """Return the plans whose VM would become a new voting server."""
     roles = assign([node for node in nodes if node.ends_running], k3s.nodes)
     return [
         node
@@ -166,36 +163,36 @@ def _new_servers(nodes: Sequence[NodePlan], k3s: K3sFacts) -> list[NodePlan]:
 
 
 def _without_second_server(nodes: tuple[NodePlan, ...], k3s: K3sFacts) -> tuple[NodePlan, ...]:
-    """Keep a VM that was to be replaced by the second voting server, if the third one cannot be made now."""
-    new = _new_servers(nodes, k3s)
+    """Cancel a rebuild that would add a second voting server if the third one cannot be created now."""
+    new_servers = _new_servers(nodes, k3s)
     failed = [
         node
         for node in nodes
         if node.problem and node.config.role is Role.SERVER and k3s.node(node.config.vm_name) not in k3s.voters
     ]
-    if not (len(k3s.voters) == len(new) == 1 and new[0].action is Action.REPLACE and failed):
+    if not (len(k3s.voters) == len(new_servers) == 1 and new_servers[0].action is Action.REPLACE and failed):
         return nodes
     why = "it would be one of only two voting servers, and k3s stops if either fails"
     cure = f"fix {failed[0].name} first, whose VM was to be the third"
-    problem = Problem(f"{new[0].facts.vm_title} is not replaced", why, cure)
-    return tuple(node.dropped(problem) if node is new[0] else node for node in nodes)
+    problem = Problem(f"{new_servers[0].facts.vm_title} is not replaced", why, cure)
+    return tuple(node.dropped(problem) if node is new_servers[0] else node for node in nodes)
 
 
 def possible_servers(
     configs: Iterable[NodeConfig], k3s: K3sFacts, joining: Container[str] = ()
 ) -> tuple[NodeConfig, ...]:
-    """The nodes whose VM is a Ready agent, or is `joining` as one, and need not be one by K3S_ROLE_n."""
+    """Return the nodes whose VM is a Ready agent or is `joining` as one, and whose role K3S_ROLE_n does not fix."""
 
     def is_agent(config: NodeConfig) -> bool:
-        member = k3s.node(config.vm_name)
-        return config.name in joining if member is None else member.is_ready and not member.is_server
+        node = k3s.node(config.vm_name)
+        return config.name in joining if node is None else node.is_ready and not node.is_server
 
-    free = (config for config in configs if config.is_enabled and config.role is Role.AUTO)
-    return tuple(sorted(filter(is_agent, free), key=lambda config: config.number))
+    with_auto_role = (config for config in configs if config.is_enabled and config.role is Role.AUTO)
+    return tuple(sorted(filter(is_agent, with_auto_role), key=lambda config: config.number))
 
 
 def making_servers(agents: Sequence[NodeConfig], count: int) -> str:
-    """The command that makes servers of the first `count` agents; empty if there are not as many."""
+    """Return the command that rebuilds the first `count` agents as servers, or "" if there are too few."""
     chosen = agents[:count]
     if len(chosen) < count:
         return ""
@@ -203,8 +200,8 @@ def making_servers(agents: Sequence[NodeConfig], count: int) -> str:
     return " ".join([*settings, command(*(f"--replace {node.vm_name}" for node in chosen))])
 
 
-def _with_one_server(k3s: K3sFacts, agents: Sequence[NodeConfig]) -> tuple[str, ...]:
-    """The warning that the cluster depends on one machine, as where a home has grown node by node."""
+def _single_server_warnings(k3s: K3sFacts, agents: Sequence[NodeConfig]) -> tuple[str, ...]:
+    """Return a warning if the cluster depends on a single server, as happens when it has grown node by node."""
     missing = WANTED_VOTERS - 1
     remedy = making_servers(agents, missing)
     if len(k3s.voters) != 1 or not remedy:
@@ -216,12 +213,15 @@ def _with_one_server(k3s: K3sFacts, agents: Sequence[NodeConfig]) -> tuple[str, 
     )
 
 
-def _without_reserve(k3s: K3sFacts, own: Container[str], agents: Sequence[NodeConfig]) -> tuple[str, ...]:
-    """The warning that etcd loses its quorum with the next server that fails. What fails in `own` VMs is reported."""
+def _quorum_warnings(k3s: K3sFacts, managed_vms: Container[str], agents: Sequence[NodeConfig]) -> tuple[str, ...]:
+    """Return a warning if etcd would lose quorum when one more server fails.
+
+    There is no warning if one of the `managed_vms` is down, because that is reported separately.
+    """
     down = [voter.name for voter in k3s.voters if voter not in k3s.healthy_voters]
     if len(k3s.voters) == 2 and not down:
         return (f"the cluster has {even_voters(2, agents)}",)
-    if not down or len(k3s.healthy_voters) > len(k3s.voters) // 2 + 1 or any(name in own for name in down):
+    if not down or len(k3s.healthy_voters) > len(k3s.voters) // 2 + 1 or any(name in managed_vms for name in down):
         return ()
     names = f"{' and '.join(down)} {'is' if len(down) == 1 else 'are'} down"
     return (
@@ -235,13 +235,13 @@ TO_BECOME_SERVER = "K3S_ROLE_n=server, and --replace NAME if the VM is an agent 
 
 
 def making_third(agents: Sequence[NodeConfig]) -> str:
-    """How to have a third server, and what that does to the files in its VM."""
+    """Explain how to get a third server, and what happens to the files in its VM."""
     remedy = making_servers(agents, 1)
     return f"made anew, {FILES_STAY}: {remedy}" if remedy else TO_BECOME_SERVER
 
 
 def even_voters(count: int, agents: Sequence[NodeConfig]) -> str:
-    """The text of the warning about an even number of etcd voters; `agents` could become servers."""
+    """Build the warning about an even number of etcd voters. `agents` are the nodes that could become servers."""
     if count == 2:
         return (
             f"2 voting servers: if either fails, it stops working; a third one makes it safe ({making_third(agents)}); "
@@ -250,24 +250,29 @@ def even_voters(count: int, agents: Sequence[NodeConfig]) -> str:
     return f"{count} voting servers: it stops working if {count // 2} of them fail, as with {count - 1}"
 
 
-def _checked(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
+def _check_node(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
+    """Add the missing labels for an existing VM. Drop a new VM that cannot join as the server it should be."""
+    if not node.makes_vm:
+        return _with_missing_labels(node, nodes)
     problem = without_etcd(node, nodes) if node.config.role is Role.SERVER else None
     return node.dropped(problem) if problem else node
 
 
-def _with_labels(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
+def _with_missing_labels(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
     vm = node.facts.vm if node.was_running else None
-    member = next((one for one in nodes if vm and one.is_ready and one.system_uuid == vm.config.uuid), None)
-    return node._replace(labels=missing_labels(node.config, member)) if member else node
+    joined = next(
+        (k3s_node for k3s_node in nodes if vm and k3s_node.is_ready and k3s_node.system_uuid == vm.config.uuid), None
+    )
+    return node._replace(labels=missing_labels(node.config, joined)) if joined else node
 
 
 def without_etcd(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
-    """Why the VM cannot become a server; None if the cluster has etcd, or a database that its servers share."""
-    if not nodes or any(one.is_etcd or k3s_config.DATASTORE in (one.settings or ()) for one in nodes):
+    """Return why the VM cannot become a server, or None if the cluster has etcd or an external datastore."""
+    if not nodes or any(k3s_node.is_etcd or k3s_config.DATASTORE in (k3s_node.settings or ()) for k3s_node in nodes):
         return None
     what = f"{node.config.vm_name} cannot become a k3s server"
     cure = f"set {node.config.key('K3S_ROLE')}=agent"
-    if all(one.settings is None for one in nodes if one.is_server):
+    if all(k3s_node.settings is None for k3s_node in nodes if k3s_node.is_server):
         return Problem(what, "the cluster has no etcd of its own, and takes agents only", cure)
     return Problem(
         what,
@@ -277,16 +282,16 @@ def without_etcd(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
 
 
 def unchanged_role(plan: NodePlan, current: Role) -> Problem | None:
-    """The problem to report if K3S_ROLE_n differs from a member's current role, which is not changed."""
-    wanted = plan.config.role
+    """Return the problem to report if K3S_ROLE_n differs from the role of a joined Node, which is not changed."""
+    desired = plan.config.role
     key = plan.config.key("K3S_ROLE")
     name = plan.config.vm_name
-    if wanted in (Role.AUTO, current) or plan.rule in (Rule.ASKED, Rule.FORCED):  # why that failed is told already
+    if desired in (Role.AUTO, current) or plan.rule in (Rule.ASKED, Rule.FORCED):  # that failure is already reported
         return None
     return Problem(
         f"{name} stays what it is in the cluster ({current.value})",
-        f"{key}={wanted.value}, and a member keeps the role that it has",
-        f"to make it anew as {wanted.value}, {FILES_STAY}: {command(f'--replace {name}')}; otherwise set "
+        f"{key}={desired.value}, and a member keeps the role that it has",
+        f"to make it anew as {desired.value}, {FILES_STAY}: {command(f'--replace {name}')}; otherwise set "
         f"{key}={current.value}",
     )
 
@@ -310,36 +315,36 @@ class RoleAssignment:
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
     def prepare(self, plan: Plan) -> None:
-        """Note all VMs that will be running, so that their roles can be decided together."""
+        """Record all VMs that will be running, so that their roles can be decided together."""
         self._plan = tuple(node for node in plan.nodes if node.ends_running)
 
     @property
     def has_started_vms(self) -> bool:
-        """Does this run start any VM that was there? It may be a server that k3s needs to answer."""
-        there = (plan for plan in self._plan if plan.action is not Action.CREATE and not plan.facts.is_half_made)
-        return any(plan.is_write for plan in there)
+        """Whether this run starts an existing VM, which may be a server that k3s needs in order to respond."""
+        existing = (plan for plan in self._plan if plan.action is not Action.CREATE and not plan.facts.is_half_made)
+        return any(plan.is_write for plan in existing)
 
     @property
     def with_data_disk(self) -> set[str]:
-        """The nodes whose VM has its k3s on a data disk."""
+        """The nodes whose VM keeps its k3s data on a data disk."""
         return {plan.name for plan in self._plan if plan.facts.vm and is_in_use(plan.facts.vm.config)}
 
     @property
     def has_new_server(self) -> bool:
-        """Has any server started to join in this run?"""
+        """Whether any server has started to join in this run."""
         return Role.SERVER in {self._roles.get(name) for name in self._started}
 
     def note_role(self, uuid: str, tag: str) -> None:
-        """Note the role tag of a VM that is about to be replaced."""
+        """Record the role tag of a VM that is about to be replaced."""
         self._replaced_tags[uuid] = tag
 
     def exclude(self, node: NodePlan) -> None:
-        """Leave out a node that has no running VM after all. No effect once roles are assigned."""
+        """Exclude a node that turned out to have no running VM. This has no effect once roles are assigned."""
         with self._lock:
             self._plan = tuple(plan for plan in self._plan if plan.name != node.name)
 
     def begin(self, plan: NodePlan, nodes: Callable[[], Sequence[K3sNode]]) -> Role:
-        """The node's role, which is final now that its VM starts to join. `nodes` is called only the first time."""
+        """Mark the node as joining and return its final role. `nodes` is called only the first time."""
         with self._lock:
             if not self._roles:
                 self._roles = assign(self._plan, nodes(), self._replaced_tags)
@@ -347,7 +352,7 @@ class RoleAssignment:
             return self._roles[plan.name]
 
     def reassign_failed(self, failed: NodePlan) -> None:
-        """If the failed node was to be a server, make one of the agents that have not started yet a server instead."""
+        """If the failed node was to be a server, give that role to an agent that has not started to join."""
         with self._lock:
             self._started.add(failed.name)
             if not self._roles:
@@ -357,7 +362,7 @@ class RoleAssignment:
                 self._assign_next(Role.SERVER, f"in place of {failed.name}")
 
     def keep(self, plan: NodePlan, role: Role) -> None:
-        """Note that the node has this role already, and pass the role planned for it on to another node."""
+        """Record that the node already has this role, and give its planned role to another node."""
         with self._lock:
             planned = self._roles[plan.name]
             self._roles[plan.name] = role
@@ -365,18 +370,23 @@ class RoleAssignment:
                 self._assign_next(planned, f"since {plan.config.vm_name} is {with_article(role)} already")
 
     def settle_for_agent(self, plan: NodePlan) -> None:
-        """Note that the node cannot be a server. No other one becomes it instead: it would lack the same."""
+        """Record that the node cannot be a server.
+
+        No other node is promoted, because it would have the same problem.
+        """
         with self._lock:
             self._roles[plan.name] = Role.AGENT
 
     def _assign_next(self, role: Role, why: str) -> None:
         """Give the role to a node that has not started yet: the first for a server, the last for an agent."""
         plans = self._plan if role is Role.SERVER else tuple(reversed(self._plan))
-        chosen = next((plan for plan in plans if self._is_free(plan) and self._roles[plan.name] is not role), None)
+        chosen = next(
+            (plan for plan in plans if self._can_change_role(plan) and self._roles[plan.name] is not role), None
+        )
         if chosen:
             self._roles[chosen.name] = role
             self.progress(f"{chosen.config.vm_name}: becomes {with_article(role)} {why}")
 
-    def _is_free(self, plan: NodePlan) -> bool:
-        """Can the role still change? Not once the join has started, nor for a VM or role that was there before."""
+    def _can_change_role(self, plan: NodePlan) -> bool:
+        """Check whether the role is still open: the VM is new, has no configured role and has not started to join."""
         return plan.name not in self._started and plan.config.role is Role.AUTO and not plan.facts.vm

@@ -1,4 +1,4 @@
-"""One machine after the other, while the cluster is well: for `renew`, `upgrade`, several --replace and `destroy`."""
+"""Works on one machine at a time while the cluster is healthy. Used by `renew`, `upgrade`, `destroy` and --replace."""
 
 from __future__ import annotations
 
@@ -15,63 +15,66 @@ PACE = Pace(first_s=5, longest_s=15)
 
 
 class Turn(NamedTuple):
-    """What is done with one machine. Progress is shown under the name `node`.
-
-    `work` returns whether the next turn may follow. `reasons_to_wait` says why the machine may not go down now; None
-    if that is not asked.
-    """
+    """One step of a rolling operation: the work on a single machine."""
 
     node: str
+    """The name under which progress is shown."""
     work: Callable[[], bool]
+    """Does the work and returns whether the next step may follow."""
     reasons_to_wait: Callable[[], Sequence[str]] | None = None
+    """Returns why the machine cannot be taken down now. None skips the check."""
 
 
 class End(NamedTuple):
-    """How many turns were begun. `error` is why the next one was not, unless the last of them forbade it.
-
-    It is Interrupted after Ctrl-C, and TimedOut, with the reasons as its `why`, if the cluster did not get well.
-    """
+    """The result of a rolling operation."""
 
     begun: int
+    """The number of steps that were started."""
     error: HomelabError | None = None
+    """Why the next step was not started. None if all ran, or if the last step's work stopped the operation.
+
+    It is Interrupted after Ctrl-C. It is TimedOut, with the reasons as its `why`, if the cluster did not become
+    healthy.
+    """
 
 
 def take_turns(
     context: Context, turns: Sequence[Turn], *, patience_s: float = PATIENCE_S, steady_s: float = STEADY_S
 ) -> End:
-    """Do each turn's work once there is no reason to wait. Raises what that work raises.
+    """Run each step once there is no reason to wait. Errors from a step's work propagate.
 
-    After the first turn, the cluster has to be well twice, `steady_s` apart. An unattended run only looks.
+    After the first step, the cluster must be healthy in two checks `steady_s` apart. An unattended run checks the
+    cluster but does not wait for it to recover.
     """
     timeout_s = 0 if context.config.request.is_unattended else patience_s
     wait = Wait("the cluster is not well", timeout_s, context.clock, pace=PACE)
-    for number, turn in enumerate(turns):
+    for index, step in enumerate(turns):
         try:
             context.journal.interruption.check()
-            _wait_until_well(context, turn, wait, steady_s if number else 0)
+            _wait_until_healthy(context, step, wait, steady_s if index else 0)
         except HomelabError as error:
-            return End(number, error)
-        if not turn.work():
-            return End(number + 1)
+            return End(index, error)
+        if not step.work():
+            return End(index + 1)
     return End(len(turns))
 
 
-def _wait_until_well(context: Context, turn: Turn, wait: Wait, steady_s: float) -> None:
-    if (reasons_to_wait := turn.reasons_to_wait) is None:
+def _wait_until_healthy(context: Context, step: Turn, wait: Wait, steady_s: float) -> None:
+    if (reasons_to_wait := step.reasons_to_wait) is None:
         return
     reasons = ""
 
-    def is_well() -> bool:
+    def is_healthy() -> bool:
         nonlocal reasons
         if reasons := "; ".join(reasons_to_wait()):
-            context.report.progress(f"{turn.node}: waiting: {reasons}")
+            context.report.progress(f"{step.node}: waiting: {reasons}")
         return not reasons
 
     try:
-        with context.report.at_work(turn.node):
-            wait_for(is_well, bool, wait)
+        with context.report.at_work(step.node):
+            wait_for(is_healthy, bool, wait)
             if steady_s:
                 wait.clock.sleep(steady_s)
-                wait_for(is_well, bool, wait)
+                wait_for(is_healthy, bool, wait)
     except TimedOut as error:
         raise TimedOut(wait.what, reasons or error.why, error.cure) from error

@@ -23,50 +23,52 @@ from homelab.runtime.invocation import command
 
 K3S_FAILURES = (Undecided, TimedOut, Refused)
 SERVER_FAILURES = (Unreachable, *K3S_FAILURES)
-"""Errors of one server, after which another one is worth a try."""
+"""Errors that affect only one server, so that another one is worth trying."""
 SILENT_S = 20
-"""After so long without a report a machine is silent: it reports every 10 s."""
+"""A Node counts as silent after this long without a heartbeat. The kubelet sends one every 10 s."""
 NOTICED_WITHIN_S = 90
-"""So long may a Node be Ready after its machine went off, or after k3s came back: Kubernetes waits 50 s, longer if that
-machine led it."""
+"""How long a Node can still appear Ready after its machine went down, or after k3s came back.
+
+Kubernetes waits 50 s, and longer if that machine was the leader.
+"""
 Result = TypeVar("Result")
 
 
 @dataclass(slots=True)
 class Servers:
-    """Runs commands on one server of the cluster, and switches to another one when it fails. Thread-safe.
-
-    `connect` returns a shell for an address. `known` is the cluster remembered from earlier runs; if that could not be
-    read, `memory_error` says why, and no server is accepted. `cluster` is the cluster of this run, set as soon as a
-    server has been accepted. `is_api_foreign`: the Kubernetes API at a configured address is that of another cluster.
-    """
+    """Runs commands on one server of the cluster, and fails over to another one. Thread-safe."""
 
     config: K3sConfig
     connect: Callable[[str], Shell]
+    """Returns a shell for an address."""
     guests: GuestServers
     known: KnownCluster | None
+    """The cluster remembered from earlier runs."""
     memberships: MembershipReader
     warn: Callable[[str], None]
     memory_error: HomelabError | None = None
+    """Why the remembered cluster could not be read. If this is set, no server is accepted."""
     cluster: KnownCluster | None = None
+    """The cluster of this run, set as soon as a server has been accepted."""
     is_api_foreign: bool = False
+    """The Kubernetes API at a configured address belongs to another cluster."""
     _server: K3sServer | None = None
     _warnings: set[str] = field(default_factory=set)
     _skipped: set[str] = field(default_factory=set)
-    _reports: dict[str, float | None] = field(default_factory=dict)
+    _last_heartbeats: dict[str, float | None] = field(default_factory=dict)
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
     @property
     def ca_hash(self) -> str:
-        """Of the cluster of this run; empty until a server has been accepted."""
+        """The CA hash of this run's cluster. Empty until a server has been accepted."""
         return self.cluster.ca_hash if self.cluster else ""
 
     def look(self) -> tuple[K3sServer, Answer]:
-        """The current server and its state; selects a server first if there is none yet."""
+        """Return the current server and the state it reports, selecting a server first if necessary."""
         with self._lock:
             if self._server is None:
-                self._server, answer = self._choose()
-                return self._server, answer
+                self._server, state = self._select_server()
+                return self._server, state
         return self.ask(lambda server: (server, server.look()))
 
     def ask(self, request: Callable[[K3sServer], Result]) -> Result:
@@ -82,11 +84,11 @@ class Servers:
             except Interrupted:
                 raise
             except HomelabError:
-                raise failure from None  # what the server said, not that the others are gone
+                raise failure from None  # the original error is more useful than "no other server"
             return request(other)
 
     def is_unlisted(self, server: K3sServer) -> bool:
-        """Is it known only from earlier runs, and not listed in K3S_EXISTING_NODE_IP?"""
+        """Check whether the server is known only from earlier runs and is not listed in K3S_EXISTING_NODE_IP."""
         return server.address in self._unlisted_servers()
 
     def nodes(self) -> tuple[K3sNode, ...]:
@@ -96,27 +98,28 @@ class Servers:
         return next((node for node in self.nodes() if node.name == name), None)
 
     def node_of(self, uuid: str) -> K3sNode | None:
-        """The Node of the machine with this system UUID; None also if no cluster is configured."""
+        """Return the Node with this system UUID, or None if there is none or no cluster is configured."""
         nodes = self.nodes() if self.config.is_join_wanted else ()
         return next((node for node in nodes if node.system_uuid == uuid), None)
 
     def boot_id(self, uuid: str) -> str:
-        """Which boot of the machine with this system UUID its Node is from; empty if it has no Node."""
+        """Return the boot ID reported by the Node with this system UUID, or "" if there is no such Node."""
         node = self.node_of(uuid)
         return node.boot_id if node else ""
 
     def is_silent(self, node: str) -> bool:
-        """Has the Node's machine stopped reporting to k3s? It may still be Ready. Raises HomelabError, ValueError.
+        """Check whether the Node has stopped sending heartbeats. It may still appear Ready.
 
-        Clocks may differ, so a machine that has reported since the last call is not silent.
+        Clocks may differ, so a Node whose heartbeat changed since the last call is never silent. Each call records the
+        heartbeat for that comparison. Raises HomelabError or ValueError.
         """
         reported_at, now = self.ask(lambda server: (server.last_report(node), server.time_s()))
-        before = self._reports.get(node, reported_at)
-        self._reports[node] = reported_at
-        return reported_at is not None and reported_at == before and now - reported_at > SILENT_S
+        previous = self._last_heartbeats.get(node, reported_at)
+        self._last_heartbeats[node] = reported_at
+        return reported_at is not None and reported_at == previous and now - reported_at > SILENT_S
 
     def keep_away_from(self, name: str) -> None:
-        """Stop using the server with this host name, which is about to go. Raises if no other server answers."""
+        """Stop using the server with this host name, which is about to go down. Raise if no other server responds."""
         server = self._current_server()
         if server.look().host_name == name:
             self._replace_server(server, leaving=name)
@@ -126,30 +129,30 @@ class Servers:
 
         If earlier runs remember the right cluster, only warn about servers of another one.
         """
-        server, answer = self.look()
-        fingerprints = ca.fingerprints(answer.authority_pem)
+        server, state = self.look()
+        fingerprints = ca.fingerprints(state.authority_pem)
         for address in self.config.existing_servers:
             if address == server.address:
                 continue
             try:
-                other_fingerprints = ca.fingerprints(self._by_ssh(address).authority_pem())
+                other_fingerprints = ca.fingerprints(self._connect_by_ssh(address).authority_pem())
             except HomelabError:
                 continue
             if fingerprints & other_fingerprints:
-                if self._has_other_data(address, answer):
+                if self._has_other_data(address, state):
                     if self.known is None or not self.known.uid:
-                        raise _begun_anew(f"{server.address} or {address}")
-                    self.warn_skipped({address: _begun_anew(address)}, f"{answer.host_name} is asked")
+                        raise _data_lost_error(f"{server.address} or {address}")
+                    self.warn_skipped({address: _data_lost_error(address)}, f"{state.host_name} is asked")
                 continue
             if self.known is None:
-                raise _different_clusters(f"{server.address} and {address} show different CAs")
+                raise _different_clusters_error(f"{server.address} and {address} show different CAs")
             why = {address: "it shows the CA of another cluster"}
-            self.warn_skipped(why, f"{answer.host_name} is asked, at {server.address}")
+            self.warn_skipped(why, f"{state.host_name} is asked, at {server.address}")
 
-    def _has_other_data(self, address: str, answer: Answer) -> bool:
-        """Is another cluster there, although its CA is the same? False if that cannot be read."""
+    def _has_other_data(self, address: str, state: Answer) -> bool:
+        """Check whether the server has the same CA but another cluster UID. Return False if it cannot be read."""
         with suppress(HomelabError):
-            return answer.uid not in ("", self._by_ssh(address).uid())
+            return state.uid not in ("", self._connect_by_ssh(address).uid())
         return False
 
     def warn_skipped(self, failures: Mapping[str, HomelabError | str], asked: str) -> None:
@@ -161,78 +164,79 @@ class Servers:
                 self.warn(f"K3S_EXISTING_NODE_IP: {address} is not used ({error}); {asked}{cure}")
 
     def unreachable_servers(self) -> tuple[Problem, ...]:
-        """One problem for each listed server that cannot be asked; none if only one server is listed."""
+        """Return a problem for each listed server that cannot be queried, unless only one server is listed."""
         listed = self.config.existing_servers
         if len(listed) <= 1:
             return ()
         problems = []
         for address in listed:
             try:
-                self._by_ssh(address).authority_pem()
+                self._connect_by_ssh(address).authority_pem()
             except HomelabError as error:
                 what = f"the k3s server at {address} cannot be asked, another one can"
                 problems.append(Problem(what, str(error), error.cure or "check K3S_EXISTING_NODE_IP"))
         return tuple(problems)
 
-    def warn_once(self, sentence: str) -> None:
-        if sentence not in self._warnings:
-            self._warnings.add(sentence)
-            self.warn(sentence)
+    def warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            self.warn(message)
 
     def wrong_cluster_error(self, address: str, answer: Answer) -> HomelabError | None:
-        """Why the server at this address must not be used; None if it belongs to our cluster, which is then noted."""
+        """Return why the server must not be used. If it is in our cluster, record that cluster and return None."""
         if self.memory_error:
             return self.memory_error
-        seen = KnownCluster(ca.cluster_ids(answer.authority_pem), uid=answer.uid)
+        observed = KnownCluster(ca.cluster_ids(answer.authority_pem), uid=answer.uid)
         with self._lock:
             expected = self.cluster or self.known
-            if expected and expected.is_same_as(seen):
-                if expected.has_other_data(seen):
-                    return _begun_anew(address)
-                self.cluster = expected.seen_as(seen)
+            if expected and expected.is_same_as(observed):
+                if expected.has_other_data(observed):
+                    return _data_lost_error(address)
+                self.cluster = expected.seen_as(observed)
                 return None
             vms = () if self.cluster else self.memberships.read()
-            if self.cluster is None and is_cluster_of_vms(seen, answer.nodes, self.known, vms):
-                self.cluster = seen
+            if self.cluster is None and is_cluster_of_vms(observed, answer.nodes, self.known, vms):
+                self.cluster = observed
                 return None
         if self.cluster and self.known is None:
-            return _different_clusters(f"{address} shows another CA than the server that was asked before")
+            return _different_clusters_error(f"{address} shows another CA than the server that was asked before")
         hashes = {expected.ca_hash} if expected else {vm.ca_hash for vm in vms if vm.ca_hash}
-        return _another_cluster(f"{address} shows the CA {seen.ca_hash}", " and ".join(sorted(hashes)))
+        return _another_cluster_error(f"{address} shows the CA {observed.ca_hash}", " and ".join(sorted(hashes)))
 
     def first_answering(self) -> tuple[str, KnownCluster]:
-        """Address and cluster of the first server that answers, whichever cluster it belongs to."""
+        """Return the address and cluster of the first server that responds, whichever cluster it belongs to."""
         failures: dict[str, HomelabError] = {}
         for server in self._candidates(failures):
             try:
-                found = KnownCluster(ca.cluster_ids(server.authority_pem()))
+                cluster = KnownCluster(ca.cluster_ids(server.authority_pem()))
             except HomelabError as error:
                 failures[server.address] = error
                 continue
             with suppress(HomelabError):
-                found = found._replace(uid=server.uid())
-            return server.address, found
+                cluster = cluster._replace(uid=server.uid())
+            return server.address, cluster
         raise _no_server_error(failures, self._unlisted_servers())
 
     def _current_server(self) -> K3sServer:
         with self._lock:
             if self._server is None:
-                self._server, _ = self._choose()
+                self._server, _ = self._select_server()
             return self._server
 
     def _replace_server(
         self, current: K3sServer, failure: HomelabError | None = None, *, leaving: str = ""
     ) -> K3sServer:
-        """Select another server, unless a different thread has done so already. Raises if none is left.
+        """Select another server, unless a different thread has already done so. Raise if none is left.
 
-        The current one has failed, or is the machine with the host name `leaving`, which may have other addresses too.
+        The current server has either failed or is the machine with the host name `leaving`, which may have other
+        addresses too.
         """
         with self._lock:
             if self._server in (None, current):
-                self._server, _ = self._choose(current, failure, leaving)
+                self._server, _ = self._select_server(current, failure, leaving)
             return self._server
 
-    def _choose(
+    def _select_server(
         self, excluded: K3sServer | None = None, failure: HomelabError | None = None, leaving: str = ""
     ) -> tuple[K3sServer, Answer]:
         if self.memory_error:
@@ -245,53 +249,65 @@ class Servers:
                     failures[server.address] = failure
                 continue
             try:
-                answer = server.look()
+                state = server.look()
             except HomelabError as error:
                 failures[server.address] = error
                 continue
-            if leaving and answer.host_name == leaving:
+            if leaving and state.host_name == leaving:
                 continue
-            if wrong_cluster := self.wrong_cluster_error(server.address, answer):
+            if wrong_cluster := self.wrong_cluster_error(server.address, state):
                 failures[server.address] = wrong_cluster
                 continue
-            way = " through its guest agent" if server.address in failures else f", at {server.address}"
+            route = " through its guest agent" if server.address in failures else f", at {server.address}"
             skipped = {address: error for address, error in failures.items() if address not in unlisted}
-            self.warn_skipped(skipped, f"{answer.host_name} is asked{way}")
-            return server, answer
-        moved = self._moved_to(failures)
+            self.warn_skipped(skipped, f"{state.host_name} is asked{route}")
+            return server, state
+        moved = self._changed_addresses(failures)
         if self.known and len(moved) >= len(self.config.existing_servers):
             raise _moved_error(self.known.servers, moved)
-        # `trust` asks only about the host keys of listed servers, so that an unknown one is no failure to tell of
-        to_list = {address: name for address, name in unlisted.items() if _is_worth_listing(failures.get(address))}
-        raise _no_server_error({one: failures[one] for one in failures if one not in to_list}, to_list, moved)
+        # `trust` covers only listed servers, so an unlisted server's unknown host key is not reported as a failure.
+        to_suggest = {address: name for address, name in unlisted.items() if _is_worth_listing(failures.get(address))}
+        to_report = {address: error for address, error in failures.items() if address not in to_suggest}
+        raise _no_server_error(to_report, to_suggest, moved)
 
-    def _moved_to(self, failures: Mapping[str, HomelabError]) -> list[str]:
-        """Addresses of machines that can be logged in to, where k3s fails and earlier runs saw no server."""
+    def _changed_addresses(self, failures: Mapping[str, HomelabError]) -> list[str]:
+        """Return the addresses where login works but k3s fails, and where earlier runs saw no server."""
         if not (self.known and self.known.servers):
             return []
-        before = {address for server in self.known.servers for address in server.addresses}
+        known_addresses = {address for server in self.known.servers for address in server.addresses}
         failing = [address for address, error in failures.items() if isinstance(error, K3S_FAILURES)]
-        return [one for one in failing if one not in before and not self._has_kept_address(one, before)]
+        return [
+            address
+            for address in failing
+            if address not in known_addresses and not self._has_kept_address(address, known_addresses)
+        ]
 
-    def _has_kept_address(self, listed: str, before: Collection[str]) -> bool:
-        """Has the machine one of the addresses of `before`, reached by a name or through a VPN? True if unknown."""
-        if listed not in self.config.existing_servers:  # found by its UUID, where it is now
+    def _has_kept_address(self, address: str, known_addresses: Collection[str]) -> bool:
+        """Check whether the machine still has a known address, as when it is reached by name or through a VPN.
+
+        Return True if that cannot be determined.
+        """
+        if address not in self.config.existing_servers:  # found by its UUID, so this is its new address
             return False
         try:
-            interfaces = interfaces_in(self.connect(listed).run(LIST_INTERFACES).stdout)
+            interfaces = interfaces_in(self.connect(address).run(LIST_INTERFACES).stdout)
         except HomelabError:
             return True
-        return not interfaces or any(one in before for interface in interfaces for one in interface.addresses)
+        return not interfaces or any(
+            interface_address in known_addresses
+            for interface in interfaces
+            for interface_address in interface.addresses
+        )
 
     def _candidates(self, failures: dict[str, HomelabError]) -> Iterator[K3sServer]:
-        """The listed servers over SSH; then, for those that failed, VMs found through their guest agent.
+        """Yield the listed servers over SSH, then VMs found through their guest agent in place of those that failed.
 
-        Adds the SSH errors to `failures`. An address that refuses SSH is looked for among the VMs, and so is a server
-        of earlier runs that has another address by now.
+        SSH errors are added to `failures`. The VMs are searched for addresses that refuse SSH, and for remembered
+        servers whose address has changed.
         """
         for address in self.config.existing_servers:
             try:
-                yield self._by_ssh(address)
+                yield self._connect_by_ssh(address)
             except Unreachable as error:
                 failures[address] = error
         without_ssh = {address for address, error in failures.items() if _is_ssh_unreachable(error)}
@@ -304,19 +320,20 @@ class Servers:
             yield from self.guests.find(without_ssh, moved_uuids)
 
     def _remembered_candidates(self, failures: dict[str, HomelabError]) -> Iterator[K3sServer]:
-        """The unlisted servers of earlier runs, over SSH, if those of `failures` are only out of order.
+        """Yield the unlisted servers from earlier runs, over SSH, if all `failures` are plain outages.
 
-        None if one of them may be another machine or belong to another cluster: that has to stop the run.
+        Yield nothing if a failed server may be a different machine or belong to another cluster, because that must stop
+        the run.
         """
-        if self.is_api_foreign or not all(map(_is_out_of_order, failures.values())):
+        if self.is_api_foreign or not all(map(_is_outage, failures.values())):
             return
         for address in self._unlisted_servers():
             try:
-                yield self._by_ssh(address)
+                yield self._connect_by_ssh(address)
             except Unreachable as error:
                 failures[address] = error
 
-    def _by_ssh(self, address: str) -> K3sServer:
+    def _connect_by_ssh(self, address: str) -> K3sServer:
         shell = self.connect(address)
         try:
             shell.connect()
@@ -327,15 +344,17 @@ class Servers:
         return K3sServer(shell, address)
 
     def _unlisted_servers(self) -> dict[str, str]:
-        """Names of the remembered servers that K3S_EXISTING_NODE_IP does not list, by address."""
+        """Return the names, by address, of the remembered servers that K3S_EXISTING_NODE_IP does not list."""
         servers = self.known.servers if self.known else ()
         listed = set(self.config.existing_servers)
         return {
-            one.addresses[0]: one.name for one in servers if one.addresses and not listed & {*one.addresses, one.name}
+            server.addresses[0]: server.name
+            for server in servers
+            if server.addresses and not listed & {*server.addresses, server.name}
         }
 
 
-def _different_clusters(why: str) -> NodeFailed:
+def _different_clusters_error(why: str) -> NodeFailed:
     return NodeFailed(
         "the addresses in K3S_EXISTING_NODE_IP lead to different clusters",
         why,
@@ -343,8 +362,8 @@ def _different_clusters(why: str) -> NodeFailed:
     )
 
 
-def _begun_anew(address: str) -> NodeFailed:
-    """A server that lost its data keeps its CA, and starts an empty cluster."""
+def _data_lost_error(address: str) -> NodeFailed:
+    """Build the error for a server that lost its data, kept its CA and started an empty cluster."""
     return NodeFailed(
         f"the k3s server at {address} has the CA of the VMs' cluster, but other data",
         "k3s lost its data there, and started an empty cluster",
@@ -353,7 +372,7 @@ def _begun_anew(address: str) -> NodeFailed:
     )
 
 
-def _another_cluster(shown: str, known: str) -> NodeFailed:
+def _another_cluster_error(shown: str, known: str) -> NodeFailed:
     return NodeFailed(
         "K3S_EXISTING_NODE_IP leads to another k3s cluster",
         f"{shown}, that of the VMs has {known}" if known else f"{shown}, and no VM is a member there",
@@ -362,30 +381,33 @@ def _another_cluster(shown: str, known: str) -> NodeFailed:
 
 
 def _is_ssh_unreachable(error: HomelabError) -> bool:
-    """A host key that is unknown or has changed does not count: going around it would defeat the check."""
+    """Check whether SSH is unavailable. Host key errors do not count: bypassing them would defeat the check."""
     return isinstance(error, Unreachable) and not isinstance(error, UnknownHostKey | ChangedHostKey)
 
 
-def _is_out_of_order(error: HomelabError) -> bool:
-    """Does the server, or k3s on it, not answer? Nothing says that it is another machine or cluster."""
+def _is_outage(error: HomelabError) -> bool:
+    """Check whether the server or its k3s is down, with no sign that it is a different machine or cluster."""
     return _is_ssh_unreachable(error) or isinstance(error, K3S_FAILURES)
 
 
 def _is_worth_listing(failure: HomelabError | None) -> bool:
-    """Could an unlisted server help if it were listed: was it not asked, or is only its host key unknown?"""
+    """Check whether listing an unlisted server could help: it was not tried, or only its host key is unknown."""
     return failure is None or isinstance(failure, UnknownHostKey)
 
 
 def _moved_error(servers: Sequence[KnownServer], moved: Sequence[str]) -> Unreachable:
-    """All listed servers have new addresses (`moved`), with which etcd does not start. `servers` are as remembered."""
-    before = ", ".join(f"{one.name} {one.addresses[0]}" for one in servers if one.addresses)
+    """Build the error for when all listed servers have new addresses (`moved`), so that etcd cannot start.
+
+    `servers` are the servers as earlier runs saw them.
+    """
+    old_addresses = ", ".join(f"{server.name} {server.addresses[0]}" for server in servers if server.addresses)
     otherwise = "if it cannot"
     if len(servers) > len(moved):
         otherwise = "or set K3S_EXISTING_NODE_IP to a server that has kept its address; if none has"
     return Unreachable(
         "no k3s server of K3S_EXISTING_NODE_IP can be asked",
         f"the address has changed (now {', '.join(moved)}), and k3s does not answer there",
-        f"have your router give the old addresses again, which k3s needs: {before}; {otherwise}: "
+        f"have your router give the old addresses again, which k3s needs: {old_addresses}; {otherwise}: "
         'RUNBOOK.md, "All k3s servers have new addresses"',
     )
 
@@ -393,18 +415,18 @@ def _moved_error(servers: Sequence[KnownServer], moved: Sequence[str]) -> Unreac
 def _no_server_error(
     failures: Mapping[str, HomelabError], unlisted: Mapping[str, str], moved: Sequence[str] = ()
 ) -> HomelabError:
-    """One failure as it is, several joined into one error.
+    """Combine the failures into one error. A single failure keeps its own description.
 
-    `unlisted` are the names of other servers by address, suggested in the cure. `moved` are the present addresses of
-    servers that had another.
+    `unlisted` has the names of other servers by address, which the cure suggests. `moved` are the current addresses of
+    servers whose address has changed.
     """
     errors = list(failures.values())
     cures = cures_of(errors)
     if moved:
-        now = ", ".join(moved)
+        current = ", ".join(moved)
         cures.append(
-            f"if the servers got new addresses ({now}): have your router give them the old ones, in its old network if "
-            "that is another now: k3s needs them"
+            f"if the servers got new addresses ({current}): have your router give them the old ones, in its old "
+            "network if that is another now: k3s needs them"
         )
     if unlisted:
         others = ", ".join(f"{name} at {address}" for address, name in unlisted.items())

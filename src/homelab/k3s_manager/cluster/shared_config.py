@@ -1,4 +1,4 @@
-"""Reads from a k3s server what new members take over: settings, files that they name, components not to deploy."""
+"""Reads the configuration that new nodes copy from a k3s server: settings, referenced files and skipped manifests."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from homelab.model import K3sNode
 from homelab.model.settings import Secret
 
 MANIFESTS = "server/manifests"
-"""The folder of the packaged components, relative to k3s's data folder."""
+"""The directory of the packaged components, relative to the k3s data directory."""
 SKIP = ".skip"
-"""k3s does not deploy NAME.yaml, whose settings are then the owner's, if there is a file NAME.yaml.skip beside it."""
+"""k3s does not deploy NAME.yaml if NAME.yaml.skip exists next to it. The user then manages that component."""
 PRIVATE = "600"
 LOCAL_DATASTORE = re.compile(r"sqlite|.*(?:[@/(](?:localhost|127\.|\[::1)|\(/)")
-"""An address of the datastore that another server would take for its own machine."""
+"""Matches a datastore endpoint that, on another server, would point to that server itself."""
 LARGEST_BYTES = 1 << 20
 NO_SECRET = Secret("")
 
 
 @dataclass(frozen=True, slots=True)
 class CopiedFile:
-    """A file that settings name. It may hold keys."""
+    """A file that the settings refer to. It may contain private keys."""
 
     path: str
     mode: str
@@ -37,39 +37,43 @@ class CopiedFile:
 
 
 class Obstacle(NamedTuple):
-    """Why a new server would lack what the others have. `can_be_removed`: a new VM can be a server after the cure."""
+    """The reason why a new server cannot get the same configuration as the others."""
 
     problem: Problem
     can_be_removed: bool
+    """A new VM can become a server once the cure has been applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Inheritance:
-    """What a server passes on. With an `obstacle`, a new VM becomes an agent.
-
-    `for_members` and `member_files` are for agents and servers, `for_servers` and `server_files` for servers alone.
-    `skipped` are the names of its `.skip` files, `registries` is its registries.yaml. `not_yet_running` says which
-    settings its k3s will have only after a restart, while a new server has them at once.
-    """
+    """The configuration that new nodes copy from an existing server."""
 
     for_servers: k3s_config.Settings = field(default_factory=dict, repr=False)
+    """Settings for servers only."""
     for_members: k3s_config.Settings = field(default_factory=dict, repr=False)
+    """Settings for both agents and servers."""
     server_files: tuple[CopiedFile, ...] = ()
+    """Files for servers only."""
     member_files: tuple[CopiedFile, ...] = ()
+    """Files for both agents and servers."""
     skipped: tuple[str, ...] = ()
+    """The names of the server's `.skip` files."""
     registries: Secret = NO_SECRET
+    """The contents of its registries.yaml."""
     obstacle: Obstacle | None = None
+    """If this is set, a new VM becomes an agent."""
     not_yet_running: Problem | None = None
+    """Reports settings that the server applies only after a restart, but that a new server would apply at once."""
 
     @property
     def secrets(self) -> tuple[Secret, ...]:
         """Values that must not appear in any output."""
-        found = {**self.for_servers, **self.for_members}
-        return tuple(Secret(str(found[name])) for name in k3s_config.SECRETS if found.get(name))
+        settings = {**self.for_servers, **self.for_members}
+        return tuple(Secret(str(settings[name])) for name in k3s_config.SECRETS if settings.get(name))
 
     @property
     def has_datastore(self) -> bool:
-        """Do the servers share a database outside, instead of joining one another?"""
+        """Whether the servers share an external datastore instead of joining one another."""
         return k3s_config.DATASTORE in self.for_servers
 
     @property
@@ -78,13 +82,15 @@ class Inheritance:
 
 
 def read_inheritance(server: K3sServer, settings: k3s_config.Settings, nodes: Iterable[K3sNode]) -> Inheritance:
-    """What a server with these settings passes on. Raises HomelabError if it cannot be read."""
-    own = next((node for node in nodes if server.address in node.addresses), None)
+    """Read what new nodes copy from a server with these settings. Raise HomelabError if it cannot be read."""
+    server_node = next((node for node in nodes if server.address in node.addresses), None)
     for_servers = k3s_config.shared_by_servers(settings)
     for_members = k3s_config.shared_by_members(settings)
     registries = server.file(str(settings.get("private-registry") or REGISTRIES)) or ""
-    member_files, _ = _read_files(server, [*_named_in_settings(for_members), *_named_in_file(REGISTRIES, registries)])
-    server_files, missing = _read_files(server, _named_in_settings(for_servers))
+    member_files, _ = _read_files(
+        server, [*_references_in_settings(for_members), *_references_in_file(REGISTRIES, registries)]
+    )
+    server_files, missing = _read_files(server, _references_in_settings(for_servers))
     return Inheritance(
         for_servers,
         for_members,
@@ -92,43 +98,43 @@ def read_inheritance(server: K3sServer, settings: k3s_config.Settings, nodes: It
         member_files,
         tuple(map(posixpath.basename, _skip_files(server, settings))),
         Secret(registries),
-        _obstacle(server, str(for_servers.get(k3s_config.DATASTORE, "")), missing),
-        _not_yet_running(own, settings) if own else None,
+        _find_blocker(server, str(for_servers.get(k3s_config.DATASTORE, "")), missing),
+        _pending_restart_problem(server_node, settings) if server_node else None,
     )
 
 
 def read_setup(server: K3sServer, unit: str) -> tuple[tuple[CopiedFile, ...], list[str]]:
-    """All files that make this server what it is, and why some that it needs are not among them.
+    """Return all of the server's configuration files, and the reason for each needed file that is missing.
 
     Raises HomelabError. For the files see backup.contents.ServerFiles.
     """
-    found: dict[str, CopiedFile] = {}
+    config_files: dict[str, CopiedFile] = {}
 
     def text_of(path: str) -> str | None:
         if (text := server.file(path)) is not None:
-            found[path] = CopiedFile(path, PRIVATE, text.encode())
+            config_files[path] = CopiedFile(path, PRIVATE, text.encode())
         return text
 
     settings = k3s_config.read_settings(unit, text_of, server.names_in, server.where)
-    named, missing = _read_files(server, _read_by_k3s(settings))
+    referenced, missing = _read_files(server, _all_references(settings))
     skips = (CopiedFile(path, PRIVATE, b"") for path in _skip_files(server, settings))
-    by_path = {posixpath.normpath(file.path): file for file in (*found.values(), *named, *skips)}
+    by_path = {posixpath.normpath(file.path): file for file in (*config_files.values(), *referenced, *skips)}
     return tuple(replace(file, path=path) for path, file in by_path.items()), [file.why for file in missing]
 
 
 def paths_named_by(settings: k3s_config.Settings, text_of: Callable[[str], str | None]) -> set[str]:
-    """Where read_setup looks for the files that these settings name, and for those that the files name."""
-    found: set[str] = set()
-    left = _read_by_k3s(settings)
-    while left:
-        for path in set(map(posixpath.normpath, left.pop().paths)) - found:
-            found.add(path)
-            left += _named_in_file(path, text_of(path) or "")
-    return found
+    """Return the paths at which files referenced by these settings are looked for, following nested references."""
+    paths: set[str] = set()
+    pending = _all_references(settings)
+    while pending:
+        for path in set(map(posixpath.normpath, pending.pop().paths)) - paths:
+            paths.add(path)
+            pending += _references_in_file(path, text_of(path) or "")
+    return paths
 
 
-def _read_by_k3s(settings: k3s_config.Settings) -> list[Named]:
-    return [Named((REGISTRIES,), "k3s", is_needed=False), *_named_in_settings(settings)]
+def _all_references(settings: k3s_config.Settings) -> list[Named]:
+    return [Named((REGISTRIES,), "k3s", is_needed=False), *_references_in_settings(settings)]
 
 
 def _skip_files(server: K3sServer, settings: k3s_config.Settings) -> list[str]:
@@ -136,7 +142,7 @@ def _skip_files(server: K3sServer, settings: k3s_config.Settings) -> list[str]:
     return [f"{manifests}/{name}" for name in server.names_in(manifests) if name.endswith(SKIP)]
 
 
-def _not_yet_running(node: K3sNode, settings: k3s_config.Settings) -> Problem | None:
+def _pending_restart_problem(node: K3sNode, settings: k3s_config.Settings) -> Problem | None:
     if not (changed := k3s_config.differences({"files": settings, "k3s": node.settings})):
         return None
     return Problem(
@@ -146,7 +152,7 @@ def _not_yet_running(node: K3sNode, settings: k3s_config.Settings) -> Problem | 
     )
 
 
-def _obstacle(server: K3sServer, datastore: str, missing: Sequence[MissingFile]) -> Obstacle | None:
+def _find_blocker(server: K3sServer, datastore: str, missing: Sequence[MissingFile]) -> Obstacle | None:
     what = "a new k3s server could not get the settings of the others"
     by_hand = "a further server has to be set up by hand"
     if LOCAL_DATASTORE.match(datastore):
@@ -159,11 +165,11 @@ def _obstacle(server: K3sServer, datastore: str, missing: Sequence[MissingFile])
     return Obstacle(Problem(what, "; ".join(file.why for file in missing), cure), can_be_removed)
 
 
-# --- files that settings name -----------------------------------------------------------------------------------------
+# --- files that settings use ------------------------------------------------------------------------------------------
 
 
 class Named(NamedTuple):
-    """A k3s_files.Reference, with the setting or file that contains it."""
+    """A k3s_files.Reference, together with the setting or file that contains it."""
 
     paths: tuple[str, ...]
     where: str
@@ -171,81 +177,90 @@ class Named(NamedTuple):
 
 
 class MissingFile(NamedTuple):
-    """Why a new server could not have a file. `is_absent`: it is not on the present server either."""
+    """A file that cannot be copied to a new server."""
 
     why: str
     is_absent: bool
+    """The file does not exist on the current server either."""
 
 
-def _named_in_settings(settings: k3s_config.Settings) -> Iterator[Named]:
+def _references_in_settings(settings: k3s_config.Settings) -> Iterator[Named]:
     for name, value in settings.items():
         if name not in k3s_config.SECRETS:  # a part of the value would end up in a command line
-            yield from (Named(one.paths, name, one.is_required) for one in k3s_files.setting_references(name, value))
+            yield from (
+                Named(reference.paths, name, reference.is_required)
+                for reference in k3s_files.setting_references(name, value)
+            )
 
 
-def _named_in_file(file: str, text: str) -> Iterator[Named]:
-    return (Named(one.paths, file, one.is_required) for one in k3s_files.document_references(file, text))
+def _references_in_file(file: str, text: str) -> Iterator[Named]:
+    return (
+        Named(reference.paths, file, reference.is_required) for reference in k3s_files.document_references(file, text)
+    )
 
 
-def _read_files(server: K3sServer, named: Iterable[Named]) -> tuple[tuple[CopiedFile, ...], tuple[MissingFile, ...]]:
-    """The files with those that they name themselves, and those that another server could not have."""
-    found: dict[str, CopiedFile] = {}
+def _read_files(
+    server: K3sServer, references: Iterable[Named]
+) -> tuple[tuple[CopiedFile, ...], tuple[MissingFile, ...]]:
+    """Read the referenced files, following nested references. Return them and the files that cannot be copied."""
+    files: dict[str, CopiedFile] = {}
     missing: list[MissingFile] = []
-    left = list(named)
+    pending = list(references)
     for _ in range(k3s_files.MAX_DEPTH):
-        left = [one for one in dict.fromkeys(left) if found.keys().isdisjoint(one.paths)]
-        kinds = _kinds(server, {path for one in left for path in one.paths})
-        for one in left:
-            path = next((path for path in one.paths if path in kinds), one.paths[0])
-            kind = kinds.get(path)
-            if why := _why_not(one, kind):
-                text = f"{path}, which {one.where} names on {server.where}, {why}"
-                missing.append(MissingFile(text, is_absent=kind is None))
-        paths = [path for path, kind in kinds.items() if kind.is_file and kind.size_bytes <= LARGEST_BYTES]
-        read = run_all(server.remote, [["sudo", "-n", "cat", path] for path in paths])
-        left = []
-        for path, result in zip(paths, read, strict=True):
-            if result.exit_code or len(result.raw_stdout) != kinds[path].size_bytes:
+        pending = [reference for reference in dict.fromkeys(pending) if files.keys().isdisjoint(reference.paths)]
+        stats = _stat_paths(server, {path for reference in pending for path in reference.paths})
+        for reference in pending:
+            path = next((path for path in reference.paths if path in stats), reference.paths[0])
+            stat = stats.get(path)
+            if why := _copy_problem(reference, stat):
+                text = f"{path}, which {reference.where} names on {server.where}, {why}"
+                missing.append(MissingFile(text, is_absent=stat is None))
+        paths = [path for path, stat in stats.items() if stat.is_file and stat.size_bytes <= LARGEST_BYTES]
+        results = run_all(server.remote, [["sudo", "-n", "cat", path] for path in paths])
+        pending = []
+        for path, result in zip(paths, results, strict=True):
+            if result.exit_code or len(result.raw_stdout) != stats[path].size_bytes:
                 why = last_line(result.stderr) if result.exit_code else "it did not arrive whole"
                 raise Refused(f"{server.where}: {path} cannot be read", why, "run again", status=result.exit_code)
-            found[path] = CopiedFile(path, kinds[path].mode, result.raw_stdout)
-            left += _named_in_file(path, result.stdout)
-        if not left:
+            files[path] = CopiedFile(path, stats[path].mode, result.raw_stdout)
+            pending += _references_in_file(path, result.stdout)
+        if not pending:
             break
-    return tuple(found.values()), tuple(dict.fromkeys(missing))
+    return tuple(files.values()), tuple(dict.fromkeys(missing))
 
 
 class Kind(NamedTuple):
-    """What is at a path. `kind` is in the words of `stat`, such as `regular file` or `socket`."""
+    """The result of `stat` for a path."""
 
     mode: str
     size_bytes: int
     kind: str
+    """The file type as `stat` prints it, such as `regular file` or `socket`."""
 
     @property
     def is_file(self) -> bool:
         return self.kind.startswith("regular")
 
 
-def _kinds(server: K3sServer, paths: Iterable[str]) -> dict[str, Kind]:
-    """What is at these paths on the server; nothing for those that do not exist. Raises Misunderstood if unknown."""
-    if not (wanted := sorted(paths)):
+def _stat_paths(server: K3sServer, paths: Iterable[str]) -> dict[str, Kind]:
+    """Run `stat` on these paths, omitting those that do not exist. Raise Misunderstood if the result is unclear."""
+    if not (sorted_paths := sorted(paths)):
         return {}
-    listed = server.attempt(["sudo", "-n", "stat", "-L", "-c", "%a:%s:%F:%n", *wanted])
-    rows = (re.fullmatch(r"([0-7]+):(\d+):([^:]+):(/.*)", line) for line in listed.stdout.splitlines())
-    found = {row[4]: Kind(row[1], int(row[2]), row[3]) for row in rows if row}
-    absent = [path for path in wanted if path not in found]
-    unknown = [path for path in absent if path not in listed.stderr]
-    if unknown and listed.stderr.count("stat: ") < len(absent):  # its messages escape quotes and accents
+    result = server.attempt(["sudo", "-n", "stat", "-L", "-c", "%a:%s:%F:%n", *sorted_paths])
+    rows = (re.fullmatch(r"([0-7]+):(\d+):([^:]+):(/.*)", line) for line in result.stdout.splitlines())
+    stats = {row[4]: Kind(row[1], int(row[2]), row[3]) for row in rows if row}
+    absent = [path for path in sorted_paths if path not in stats]
+    unknown = [path for path in absent if path not in result.stderr]
+    if unknown and result.stderr.count("stat: ") < len(absent):  # its messages escape quotes and accents
         why = f"stat does not say what is at {unknown[0]}"
         raise Misunderstood(f"{server.where}: the files of k3s's settings cannot be read", why, "run again")
-    return found
+    return stats
 
 
-def _why_not(named: Named, kind: Kind | None) -> str:
-    """Why a new server could not have what is at that path; empty if it could, or needs nothing there."""
-    if kind is None:
-        return "is not there" if named.is_needed else ""
-    if kind.is_file:
-        return f"is larger than {LARGEST_BYTES >> 20} MiB" if kind.size_bytes > LARGEST_BYTES else ""
-    return "" if kind.kind == "directory" else f"is no file but a {kind.kind}: a program has to run there"
+def _copy_problem(reference: Named, stat: Kind | None) -> str:
+    """Return why the file cannot be copied to a new server, or "" if it can be or is not needed."""
+    if stat is None:
+        return "is not there" if reference.is_needed else ""
+    if stat.is_file:
+        return f"is larger than {LARGEST_BYTES >> 20} MiB" if stat.size_bytes > LARGEST_BYTES else ""
+    return "" if stat.kind == "directory" else f"is no file but a {stat.kind}: a program has to run there"

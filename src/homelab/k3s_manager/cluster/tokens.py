@@ -1,4 +1,4 @@
-"""Reads, makes and deletes the tokens with which machines join the cluster."""
+"""Reads, creates and deletes the tokens that machines use to join the cluster."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from homelab.k3s_manager.cluster.server import API, K3S, K3sServer, last_line
 from homelab.model.settings import Secret
 
 TOKEN_FILES = ("server/node-token", "server/agent-token")
-"""Relative to k3s's data folder: the setting data-dir, else k3s_config.DATA_FOLDER."""
+"""Relative to the k3s data directory: the data-dir setting, or its default."""
 FULL_TOKEN = re.compile(r"K10([0-9a-f]{64})::\S+")
 BOOTSTRAP_TTL = "75m"
 """Longer than it takes to install an agent on a small machine and wait until it is Ready."""
 BOOTSTRAP_FROM = (1, 28)
-"""The first k3s version whose agents can restart after their token has expired, by their kubelet certificate.
-Source: k3s pull request 6663, issue 7797."""
+"""The first k3s version whose agents can restart after their token has expired, using their kubelet certificate.
+
+Source: k3s pull request 6663, issue 7797.
+"""
 NO_SUCH_COMMAND = "No help topic for 'token'"
-"""What a k3s says that is too old to make temporary tokens."""
+"""The error from a k3s release that is too old to create temporary tokens."""
 
 
 Hide = Callable[[Secret], None]
@@ -47,11 +49,11 @@ class Tokens(NamedTuple):
 def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: str = k3s_config.DATA_FOLDER) -> Tokens:
     """Read both permanent tokens, and check their CA hash against `authority_pem`.
 
-    Releases before August 2022 write no agent-token: agents get the server token then.
+    Releases before August 2022 write no agent-token: agents then get the server token.
     """
     files = tuple(f"{data_folder}/{name}" for name in TOKEN_FILES)
     result = server.attempt(["sudo", "-n", "cat", *files])
-    _hide(result.stdout, hide)
+    _hide_tokens(result.stdout, hide)
     lacks_agent_token = result.stdout != "" and f"{files[1]}: No such file" in result.stderr
     if result.exit_code and not lacks_agent_token:
         raise Refused(
@@ -64,7 +66,7 @@ def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: 
     lines = result.stdout.splitlines()[:1] * 2 if lacks_agent_token else [*result.stdout.splitlines(), "", ""]
     hashes = ca.hashes(authority_pem)
     for_servers, for_agents = (
-        _checked_token(server, file, line, hashes) for file, line in zip(files, lines, strict=False)
+        _parse_token(server, file, line, hashes) for file, line in zip(files, lines, strict=False)
     )
     return Tokens(for_servers, for_agents)
 
@@ -73,21 +75,21 @@ def create_token(server: K3sServer, name: str, permanent: Tokens, hide: Hide) ->
     """Create a temporary join token for one agent. Its CA hash has to be that of the `permanent` tokens."""
     command = [*K3S, "token", "create", "--ttl", BOOTSTRAP_TTL, "--description", _description(name)]
     output = server.run(command).stdout
-    _hide(output, hide)
-    return _checked_token(server, "k3s token create", output, frozenset({permanent.server.reveal()[3:67]}))
+    _hide_tokens(output, hide)
+    return _parse_token(server, "k3s token create", output, frozenset({permanent.server.reveal()[3:67]}))
 
 
 def delete_token(server: K3sServer, name: str) -> None:
-    """Delete the tokens that `create_token` has made for this agent, in earlier runs too."""
+    """Delete the tokens that `create_token` created for this agent, including those from earlier runs."""
     try:
-        listed = server.run([*K3S, "token", "list"])
-    except Refused as refused:
-        if NO_SUCH_COMMAND in refused.why:  # no failure of this server
+        result = server.run([*K3S, "token", "list"])
+    except Refused as error:
+        if NO_SUCH_COMMAND in error.why:  # an old release, not a server failure
             return
         raise
-    for line in listed.stdout.splitlines():
-        token_id, *words = line.split() or [""]
-        if _description(name) in words:
+    for line in result.stdout.splitlines():
+        token_id, *columns = line.split() or [""]
+        if _description(name) in columns:
             server.run([*K3S, "token", "delete", token_id])
 
 
@@ -95,15 +97,15 @@ def _description(name: str) -> str:
     return f"homelab-{name}"
 
 
-def _hide(printed: str, hide: Hide) -> None:
+def _hide_tokens(output: str, hide: Hide) -> None:
     """Hide each token, and its password part, which works without the rest."""
-    for line in printed.split():
-        for secret in (line, line.rpartition(":")[2] or line):
+    for token in output.split():
+        for secret in (token, token.rpartition(":")[2] or token):
             hide(Secret(secret))
 
 
-def _checked_token(server: K3sServer, source: str, line: str, hashes: frozenset[str]) -> Secret:
-    """The token in a line. Raises if it is malformed, or its CA hash is not one of `hashes`."""
+def _parse_token(server: K3sServer, source: str, line: str, hashes: frozenset[str]) -> Secret:
+    """Return the token in a line. Raise if it is malformed or its CA hash is not one of `hashes`."""
     match = FULL_TOKEN.fullmatch(line.strip())
     if not match:
         raise Misunderstood(

@@ -1,6 +1,6 @@
-"""What is known of k3s releases: the etcd in each, which may be in one cluster, and the path to a newer one.
+"""Knowledge about k3s releases: their etcd versions, which of them can share a cluster, and upgrade paths.
 
-Pure functions. A line is what k3s has a channel for: all releases of a minor version, such as v1.33.
+All functions are pure. A minor version, such as v1.33, is a series of releases and has its own k3s channel.
 """
 
 from __future__ import annotations
@@ -35,117 +35,125 @@ ETCD: Mapping[str, Version] = MappingProxyType(
         "v1.37.0+k3s1": (3, 7, 1),
     }
 )
-"""Where the etcd in k3s changed, oldest first; later releases have at least that one. Source: k3s' release notes."""
-OLDEST_BESIDE: Mapping[Version, Version] = MappingProxyType({(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)})
-"""For a minor version of etcd, the oldest that all other members may have when the first of that version comes.
+"""The k3s releases in which etcd changed, oldest first. Later releases have at least that etcd version.
 
-Beside an older 3.5, etcd 3.6 brings back members that were removed long ago, and the cluster loses its quorum.
-Sources: k3s issues 13271 and 13485; etcd's guides for upgrades.
+Source: the k3s release notes.
+"""
+OLDEST_BESIDE: Mapping[Version, Version] = MappingProxyType({(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)})
+"""For each etcd minor version, the oldest version that the other members may run when it first joins.
+
+Next to an older 3.5, etcd 3.6 resurrects members that were removed long ago, and the cluster loses quorum. Sources: k3s
+issues 13271 and 13485; the etcd upgrade guides.
 """
 
 
 def etcd_in(release: str) -> Version:
-    """The version of etcd in a release, or the oldest that it may have."""
+    """Return the etcd version in a release, or the oldest version that it may have."""
     version = parse_version(release)
-    changes = [(parse_version(one), etcd) for one, etcd in ETCD.items()]
-    return max((one for one in changes if one[0] <= version), default=(version, (3, 4, 0)))[1]
+    changes = [(parse_version(k3s_release), etcd) for k3s_release, etcd in ETCD.items()]
+    return max((change for change in changes if change[0] <= version), default=(version, (3, 4, 0)))[1]
 
 
 def may_join(release: str, other: str) -> bool:
-    """May a server with this release come into a cluster in which a server runs the other one?"""
+    """Check whether a server with `release` may join a cluster in which a server runs `other`."""
     return etcd_in(other) >= OLDEST_BESIDE.get(etcd_in(release)[:2], (0,))
 
 
 def may_return(before: str, servers: Collection[str]) -> bool:
-    """May a server run the release `before` again, once `servers` are the releases of all, its own newer one included?
+    """Check whether a server can roll back to the release `before`.
 
-    etcd refuses the data if all members have had a newer minor version. Source: etcd's guides for upgrades.
+    `servers` are the releases of all servers, including this one's newer release. etcd refuses the data once all
+    members have run a newer minor version. Source: the etcd upgrade guides.
     """
-    return etcd_in(before)[:2] >= min(etcd_in(one)[:2] for one in servers)
+    return etcd_in(before)[:2] >= min(etcd_in(release)[:2] for release in servers)
 
 
 # --- the path to a newer release --------------------------------------------------------------------------------------
 
 
 def line_of(release: str) -> str:
-    """`v1.33` for v1.33.5+k3s1."""
+    """Return the minor version of a release: `v1.33` for v1.33.5+k3s1."""
     return "v{}.{}".format(*parse_version(release))
 
 
 def line_after(line: str) -> str:
-    """`v1.34` for v1.33."""
+    """Return the next minor version: `v1.34` for v1.33."""
     major, minor = line.split(".")
     return f"{major}.{int(minor) + 1}"
 
 
 def goal_of(servers: Collection[str], newest: Mapping[str, str], wanted: str = "") -> str:
-    """The release to upgrade to: the `wanted` one, or the newest of that line; by default of the present line.
+    """Return the release to upgrade to. Raises NodeFailed.
 
-    `servers` are the releases that run, `newest` has the newest release of each line. Raises NodeFailed.
+    `wanted` is a release, or a minor version that stands for its newest release. The default is the current minor
+    version. `servers` are the running releases, and `newest` has the newest release of each minor version.
     """
     highest = max(servers, key=parse_version)
     if not wanted:
         return max(newest.get(line_of(highest), highest), highest, key=parse_version)
-    goal = newest.get(wanted, "") if wanted == line_of(wanted) else wanted
-    if not goal:
+    target = newest.get(wanted, "") if wanted == line_of(wanted) else wanted
+    if not target:
         raise NodeFailed(f"there is no k3s {wanted}", f"there are {', '.join(newest)}", "give one of these")
-    if parse_version(goal) < parse_version(highest):
+    if parse_version(target) < parse_version(highest):
         why = f"a server runs {highest}, and what a newer k3s has written an older one may not read"
         raise NodeFailed(
-            f"k3s cannot be downgraded to {goal}", why, f"the same with --to {line_of(highest)}, or a newer one"
+            f"k3s cannot be downgraded to {target}", why, f"the same with --to {line_of(highest)}, or a newer one"
         )
-    return goal
+    return target
 
 
 def offers(members: Collection[str], servers: Collection[str], newest: Mapping[str, str]) -> Mapping[str, str]:
-    """Releases that an upgrade could bring now, each with the words of that command: in this line, and the next one.
+    """Map each available upgrade, within this minor version and to the next one, to the command that performs it.
 
-    `members` and `servers` are the releases that run.
+    `members` are the releases running on all nodes, and `servers` those running on the servers.
     """
-    goal = goal_of(servers, newest)
-    line = line_after(line_of(goal))
-    found = {}
-    for release, words in ((goal, "upgrade"), (newest.get(line), f"upgrade --to {line}")):
-        if release and any(parse_version(one) < parse_version(release) for one in members):
+    target = goal_of(servers, newest)
+    next_minor = line_after(line_of(target))
+    upgrades = {}
+    for release, arguments in ((target, "upgrade"), (newest.get(next_minor), f"upgrade --to {next_minor}")):
+        if release and any(parse_version(running) < parse_version(release) for running in members):
             with suppress(NodeFailed):
                 upgrade_path(servers, release, newest)
-                found[release] = words
-    return found
+                upgrades[release] = arguments
+    return upgrades
 
 
 def upgrade_path(servers: Collection[str], goal: str, newest: Mapping[str, str]) -> tuple[str, ...]:
-    """The releases that all nodes get one after the other, `goal` at last; empty if all servers have that.
+    """Return the releases to install in order, ending with `goal`. Empty if all servers already run it.
 
-    Never more than one minor version at a time, and an etcd only where those before it may_join it. Raises NodeFailed.
+    No step skips a minor version, and each step's etcd is compatible with the previous one. Raises NodeFailed.
     """
-    at = min(servers, key=parse_version)
-    stops = []
-    while parse_version(at) < parse_version(goal):
-        at = _next_stop(at, goal, newest)
-        stops.append(at)
-    return tuple(stops)
+    current = min(servers, key=parse_version)
+    steps = []
+    while parse_version(current) < parse_version(goal):
+        current = _next_release(current, goal, newest)
+        steps.append(current)
+    return tuple(steps)
 
 
-def _next_stop(at: str, goal: str, newest: Mapping[str, str]) -> str:
-    line = line_after(line_of(at))
-    following = goal if line_of(goal) in (line_of(at), line) else newest.get(line, "")
-    if following and may_join(following, at):
+def _next_release(current: str, target: str, newest: Mapping[str, str]) -> str:
+    next_minor = line_after(line_of(current))
+    following = target if line_of(target) in (line_of(current), next_minor) else newest.get(next_minor, "")
+    if following and may_join(following, current):
         return following
-    last = _last_with_same_etcd(at, newest)
-    if not following or last == at or not may_join(following, last):
+    intermediate = _last_with_same_etcd(current, newest)
+    if not following or intermediate == current or not may_join(following, intermediate):
         raise NodeFailed(
-            f"k3s cannot be upgraded from {at} to {goal}",
-            f"the list of releases lacks one of {line_of(at)} or {line}, which is needed in between",
+            f"k3s cannot be upgraded from {current} to {target}",
+            f"the list of releases lacks one of {line_of(current)} or {next_minor}, which is needed in between",
             "check K3S_CHANNEL_URL",
         )
-    return last
+    return intermediate
 
 
 def _last_with_same_etcd(release: str, newest: Mapping[str, str]) -> str:
-    """The newest release of the same line with the same minor version of etcd."""
-    line = line_of(release)
+    """Return the newest release with the same k3s minor version and the same etcd minor version."""
+    minor = line_of(release)
     etcd = etcd_in(release)[:2]
-    last = newest.get(line, release)
+    last = newest.get(minor, release)
     if etcd_in(last)[:2] != etcd:
-        last = max((one for one in ETCD if line_of(one) == line and etcd_in(one)[:2] == etcd), key=parse_version)
+        last = max(
+            (candidate for candidate in ETCD if line_of(candidate) == minor and etcd_in(candidate)[:2] == etcd),
+            key=parse_version,
+        )
     return max(last, release, key=parse_version)

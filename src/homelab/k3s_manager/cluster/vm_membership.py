@@ -1,4 +1,4 @@
-"""Which k3s cluster a VM belongs to, as its notes and tags say."""
+"""Determines which k3s cluster a VM belongs to, from its notes and tags."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ PARALLEL_READS = 16
 
 
 class VmMembership(NamedTuple):
-    """What a VM's notes and tags say about its k3s cluster.
+    """What a VM's notes and tags record about its k3s cluster.
 
-    `ca_hash` is the (shortened) CA hash of the cluster that it joined, `forgotten_ca_hash` that of one it was told to
-    forget; both are empty if there is none. VMs that joined by hand or through an early version have only a role tag,
-    or nothing.
+    A VM that was joined manually or by an early version of homelab has only a role tag, or nothing at all.
     """
 
     uuid: str
     ca_hash: str = ""
+    """The shortened CA hash of the cluster that it joined, if any."""
     forgotten_ca_hash: str = ""
+    """The CA hash of a cluster that it was told to forget, if any."""
     has_role_tag: bool = False
 
     @property
     def is_member(self) -> bool:
-        """Has the VM joined any cluster?"""
+        """Whether the VM has joined any cluster."""
         return self.ca_hash != "" or self.has_role_tag
 
     def is_in(self, cluster: KnownCluster, nodes: Sequence[K3sNode]) -> bool:
-        """Is the VM a member of this cluster, whose Nodes are `nodes`?
+        """Check whether the VM is a member of this cluster, whose Nodes are `nodes`.
 
-        A Node that is not Ready counts only if no cluster is noted: the VM may have moved to another cluster since.
+        A Node that is not Ready counts only if the VM records no cluster, because it may have moved to another one.
         """
         return self.is_confirmed_in(cluster, nodes) or (self.ca_hash == "" and bool(self._nodes_of_vm(nodes)))
 
     def is_confirmed_in(self, cluster: KnownCluster, nodes: Sequence[K3sNode]) -> bool:
-        """Does the VM note this cluster's CA, or have a Ready Node in it?"""
+        """Check whether the VM records this cluster's CA or has a Ready Node in it."""
         return cluster.is_called(self.ca_hash) or any(node.is_ready for node in self._nodes_of_vm(nodes))
 
     def _nodes_of_vm(self, nodes: Sequence[K3sNode]) -> list[K3sNode]:
@@ -61,7 +61,7 @@ class MembershipReader(NamedTuple):
     nodes: Sequence[NodeConfig]
 
     def read(self) -> tuple[VmMembership, ...]:
-        """Skips VMs whose config cannot be read. Raises HomelabError if the VMs cannot be listed."""
+        """Return the memberships, skipping VMs with an unreadable config. Raise HomelabError if listing VMs fails."""
         with Workers(PARALLEL_READS) as pool:
             return tuple(membership for membership in pool.map(self._read, self.rows()) if membership)
 
@@ -80,11 +80,11 @@ class MembershipReader(NamedTuple):
 def is_cluster_of_vms(
     cluster: KnownCluster, nodes: Sequence[K3sNode], known: KnownCluster | None, vms: Sequence[VmMembership]
 ) -> bool:
-    """Do our VMs belong to `cluster`, although it is not the one remembered on this machine (`known`)?
+    """Check whether our VMs belong to `cluster`, although it is not the one that this machine remembers (`known`).
 
-    Without a remembered cluster: yes if one of the VMs is a member, or if none is a member of any other cluster.
-    With one: only if no VM is a member elsewhere, and one is confirmed in `cluster` (it joined from another machine)
-    or was told to forget the remembered one.
+    Without a remembered cluster, they do if one VM is a member or if none is a member of another cluster. With a
+    remembered cluster, no VM may be a member elsewhere, and one must either be confirmed in `cluster` (it was joined
+    from another machine) or have been told to forget the remembered cluster.
     """
     has_members_elsewhere = any(vm.is_member and not vm.is_in(cluster, nodes) for vm in vms)
     if known is None:

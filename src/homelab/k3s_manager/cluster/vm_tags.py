@@ -1,4 +1,4 @@
-"""Notes in Proxmox, on the VM itself, which k3s cluster it is in and as what: that outlasts its Node."""
+"""Records a VM's k3s cluster and role in its Proxmox notes and tags, where they outlive its Node."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ ROLE_TAGS = {Role.SERVER: TAG_SERVER, Role.AGENT: TAG_AGENT}
 
 
 def role_tag(node: K3sNode | None) -> str:
-    """Empty without a Node."""
-    return "" if node is None else TAG_SERVER if node.is_server else TAG_AGENT
+    """Return the VM tag for the Node's role, or "" if there is no Node."""
+    if node is None:
+        return ""
+    return TAG_SERVER if node.is_server else TAG_AGENT
 
 
 def note_member(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
@@ -27,15 +29,15 @@ def note_member(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
 
 
 def note_finished(pve: Proxmox, vm: VmFacts) -> None:
-    """Mark the VM finished that is to join no cluster."""
+    """Mark a VM that joins no cluster as finished."""
     vm_notes.save(pve, vm, _finished(vm_notes.load(pve, vm)))
 
 
 def complete_notes(context: Context, servers: Servers, vm: VmFacts, *, is_server: bool) -> bool:
-    """Add a member's cluster and role if they are missing. Returns whether it was tagged as an agent, and no longer is.
+    """Record a member's cluster and role if they are missing. Return whether a wrong agent tag was corrected.
 
-    They are missing if a run was killed after the join, or if somebody joined the VM by hand. `is_server`: it is known
-    as one. Errors are left to the next run.
+    They are missing if a run was killed after the join, or if the VM was joined manually. `is_server` means that the VM
+    is known to be a server. Errors are ignored, because the next run retries.
     """
     is_mistagged = is_server and TAG_AGENT in vm.config.tags
     if vm.status.lock or (vm_notes.read(vm.config).cluster == servers.ca_hash and not is_mistagged):
@@ -51,7 +53,7 @@ def complete_notes(context: Context, servers: Servers, vm: VmFacts, *, is_server
 
 
 def release_claim(context: Context, vm: VmFacts) -> None:
-    """Let runs from other machines go on with a VM that this one leaves unfinished; else they wait half an hour."""
+    """Release our claim on an unfinished VM, so that runs from other machines need not wait half an hour for it."""
     with suppress(HomelabError):
         record = vm_notes.load(context.pve, vm)
         if record.claim and record.claim.owner == context.journal.owner:
@@ -59,6 +61,6 @@ def release_claim(context: Context, vm: VmFacts) -> None:
 
 
 def _finished(record: VmRecord) -> VmRecord:
-    """That of a VM whose system is in use. One with a new system is homelab's, whoever has made the VM."""
-    given = {TAG} if record.rebuild and record.rebuild.is_new else set()
-    return record.finished()._replace(tags=(record.tags | given) - {TAG_UNFINISHED})
+    """Return the record of a VM whose OS is ready. A rebuilt VM becomes managed by homelab, whoever created it."""
+    added_tags = {TAG} if record.rebuild and record.rebuild.is_new else set()
+    return record.finished()._replace(tags=(record.tags | added_tags) - {TAG_UNFINISHED})

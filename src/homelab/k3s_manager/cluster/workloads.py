@@ -27,7 +27,7 @@ def pod_spec_of(workload: Document) -> Document:
 
 
 def is_dormant(workload: Document) -> bool:
-    """Tell whether a workload is meant to have no pods at times, so that its pods do not show where its data is."""
+    """Check whether a workload is meant to have no pods at times, so that its pods do not show where its data is."""
     spec = workload.get("spec", {})
     return workload["kind"] == "CronJob" or spec.get("replicas") == 0 or bool(spec.get("suspend"))
 
