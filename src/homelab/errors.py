@@ -1,4 +1,4 @@
-"""Errors as what / why / cure, and the exit codes."""
+"""The exit codes, and the errors, each of which says what is wrong, why, and how to fix it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple, Self, TypeVar
 
 
 class ExitCode(IntEnum):
-    """What the caller (a person, cron) learns from the end of the process."""
+    """The exit status that the process reports to the user or scheduler."""
 
     OK = 0
     FAILED = 1
@@ -19,7 +19,7 @@ class ExitCode(IntEnum):
 
 
 class Problem(NamedTuple):
-    """Something a person has to know: what is wrong, why, and what to do about it."""
+    """A problem to report to the user: what is wrong, why, and what to do about it."""
 
     what: str
     why: str
@@ -30,10 +30,10 @@ class Problem(NamedTuple):
 
 
 class HomelabError(Exception):
-    """Base of all errors that a user can cause or cure."""
+    """The base class of all errors that a user can cause or fix."""
 
     exit_code = ExitCode.FAILED
-    """How a run ends that cannot go on for this."""
+    """The exit code of a run that this error stops."""
 
     def __init__(self, what: str, why: str = "", cure: str = "") -> None:
         self.problem = Problem(what, why, cure)
@@ -41,15 +41,15 @@ class HomelabError(Exception):
         super().__init__(str(self.problem))
 
     def reworded(self, what: str, why: str, cure: str) -> Self:
-        """The same error, with all else that it holds, in other words."""
-        other = type(self).__new__(type(self))
-        other.__dict__.update(self.__dict__)
-        HomelabError.__init__(other, what, why, cure)
-        return other
+        """Return a copy of this error with a different message. Its type and other attributes are preserved."""
+        copy = type(self).__new__(type(self))
+        copy.__dict__.update(self.__dict__)
+        HomelabError.__init__(copy, what, why, cure)
+        return copy
 
 
 class ConfigError(HomelabError):
-    """The configuration cannot be used; holds every problem found."""
+    """The configuration cannot be used. `problems` lists every problem that was found."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = tuple(problems)
@@ -57,32 +57,32 @@ class ConfigError(HomelabError):
 
 
 class CannotBegin(HomelabError):
-    """What was typed is wrong, or not enough."""
+    """The command line is invalid or incomplete."""
 
     exit_code = ExitCode.CONFIGURATION
 
 
 class Unreachable(HomelabError):
-    """No connection came about, so the request certainly did not run (refused, TLS, name lookup, connect time-out)."""
+    """The connection failed (refused, TLS, name lookup or connect timeout), so the request certainly did not run."""
 
 
 class Silent(Unreachable):
-    """Nobody answers at any address or port of the machine: it seems to be off."""
+    """The machine does not respond on any address or port, so it appears to be off."""
 
 
 class NoNodeReached(Unreachable):
-    """There is no connection to any node; the search for the nodes knows why."""
+    """No node could be reached. Node discovery has the reason for each node."""
 
     def __init__(self, what: str) -> None:
         super().__init__(what, "no node is reached", "see what is said of each node")
 
 
 class ChangedIdentity(Unreachable):
-    """The machine shows another certificate or host key than the one that it is known by: it may be another one."""
+    """The machine's certificate or host key differs from the trusted one, so it may be a different machine."""
 
 
 class Undecided(HomelabError):
-    """The connection ended before the answer: the request may or may not have run. Look before acting."""
+    """The connection ended before the response, so the request may or may not have run. Check before acting."""
 
 
 FORBIDDEN = 403
@@ -90,7 +90,7 @@ FORBIDDEN = 403
 
 
 class Refused(HomelabError):
-    """The server answered, and the answer is no. `status` is the HTTP status, or the exit code on SSH."""
+    """The server rejected the request. `status` is the HTTP status, or the exit code over SSH."""
 
     def __init__(self, what: str, why: str, cure: str = "", *, status: int) -> None:
         super().__init__(what, why, cure)
@@ -98,11 +98,11 @@ class Refused(HomelabError):
 
 
 class Misunderstood(HomelabError):
-    """The answer cannot be read (not JSON, wrong type, a field missing): it means neither yes nor no."""
+    """The response cannot be parsed (not JSON, wrong type or missing field), so it means neither yes nor no."""
 
 
 class NotThere(Refused):
-    """Proxmox' own word that a VM, volume or task does not exist."""
+    """Proxmox itself reported that a VM, volume or task does not exist."""
 
 
 class TaskFailed(HomelabError):
@@ -110,23 +110,23 @@ class TaskFailed(HomelabError):
 
 
 class TimedOut(HomelabError):
-    """A deadline passed; `why` holds the last thing seen."""
+    """A deadline passed. `why` describes the last state that was observed."""
 
 
 class NodeFailed(HomelabError):
-    """One node cannot go on; the others can."""
+    """Work on one node cannot continue. The other nodes are not affected."""
 
 
 class StillMember(NodeFailed):
-    """A machine that was to go is as much a member of the cluster as before, and the cluster needs it."""
+    """A machine that was to be removed is still a full member of the cluster, and the cluster needs it."""
 
 
 class TakenBack(NodeFailed):
-    """The VM has its old system again, since the new one did not come up, or could not take its place in k3s."""
+    """The VM was rolled back to its old OS, because the new one failed to start or to rejoin k3s."""
 
 
 class UnusableDisk(NodeFailed):
-    """The disk with a VM's k3s data cannot be mounted, so that k3s cannot run."""
+    """The disk with a VM's k3s data cannot be mounted, so k3s cannot run."""
 
 
 class BeingMoved(UnusableDisk):
@@ -134,7 +134,7 @@ class BeingMoved(UnusableDisk):
 
 
 class InUse(NodeFailed):
-    """Somebody else works on the VM right now, so it is left as it is."""
+    """Someone else is working on the VM, so it is left unchanged."""
 
 
 class Locked(HomelabError):
@@ -144,11 +144,11 @@ class Locked(HomelabError):
 
 
 GO_ON = "run again to go on from here"
-"""The cure for work that was interrupted. The report puts a command in its place where that is not the same run."""
+"""The cure for interrupted work. The report substitutes a command if resuming needs a different one."""
 
 
 class Interrupted(HomelabError):
-    """A person, or the system, wants the run to end: nothing new is begun."""
+    """The user or the system asked the run to stop, so no new work is started."""
 
     exit_code = ExitCode.INTERRUPTED
 
@@ -157,7 +157,7 @@ Read = TypeVar("Read")
 
 
 def or_none(read: Callable[[], Read]) -> Read | None:
-    """None if the read fails."""
+    """Return the result of `read`, or None if it raises HomelabError."""
     try:
         return read()
     except HomelabError:

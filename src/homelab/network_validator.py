@@ -11,58 +11,58 @@ from homelab.model import BridgeState
 from homelab.model.settings import NodeConfig
 
 VLAN = re.compile(r"(.+)\.([1-9]\d{0,3})")
-"""vmbr0.40, as Linux names the VLAN 40 on vmbr0."""
+"""Matches Linux VLAN names, such as vmbr0.40 for VLAN 40 on vmbr0."""
 LAST_VLAN = 4094
 
 
 def with_vlans(pve: Proxmox, node: NodeConfig) -> NodeConfig:
-    """The node with `vmbr0,tag=40`, as Proxmox writes a VLAN, for `vmbr0.40` in NETWORK_IFACES_n.
+    """Return the node with each VLAN in NETWORK_IFACES_n in Proxmox notation: `vmbr0.40` becomes `vmbr0,tag=40`.
 
-    Raises HomelabError if the bridges have to be read, and cannot be.
+    Raises HomelabError if the node's bridges are needed and cannot be read.
     """
     if not any(map(VLAN.fullmatch, node.bridges)):
         return node
-    there = pve.bridges(node.name)
-    return node._replace(bridges=tuple(network(name, there) for name in node.bridges))
+    existing = pve.bridges(node.name)
+    return node._replace(bridges=tuple(network(name, existing) for name in node.bridges))
 
 
-def network(name: str, there: Sequence[BridgeState]) -> str:
-    """The network that NETWORK_IFACES_n names; a bridge may be called vmbr0.40 too, and then is meant."""
-    found = VLAN.fullmatch(name)
-    if found is None or int(found[2]) > LAST_VLAN or any(bridge.name == name for bridge in there):
+def network(name: str, existing: Sequence[BridgeState]) -> str:
+    """Return the Proxmox notation for a name in NETWORK_IFACES_n. A bridge called vmbr0.40 wins over the VLAN."""
+    match = VLAN.fullmatch(name)
+    if match is None or int(match[2]) > LAST_VLAN or any(bridge.name == name for bridge in existing):
         return name
-    has_bridge = any(bridge.name == found[1] and not bridge.is_vnet for bridge in there)
-    return f"{found[1]},tag={found[2]}" if has_bridge else name
+    has_bridge = any(bridge.name == match[1] and not bridge.is_vnet for bridge in existing)
+    return f"{match[1]},tag={match[2]}" if has_bridge else name
 
 
 def as_path(network: str) -> str:
-    """As in the paths of permissions: vmbr0/40 for `vmbr0,tag=40`."""
+    """Return the network as it appears in permission paths, such as vmbr0/40 for `vmbr0,tag=40`."""
     return network.replace(",tag=", "/")
 
 
 def check(pve: Proxmox, node: NodeConfig) -> tuple[Problem, ...]:
-    """The problems of the bridges in NETWORK_IFACES_n. Raises HomelabError if they cannot be read."""
+    """Return the problems with the bridges in NETWORK_IFACES_n. Raises HomelabError if they cannot be read."""
     return bridge_problems(node, pve.bridges(node.name))
 
 
 def bridge_problems(node: NodeConfig, bridges: Sequence[BridgeState]) -> tuple[Problem, ...]:
     by_name = {bridge.name: bridge for bridge in bridges}
-    wanted = list(dict.fromkeys(network.partition(",")[0] for network in node.bridges))
+    required = list(dict.fromkeys(network.partition(",")[0] for network in node.bridges))
     problems: list[Problem] = []
-    if missing := [name for name in wanted if name not in by_name]:
-        problems.append(_missing(node, missing, sorted(by_name)))
-    if down := [name for name in wanted if name in by_name and not by_name[name].is_active]:
+    if missing := [name for name in required if name not in by_name]:
+        problems.append(_missing_bridge_problem(node, missing, sorted(by_name)))
+    if down := [name for name in required if name in by_name and not by_name[name].is_active]:
         what = f"{node.name}: bridge {', '.join(down)} is down"
-        ups = "; ".join(f"ifup {name}" for name in down)
-        cure = f"on {node.name}: {ups}; if it is new: pvesh set /nodes/{node.name}/network"
+        ifup_commands = "; ".join(f"ifup {name}" for name in down)
+        cure = f"on {node.name}: {ifup_commands}; if it is new: pvesh set /nodes/{node.name}/network"
         problems.append(Problem(what, "a VM on it would have no network", cure))
     return tuple(problems)
 
 
-def _missing(node: NodeConfig, missing: Sequence[str], there: Sequence[str]) -> Problem:
+def _missing_bridge_problem(node: NodeConfig, missing: Sequence[str], existing: Sequence[str]) -> Problem:
     return Problem(
         f"{node.name}: bridge {', '.join(missing)} is missing",
-        f"the node has: {', '.join(there) or 'none'}",
+        f"the node has: {', '.join(existing) or 'none'}",
         f"create it on {node.name} (System > Network, then Apply Configuration), "
         f"or correct {node.key('NETWORK_IFACES')}",
     )

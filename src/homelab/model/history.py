@@ -10,28 +10,28 @@ from homelab.model.proxmox import NOTHING, property_string
 
 DAY_S = 86_400
 DAILY_S = DAY_S - 1800
-"""What happens once a day may come a little earlier than the day before."""
+"""The interval of daily work. It is a little less than a day, because a run may start earlier than the day before."""
 
 
 class CarriedOver(NamedTuple):
-    """What a new VM takes over from the one before it, which is deleted.
-
-    `uuid` and `volumes` are those of the old VM; `kept` are config values to copy. `is_unfinished`: it never ran, so
-    this does not count as replacement.
-    """
+    """The settings that a new VM inherits from the deleted VM that it replaces."""
 
     vmid: int
     uuid: str = ""
+    """The UUID of the old VM."""
     macs: Mapping[str, str] = NOTHING
     kept: Mapping[str, str] = NOTHING
+    """The config values to copy."""
     tags: frozenset[str] = frozenset()
     pool: str = ""
     volumes: tuple[str, ...] = ()
+    """The volumes of the old VM."""
     is_unfinished: bool = False
+    """The old VM never ran, so recreating it does not count as a replacement."""
 
 
 class FormerNode(NamedTuple):
-    """The Node in k3s that a VM had: its role tag, and the labels (key=value) and taints that people gave it."""
+    """The k3s node that a VM used to have: its role tag, and the labels (key=value) and taints that users added."""
 
     role: str = ""
     labels: tuple[str, ...] = ()
@@ -39,73 +39,80 @@ class FormerNode(NamedTuple):
 
 
 class Creation(NamedTuple):
-    """A VM whose creation was begun. `found` are the disks with its VMID that `storage` had before; None if unknown."""
+    """A VM whose creation has started."""
 
     node: str
     vmid: int
     storage: str
     found: tuple[str, ...] | None = ()
+    """The disks with this VMID that were already on `storage`, or None if unknown."""
 
 
 class KnownImage(NamedTuple):
-    """The image that a VM was created from. `sha256` may be only its first digits; `published_at` is Unix time."""
+    """The image that a VM was created from."""
 
     sha256: str
+    """The checksum, or only its first digits."""
     published_at: float | None = None
+    """The Unix time of publication, or None if unknown."""
 
 
 class OldSystem(NamedTuple):
-    """The disk of a system that a VM had before, kept in the VM as an unused disk.
-
-    `size` is such as 32G. `image` is what it was made from, if that is known.
-    """
+    """A VM's previous OS, whose disk is kept in the VM as an unused disk."""
 
     volume: str
     size: str
+    """The disk size in Proxmox notation, such as 32G."""
     replaced_at: float
     image: KnownImage | None = None
+    """The image that the OS was installed from, if known."""
     setup_script: str = ""
     """See VmRecord.setup_script."""
 
 
 class DataDisk(NamedTuple):
-    """The disk that holds a VM's k3s data, as its notes name it. `since` is Unix time.
-
-    `generation` is the VM's vmgenid of that time, which Proxmox renews when it restores the VM from a backup or rolls
-    it back to a snapshot; empty if it had none.
-    """
+    """The disk that holds a VM's k3s data, as recorded in the VM's notes."""
 
     volume: str
     since: float
+    """The Unix time since which the disk has been in use."""
     generation: str = ""
+    """The VM's vmgenid at that time, or empty if it had none.
+
+    Proxmox changes the vmgenid when it restores the VM from a backup or rolls it back to a snapshot.
+    """
 
 
 class Rebuild(NamedTuple):
-    """A rebuild that is going on, with what the VM was before it.
-
-    `drive` is the key of its system disk, such as scsi0, and `disk` its text in the VM's config. `is_new`: the VM gets
-    a new system, made from `image` if that is known; else one that it had before. `settings` are the values that the
-    rebuild changes; None: there was none. `boot_id` is that of the VM's Node in k3s, by which it can be told from the
-    Node of the new system; empty if it had none. `is_lost`: the old disk was gone from its storage, so that the new one
-    may have its name. `generation` is the VM's vmgenid, as in DataDisk; empty if unknown.
-    `host_key` is that of the old system, if known: the new one gets it from the data disk. `copies_data`: the VM
-    has had one disk, and its new system copies the k3s data from that to a data disk. `copies_folders`: it has a data
-    disk, and its new system has yet to copy folders of pods, /home and the mounts there.
-    """
+    """A rebuild in progress, with the state that the VM had before it."""
 
     at: float
     drive: str
+    """The config key of the OS disk, such as scsi0."""
     disk: str
+    """The value of that key before the rebuild."""
     was_running: bool
     is_new: bool = True
+    """True if the VM gets a new OS, and False if it returns to a previous one."""
     boot_id: str = ""
+    """The boot ID of the VM's k3s node, which distinguishes the old OS from the new one.
+
+    Empty if it had no k3s node.
+    """
     settings: Mapping[str, str | None] = {}
+    """The previous values of the settings that the rebuild changes. None means that a setting was absent."""
     image: KnownImage | None = None
+    """The image of the new OS, if known."""
     is_lost: bool = False
+    """The old disk was missing from its storage, so the new disk may have the same name."""
     generation: str = ""
+    """The VM's vmgenid, as in DataDisk, or empty if unknown."""
     host_key: str = ""
+    """The SSH host key of the old OS, if known. The new OS gets it from the data disk."""
     copies_data: bool = False
+    """The VM had a single disk, and the new OS copies the k3s data from that disk to a data disk."""
     copies_folders: bool = False
+    """The new OS has yet to copy hostPath directories, /home and the mounts to the existing data disk."""
     setup_script: str = ""
     """What becomes VmRecord.setup_script when the rebuild is finished."""
 
@@ -115,7 +122,7 @@ class Rebuild(NamedTuple):
 
     @property
     def volume(self) -> str:
-        """The old system disk."""
+        """The volume of the old OS disk."""
         return property_string(self.disk).get("", "")
 
     @property
@@ -126,39 +133,48 @@ class Rebuild(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Past:
-    """What earlier runs recorded about a node's VM. Times are Unix seconds of this machine.
-
-    `unattended_start_at`: a --cron run found it down and started it. `replacing`: the VM that is deleted for another
-    one, which is not finished. `rebuild`: one that is not finished. `image`: what the present system was made from.
-    `role`: the role tag for the Node that it had before. `claimed_by`: which run on another machine is creating the VM,
-    and until when. `has_cordoned`: homelab has cordoned its Node, and not uncordoned it. `config_not_started`: the
-    digest of the configuration with which it last failed to start. `data_disk`: the disk on which its k3s data was last
-    seen. `is_due`: a run has begun to move that data, to give the VM a new system then. `now`: when this was read.
-    """
+    """What earlier runs recorded about a node's VM. Times are Unix seconds on this machine's clock."""
 
     replaced_at: float | None = None
     unattended_start_at: float | None = None
+    """When a --cron run found the VM down and started it."""
     replacing: CarriedOver | None = None
+    """The settings of a VM that is being deleted and recreated, until its successor is finished."""
     rebuild: Rebuild | None = None
+    """An unfinished rebuild."""
     claimed_by: str = ""
+    """Describes the run on another machine that is creating the VM, and when its claim expires."""
     image: KnownImage | None = None
+    """The image that the current OS was installed from."""
     role: str = ""
+    """The role tag of the VM's former k3s node."""
     has_cordoned: bool = False
+    """homelab has cordoned the VM's k3s node and has not uncordoned it."""
     config_not_started: str = ""
+    """The digest of the configuration with which the VM last failed to start."""
     data_disk: DataDisk | None = None
+    """The disk on which the VM's k3s data was last seen."""
     is_due: bool = False
+    """A run has started to migrate the k3s data in order to rebuild the VM afterwards."""
     now: float = field(default=0.0, compare=False)
+    """When this history was read."""
 
     @property
     def was_replaced_recently(self) -> bool:
-        """Within 24 h. A time in the future (the clock was set back) counts, so that nothing is deleted."""
+        """True if the VM was replaced within the last 24 hours.
+
+        A time in the future (the clock was set back) counts as recent, so that nothing is deleted.
+        """
         return self.replaced_at is not None and self.now - self.replaced_at < DAY_S
 
     @property
     def had_unattended_start(self) -> bool:
-        """Within 24 h, with no replacement since. A time in the future does not count, so that nothing is deleted."""
-        if self.unattended_start_at is None or (
-            self.replaced_at is not None and self.replaced_at > self.unattended_start_at
-        ):
+        """True if a --cron run started the VM within the last 24 hours, and it has not been replaced since.
+
+        A time in the future does not count, so that nothing is deleted.
+        """
+        if self.unattended_start_at is None:
+            return False
+        if self.replaced_at is not None and self.replaced_at > self.unattended_start_at:
             return False
         return 0 <= self.now - self.unattended_start_at < DAILY_S

@@ -1,4 +1,4 @@
-"""What k3s reports of its cluster and Nodes."""
+"""What k3s reports about its cluster and nodes."""
 
 from __future__ import annotations
 
@@ -13,13 +13,7 @@ RENAMING = "rename one of the two (a VM: VM_NAME_n=NAME in .env, and on its node
 
 
 class K3sNode(NamedTuple):
-    """A Node object. Source: kubectl get nodes -o json.
-
-    `is_etcd_healthy` is the view of etcd's leader. `voting_since`: since when it has been a healthy voter, in Unix
-    seconds of the leader's clock. `not_ready_since`: by the cluster's clock; None if it is Ready, or if unknown.
-    `settings` are those that its k3s was started with, with secrets masked; None if unknown. `is_started_as_agent` is
-    False until k3s has noted that in the Node.
-    """
+    """A Kubernetes Node object. Source: kubectl get nodes -o json."""
 
     name: str
     is_ready: bool
@@ -32,13 +26,18 @@ class K3sNode(NamedTuple):
     boot_id: str = ""
     is_cordoned: bool = False
     is_etcd_healthy: bool = True
+    """The member's health according to the etcd leader."""
     voting_since: float | None = None
+    """When the member became a healthy voter, in Unix seconds on the leader's clock."""
     not_ready_since: float | None = None
+    """When the node stopped being Ready, on the cluster's clock. None if it is Ready or the time is unknown."""
     labels: Mapping[str, str] = NOTHING
     taints: tuple[str, ...] = ()
     is_being_deleted: bool = False
     settings: Mapping[str, object] | None = None
+    """The settings that k3s was started with, with secrets masked. None if unknown."""
     is_started_as_agent: bool = False
+    """False until k3s has recorded in the Node that it runs as an agent."""
 
 
 class KnownServer(NamedTuple):
@@ -50,61 +49,57 @@ class KnownServer(NamedTuple):
 
     @property
     def title(self) -> str:
-        """Its name and where it was; its own name may be among the addresses."""
-        return f"{self.name} ({', '.join(one for one in self.addresses if one != self.name)})"
+        """The server's name and last addresses, omitting an address that only repeats the name."""
+        return f"{self.name} ({', '.join(address for address in self.addresses if address != self.name)})"
 
 
 class KnownCluster(NamedTuple):
-    """What identifies a k3s cluster.
-
-    `authorities` are the present and earlier hashes of its CA, beginning with the one in its join tokens. `uid` is that
-    of the namespace kube-system, which survives a rotation of the CA; empty if it could not be read.
-    """
+    """The identity of a k3s cluster."""
 
     authorities: tuple[str, ...]
+    """The current and earlier hashes of the cluster's CA, starting with the one in its join tokens."""
     servers: tuple[KnownServer, ...] = ()
     uid: str = ""
+    """The UID of the kube-system namespace, which survives a CA rotation. Empty if it could not be read."""
 
     @property
     def ca_hash(self) -> str:
-        """The short form of the present CA hash, for messages and notes."""
+        """The short form of the current CA hash, for messages and VM notes."""
         return self.authorities[0][:CA_DIGITS]
 
-    def is_called(self, beginning: str) -> bool:
-        """Does one of its CA hashes begin with this text?"""
-        return beginning != "" and any(one.startswith(beginning) for one in self.authorities)
+    def is_called(self, prefix: str) -> bool:
+        """Return whether one of the cluster's CA hashes starts with this prefix."""
+        return prefix != "" and any(ca_hash.startswith(prefix) for ca_hash in self.authorities)
 
     def is_same_as(self, other: KnownCluster) -> bool:
         return bool({*self.authorities} & {*other.authorities}) or (self.uid != "" and self.uid == other.uid)
 
     def has_other_data(self, other: KnownCluster) -> bool:
-        """Was one of them made anew with the CA of the other? False if unknown."""
+        """Return whether one cluster was created from scratch with the other's CA. Return False if that is unknown."""
         return "" not in (self.uid, other.uid) and self.uid != other.uid
 
-    def seen_as(self, now: KnownCluster) -> KnownCluster:
-        """Update the identity. Earlier CA hashes are kept, because VMs that were off still have them in their notes."""
-        authorities = tuple(dict.fromkeys((*now.authorities, *self.authorities)))
-        return self._replace(authorities=authorities, uid=now.uid or self.uid)
+    def seen_as(self, current: KnownCluster) -> KnownCluster:
+        """Return the updated identity. Earlier CA hashes are kept, because the notes of VMs that were off have them."""
+        authorities = tuple(dict.fromkeys((*current.authorities, *self.authorities)))
+        return self._replace(authorities=authorities, uid=current.uid or self.uid)
 
 
 class K3sFacts(NamedTuple):
-    """The cluster as one of its servers reports it, or the `problem` of asking one.
-
-    `server_address` is the address that answered, `answered_by` the host name of that server if known; `listed` are the
-    addresses of K3S_EXISTING_NODE_IP. If only an unlisted server answers, `server_address` is the first listed one.
-    `known_servers` are the system UUIDs of those that earlier runs have seen; only set if there are no `nodes`.
-    `remembered` are their addresses; only set if K3S_EXISTING_NODE_IP lists none, and no `create-cluster` has to be
-    finished.
-    """
+    """The cluster as one of its servers reports it, or the problem that prevented the query."""
 
     is_wanted: bool
     nodes: tuple[K3sNode, ...] = ()
     problem: Problem | None = None
     server_address: str = ""
+    """The address that responded. If only an unlisted server responded, this is the first listed address."""
     answered_by: str = ""
+    """The host name of the server that responded, if known."""
     listed: tuple[str, ...] = ()
+    """The addresses in K3S_EXISTING_NODE_IP."""
     known_servers: tuple[str, ...] = ()
+    """The system UUIDs of the servers that earlier runs have seen. Only set if `nodes` is empty."""
     remembered: tuple[str, ...] = ()
+    """Those servers' addresses. Only set if K3S_EXISTING_NODE_IP is empty and no `create-cluster` is unfinished."""
 
     @property
     def is_known(self) -> bool:
@@ -114,46 +109,49 @@ class K3sFacts(NamedTuple):
         return next((node for node in self.nodes if node.name == name), None)
 
     def has_member(self, vm: VmFacts) -> bool:
-        """Has the VM a Node of its name?"""
+        """Return whether the k3s node with the VM's name belongs to this VM."""
         node = self.node(vm.config.name.lower())
         return node is not None and node.system_uuid == vm.config.uuid != ""
 
     def has_ready(self, vm: VmFacts) -> bool:
-        """Has the VM a Ready Node?"""
+        """Return whether the VM has a k3s node that is Ready."""
         return any(node.system_uuid == vm.config.uuid != "" and node.is_ready for node in self.nodes)
 
     def has_lost(self, vm: VmFacts) -> bool:
-        """Has the VM a Node that is not Ready?"""
+        """Return whether the VM has a k3s node that is not Ready."""
         return any(node.system_uuid == vm.config.uuid != "" and not node.is_ready for node in self.nodes)
 
     def knows_as_server(self, vm: VmFacts) -> bool:
-        """Is the VM a server by its Node, or by what earlier runs saw?"""
+        """Return whether the VM is a server, according to its k3s node or to earlier runs."""
         servers = {*self.known_servers, *(node.system_uuid for node in self.nodes if node.is_server)}
         return vm.config.uuid in servers - {""}
 
     def role_tag(self, vm: VmFacts) -> str:
-        """The tag of the VM's role; empty if it has none. A known server counts as one even if tagged as an agent."""
+        """Return the tag for the VM's role, or an empty string.
+
+        A known server is a server even if tagged as an agent.
+        """
         if TAG_SERVER in vm.config.tags or self.knows_as_server(vm):
             return TAG_SERVER
         return TAG_AGENT if TAG_AGENT in vm.config.tags else ""
 
     def is_shared_by(self, vm: VmFacts) -> bool:
-        """Are there other etcd members beside the VM, which is or was a server? True if that is unknown."""
-        runs_as_agent = any(one.is_started_as_agent and one.system_uuid == vm.config.uuid for one in self.nodes)
+        """Return whether the VM is or was a server and etcd has other members. Return True if that is unknown."""
+        runs_as_agent = any(node.is_started_as_agent and node.system_uuid == vm.config.uuid for node in self.nodes)
         tag = self.role_tag(vm)
         if tag == TAG_AGENT or (runs_as_agent and not tag):
             return False
-        others = [one for one in self.nodes if one.is_etcd and one.system_uuid != vm.config.uuid]
+        others = [node for node in self.nodes if node.is_etcd and node.system_uuid != vm.config.uuid]
         return bool(others) or (self.problem is not None and len(self.known_servers) > 1)
 
     @property
     def answering_node(self) -> K3sNode | None:
-        """The Node of the server that answered; None if unknown, as behind a VIP."""
+        """The k3s node of the server that responded. None if it is unknown, as it is behind a VIP."""
         known_as = {self.server_address, self.answered_by} - {""}
         return next((node for node in self.nodes if known_as & {node.name, *node.addresses}), None)
 
     def has_other_join_server(self, uuid: str) -> bool:
-        """Does K3S_EXISTING_NODE_IP list a Ready server besides the machine with this UUID?"""
+        """Return whether K3S_EXISTING_NODE_IP lists a Ready server other than the machine with this UUID."""
         others = (node for node in self.nodes if node.is_server and node.is_ready and node.system_uuid != uuid)
         return any(set(self.listed) & {node.name, *node.addresses} for node in others)
 
@@ -166,11 +164,14 @@ class K3sFacts(NamedTuple):
         return tuple(node for node in self.voters if node.is_ready and node.is_etcd_healthy)
 
     def has_quorum_after_removal(self, node: K3sNode, *, extra_voters: int = 0) -> bool:
-        """Would etcd have a quorum after removing this Node? `extra_voters` have no Node, and count as down."""
+        """Return whether etcd keeps its quorum if this node is removed.
+
+        `extra_voters` is the number of members without a k3s node, which count as down.
+        """
         return self._healthy_besides(node) >= _majority(len(self.voters) - node.is_etcd_voter + extra_voters)
 
     def has_quorum_while_off(self, node: K3sNode, *, extra_voters: int = 0) -> bool:
-        """Would etcd have a quorum with this Node down but not removed? Then it can be removed while it is off."""
+        """Return whether etcd keeps its quorum while this node is down. If so, it can be removed while it is off."""
         return self._healthy_besides(node) >= _majority(len(self.voters) + extra_voters)
 
     def _healthy_besides(self, node: K3sNode) -> int:
@@ -182,17 +183,20 @@ def _majority(voters: int) -> int:
 
 
 class DeletionRisks(NamedTuple):
-    """What deleting a VM could cost its k3s cluster. None: could not be read, which forbids deleting.
+    """What the k3s cluster could lose if a VM is deleted.
 
-    `data` describes what is stored only on this VM. `nodeless_members` are etcd members without a Node; they count in
-    the quorum. `other_cluster` is the CA hash of the cluster that the VM belongs to instead; empty: it belongs to this.
-    `movable` are folders among `data` that could move to the data disk if the VM ran. `unpinned_pods` use some of
-    `data` and could be scheduled on another node. `mounted` are the host paths in use, including read-only ones.
+    None means that a value is unknown, which forbids deletion.
     """
 
     data: tuple[str, ...] | None = ()
+    """Descriptions of the data that is stored only on this VM."""
     nodeless_members: tuple[str, ...] | None = ()
+    """The etcd members that have no k3s node. They count towards the quorum."""
     other_cluster: str | None = ""
+    """The CA hash of the other cluster that the VM belongs to, or empty if it belongs to this one."""
     movable: tuple[str, ...] = ()
+    """The directories in `data` that could be migrated to the data disk if the VM were running."""
     unpinned_pods: tuple[str, ...] = ()
+    """The pods that use some of `data` and could be scheduled on another node."""
     mounted: tuple[str, ...] = ()
+    """The host paths in use, including read-only ones."""

@@ -9,7 +9,7 @@ CONTAINER_STORAGE = ("/var/lib/docker", "/var/lib/containers")
 
 
 class ChangeKind(Enum):
-    """The values are those that the scan writes."""
+    """The kind of a change. The values are the strings that the scan writes."""
 
     PACKAGE = "package"
     SNAP = "snap"

@@ -1,4 +1,4 @@
-"""What Proxmox reports of its nodes, VMs, storages and tasks."""
+"""What Proxmox reports about its nodes, VMs, storages and tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOT_PROXMOX = "is something other than Proxmox VE 8.2 to 9.2 answering at this a
 
 RESTORE_TASK = "qmrestore"
 RESTORING_TASKS = frozenset({RESTORE_TASK, "qmrollback"})
-"""After them, a VM's disks are as they were before."""
+"""Tasks that return a VM's disks to an earlier state."""
 DELETE_TASK = "qmdestroy"
 CREATE_TASKS = frozenset({"qmcreate", "qmclone", RESTORE_TASK})
 """Until such a task ends, its VM has no name."""
@@ -30,7 +30,7 @@ PAUSE_TASKS = frozenset({"qmpause", "qmsuspend"})
 POWER_TASKS = STOP_TASKS | PAUSE_TASKS | {START_TASK, "qmreboot", "qmreset", "qmresume"}
 BACKUP_TASK = "vzdump"
 CONSOLE_TASKS = frozenset({"vncproxy", "vncshell", "spiceproxy", "spiceshell"})
-"""They run as long as somebody has a console open, and change nothing."""
+"""Tasks that run while someone has a console open. They change nothing."""
 UNIX_TIME = re.compile(r"[0-9]{1,12}")
 MEBIBYTES = re.compile(r"[0-9]{1,9}")
 
@@ -56,36 +56,34 @@ class ClusterStatus(NamedTuple):
 
 
 class HostStatus(NamedTuple):
-    """Source: GET /nodes/{node}/status. `memory_free_bytes` is what is available now.
-
-    `root_free_bytes` is the free space of the root file system, which holds /var/tmp; None if unknown.
-    """
+    """A host's resources and version. Source: GET /nodes/{node}/status."""
 
     uptime_s: int
     threads: int
     memory_total_bytes: int
     memory_free_bytes: int
+    """The memory that is currently available."""
     version: str
     root_free_bytes: int | None = None
+    """The free space of the root file system, which holds /var/tmp. None if unknown."""
 
 
 class VmRow(NamedTuple):
-    """A VM or container in a list. A new one has no `name` yet; `pool` is empty if it is in none.
-
-    `memory_bytes` (its maximum) and `is_running` are only set in the list of the whole cluster, `uuid` by
-    proxmox.reads.identified.
-
-    Source: GET /cluster/resources?type=vm or GET /nodes/{node}/qemu.
-    """
+    """A VM or container in a listing. Source: GET /cluster/resources?type=vm or GET /nodes/{node}/qemu."""
 
     vmid: int
     node: str
     name: str
+    """Empty while the VM is being created."""
     is_container: bool = False
     pool: str = ""
+    """Empty if the VM is not in a resource pool."""
     memory_bytes: int = 0
+    """The maximum memory. Only set in the cluster-wide listing."""
     is_running: bool = False
+    """Only set in the cluster-wide listing."""
     uuid: str = ""
+    """Not part of either listing. Only set once clients.proxmox.queries has read the VM's config."""
 
 
 class Resources(NamedTuple):
@@ -125,13 +123,19 @@ PASSTHROUGH_KEY = re.compile(r"(?:hostpci|usb|virtiofs)\d+|parallel\d+")
 
 def property_string(text: str) -> dict[str, str]:
     """Split `first,key=value,...`; the part without a key gets the key ''."""
-    parts = (part.partition("=") for part in text.split(",") if part)
-    return {key if sep else "": value if sep else key for key, sep, value in parts}
+    properties = {}
+    for part in filter(None, text.split(",")):
+        key, separator, value = part.partition("=")
+        if separator:
+            properties[key] = value
+        else:
+            properties[""] = part
+    return properties
 
 
 @cache
 def _uuid_in(smbios: str) -> str:
-    """Cached, since each VM is compared with each Node."""
+    """Return the UUID in an smbios1 value. It is cached because each VM is compared with each k3s node."""
     return property_string(smbios).get("uuid", "").lower()
 
 
@@ -159,15 +163,15 @@ class VmConfig(NamedTuple):
 
     @property
     def uuid(self) -> str:
-        """The smbios1 UUID in lower case; the guest sees it as its product_uuid, k3s as systemUUID.
+        """The smbios1 UUID in lower case. The guest sees it as product_uuid, and k3s as systemUUID.
 
-        Empty for a template, which keeps that of the VM that it was made from, but is no machine.
+        It is empty for a template, which keeps the UUID of its source VM but is not a machine.
         """
         return "" if self.is_template else _uuid_in(self.values.get("smbios1", ""))
 
     @property
     def generation(self) -> str:
-        """The vmgenid, which Proxmox renews when the VM comes back from a backup or snapshot; empty if it has none."""
+        """The vmgenid, or empty if there is none. Proxmox changes it when it restores a backup or snapshot."""
         return self.values.get("vmgenid", "")
 
     @property
@@ -178,9 +182,9 @@ class VmConfig(NamedTuple):
 
     @property
     def memory_bytes(self) -> int:
-        """The maximum; Proxmox' default if the config has no value."""
-        said = property_string(self.values.get("memory", ""))
-        text = said.get("current", said.get("", ""))
+        """The maximum memory, or the Proxmox default if the config has no value."""
+        properties = property_string(self.values.get("memory", ""))
+        text = properties.get("current", properties.get("", ""))
         return (int(text) if MEBIBYTES.fullmatch(text) else 512) * MIB
 
     @property
@@ -189,7 +193,7 @@ class VmConfig(NamedTuple):
 
     @property
     def has_unusual_hardware(self) -> bool:
-        """UEFI, q35 or passthrough, with which no disk of an old system was ever plugged in and out."""
+        """True for UEFI, q35 or passthrough. Hot-plugging an old OS disk has never been tested with these."""
         is_unusual = self.values.get("bios") == "ovmf" or "q35" in self.values.get("machine", "")
         return is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, self.values))
 
@@ -208,11 +212,11 @@ class VmConfig(NamedTuple):
 
     @property
     def drives(self) -> tuple[Drive, ...]:
-        found = []
+        drives = []
         for key in sorted(filter(DRIVE_KEY.fullmatch, self.values)):
             options = property_string(self.values[key])
-            found.append(Drive(key, options.pop("", options.pop("file", "")), options))
-        return tuple(found)
+            drives.append(Drive(key, options.pop("", options.pop("file", "")), options))
+        return tuple(drives)
 
     @property
     def boot_drives(self) -> tuple[str, ...]:
@@ -222,12 +226,12 @@ class VmConfig(NamedTuple):
 
     @property
     def system_drive(self) -> Drive | None:
-        """The disk that the VM boots from: the first one in its boot order, whatever its bus. None if none is named."""
+        """The OS disk, which is the first disk in the boot order on any bus. None if the boot order has no disk."""
         disks = {drive.key: drive for drive in self.drives if not drive.is_cdrom}
         return next((disks[key] for key in self.boot_drives if key in disks), None)
 
     def volume(self, drive: str) -> str:
-        """What is in a slot such as scsi0; empty if nothing is."""
+        """Return the volume in a slot such as scsi0, or an empty string if the slot is empty."""
         return property_string(self.values.get(drive, "")).get("", "")
 
     @property
@@ -238,13 +242,13 @@ class VmConfig(NamedTuple):
     @property
     def macs(self) -> Mapping[str, str]:
         """MAC address (upper case) by NIC key, e.g. {"net0": "BC:24:11:00:00:01"}."""
-        found = {}
+        macs = {}
         for key, text in self.values.items():
             if NET_KEY.fullmatch(key):
                 match = re.search(r"(?:[0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}", text)
                 if match:
-                    found[key] = match[0].upper()
-        return found
+                    macs[key] = match[0].upper()
+        return macs
 
 
 class StorageState(NamedTuple):
@@ -261,76 +265,76 @@ class StorageState(NamedTuple):
 
 
 class VolumeRow(NamedTuple):
-    """Source: GET /nodes/{node}/storage/{storage}/content. `used_bytes` is 0 if the storage does not report it.
-
-    `changed_at` is when the volume was made, or last written if it is a file; None on ZFS and Ceph.
-    """
+    """A volume on a storage. Source: GET /nodes/{node}/storage/{storage}/content."""
 
     volume: str
     content: str
     size_bytes: int
     vmid: int | None
     used_bytes: int = 0
+    """0 if the storage does not report it."""
     changed_at: int | None = None
+    """When the volume was created, or last written if it is a file. None on ZFS and Ceph."""
 
 
 class BridgeState(NamedTuple):
-    """Source: GET /nodes/{node}/network?type=any_bridge. `is_vnet`: an SDN network, whose zone is not reported.
-
-    `cidr` is the node's own static IPv4 address there, such as 192.168.4.11/24, and `gateway` its router; or empty.
-    """
+    """A network bridge of a node. Source: GET /nodes/{node}/network?type=any_bridge."""
 
     name: str
     is_active: bool
     is_vnet: bool = False
+    """True for an SDN network. Its zone is not reported."""
     cidr: str = ""
+    """The node's static IPv4 address on the bridge, such as 192.168.4.11/24, or empty."""
     gateway: str = ""
+    """The gateway for that address, or empty."""
 
 
 UPID_TICKS = re.compile(r"UPID:[^:]+:[0-9A-Fa-f]+:([0-9A-Fa-f]+):")
-"""Captures for how long the host had been up when the task's process began. Source: PVE/Tools.pm, upid_encode."""
+"""Captures the host's uptime at the start of the task's process. Source: PVE/Tools.pm, upid_encode."""
 TICKS_PER_S = 100
 
 
 class TaskRow(NamedTuple):
-    """Source: GET /nodes/{node}/tasks. `exit_status` is empty while it runs; times in Unix seconds.
-
-    `user` is without the token ID; `token_id` is empty if no API token was used.
-    """
+    """A Proxmox task. Times are Unix seconds. Source: GET /nodes/{node}/tasks."""
 
     upid: str
     kind: str
     vmid: str
     user: str
+    """The user, without the token ID."""
     start_time: int
     end_time: int | None
     exit_status: str
+    """Empty while the task is running."""
     token_id: str = ""
+    """Empty if no API token was used."""
 
     @property
     def host_booted_at(self) -> float | None:
-        """The last boot of its host before it, by the host's clock of that time; None if the UPID does not tell."""
+        """When the host last booted before this task, on the host's clock at the time. None if the UPID lacks it."""
         ticks = UPID_TICKS.match(self.upid)
         return self.start_time - int(ticks[1], 16) / TICKS_PER_S if ticks else None
 
     @property
     def succeeded(self) -> bool:
-        """Possibly with warnings."""
+        """True if the task succeeded, with or without warnings."""
         return self.exit_status == "OK" or self.exit_status.startswith("WARNINGS")
 
 
 class TagRules(NamedTuple):
-    """Which tags can be set without Sys.Modify on /: any but the reserved ones, or only the allowed ones.
+    """The rules for which tags can be set without Sys.Modify on /. Source: GET /cluster/options.
 
-    `choice` is the value of user-tag-access: free, existing, list or none. Source: GET /cluster/options.
+    Either every tag except the reserved ones can be set, or only the allowed ones.
     """
 
     choice: str = "free"
+    """The value of user-tag-access: free, existing, list or none."""
     allowed: frozenset[str] = frozenset()
     reserved: frozenset[str] = frozenset()
 
     def denied(self, tags: Iterable[str]) -> tuple[str, ...]:
-        """The tags that need Sys.Modify."""
+        """Return the tags that require Sys.Modify."""
         is_free = self.choice == "free"
         return tuple(tag for tag in sorted(tags) if tag in self.reserved or not (is_free or tag in self.allowed))
 
@@ -346,17 +350,20 @@ class VmFacts(NamedTuple):
 
     @property
     def title(self) -> str:
-        """Such as `VM k3s-vm-pve1 (vmid=107)`."""
+        """The VM's name for messages, such as `VM k3s-vm-pve1 (vmid=107)`."""
         return f"VM {self.config.name or '(no name)'} (vmid={self.vmid})"
 
     @property
     def is_running(self) -> bool:
-        """Not paused: a paused VM has the status `running` too, but another qmpstatus."""
+        """True if the VM is running and not paused.
+
+        A paused VM also has the status `running`, but another qmpstatus.
+        """
         return self.status.status == self.status.qmpstatus == "running"
 
     @property
     def is_locked_by_creation(self) -> bool:
-        """Does it still have the lock of its creation by homelab? If no task is running, that was interrupted."""
+        """True if the VM is still locked from its creation by homelab. Without a running task, that was interrupted."""
         return self.status.lock == "create" and TAG_UNFINISHED in self.config.tags
 
     @property
@@ -365,7 +372,7 @@ class VmFacts(NamedTuple):
 
 
 def has_setting(config: VmConfig, key: str, value: str) -> bool:
-    """Does the config have this value? For drives and NICs only the key counts, as Proxmox rewrites their values."""
+    """Return whether the config has this value. Drives and NICs match by key, since Proxmox rewrites their values."""
     if DRIVE_KEY.fullmatch(key) or NET_KEY.fullmatch(key):
         return key in config.values
     if key == "tags":

@@ -10,12 +10,12 @@ UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 def parse_size(text: str) -> int:
     """Parse a size such as `32G` into bytes."""
-    found = re.fullmatch(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?([KMGT]?)", text)
-    if found is None:
+    match = re.fullmatch(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?([KMGT]?)", text)
+    if match is None:
         raise Misunderstood("a disk size", f"{text[:80]!r} is none", NOT_PROXMOX)
-    fraction = found[2] or ""
+    fraction = match[2] or ""
     divisor: int = 10 ** len(fraction)
-    return int(found[1] + fraction) * UNITS[found[3]] // divisor
+    return int(match[1] + fraction) * UNITS[match[3]] // divisor
 
 
 def show_size(size_bytes: int) -> str:

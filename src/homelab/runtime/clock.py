@@ -14,15 +14,15 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from homelab.errors import GO_ON, Interrupted, TimedOut
 
-Seen = TypeVar("Seen")
+Result = TypeVar("Result")
 _INTERRUPTION_FILES: list[int] = []
 
 
 class Clock(Protocol):
-    """Tells the time and sleeps. Tests pass a clock that only advances when something sleeps."""
+    """Provides the time and sleeps. Tests pass a clock that advances only when something sleeps."""
 
     def now(self) -> float:
-        """Unix time in seconds."""
+        """Return the Unix time in seconds."""
         ...
 
     def sleep(self, seconds: float) -> None: ...
@@ -37,7 +37,10 @@ class SystemClock:
 
 
 class Interruption:
-    """Has the user asked the run to end? Checked before each write and each wait; writes in progress are finished."""
+    """Tracks whether the user asked the run to stop.
+
+    It is checked before each write and wait; started writes finish.
+    """
 
     def __init__(self) -> None:
         self._is_requested = threading.Event()
@@ -47,12 +50,12 @@ class Interruption:
         return self._is_requested.is_set()
 
     def check(self) -> None:
-        """Raise Interrupted if the run is to end."""
+        """Raise Interrupted if the run was asked to stop."""
         if self.is_requested:
             raise Interrupted("interrupted", "nothing new is begun", GO_ON)
 
     def wait_for(self, ended: Sequence[threading.Event], on_ending: Callable[[], None]) -> None:
-        """Wait for all events. On Ctrl-C, request the end of the run, call `on_ending` and go on waiting.
+        """Wait for all events. On Ctrl-C, ask the run to stop, call `on_ending` and keep waiting.
 
         A second Ctrl-C raises KeyboardInterrupt. Waits for events instead of threads because in Python 3.11, a
         Thread.join that Ctrl-C interrupts marks its thread as ended.
@@ -100,25 +103,24 @@ def _wait(ended: Sequence[threading.Event]) -> None:
 
 
 LONGEST_SLEEP_S = 5.0
-"""So soon a run ends that only waits when it is interrupted."""
+"""The longest delay before a run that is only waiting notices an interruption."""
 
 
 class InterruptibleClock(NamedTuple):
-    """A clock whose `sleep` raises Interrupted once the run is to end.
-
-    Writes in progress use the inner `clock`, so that they can finish. `beat` is called after each sleep.
-    """
+    """A clock whose `sleep` raises Interrupted once the run was asked to stop."""
 
     clock: Clock
+    """The underlying clock. Writes in progress use it directly, so that they can finish."""
     interruption: Interruption
     beat: Callable[[], None] = lambda: None
+    """A heartbeat callback that is called after each sleep."""
 
     def now(self) -> float:
-        """Unix time in seconds."""
+        """Return the Unix time in seconds."""
         return self.clock.now()
 
     def sleep(self, seconds: float) -> None:
-        """Raises Interrupted."""
+        """Sleep in short intervals. Raises Interrupted if the run is asked to stop."""
         self.interruption.check()
         while seconds > LONGEST_SLEEP_S:
             self._sleep(LONGEST_SLEEP_S)
@@ -137,26 +139,26 @@ def ended_like_ctrl_c() -> Iterator[None]:
 
     Ctrl-C stays ignored if the program was started that way, as a shell does for background jobs.
     """
-    before = {signal.SIGTERM: signal.signal(signal.SIGTERM, signal.default_int_handler)}
+    previous_handlers = {signal.SIGTERM: signal.signal(signal.SIGTERM, signal.default_int_handler)}
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
-        before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
+        previous_handlers[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
-    woken_before = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    previous_wakeup_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
     _INTERRUPTION_FILES.append(reader)
     try:
         yield
     finally:
         _INTERRUPTION_FILES.remove(reader)
-        signal.set_wakeup_fd(woken_before)
-        for end in (reader, writer):
-            os.close(end)
-        for number, handler in before.items():
+        signal.set_wakeup_fd(previous_wakeup_fd)
+        for descriptor in (reader, writer):
+            os.close(descriptor)
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
 def interruption_files() -> Sequence[int]:
-    """File descriptors that become readable on Ctrl-C or SIGTERM.
+    """Return the file descriptors that become readable on Ctrl-C or SIGTERM.
 
     A thread that waits for input can select on them, since Python handles signals in the main thread only.
     """
@@ -164,18 +166,18 @@ def interruption_files() -> Sequence[int]:
 
 
 def day_of(seconds: float) -> str:
-    """The UTC date of a Unix time, such as 2026-09-26."""
+    """Format a Unix time as a UTC date, such as 2026-09-26."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d")
 
 
 def minute_of_day(seconds: float) -> int:
-    """The minutes since midnight at a Unix time, by the clock of this machine."""
+    """Return the minutes since midnight at a Unix time, in this machine's time zone."""
     local = datetime.fromtimestamp(seconds).astimezone()
     return 60 * local.hour + local.minute
 
 
 def duration(seconds: float) -> str:
-    """A duration such as 90s, 5min or 2d: in the largest unit of which there are at least two."""
+    """Format a duration such as 90s, 5min or 2d, using the largest unit that fits at least twice."""
     for unit, length_s in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:
             return f"{seconds // length_s:.0f}{unit}"
@@ -183,7 +185,7 @@ def duration(seconds: float) -> str:
 
 
 class Pace(NamedTuple):
-    """The intervals between two checks: `first_s`, then four times the last one, at most `longest_s`."""
+    """The delay between polls. It starts at `first_s` and grows fourfold each time, up to `longest_s`."""
 
     first_s: float = 0.05
     longest_s: float = 2.0
@@ -193,7 +195,7 @@ class Pace(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """The time limit of a wait; `what` and `cure` are the texts of the error if it is exceeded."""
+    """The timeout and polling rate of a wait. `what` and `cure` are used in the error if it times out."""
 
     what: str
     timeout_s: float
@@ -203,15 +205,15 @@ class Wait(NamedTuple):
 
 
 def wait_for(
-    look: Callable[[], Seen],
-    is_there: Callable[[Seen], bool],
+    poll: Callable[[], Result],
+    is_done: Callable[[Result], bool],
     wait: Wait,
-    describe: Callable[[Seen], object] = lambda seen: seen,
-) -> Seen:
-    """Call `look` until `is_there` accepts its result, and return that.
+    describe: Callable[[Result], object] = lambda result: result,
+) -> Result:
+    """Call `poll` until `is_done` accepts its result, and return that result.
 
-    Raises TimedOut after `timeout_s`, with the last result as formatted by `describe`. Looks once more at the deadline.
-    A clock that is set back meanwhile does not prolong the wait.
+    Polls once more at the deadline, and then raises TimedOut with the last result as formatted by `describe`. Setting
+    the system clock back does not prolong the wait.
     """
     clock = wait.clock
     deadline = clock.now() + wait.timeout_s
@@ -219,11 +221,11 @@ def wait_for(
     slept_s = 0.0
     while True:
         is_last = clock.now() >= deadline or slept_s >= wait.timeout_s
-        seen = look()
-        if is_there(seen):
-            return seen
+        result = poll()
+        if is_done(result):
+            return result
         if is_last:
-            why = f"not within {wait.timeout_s:.0f} s; last seen: {describe(seen)}"
+            why = f"not within {wait.timeout_s:.0f} s; last seen: {describe(result)}"
             raise TimedOut(wait.what, why, wait.cure)
         pause_s = min(delay_s, max(deadline - clock.now(), 0.01))
         clock.sleep(pause_s)

@@ -1,4 +1,4 @@
-"""How this program is started here and called from Python, so that commands in messages can be pasted."""
+"""Detects how homelab was started, so that the commands in its messages can be pasted into the shell."""
 
 from __future__ import annotations
 
@@ -13,57 +13,57 @@ from pathlib import Path
 PACKAGE = Path(__file__).resolve().parents[1]
 PROJECT = PACKAGE.parents[1]
 IS_CHECKOUT = PACKAGE.parent.name == "src" and (PROJECT / "pyproject.toml").is_file()
-"""Does it run from a clone of the project? If pip installed it, a pyproject.toml above it is another project's."""
+"""True if homelab runs from a Git checkout. After a pip install, any pyproject.toml above it is another project's."""
 
 TYPED_AS = "HOMELAB_TYPED_AS"
-"""A variable with what the user types for homelab, when another program starts it, as the demo does."""
+"""The environment variable with the command that the user types for homelab. Wrappers such as the demo set it."""
 
 
-_GIVEN: list[str] = []
-"""--env and its file, if they were given."""
+_ENV_OPTION: list[str] = []
+"""The --env option and its file, if the user passed them."""
 
 
 @contextmanager
 def reading(env_file: Path | None) -> Iterator[None]:
     """Add --env with this file to the commands shown in messages inside the block."""
-    before = _GIVEN[:]
-    _GIVEN[:] = ["--env", shlex.quote(str(env_file.absolute()))] if env_file else []
+    before = _ENV_OPTION[:]
+    _ENV_OPTION[:] = ["--env", shlex.quote(str(env_file.absolute()))] if env_file else []
     try:
         yield
     finally:
-        _GIVEN[:] = before
+        _ENV_OPTION[:] = before
 
 
 def is_on_macos() -> bool:
     return os.uname().sysname == "Darwin"
 
 
-def command(*words: str) -> str:
-    """The command line for `homelab WORDS`, as the user types homelab; without words, for a run."""
-    given = () if words and words[0].startswith("--env") else _GIVEN
-    return " ".join([as_called(), *given, *words])
+def command(*argv: str) -> str:
+    """Return the command line for `homelab ARGV`, spelled the way the user starts homelab."""
+    env_option = () if argv and argv[0].startswith("--env") else _ENV_OPTION
+    return " ".join([as_called(), *env_option, *argv])
 
 
 def as_called() -> str:
-    """How this process was started: `homelab`, `poetry run python -m homelab.main`, `.venv/bin/python -m homelab`.
+    """Return the command that started this process, such as `homelab` or `poetry run python -m homelab.main`.
 
-    If another program has imported homelab, it is what works in this installation.
+    If another program imported homelab, return a command that works in this installation.
     """
     if typed := os.environ.get(TYPED_AS):
         return typed
-    started = Path(sys.argv[0])
-    if started.name == "homelab":
-        return _script(started)
-    if started.parent == Path(__file__).parents[1] or started.name == "delete_vm.py":
-        module = "homelab" if started.name == "__main__.py" else "homelab.main"
-        return f"{_python()} -m {module}"
+    script_path = Path(sys.argv[0])
+    if script_path.name == "homelab":
+        return _script_command(script_path)
+    if script_path.parent == Path(__file__).parents[1] or script_path.name == "delete_vm.py":
+        module = "homelab" if script_path.name == "__main__.py" else "homelab.main"
+        return f"{_python_command()} -m {module}"
     if IS_CHECKOUT:
         return "poetry run python -m homelab.main"
     return "homelab" if shutil.which("homelab") else f"{shlex.quote(sys.executable)} -m homelab"
 
 
 def version() -> str:
-    """The version in pyproject.toml. In a clone, that of the installed package is out of date after `git pull`."""
+    """Return the version. A checkout uses pyproject.toml, because the installed metadata is stale after `git pull`."""
     if IS_CHECKOUT:
         import tomllib
 
@@ -73,24 +73,25 @@ def version() -> str:
     return metadata.version("homelab")
 
 
-def _script(started: Path) -> str:
-    """`homelab` where the shell finds this very script, else its path."""
-    if _is_by_runner():
-        return "poetry run homelab" if shutil.which("poetry") else shlex.quote(str(started))
-    found = shutil.which("homelab")
-    return "homelab" if found and Path(found).resolve() == started.resolve() else shlex.quote(str(started))
+def _script_command(script_path: Path) -> str:
+    """Return the command for this script: `homelab` if the shell resolves that name to it, otherwise its path."""
+    if _is_started_by_runner():
+        return "poetry run homelab" if shutil.which("poetry") else shlex.quote(str(script_path))
+    on_path = shutil.which("homelab")
+    return "homelab" if on_path and Path(on_path).resolve() == script_path.resolve() else shlex.quote(str(script_path))
 
 
-def _python() -> str:
-    """The interpreter as the shell was told to find it."""
+def _python_command() -> str:
+    """Return the command that started the Python interpreter."""
     typed = sys.orig_argv[0]
-    is_by_poetry = _is_by_runner() and "/" in typed and shutil.which("poetry")
-    return "poetry run python" if is_by_poetry else shlex.quote(typed)
+    uses_poetry = _is_started_by_runner() and "/" in typed and shutil.which("poetry")
+    return "poetry run python" if uses_poetry else shlex.quote(typed)
 
 
-def _is_by_runner() -> bool:
-    """Was it started by `poetry run`, `uv run` or the like? Only for that command, PATH leads to the environment.
+def _is_started_by_runner() -> bool:
+    """Return whether `poetry run`, `uv run` or a similar tool started this process.
 
-    They name the virtual environment, but do not activate it: that would set its prompt too.
+    Such tools put the virtual environment on PATH for that one command. They set VIRTUAL_ENV but not
+    VIRTUAL_ENV_PROMPT, which activating the environment would also set.
     """
     return IS_CHECKOUT and "VIRTUAL_ENV" in os.environ and "VIRTUAL_ENV_PROMPT" not in os.environ

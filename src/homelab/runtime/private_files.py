@@ -9,11 +9,14 @@ from pathlib import Path
 from typing import BinaryIO
 
 
-def make_folder(folder: Path) -> None:
-    """Create the folder and its missing parents, private as the XDG specification requires. Raises OSError."""
-    for one in reversed((folder, *folder.parents)):
-        if not one.is_dir():
-            one.mkdir(mode=0o700, exist_ok=True)
+def make_folder(directory: Path) -> None:
+    """Create the directory and its missing parents with mode 0700, as the XDG specification requires.
+
+    Raises OSError.
+    """
+    for path in reversed((directory, *directory.parents)):
+        if not path.is_dir():
+            path.mkdir(mode=0o700, exist_ok=True)
 
 
 def write_whole(path: Path, content: str | bytes) -> None:
@@ -24,7 +27,10 @@ def write_whole(path: Path, content: str | bytes) -> None:
 
 @contextmanager
 def replacing(path: Path, new: Path, check: Callable[[Path], object] = lambda _: None) -> Iterator[BinaryIO]:
-    """Write the file `new`, which takes the place of `path` once it is on the disk and `check` has not raised."""
+    """Yield the temporary file `new` for writing.
+
+    Once it is flushed to disk and passes `check`, rename it to `path`.
+    """
     new.unlink(missing_ok=True)
     try:
         with open(new, "wb", opener=opener) as file:
@@ -39,17 +45,20 @@ def replacing(path: Path, new: Path, check: Callable[[Path], object] = lambda _:
         raise
 
 
-def remove_older(folder: Path, time_of: Callable[[str], str], kept: int) -> None:
-    """Delete files of this folder, but for those of the last `kept` times, which names show. Raises OSError."""
-    files = list(folder.iterdir())
-    old = sorted({time_of(file.name) for file in files})[:-kept]
+def remove_older(directory: Path, time_of: Callable[[str], str], kept: int) -> None:
+    """Delete all files except those with the newest `kept` timestamps. Raises OSError.
+
+    `time_of` extracts the timestamp from a file name.
+    """
+    files = list(directory.iterdir())
+    expired = sorted({time_of(file.name) for file in files})[:-kept]
     for file in files:
-        if time_of(file.name) in old:
+        if time_of(file.name) in expired:
             file.unlink()
 
 
 def write_new(path: Path, text: str) -> None:
-    """Write a file that must not exist yet, and its folders. Raises OSError; then no partly written file is left."""
+    """Write a file that must not exist yet, creating its directories. Raises OSError, and leaves no partial file."""
     make_folder(path.parent)
     with open(path, "x", encoding="utf-8", opener=opener) as file:
         try:
@@ -62,5 +71,5 @@ def write_new(path: Path, text: str) -> None:
 
 
 def opener(path: str, flags: int) -> int:
-    """For open(): new files get the mode 0600."""
+    """Open a file, creating it with mode 0600 if necessary. Pass this as the `opener` of open()."""
     return os.open(path, flags, 0o600)

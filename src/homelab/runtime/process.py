@@ -1,4 +1,4 @@
-"""How a process of this program begins, before anything else is loaded, and how it ends."""
+"""Process setup, which runs before anything else is imported, and process exit."""
 
 from __future__ import annotations
 
@@ -18,19 +18,20 @@ OBJECTS_UNTIL_COLLECTION = 100_000
 
 
 def begin() -> None:
-    """Have Ctrl-C end the process at once, until work begins and `clock.ended_like_ctrl_c` takes over.
+    """Make Ctrl-C exit immediately, until the work starts and installs its own signal handlers.
 
-    Replaces closed standard files (`>&-`): the next file opened would get their number, and be printed to.
+    Also reopen closed standard streams (`>&-`) on /dev/null. Otherwise the next file to be opened would get their
+    descriptor and receive the output.
     """
     gc.set_threshold(OBJECTS_UNTIL_COLLECTION)
     for name, mode in STANDARD_FILES:
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, _end)
+        signal.signal(signal.SIGINT, _exit_interrupted)
 
 
-def _end(*_: object) -> None:
+def _exit_interrupted(*_: object) -> None:
     try:
         os.write(2, b"warning: interrupted; run again to go on from here\n")
     finally:
@@ -38,11 +39,11 @@ def _end(*_: object) -> None:
 
 
 def end(code: int) -> NoReturn:
-    """Flush the output and end without Python's own cleanup, which takes as long as a request to a node."""
+    """Flush the output and exit without Python's cleanup, which takes as long as a request to a node."""
     try:
         sys.stdout.flush()
     except BrokenPipeError:
-        """Whoever read it has read enough."""
+        """The reader closed the pipe because it needs no more output."""
     except OSError as error:
         os.write(2, f"error: standard output cannot be written: {error.strerror}\n".encode())
         code = code or 1

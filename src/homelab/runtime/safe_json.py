@@ -1,4 +1,4 @@
-"""Reads JSON that others wrote: whatever is wrong with it, it is one kind of error. Pure."""
+"""Parses untrusted JSON, and reports every defect as ValueError. Pure."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any, NoReturn
 
 
 def read(text: str | bytes) -> Any:
-    """The document; bytes have to be UTF-8. Raises ValueError, also for what Python lets through or fails on otherwise.
+    """Parse a JSON document. Bytes must be UTF-8. Raises ValueError if the document is invalid.
 
-    That is: NaN and numbers without end, documents nested too deeply, and text with half a UTF-16 pair, which cannot be
-    written.
+    This includes input that the json module accepts or fails on differently: NaN, infinite numbers, excessive nesting,
+    and unpaired UTF-16 surrogates, which cannot be written out again.
     """
     try:
         text = text.decode("utf-8") if isinstance(text, bytes) else text
-        document = json.loads(text, parse_constant=_refuse, parse_float=_number)
+        document = json.loads(text, parse_constant=_reject, parse_float=_parse_finite_float)
         if "\\u" in text:
             json.dumps(document, ensure_ascii=False).encode("utf-8")
     except RecursionError as error:
@@ -23,10 +23,10 @@ def read(text: str | bytes) -> Any:
     return document
 
 
-def _number(digits: str) -> float:
+def _parse_finite_float(digits: str) -> float:
     number = float(digits)
-    return number if math.isfinite(number) else _refuse(digits)
+    return number if math.isfinite(number) else _reject(digits)
 
 
-def _refuse(constant: str) -> NoReturn:
+def _reject(constant: str) -> NoReturn:
     raise ValueError(f"{constant} is no JSON")

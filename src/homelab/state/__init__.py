@@ -1,1 +1,1 @@
-"""What runs store for later runs: in files on this machine, and in the notes of the VMs."""
+"""State that is stored between runs, in files on this machine and in the notes of the VMs."""

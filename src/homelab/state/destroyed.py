@@ -1,4 +1,4 @@
-"""The note that `destroy` leaves in a state folder, so that no later run makes the VMs anew unasked."""
+"""The marker file that `destroy` leaves in a state directory, so that later runs do not create the VMs again."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from homelab.state.directory import CLUSTER_FILE, replace_file, unusable
 
 FILE = "destroyed"
 KEPT = frozenset({FILE, CLUSTER_FILE})
-"""All that `destroy` leaves of the folder: the note, and which Proxmox cluster it is about."""
+"""The files that `destroy` leaves in the directory: the marker, and the identity of the Proxmox cluster."""
 
 
-def note(folder: Path) -> None:
-    """Raises HomelabError."""
-    replace_file(folder / FILE, "While this file is here, runs of homelab make nothing on this Proxmox cluster.")
+def note(state_dir: Path) -> None:
+    """Write the marker file. Raises HomelabError."""
+    replace_file(state_dir / FILE, "While this file is here, runs of homelab make nothing on this Proxmox cluster.")
 
 
-def is_noted(folder: Path) -> bool:
-    return os.path.lexists(folder / FILE)
+def is_noted(state_dir: Path) -> bool:
+    return os.path.lexists(state_dir / FILE)
 
 
-def forget(folder: Path) -> None:
-    """Let runs make VMs again. Raises HomelabError."""
+def forget(state_dir: Path) -> None:
+    """Remove the marker file, so that runs may create VMs again. Raises HomelabError."""
     try:
-        (folder / FILE).unlink(missing_ok=True)
+        (state_dir / FILE).unlink(missing_ok=True)
     except OSError as error:
-        raise unusable(folder, error) from error
+        raise unusable(state_dir, error) from error

@@ -1,4 +1,4 @@
-"""The state folder of each Proxmox cluster, and the lock that lets one run at a time use it."""
+"""The state directory of each Proxmox cluster, and the lock that limits it to one run at a time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from homelab.errors import HomelabError, Locked
 from homelab.runtime import private_files, safe_json
 
-# --- the folder -------------------------------------------------------------------------------------------------------
+# --- the directory ----------------------------------------------------------------------------------------------------
 
 
 CLUSTER_FILE = "cluster.json"
@@ -28,17 +28,15 @@ MACHINE_ID = Path("/etc/machine-id")
 
 
 class Cluster(NamedTuple):
-    """A Proxmox cluster, as the configuration names it: its nodes (NODE_n) and addresses (NODE_HOST_n, PVE_IPS).
-
-    `identity` is the fingerprint of the cluster's own CA; empty until it has been read.
-    """
+    """A Proxmox cluster, identified by its configured nodes (NODE_n) and addresses (NODE_HOST_n, PVE_IPS)."""
 
     nodes: frozenset[str]
     addresses: frozenset[str] = frozenset()
     identity: str = ""
+    """The fingerprint of the cluster's CA, or empty until it has been read."""
 
     def may_be(self, other: Cluster) -> bool:
-        """Could it be the same cluster, after nodes or addresses were added or removed?
+        """Return whether this could be the same cluster after nodes or addresses were added or removed.
 
         The addresses have to match too, since many clusters use the same node names.
         """
@@ -49,98 +47,106 @@ class Cluster(NamedTuple):
         return (self.nodes, self.addresses) == (other.nodes, other.addresses)
 
     def merged_with(self, other: Cluster) -> Cluster:
-        """With the nodes and addresses of both, so that the cluster is found by any of them."""
+        """Return a cluster with the nodes and addresses of both, so that any of them finds it."""
         identity = other.identity or self.identity
         return Cluster(self.nodes | other.nodes, self.addresses | other.addresses, identity)
 
 
 def find_folder(root: Path, cluster: Cluster) -> Path:
-    """The cluster's folder under `root` ($XDG_STATE_HOME/homelab); it need not exist yet.
+    """Return the cluster's directory under `root` ($XDG_STATE_HOME/homelab). The directory need not exist yet.
 
-    Picks the stored cluster that matches best by names and addresses. Raises HomelabError if `root` cannot be read.
+    The stored cluster whose names and addresses match best is chosen. Raises HomelabError if `root` cannot be read.
     """
-    candidates = [(stored, folder) for stored, folder in _stored_clusters(root) if cluster.may_be(stored)]
-    if candidates:
-        return max(candidates, key=lambda one: (one[0].has_same_names(cluster), len(one[0].nodes & cluster.nodes)))[1]
-    return _new_folder(root, cluster)
+    candidates = [(stored, state_dir) for stored, state_dir in _stored_clusters(root) if cluster.may_be(stored)]
+    if not candidates:
+        return _new_state_dir(root, cluster)
+
+    def similarity(candidate: tuple[Cluster, Path]) -> tuple[bool, int]:
+        stored, _ = candidate
+        return stored.has_same_names(cluster), len(stored.nodes & cluster.nodes)
+
+    _, best_dir = max(candidates, key=similarity)
+    return best_dir
 
 
-def is_identified(folder: Path, cluster: Cluster) -> bool:
-    """Do all these names belong to the folder's cluster, whose identity is known? Then it need not be read again."""
-    stored = _read_cluster(folder)
+def is_identified(state_dir: Path, cluster: Cluster) -> bool:
+    """Return whether the directory has the cluster's identity and all its names, so the identity need not be read."""
+    stored = _read_cluster(state_dir)
     return stored is not None and stored.identity != "" and stored.merged_with(cluster) == stored
 
 
-def folder_by_identity(root: Path, found: Path, cluster: Cluster) -> Path:
-    """The folder of the cluster with this identity; `found` is the one that `find_folder` returned.
+def folder_by_identity(root: Path, matched_dir: Path, cluster: Cluster) -> Path:
+    """Return the directory of the cluster with this identity. `matched_dir` is the one that was found by name.
 
-    It differs from `found` if the cluster's addresses have changed, or if `found` belongs to another cluster with the
-    same names; the folder is a new one then.
+    The result differs from `matched_dir` if the cluster's addresses have changed. If `matched_dir` belongs to another
+    cluster with the same names, the result is a new directory.
     """
-    identities = {folder: stored.identity for stored, folder in _stored_clusters(root)}
-    if not cluster.identity or identities.get(found, "") == cluster.identity:
-        return found
-    own = next((folder for folder, identity in identities.items() if identity == cluster.identity), None)
-    if own is not None:
-        return own
-    return _new_folder(root, cluster) if identities.get(found) else found
+    identities = {state_dir: stored.identity for stored, state_dir in _stored_clusters(root)}
+    if not cluster.identity or identities.get(matched_dir, "") == cluster.identity:
+        return matched_dir
+    identified_dir = next(
+        (state_dir for state_dir, identity in identities.items() if identity == cluster.identity), None
+    )
+    if identified_dir is not None:
+        return identified_dir
+    return _new_state_dir(root, cluster) if identities.get(matched_dir) else matched_dir
 
 
-def make_folder(folder: Path) -> None:
-    """Create the folder, readable by its owner only. Raises HomelabError if that fails.
+def make_folder(state_dir: Path) -> None:
+    """Create the directory, readable only by its owner. Raises HomelabError if that fails.
 
-    If the folder was copied from another machine, which may still run, it gets an owner of its own.
+    A directory that was copied from another machine gets a new owner ID, because that machine may still be in use.
     """
     try:
-        private_files.make_folder(folder)
-        machine = _machine()
-        earlier = _line_of(folder / MACHINE_FILE)
-        is_copy = machine != earlier and "" not in (machine, earlier)
-        if is_copy or not owner(folder):
-            replace_file(folder / OWNER_FILE, f"{os.uname().nodename or 'somewhere'}-{secrets.token_hex(4)}")
-        if machine not in ("", earlier):
-            replace_file(folder / MACHINE_FILE, machine)
+        private_files.make_folder(state_dir)
+        machine = _hashed_machine_id()
+        stored_machine = _read_line(state_dir / MACHINE_FILE)
+        is_copy = machine != stored_machine and "" not in (machine, stored_machine)
+        if is_copy or not owner(state_dir):
+            replace_file(state_dir / OWNER_FILE, f"{os.uname().nodename or 'somewhere'}-{secrets.token_hex(4)}")
+        if machine not in ("", stored_machine):
+            replace_file(state_dir / MACHINE_FILE, machine)
     except OSError as error:
-        raise unusable(folder, error) from error
+        raise unusable(state_dir, error) from error
 
 
-def note_cluster(folder: Path, cluster: Cluster) -> None:
-    """Store the cluster's names and identity in its folder, in addition to earlier names. Raises HomelabError."""
-    stored = _read_cluster(folder)
+def note_cluster(state_dir: Path, cluster: Cluster) -> None:
+    """Store the cluster's names and identity in its directory, keeping earlier names. Raises HomelabError."""
+    stored = _read_cluster(state_dir)
     merged = stored.merged_with(cluster) if stored else cluster
     if merged == stored:
         return
     fields = {"nodes": sorted(merged.nodes), "addresses": sorted(merged.addresses), "identity": merged.identity}
-    replace_file(folder / CLUSTER_FILE, json.dumps(fields))
+    replace_file(state_dir / CLUSTER_FILE, json.dumps(fields))
 
 
 def _stored_clusters(root: Path) -> list[tuple[Cluster, Path]]:
-    """All clusters that have a folder, sorted by folder name."""
+    """Return each stored cluster with its directory, sorted by directory name."""
     try:
-        folders = sorted(root.iterdir()) if root.is_dir() else []
+        state_dirs = sorted(root.iterdir()) if root.is_dir() else []
     except OSError as error:
         raise unusable(root, error) from error
-    return [(found, folder) for folder in folders if (found := _read_cluster(folder))]
+    return [(cluster, state_dir) for state_dir in state_dirs if (cluster := _read_cluster(state_dir))]
 
 
-def _new_folder(root: Path, cluster: Cluster) -> Path:
-    words = [*sorted(cluster.nodes), "", *sorted(cluster.addresses), *filter(None, [cluster.identity])]
-    return root / hashlib.sha256("\n".join(words).encode()).hexdigest()[:16]
+def _new_state_dir(root: Path, cluster: Cluster) -> Path:
+    parts = [*sorted(cluster.nodes), "", *sorted(cluster.addresses), *filter(None, [cluster.identity])]
+    return root / hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]
 
 
-def owner(folder: Path) -> str:
-    """The name by which runs with this folder mark VMs and locks in Proxmox; empty if the folder is new."""
-    return _line_of(folder / OWNER_FILE)
+def owner(state_dir: Path) -> str:
+    """Return the ID with which runs that use this directory mark VMs and locks in Proxmox. It is empty at first."""
+    return _read_line(state_dir / OWNER_FILE)
 
 
-def _machine() -> str:
-    """Identifies this machine without showing its machine-id; empty where it has none, as on macOS."""
-    machine_id = _line_of(MACHINE_ID)
+def _hashed_machine_id() -> str:
+    """Return an ID for this machine that does not reveal its machine-id. It is empty if there is none, as on macOS."""
+    machine_id = _read_line(MACHINE_ID)
     return hashlib.sha256(f"homelab {machine_id}".encode()).hexdigest()[:16] if machine_id else ""
 
 
-def _line_of(path: Path) -> str:
-    """Empty if there is no such file. Raises HomelabError if it cannot be read."""
+def _read_line(path: Path) -> str:
+    """Return the file's stripped text, or an empty string if it is missing. Raises HomelabError if it is unreadable."""
     try:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except FileNotFoundError:
@@ -150,7 +156,7 @@ def _line_of(path: Path) -> str:
 
 
 def replace_file(path: Path, text: str) -> None:
-    """Write the file atomically, also in case of a power failure, readable by its owner only. Raises HomelabError."""
+    """Write a private file atomically, even across a power failure. Raises HomelabError."""
     try:
         private_files.make_folder(path.parent)
         private_files.write_whole(path, f"{text}\n")
@@ -158,33 +164,36 @@ def replace_file(path: Path, text: str) -> None:
         raise unusable(path.parent, error) from error
 
 
-def _read_cluster(folder: Path) -> Cluster | None:
-    """None if the folder has no cluster file, or one that cannot be parsed."""
+def _read_cluster(state_dir: Path) -> Cluster | None:
+    """Return the directory's cluster, or None if its cluster file is missing or cannot be parsed."""
     try:
-        known: Any = safe_json.read((folder / CLUSTER_FILE).read_text(encoding="utf-8"))
-        nodes = frozenset(map(str, known["nodes"]))
-        addresses = frozenset(map(str, known["addresses"]))
-        return Cluster(nodes, addresses, str(known.get("identity", "")))
+        document: Any = safe_json.read((state_dir / CLUSTER_FILE).read_text(encoding="utf-8"))
+        nodes = frozenset(map(str, document["nodes"]))
+        addresses = frozenset(map(str, document["addresses"]))
+        return Cluster(nodes, addresses, str(document.get("identity", "")))
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
-def unusable(folder: Path, error: OSError) -> HomelabError:
-    """The error for an OSError while using the state folder."""
+def unusable(state_dir: Path, error: OSError) -> HomelabError:
+    """Return the error to raise for an OSError in the state directory."""
     return HomelabError(
         "the state directory cannot be used",
-        f"{error.filename or folder}: {error.strerror}",
-        f"free space there, or make it yours: sudo chown -R $(id -un) {shlex.quote(str(folder))}; XDG_STATE_HOME can "
-        "name another one, but what earlier runs stored is not known there",
+        f"{error.filename or state_dir}: {error.strerror}",
+        f"free space there, or make it yours: sudo chown -R $(id -un) {shlex.quote(str(state_dir))}; "
+        "XDG_STATE_HOME can name another one, but what earlier runs stored is not known there",
     )
 
 
 # --- the lock ---------------------------------------------------------------------------------------------------------
 
 
-def holder(folder: Path) -> str:
-    """Who holds the lock of this state folder; empty if nobody does, or if that cannot be told."""
-    with suppress(OSError), (folder / "lock").open("rb") as file:
+def holder(state_dir: Path) -> str:
+    """Describe the process that holds the directory's lock.
+
+    Return an empty string if there is none or it is unknown.
+    """
+    with suppress(OSError), (state_dir / "lock").open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -193,16 +202,16 @@ def holder(folder: Path) -> str:
 
 
 @contextmanager
-def locked(folder: Path, now: float) -> Iterator[None]:
-    """Hold the lock of this state folder; the lock file tells others who does. `now` is the Unix time.
+def locked(state_dir: Path, now: float) -> Iterator[None]:
+    """Hold the directory's lock, and describe this process in the lock file. `now` is the Unix time.
 
-    Raises Locked at once if another process holds it, HomelabError if the lock file cannot be opened.
+    Raises Locked immediately if another process holds the lock, and HomelabError if the lock file cannot be opened.
     """
-    path = folder / "lock"
+    path = state_dir / "lock"
     try:
         file = open(path, "a+b", buffering=0, opener=private_files.opener)  # noqa: SIM115
     except OSError as error:
-        raise unusable(folder, error) from error
+        raise unusable(state_dir, error) from error
     with file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -214,7 +223,7 @@ def locked(folder: Path, now: float) -> Iterator[None]:
                 "wait until it has ended; if it hangs, end that process, and run again: the lock goes with it",
             ) from None
         except OSError as error:
-            raise unusable(folder, error) from error
+            raise unusable(state_dir, error) from error
         since = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         with suppress(OSError):
             file.truncate(0)

@@ -1,4 +1,4 @@
-"""The journal: each write is noted before it is sent to Proxmox, so that a later run can finish or undo it."""
+"""The write-ahead journal, which lets a later run finish or roll back an interrupted change to Proxmox."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ KEPT_S = 30 * 86_400
 """How long entries about finished work are kept."""
 REWRITTEN_AT_BYTES = 1 << 18
 RUN_S = 86_400
-"""Longer than any run takes. Entries up to this much older than unfinished work may belong to the same run."""
+"""An upper bound on the duration of a run.
+
+Entries up to this much older than unfinished work may belong to the same run.
+"""
 REPLACING = "replacing"
 REPLACED = "replaced"
 GIVEN_UP = "given-up"
@@ -53,7 +56,7 @@ START_OF: Mapping[str, str] = MappingProxyType(
         RESTORED: RESTORING,
     }
 )
-"""For each event that ends a piece of work, the event that started it."""
+"""Maps each event that ends an operation to the event that started it."""
 ERROR_NAMES: Mapping[type, str] = MappingProxyType(
     {
         errors.HomelabError: "HomelabError",
@@ -76,7 +79,7 @@ Entry = Mapping[str, Any]
 
 
 class Intent(NamedTuple):
-    """A write whose result is not known. `upid` is that of its Proxmox task; empty if there is none."""
+    """A write whose result is unknown."""
 
     number: int
     at: float
@@ -84,19 +87,22 @@ class Intent(NamedTuple):
     vmid: int
     what: str
     upid: str = ""
+    """The ID of its Proxmox task, or empty if there is none."""
 
 
 class Journal:
-    """A file with one JSON entry per line; each is flushed to disk before `note` returns. Thread-safe.
+    """A file with one JSON entry per line. Each entry is flushed to disk as it is added. Thread-safe.
 
-    Holds no request parameters and so no secrets of the configuration. It does hold the notes of VMs that are replaced,
-    so only its owner can read it. Lines that cannot be parsed, such as the last one of a killed run, are skipped.
+    The journal holds no request parameters, and therefore no secrets from the configuration. It does hold the notes of
+    recreated VMs, so only its owner can read it. Lines that cannot be parsed, such as the last line of a killed run,
+    are skipped.
     """
 
     def __init__(self, path: Path, clock: Clock, *, is_read_only: bool = False, owner: str = "") -> None:
-        """Raises HomelabError if the file cannot be read. `owner` is that of the state folder; see folder.owner.
+        """Load the journal, and compact it if it has grown large. Raises HomelabError if the file cannot be read.
 
-        With `is_read_only`, as in a dry run, no entry is written to disk.
+        `owner` is the owner ID of the state directory. With `is_read_only`, as in a dry run, nothing is written to
+        disk.
         """
         self.owner = owner
         self.is_read_only = is_read_only
@@ -106,19 +112,20 @@ class Journal:
         self._lock = threading.Lock()
         stored = list(_read(path))
         self._entries: list[Entry] = list(translated(stored))
-        self._last_number = max((one["number"] for one in self._entries if one["event"] == "intended"), default=0)
+        self._last_number = max((entry["number"] for entry in self._entries if entry["event"] == "intended"), default=0)
         if not is_read_only and path.exists() and path.stat().st_size > REWRITTEN_AT_BYTES:
             self._rewrite(stored)
 
     @property
     def now(self) -> float:
-        """Unix time in seconds, by the clock that entries are dated with."""
+        """The Unix time according to the clock that dates the entries."""
         return self._clock.now()
 
     def begin(self, what: str, node: str, vmid: int = 0) -> int:
-        """Note a write that is about to be sent; returns its number. `vmid` is 0 if it concerns no VM.
+        """Record a write that is about to be sent, and return its number. `vmid` is 0 if it concerns no VM.
 
-        Raises HomelabError if the entry cannot be written, Interrupted after Ctrl-C: the write must not be sent then.
+        Raises HomelabError if the entry cannot be written, and Interrupted after Ctrl-C. In both cases, the caller must
+        not send the write.
         """
         self.interruption.check()
         with self._lock:
@@ -129,9 +136,9 @@ class Journal:
 
     @contextmanager
     def write(self, what: str, node: str, vmid: int) -> Iterator[Callable[[str], None]]:
-        """Note a write before the block that sends it, and its result after that. Raises as `begin` does.
+        """Record a write before the block that sends it, and its result afterwards. Raises the same errors as `begin`.
 
-        Yields a function that notes the write's Proxmox task. A write whose result is unknown stays unfinished.
+        Yields a function that records the write's Proxmox task. A write whose result is unknown stays unfinished.
         """
         number = self.begin(what, node, vmid)
         try:
@@ -145,8 +152,8 @@ class Journal:
 
     def note(self, event: str, **fields: object) -> None:
         """Add an entry and flush it to disk. Raises HomelabError if that fails."""
-        noted = {name: list(value) if isinstance(value, tuple) else value for name, value in fields.items()}
-        entry: Entry = {"at": self._clock.now(), "event": event, **noted}
+        json_fields = {name: list(value) if isinstance(value, tuple) else value for name, value in fields.items()}
+        entry: Entry = {"at": self._clock.now(), "event": event, **json_fields}
         with self._lock:
             self._entries.append(entry)
             if self.is_read_only:
@@ -157,24 +164,33 @@ class Journal:
                 raise unusable(self._path.parent, error) from error
 
     def unfinished(self) -> tuple[Intent, ...]:
-        """Writes whose result is not known, oldest first."""
+        """Return the writes whose result is unknown, oldest first."""
         with self._lock:
             ended = {entry["number"] for entry in self._entries if entry["event"] == "ended"}
             upids = {entry["number"]: str(entry["upid"]) for entry in self._entries if entry["event"] == "sent"}
-            begun = [entry for entry in self._entries if entry["event"] == "intended" and entry["number"] not in ended]
+            started = [
+                entry for entry in self._entries if entry["event"] == "intended" and entry["number"] not in ended
+            ]
         return tuple(
-            Intent(one["number"], one["at"], one["node"], one["vmid"], one["what"], upids.get(one["number"], ""))
-            for one in begun
+            Intent(
+                entry["number"],
+                entry["at"],
+                entry["node"],
+                entry["vmid"],
+                entry["what"],
+                upids.get(entry["number"], ""),
+            )
+            for entry in started
         )
 
     def end(self, number: int, how: str) -> None:
-        """Note the result of a write, so that later runs need not check it."""
+        """Record the result of a write, so that later runs need not check it."""
         self.note("ended", number=number, how=how)
 
     def latest(
         self, events: Sequence[str], fits: Callable[[Entry], bool] = lambda _: True, **fields: object
     ) -> Entry | None:
-        """The newest entry with one of these events and these field values, for which `fits` is true."""
+        """Return the newest entry that has one of these events and these field values, and satisfies `fits`."""
         with self._lock:
             for entry in reversed(self._entries):
                 if entry["event"] not in events or not fits(entry):
@@ -184,38 +200,38 @@ class Journal:
         return None
 
     def _rewrite(self, stored: Sequence[Entry]) -> None:
-        """Replace the file by one without old entries. Unfinished work is kept, with all entries since."""
-        since = min([self._clock.now() - KEPT_S, *(at - RUN_S for at in self._unfinished_since())])
+        """Rewrite the file without its old entries. Unfinished work and all later entries are kept."""
+        since = min([self._clock.now() - KEPT_S, *(at - RUN_S for at in self._unfinished_start_times())])
         kept = [entry for entry in stored if entry["at"] > since]
         if len(kept) == len(stored):
             return
         self._entries = list(translated(kept))
-        new = self._path.with_suffix(".new")
+        temporary_path = self._path.with_suffix(".new")
         try:
-            new.unlink(missing_ok=True)
-            _append(new, kept)
-            new.replace(self._path)
+            temporary_path.unlink(missing_ok=True)
+            _append(temporary_path, kept)
+            temporary_path.replace(self._path)
         except OSError as error:
             raise unusable(self._path.parent, error) from error
 
-    def _unfinished_since(self) -> Iterator[float]:
-        """The start time of each piece of work that has not ended."""
+    def _unfinished_start_times(self) -> Iterator[float]:
+        """Yield the start time of each operation that has not ended."""
         yield from (intent.at for intent in self.unfinished())
-        begun: dict[tuple[str, str], float] = {}
+        started: dict[tuple[str, str], float] = {}
         for entry in self._entries:
             event = entry["event"]
             subject = str(entry.get("vm") or entry.get("uuid"))
             if event in START_OF:
-                begun.pop((START_OF[event], subject), None)
+                started.pop((START_OF[event], subject), None)
             elif event in START_OF.values():
-                begun.setdefault((event, subject), entry["at"])
-        yield from begun.values()
+                started.setdefault((event, subject), entry["at"])
+        yield from started.values()
 
 
 def _append(path: Path, entries: Sequence[Entry]) -> None:
-    """Write the entries and flush them to disk.
+    """Append the entries and flush them to disk.
 
-    The newline comes before each entry, so that a partial line of a killed run does not spoil the next one.
+    The newline comes before each entry, so that a partial line from a killed run does not corrupt the next entry.
     """
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
@@ -244,15 +260,15 @@ def _read(path: Path) -> Iterator[Entry]:
 
 
 def _is_valid(entry: Entry) -> bool:
-    """Does the entry have the fields that its event needs?"""
-    needed: dict[str, type | tuple[type, ...]] = {"at": (int, float), "event": str}
+    """Return whether the entry has the fields that its event requires."""
+    required: dict[str, type | tuple[type, ...]] = {"at": (int, float), "event": str}
     if entry.get("event") in ("intended", "sent", "ended"):
-        needed["number"] = int
+        required["number"] = int
     if entry.get("event") == "intended":
-        needed |= {"node": str, "vmid": int, "what": str}
+        required |= {"node": str, "vmid": int, "what": str}
     if entry.get("event") == "sent":
-        needed["upid"] = str
-    return all(isinstance(entry.get(name), kind) for name, kind in needed.items())
+        required["upid"] = str
+    return all(isinstance(entry.get(name), kind) for name, kind in required.items())
 
 
 # --- the history of a VM ----------------------------------------------------------------------------------------------
@@ -264,9 +280,9 @@ CREATING = "creating"
 
 
 def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
-    """What earlier runs noted about the VM with this name, in the journal and in the VM's own notes.
+    """Return what earlier runs recorded about the VM with this name, in the journal and in the VM's notes.
 
-    `config` is that of the present VM. Entries about an earlier VM of the same name but another UUID are ignored.
+    `config` belongs to the current VM. Entries about an earlier VM with the same name but another UUID are ignored.
     """
 
     def latest_start(event: str) -> Entry:
@@ -278,10 +294,10 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
         replaced_at=record.replaced_at,
         unattended_start_at=latest_start(STARTED_UNATTENDED).get("at"),
         config_not_started=str(latest_start(START_FAILED).get("digest", "")),
-        replacing=_begun_replacement(journal, vm),
+        replacing=_pending_recreation(journal, vm),
         image=record.image,
         rebuild=None if record.is_rebuild_over else record.rebuild,
-        claimed_by=_claim_of_others(journal, record.claim),
+        claimed_by=_describe_foreign_claim(journal, record.claim),
         role=former.role if former else "",
         data_disk=record.data_disk,
         has_cordoned=config is not None and is_cordoned_by_us(journal, config.uuid),
@@ -290,40 +306,40 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
     )
 
 
-def _claim_of_others(journal: Journal, claim: Claim | None) -> str:
-    """The claim of a run on another machine; empty if there is none, or if it has expired."""
+def _describe_foreign_claim(journal: Journal, claim: Claim | None) -> str:
+    """Describe the claim of a run on another machine. Return an empty string if there is none or it has expired."""
     if claim and claim.owner != journal.owner and journal.now < claim.until:
         return f"{claim.owner} until {vm_notes.stamp(claim.until)}"
     return ""
 
 
 def _is_about(entry: Entry, config: VmConfig | None) -> bool:
-    """Is the entry about this VM, or about no particular one?"""
+    """Return whether the entry applies to this VM. An entry without UUIDs applies to every VM."""
     uuids = entry.get("uuids")
     return config is None or not isinstance(uuids, list) or config.uuid in uuids
 
 
-def note_deleting(journal: Journal, vm: str, node: str, carried: CarriedOver) -> None:
-    """Note what the next VM takes over from one that is deleted. Call before that: nobody could tell any more."""
-    journal.note(REPLACING, vm=vm, node=node, carried=_carried_to_json(carried))
+def note_deleting(journal: Journal, vm: str, node: str, preserved: CarriedOver) -> None:
+    """Record the settings that the next VM inherits. Call this before deleting the old VM, which loses them."""
+    journal.note(REPLACING, vm=vm, node=node, carried=_carried_to_json(preserved))
 
 
-def _begun_replacement(journal: Journal, vm: str) -> CarriedOver | None:
+def _pending_recreation(journal: Journal, vm: str) -> CarriedOver | None:
     entry = journal.latest((REPLACING, REPLACED, GIVEN_UP), vm=vm)
     return _carried_from_json(entry.get("carried")) if entry and entry["event"] == REPLACING else None
 
 
 def end_replacement(journal: Journal, vm: str, running: VmConfig) -> None:
-    """End what note_deleting began, if anything, since a VM of this name runs: a new one, or the old one after all."""
-    if (old := _begun_replacement(journal, vm)) is None:
+    """Mark a pending recreation as ended, because a VM with this name is running. It may be the new or the old VM."""
+    if (old := _pending_recreation(journal, vm)) is None:
         return
     if running.uuid == old.uuid and not (old.is_unfinished or TAG_UNFINISHED in running.tags):
-        journal.note(TAKEN_OVER, uuid=old.uuid)  # it still has all that it had
+        journal.note(TAKEN_OVER, uuid=old.uuid)  # The old VM has lost nothing.
     journal.note(GIVEN_UP if old.is_unfinished else REPLACED, vm=vm, uuids=(running.uuid, old.uuid))
 
 
 def has_replaced(journal: Journal, uuid: str) -> bool:
-    """Was the VM with this UUID replaced, or made in place of another?"""
+    """Return whether the VM with this UUID was recreated, or was created in place of another VM."""
 
     def is_about(entry: Entry) -> bool:
         old = _carried_from_json(entry.get("carried"))
@@ -333,22 +349,22 @@ def has_replaced(journal: Journal, uuid: str) -> bool:
 
 
 def note_unattended_start(journal: Journal, vm: str, uuid: str) -> None:
-    """Note that a --cron run found the VM down, and started it."""
+    """Record that a --cron run found the VM down and started it."""
     journal.note(STARTED_UNATTENDED, vm=vm, uuids=(uuid,))
 
 
 def note_start_failed(journal: Journal, vm: str, config: VmConfig) -> None:
-    """Note with which configuration the VM did not start. A later change of it leaves no task in Proxmox."""
+    """Record the configuration with which the VM failed to start. Proxmox logs no task when it is changed later."""
     journal.note(START_FAILED, vm=vm, uuids=(config.uuid,), digest=config.digest)
 
 
 def note_creating(journal: Journal, creation: Creation) -> None:
-    """Note a VM's storage, and the volumes with its VMID that exist already. Call before the VM is created."""
+    """Record a VM's storage and the volumes that already have its VMID. Call this before creating the VM."""
     journal.note(CREATING, node=creation.node, vmid=creation.vmid, storage=creation.storage, found=creation.found)
 
 
 def creation_of(journal: Journal, node: str, vmid: int) -> Creation | None:
-    """The newest creation with this VMID on this node; None also if it is unknown what was there before."""
+    """Return the latest creation of this VMID on this node, or None if there is none or its volumes are unknown."""
     entry: Any = journal.latest((CREATING,), node=node, vmid=vmid)
     try:
         return Creation(node, vmid, str(entry["storage"]), tuple(map(str, entry["found"]))) if entry else None
@@ -357,26 +373,26 @@ def creation_of(journal: Journal, node: str, vmid: int) -> Creation | None:
 
 
 def note_taken_out(journal: Journal, node: str, vmid: int, volume: str) -> None:
-    """Note the disk of a new system that failed. Call before it is taken out of the VM, to be deleted then."""
+    """Record the disk of a new OS that failed. Call this before detaching the disk in order to delete it."""
     journal.note(TAKEN_OUT, node=node, vmid=vmid, volume=volume)
 
 
 def taken_out(journal: Journal, node: str, vmid: int, since: float) -> str:
-    """The disk that was last taken out of the VM, at `since` or later; empty if there is none."""
-    entry = journal.latest((TAKEN_OUT,), lambda one: one["at"] >= since, node=node, vmid=vmid)
+    """Return the disk that was last detached from the VM at or after `since`, or an empty string."""
+    entry = journal.latest((TAKEN_OUT,), lambda candidate: candidate["at"] >= since, node=node, vmid=vmid)
     return str(entry.get("volume", "")) if entry else ""
 
 
-def _carried_to_json(carried: CarriedOver) -> dict[str, object]:
+def _carried_to_json(preserved: CarriedOver) -> dict[str, object]:
     return {
-        "vmid": carried.vmid,
-        "uuid": carried.uuid,
-        "macs": dict(carried.macs),
-        "kept": dict(carried.kept),
-        "tags": sorted(carried.tags),
-        "pool": carried.pool,
-        "volumes": list(carried.volumes),
-        "is_unfinished": carried.is_unfinished,
+        "vmid": preserved.vmid,
+        "uuid": preserved.uuid,
+        "macs": dict(preserved.macs),
+        "kept": dict(preserved.kept),
+        "tags": sorted(preserved.tags),
+        "pool": preserved.pool,
+        "volumes": list(preserved.volumes),
+        "is_unfinished": preserved.is_unfinished,
         "role": "",  # Earlier versions require this key.
     }
 
@@ -402,12 +418,15 @@ def _carried_from_json(fields: Any) -> CarriedOver | None:
 
 
 def note_leaving(journal: Journal, uuid: str, node: FormerNode) -> None:
-    """Note what the VM's Node was. Call before it is removed from the cluster: nobody could tell any more."""
+    """Record the role, labels and taints of the VM's k3s node. Call this before removing it from the cluster."""
     journal.note(LEFT, uuid=uuid, role=node.role, labels=node.labels, taints=node.taints)
 
 
 def former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNode | None:
-    """What the VM's Node was when it left the cluster; None if it has not, or if its new Node has got all of that."""
+    """Return the role, labels and taints that the VM's k3s node had when it left the cluster.
+
+    Return None if it has not left, or if they have already been applied to its new k3s node.
+    """
 
     def is_about(entry: Entry) -> bool:
         return vm == entry.get("vm") or (config is not None and config.uuid == entry.get("uuid"))
@@ -420,19 +439,19 @@ def former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNod
 
 
 def is_cordoned_by_us(journal: Journal, uuid: str) -> bool:
-    """Has homelab cordoned the Node with this system UUID, and not uncordoned it since?"""
+    """Return whether homelab has cordoned the k3s node with this system UUID and has not uncordoned it since."""
     entry = journal.latest((CORDONED, UNCORDONED), uuid=uuid)
     return entry is not None and entry["event"] == CORDONED
 
 
 def vm_of_new_cluster(journal: Journal) -> str:
-    """The system UUID of the VM on which a k3s cluster is being created; empty if there is none."""
+    """Return the system UUID of the VM on which a k3s cluster is being created, or an empty string."""
     entry = journal.latest((FOUNDING, FOUNDED))
     return str(entry.get("uuid", "")) if entry and entry["event"] == FOUNDING else ""
 
 
 def end_cluster_creation(journal: Journal) -> None:
-    """Note that the creation of the k3s cluster is complete, or was given up."""
+    """Record that the creation of the k3s cluster is complete or was abandoned."""
     if uuid := vm_of_new_cluster(journal):
         journal.note(FOUNDED, uuid=uuid)
 
@@ -441,23 +460,23 @@ def end_cluster_creation(journal: Journal) -> None:
 
 
 def is_being_destroyed(journal: Journal) -> bool:
-    """Has a `destroy` begun, and not ended?"""
+    """Return whether a `destroy` has started and not finished."""
     entry = journal.latest((DESTROYING, DESTROYED))
     return entry is not None and entry["event"] == DESTROYING
 
 
 def vms_of_ending_cluster(journal: Journal) -> list[str]:
-    """The system UUIDs of the VMs with which a `destroy` that has not ended began to end the k3s cluster."""
+    """Return the system UUIDs of the VMs whose k3s cluster an unfinished `destroy` has started to delete."""
     entry = journal.latest((DESTROYING, DESTROYED))
     return [str(uuid) for uuid in entry.get("uuids", ())] if entry and entry["event"] == DESTROYING else []
 
 
 def note_destroying(journal: Journal, uuids: Iterable[str]) -> None:
-    """Note that VMs are about to be deleted; the k3s cluster ends with those of these system UUIDs."""
+    """Record that VMs are about to be deleted. Deleting those with these system UUIDs ends the k3s cluster."""
     journal.note(DESTROYING, uuids=sorted({*vms_of_ending_cluster(journal), *uuids}))
 
 
 def end_destroying(journal: Journal) -> None:
-    """Note that `destroy` is complete, or that what is left is to be kept."""
+    """Record that `destroy` is complete, or that the remaining VMs are to be kept."""
     if is_being_destroyed(journal):
         journal.note(DESTROYED)

@@ -1,4 +1,4 @@
-"""What the receiver of messages was told, in a file for each: so that it learns when all is well again, and once."""
+"""Stores what each notification target was last sent, so that it is notified of a recovery exactly once."""
 
 from __future__ import annotations
 
@@ -14,32 +14,36 @@ from homelab.state.legacy.notified import take_over
 
 
 class ReceiverState(NamedTuple):
-    """`last` is the latest message, delivered at `told_at`; `unsent` has yet to be delivered.
-
-    `is_in_trouble`: the last run of which it was told had failed. `warned_at`: when a person was last warned that it
-    does not answer, 0 if it does.
-    """
+    """The delivery state of one notification target."""
 
     last: str = ""
+    """The latest message that was delivered."""
     told_at: float = 0.0
+    """The Unix time of that delivery."""
     unsent: str = ""
+    """A message that has yet to be delivered."""
     is_in_trouble: bool = False
+    """The last run that the target was notified of had failed."""
     warned_at: float = 0.0
+    """When the user was last warned that the target does not respond, or 0 if it responds."""
 
 
-def read(folder: Path, receiver: Secret, env_id: str = "") -> ReceiverState:
-    """What it was told of the `.env` with this identity. Nothing if no file says so, or it is not as it was written."""
-    own = _file(folder, receiver, env_id)
-    take_over(_file(folder, receiver), own)
+def read(directory: Path, target: Secret, env_id: str = "") -> ReceiverState:
+    """Return the target's state for the `.env` with this ID, or the default state if the file is missing or invalid.
+
+    A file from an earlier version is renamed first.
+    """
+    path = _state_path(directory, target, env_id)
+    take_over(_state_path(directory, target), path)
     try:
-        return _from_json(safe_json.read(own.read_bytes()))
+        return _from_json(safe_json.read(path.read_bytes()))
     except (OSError, ValueError, TypeError):
         return ReceiverState()
 
 
-def write(folder: Path, receiver: Secret, state: ReceiverState, env_id: str = "") -> None:
-    """Raises HomelabError."""
-    replace_file(_file(folder, receiver, env_id), json.dumps(_to_json(state)))
+def write(directory: Path, target: Secret, state: ReceiverState, env_id: str = "") -> None:
+    """Store the target's state for the `.env` with this ID. Raises HomelabError."""
+    replace_file(_state_path(directory, target, env_id), json.dumps(_to_json(state)))
 
 
 def _to_json(state: ReceiverState) -> dict[str, object]:
@@ -67,6 +71,6 @@ def _from_json(document: Any) -> ReceiverState:
     )
 
 
-def _file(folder: Path, receiver: Secret, env_id: str = "") -> Path:
-    name = hashlib.sha256(receiver.reveal().encode()).hexdigest()[:16]
-    return folder / (f"{name}-{env_id}.json" if env_id else f"{name}.json")
+def _state_path(directory: Path, target: Secret, env_id: str = "") -> Path:
+    name = hashlib.sha256(target.reveal().encode()).hexdigest()[:16]
+    return directory / (f"{name}-{env_id}.json" if env_id else f"{name}.json")

@@ -16,10 +16,12 @@ logger = logging.getLogger(__name__)
 
 
 class CachedScan(NamedTuple):
-    """`result` is the scan as a JSON document, or None if the VM had none to give at the Unix time `fetched_at`."""
+    """A cached scan of an OS disk."""
 
     fetched_at: float
+    """The Unix time at which the VM was queried."""
     result: Any
+    """The scan as a JSON document, or None if the VM had none."""
 
 
 class ScanCache(NamedTuple):

@@ -1,4 +1,4 @@
-"""Reports a lasting problem once, then once a day until it is over."""
+"""Tracks persistent problems, so that each is reported once and then daily until it is resolved."""
 
 from __future__ import annotations
 
@@ -15,36 +15,39 @@ from homelab.state.journal import Journal
 REPORTED = "told"
 LOG = "; its log ends with: "
 LAST_SEEN = "; last seen: "
-"""What follows differs from run to run."""
+"""The text after these markers differs from run to run."""
 NO_ANSWER = re.compile(
     r"no answer within # s|no route to host|host is down|connection timed out|network is unreachable"
     r"|name not known|the name server does not answer"
 )
-"""What is said of a machine that is off also changes by itself."""
+"""The errors for a machine that is off, which vary although the problem is the same."""
 
 ReportTimes = dict[str, dict[str, float]]
-"""When each lasting notice was last reported, by node and by `_key` of the notice."""
+"""When each persistent notice was last reported, by node and by the notice's `_key`."""
 
 
-def is_lock_due(folder: Path, now: float) -> bool:
-    """Is it to be reported that another run holds the journal? Once a day, by the time of a file beside it."""
-    stamp = folder / "told-of-lock"
+def is_lock_due(state_dir: Path, now: float) -> bool:
+    """Return whether to report that another run holds the lock, which is done once a day.
+
+    When this returns True, it also updates the timestamp file beside the journal.
+    """
+    timestamp_file = state_dir / "told-of-lock"
     with suppress(OSError):
-        if 0 <= now - stamp.stat().st_mtime < DAILY_S:
+        if 0 <= now - timestamp_file.stat().st_mtime < DAILY_S:
             return False
     with suppress(OSError):
-        stamp.touch(mode=0o600)
-        os.utime(stamp, (now, now))
+        timestamp_file.touch(mode=0o600)
+        os.utime(timestamp_file, (now, now))
     return True
 
 
 def unreported(
     journal: Journal, notices: Sequence[Notice], examined: Collection[str], *, is_told: bool
 ) -> tuple[Notice, ...]:
-    """The notices that are due to be reported. With `is_told`, they are noted in the journal as reported now.
+    """Return the notices that are due to be reported. With `is_told`, record in the journal that they were reported.
 
-    `examined` are the nodes whose `notices` are complete: their other notices are over and are forgotten.
-    Raises HomelabError if the journal cannot be written.
+    `examined` lists the nodes whose `notices` are complete. Their other notices are resolved and are forgotten. Raises
+    HomelabError if the journal cannot be written.
     """
     before = _report_times(journal)
     due = tuple(notice for notice in notices if _is_due(notice, before, journal.now))
@@ -66,20 +69,20 @@ def _is_due(notice: Notice, times: ReportTimes, now: float) -> bool:
 
 
 def _key(notice: Notice) -> str:
-    """Identifies a notice. Numbers in its text (times, counts, sizes) are ignored, since they change."""
-    lasting = notice.text.partition(LOG)[0].partition(LAST_SEEN)[0]
-    text = NO_ANSWER.sub("no answer", re.sub(r"\d+(?:\.\d+)?", "#", lasting))
+    """Return a stable ID for the notice. Numbers in its text (times, counts, sizes) are ignored because they change."""
+    stable_text = notice.text.partition(LOG)[0].partition(LAST_SEEN)[0]
+    text = NO_ANSWER.sub("no answer", re.sub(r"\d+(?:\.\d+)?", "#", stable_text))
     return hashlib.sha256(f"{notice.node}\n{text}".encode()).hexdigest()[:16]
 
 
 def _report_times(journal: Journal) -> ReportTimes:
-    """From the latest entry in the journal; values that cannot be parsed are skipped."""
+    """Return the report times from the latest journal entry, skipping values that cannot be parsed."""
     entry = journal.latest((REPORTED,))
-    noted = entry.get("standing") if entry else None
-    if not isinstance(noted, Mapping):
+    recorded = entry.get("standing") if entry else None
+    if not isinstance(recorded, Mapping):
         return {}
     return {
         str(node): {str(key): float(at) for key, at in times.items() if isinstance(at, int | float)}
-        for node, times in noted.items()
+        for node, times in recorded.items()
         if isinstance(times, Mapping)
     }

@@ -1,4 +1,4 @@
-"""What the journal says of a `restore` that has not ended, so that the same command goes on and runs do nothing."""
+"""Tracks an unfinished `restore` in the journal, so that the command can resume and other runs change nothing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from homelab.state.journal import RESTORED, RESTORING, Entry, Journal
 
 STEP = "restore-step"
 START_S = 120
-"""How long Proxmox may take to start a VM after Step.TAKEN was noted."""
+"""How long Proxmox may take to start a VM after Step.TAKEN was recorded."""
 ROUNDING_S = 5
 """A boot time computed from the uptime is late by the time that reading the VM takes."""
 RECENT_S = 1800
@@ -18,48 +18,50 @@ RECENT_S = 1800
 
 
 class Step(Enum):
-    """What a restore has done to a VM, in this order.
-
-    MAKING: it is about to be made. TAKEN: the restore may have started it. PREPARED: no k3s runs or starts in it, and
-    missing volumes are blocked. LOADED: it has the cluster's database. RUNNING: it runs the cluster, which others may
-    have joined.
-    """
+    """The steps that a restore performs on a VM, in order."""
 
     MAKING = "making"
+    """The VM is about to be created."""
     TAKEN = "taken"
+    """The restore may have started the VM."""
     PREPARED = "prepared"
+    """k3s is stopped and cannot start, and missing volumes are blocked."""
     LOADED = "loaded"
+    """The VM has the cluster's database."""
     RUNNING = "running"
+    """The VM runs the cluster, and other VMs may have joined it."""
 
 
 class Hold(NamedTuple):
-    """The last step that still holds for a running VM. `may_run_k3s`: a server there was started by this restore."""
+    """The last restore step that is still valid for a running VM."""
 
     step: Step
     may_run_k3s: bool
+    """If a k3s server is running in the VM, this restore started it."""
 
 
 def unfinished_file(journal: Journal) -> str:
-    """The path of the backup whose restore has begun and not ended; empty if there is none."""
+    """Return the path of the backup whose restore is unfinished, or an empty string."""
     entry = journal.latest((RESTORING, RESTORED))
     return str(entry.get("file", "")) if entry and entry["event"] == RESTORING else ""
 
 
 def end(journal: Journal) -> None:
-    """Note that the restore is complete, or was given up."""
+    """Record that the restore is complete or was abandoned."""
     if unfinished_file(journal):
         journal.note(RESTORED)
 
 
 class Progress(NamedTuple):
-    """The steps since the last restore ended. `backup` is the SHA-256 of the database that is being restored."""
+    """The steps that were recorded since the last restore ended."""
 
     journal: Journal
     backup: str
+    """The SHA-256 of the database that is being restored."""
 
     @property
     def is_begun(self) -> bool:
-        """Is it this backup whose restore has not ended?"""
+        """True if the unfinished restore uses this backup."""
         entry = self.journal.latest((RESTORING, RESTORED))
         return entry is not None and entry.get("backup") == self.backup
 
@@ -67,12 +69,12 @@ class Progress(NamedTuple):
         self.journal.note(RESTORING, file=file, backup=self.backup)
 
     def note(self, step: Step, name: str, config: VmConfig | None = None, **details: object) -> None:
-        """`config` is that of the VM with this name, if there is one."""
-        self.journal.note(STEP, step=step.value, name=name, disks=_disks(config), backup=self.backup, **details)
+        """Record a step for the VM with this name. `config` is the VM's configuration, if the VM exists."""
+        self.journal.note(STEP, step=step.value, name=name, disks=_disks_id(config), backup=self.backup, **details)
 
     def has_done(self, step: Step, name: str, config: VmConfig | None = None) -> bool:
-        """Was the step done to this very VM, with whichever backup?"""
-        return self._latest(step, name=name, disks=_disks(config)) is not None
+        """Return whether the step was performed on this same VM, with any backup."""
+        return self._latest(step, name=name, disks=_disks_id(config)) is not None
 
     def hold_on(self, name: str, vm: VmFacts) -> Hold | None:
         """Return what the restore has done to the VM since it last booted; None if nothing, or if the VM is off.
@@ -83,17 +85,17 @@ class Progress(NamedTuple):
         if not vm.is_running:
             return None
         booted_at = self.journal.now - vm.status.uptime_s
-        changed = self._latest(Step.PREPARED, Step.LOADED, name=name, disks=_disks(vm.config))
+        changed = self._latest(Step.PREPARED, Step.LOADED, name=name, disks=_disks_id(vm.config))
         if changed and changed["at"] >= booted_at:
             step = Step(changed["step"])
             is_current = changed.get("backup") == self.backup
             may_run_k3s = step is Step.LOADED and (is_current or self._is_recent(changed))
             return Hold(step if is_current else Step.TAKEN, may_run_k3s)
-        last = self._latest(Step.TAKEN, Step.PREPARED, Step.LOADED, name=name, disks=_disks(vm.config))
+        last = self._latest(Step.TAKEN, Step.PREPARED, Step.LOADED, name=name, disks=_disks_id(vm.config))
         if last is None or last["step"] != Step.TAKEN.value:
             return None
-        booted_by = last["at"] + (ROUNDING_S if last.get("is_running") else START_S)
-        if booted_at > booted_by:
+        boot_deadline = last["at"] + (ROUNDING_S if last.get("is_running") else START_S)
+        if booted_at > boot_deadline:
             return None
         return Hold(Step.TAKEN, may_run_k3s=self._is_recent(last))  # an old VM starts its k3s when it boots
 
@@ -101,23 +103,23 @@ class Progress(NamedTuple):
         return bool(self.journal.now - entry["at"] < RECENT_S)
 
     def blocked_paths(self, name: str) -> tuple[str, ...]:
-        """The folders of volumes that the VM lacked."""
+        """Return the directories of the volumes that were missing from the VM."""
         return tuple((self._latest(Step.PREPARED, name=name) or {}).get("blocked", ()))
 
     @property
     def server_address(self) -> str:
-        """Where the restored cluster runs; empty until it does."""
+        """The address of the restored cluster, or empty until it is running."""
         return str((self._latest(Step.RUNNING) or {}).get("address", ""))
 
     def _latest(self, *steps: Step, **fields: str) -> Entry | None:
-        def fits(entry: Entry) -> bool:
-            is_meant = entry.get("step") in [step.value for step in steps]
-            return entry["event"] == RESTORED or (is_meant and all(entry.get(key) == fields[key] for key in fields))
+        def matches(entry: Entry) -> bool:
+            has_step = entry.get("step") in [step.value for step in steps]
+            return entry["event"] == RESTORED or (has_step and all(entry.get(key) == fields[key] for key in fields))
 
-        entry = self.journal.latest((STEP, RESTORED), fits)
+        entry = self.journal.latest((STEP, RESTORED), matches)
         return entry if entry and entry["event"] == STEP else None
 
 
-def _disks(config: VmConfig | None) -> str:
-    """Changes when the VM is made anew, or comes back from one of Proxmox' backups."""
+def _disks_id(config: VmConfig | None) -> str:
+    """Return an ID that changes when the VM is recreated or restored from a Proxmox backup."""
     return f"{config.uuid} {config.generation}" if config else ""

@@ -24,7 +24,7 @@ K3S_FILE = "k3s.json"
 
 
 class ClusterMemory(NamedTuple):
-    """The k3s cluster that this machine remembers, in one file of the state folder. A dry run writes nothing."""
+    """Stores the known k3s cluster in one file of the state directory. A dry run writes nothing."""
 
     folder: Path
     is_read_only: bool = False
@@ -34,15 +34,15 @@ class ClusterMemory(NamedTuple):
         return self.folder / K3S_FILE
 
     def recall(self) -> KnownCluster | None:
-        """The remembered cluster; None if there is none yet. Raises Misunderstood if the file cannot be read."""
+        """Return the stored cluster, or None if there is none yet. Raises Misunderstood if the file cannot be read."""
         try:
-            known: Any = safe_json.read(self.path.read_bytes())
+            document: Any = safe_json.read(self.path.read_bytes())
             servers = tuple(
-                KnownServer(str(one["name"]), str(one["uuid"]), tuple(map(str, one["addresses"])))
-                for one in known["servers"]
+                KnownServer(str(server["name"]), str(server["uuid"]), tuple(map(str, server["addresses"])))
+                for server in document["servers"]
             )
-            first, *others = map(str, known["authorities"])
-            return KnownCluster((first, *others), servers, str(known.get("uid", "")))
+            first, *others = map(str, document["authorities"])
+            return KnownCluster((first, *others), servers, str(document.get("uid", "")))
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -50,12 +50,15 @@ class ClusterMemory(NamedTuple):
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise self._unreadable("it is not what an earlier run wrote") from error
 
-    def keep(self, seen: KnownCluster) -> None:
+    def keep(self, cluster: KnownCluster) -> None:
         """Store the cluster if it has changed. Raises HomelabError if that fails."""
-        if self.is_read_only or seen == self.recall():
+        if self.is_read_only or cluster == self.recall():
             return
-        servers = [{"name": one.name, "uuid": one.uuid, "addresses": list(one.addresses)} for one in seen.servers]
-        fields = {"authorities": list(seen.authorities), "servers": servers, "uid": seen.uid}
+        servers = [
+            {"name": server.name, "uuid": server.uuid, "addresses": list(server.addresses)}
+            for server in cluster.servers
+        ]
+        fields = {"authorities": list(cluster.authorities), "servers": servers, "uid": cluster.uid}
         replace_file(self.path, json.dumps(fields))
 
     def forget(self) -> None:
@@ -83,10 +86,10 @@ MAX_KEYS = 200
 
 @dataclass(frozen=True, slots=True)
 class GuestKeys:
-    """The VMs that runs have seen in this Proxmox, by SMBIOS UUID, with their public host keys. Thread-safe.
+    """The public host keys of the VMs that runs have seen in this Proxmox cluster, by SMBIOS UUID. Thread-safe.
 
-    In one file of the state folder. A recreated VM has a new UUID, so its new key is not mistaken for a changed one.
-    With `is_read_only`, as in a dry run, nothing is stored.
+    They are stored in one file of the state directory. A recreated VM has a new UUID, so its new key is not mistaken
+    for a changed one. With `is_read_only`, as in a dry run, nothing is stored.
     """
 
     folder: Path
@@ -94,7 +97,7 @@ class GuestKeys:
     _lock: threading.Lock = field(default_factory=threading.Lock, compare=False, repr=False)
 
     def recall(self, uuid: str) -> str:
-        """Key type and base64 text; empty if no key is stored."""
+        """Return the key as its type and base64 text, or an empty string if none is stored."""
         return self._read().get(uuid, "")
 
     def keep(self, uuid: str, key: str) -> None:
@@ -107,27 +110,30 @@ class GuestKeys:
             self._write({**keys, uuid: key})
 
     def keep_data_disk(self, uuid: str, disk: DataDisk) -> None:
-        """Store which disk holds a VM's k3s data: its notes may be those of an older backup. Raises HomelabError."""
+        """Store which disk holds a VM's k3s data, since its notes may come from an older backup.
+
+        Raises HomelabError.
+        """
         self.keep(f"{DATA_DISK_OF}{uuid}", f"{disk.volume} {int(disk.since)}")
 
     def data_disk(self, uuid: str) -> DataDisk | None:
-        """The disk that keep_data_disk has stored; None if there is none."""
+        """Return the VM's stored data disk, or None if there is none."""
         volume, _, since = self.recall(f"{DATA_DISK_OF}{uuid}").partition(" ")
         return DataDisk(volume, float(since)) if uuid and since.isdecimal() else None
 
     def has_seen(self, uuid: str) -> bool:
-        """Has a run seen a VM with this UUID?"""
+        """Return whether a run has seen a VM with this UUID."""
         return uuid in self._read()
 
     def note_seen(self, uuids: Iterable[str]) -> None:
-        """Store VMs whose host keys are not known. Raises HomelabError if that fails."""
+        """Record that these VMs exist, even if their host keys are unknown. Raises HomelabError if that fails."""
         with self._lock:
             keys = self._read()
-            if new := [uuid for uuid in uuids if uuid and uuid not in keys]:
-                self._write({**keys, **dict.fromkeys(new, "")})
+            if unseen := [uuid for uuid in uuids if uuid and uuid not in keys]:
+                self._write({**keys, **dict.fromkeys(unseen, "")})
 
     def _read(self) -> dict[str, str]:
-        """Empty if the file is missing or cannot be parsed."""
+        """Return the keys by UUID. The result is empty if the file is missing or cannot be parsed."""
         try:
             keys: Any = safe_json.read((self.folder / GUESTS_FILE).read_bytes())
             return {str(uuid): str(key) for uuid, key in keys.items()}
@@ -135,7 +141,7 @@ class GuestKeys:
             return {}
 
     def _write(self, keys: dict[str, str]) -> None:
-        """Without the oldest, if there are more than MAX_KEYS."""
+        """Write the newest MAX_KEYS keys to the file."""
         replace_file(self.folder / GUESTS_FILE, json.dumps(dict([*keys.items()][-MAX_KEYS:])))
 
 
@@ -145,21 +151,21 @@ class GuestKeys:
 CERTIFICATES = "certificates.json"
 KNOWN_HOSTS = "known_hosts"
 BY_SSH = "by SSH "
-"""Prefix of the address if the certificate's fingerprint was read over SSH, not confirmed by a person."""
+"""The prefix of an address whose fingerprint was read over SSH rather than confirmed by the user."""
 
 
 class TrustStore(NamedTuple):
-    """Certificates and host keys that homelab trusts. Not secret, but only their owner may change the files."""
+    """The certificates and host keys that homelab trusts. They are not secret, but only their owner may change them."""
 
     folder: Path
 
     @property
     def known_hosts(self) -> Path:
-        """Host keys in the format of OpenSSH."""
+        """The file of host keys, in OpenSSH format."""
         return self.folder / KNOWN_HOSTS
 
     def read_problem(self) -> Problem | None:
-        """The problem to report if the files cannot be read; nothing is trusted then. None if all is well."""
+        """Return a problem if the files cannot be read, in which case nothing is trusted. Otherwise return None."""
         try:
             self._read_certificates()
             with suppress(FileNotFoundError):
@@ -171,9 +177,9 @@ class TrustStore(NamedTuple):
         return None
 
     def certificate(self, host: str, port: int, *, is_confirmed: bool = False) -> str | None:
-        """The trusted certificate's SHA-256 fingerprint (32 pairs with colons); None if there is none.
+        """Return the trusted certificate's SHA-256 fingerprint (32 pairs with colons), or None if there is none.
 
-        With `is_confirmed`, only a fingerprint that a person has confirmed, not one that was read over SSH.
+        With `is_confirmed`, ignore a fingerprint that was read over SSH rather than confirmed by the user.
         """
         fingerprints = self._certificates()
         endpoint = _endpoint(host, port)
@@ -190,8 +196,8 @@ class TrustStore(NamedTuple):
 
     def keep_host_key(self, name: str, key: str) -> None:
         """Store a host key (type and base64 text), replacing one of the same type. Raises HomelabError."""
-        kind = key.partition(" ")[0]
-        others = [line for line in self._host_keys() if line.split()[:2] != [name, kind]]
+        key_type = key.partition(" ")[0]
+        others = [line for line in self._host_keys() if line.split()[:2] != [name, key_type]]
         replace_file(self.folder / KNOWN_HOSTS, "\n".join([*others, f"{name} {key}"]))
 
     def _certificates(self) -> dict[str, str]:
@@ -201,7 +207,10 @@ class TrustStore(NamedTuple):
             return {}
 
     def _read_certificates(self) -> dict[str, str]:
-        """Empty if there is no file. Raises OSError, ValueError or AttributeError if it cannot be read or parsed."""
+        """Return the fingerprints by endpoint, or none if the file is missing.
+
+        Raises OSError, ValueError or AttributeError if the file cannot be read or parsed.
+        """
         try:
             fingerprints: Any = safe_json.read((self.folder / CERTIFICATES).read_bytes())
         except FileNotFoundError:

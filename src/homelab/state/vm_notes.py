@@ -1,6 +1,6 @@
-"""Reads a VmRecord from a VM's notes and tags, and writes it back. No other module knows the text of its lines.
+"""Reads a VmRecord from a VM's notes and tags, and writes it back. No other module knows the format of the lines.
 
-Other versions of homelab read the same lines, so their words do not change.
+Other versions of homelab read the same lines, so their wording must not change.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ FORMAT = "%Y-%m-%dT%H:%M:%SZ"
 
 
 def stamp(at: float) -> str:
-    """`at` is in Unix seconds."""
+    """Format a Unix time as it is written in the notes."""
     return datetime.fromtimestamp(at, UTC).strftime(FORMAT)
 
 
 def read_stamp(text: str) -> float | None:
-    """In Unix seconds; None if the text is not a valid time."""
+    """Parse a time from the notes into Unix seconds. Return None if the text is not a valid time."""
     try:
         return datetime.strptime(text, FORMAT).replace(tzinfo=UTC).timestamp()
     except ValueError:
@@ -55,20 +55,21 @@ class VmConfigs(Protocol):
 
 
 def read(config: VmConfig) -> VmRecord:
-    return _parsed(config.notes)._replace(config=config, tags=config.tags)
+    return _parse_notes(config.notes)._replace(config=config, tags=config.tags)
 
 
 def load(pve: VmConfigs, vm: VmFacts) -> VmRecord:
-    """The record as it is in Proxmox now. Raises HomelabError."""
+    """Fetch the VM's current record from Proxmox. Raises HomelabError."""
     return read(pve.vm_config(vm.node, vm.vmid))
 
 
 def save(
     pve: VmConfigs, vm: VmFacts, record: VmRecord, *, settings: Mapping[str, str] = {}, delete: Sequence[str] = ()
 ) -> VmFacts:
-    """Write what has changed in the record; returns the VM. The same request sets `settings` and removes `delete`.
+    """Write the record's changes and return the updated VM. The same request sets `settings` and removes `delete`.
 
-    Nothing is sent if there is nothing to change. Raises HomelabError, also if the VM has changed since it was read.
+    Nothing is sent if there is nothing to change. Raises HomelabError on failure, or if the VM has changed since the
+    record was read.
     """
     config = record.config
     values = {**settings, **changes(record)}
@@ -78,7 +79,7 @@ def save(
 
 
 def changes(record: VmRecord) -> dict[str, str]:
-    """The settings in which the record differs from the config that it was read from."""
+    """Return the settings in which the record differs from the config that it was read from."""
     values = {}
     if (text := text_of(record)) != record.config.notes.strip():
         values["description"] = text
@@ -87,65 +88,71 @@ def changes(record: VmRecord) -> dict[str, str]:
     return values
 
 
-# --- its lines --------------------------------------------------------------------------------------------------------
+# --- the lines of the record ------------------------------------------------------------------------------------------
 
 
-def _line(words: str) -> re.Pattern[str]:
-    """Matches a line of homelab with these words, and the empty lines before it."""
-    return re.compile(rf"\s*^homelab: {words}[ \t]*$", re.MULTILINE)
+def _line_pattern(content: str) -> re.Pattern[str]:
+    """Compile a pattern for a `homelab:` line with this content, including the empty lines before it."""
+    return re.compile(rf"\s*^homelab: {content}[ \t]*$", re.MULTILINE)
 
 
 IMAGE_DIGITS = 12
-IMAGE_WORDS = r"image (?P<sum>[0-9a-f]{8,64})(?: of (?P<when>\S+))?"
-ANY = _line(".*")
-REPLACED = _line(r"replaced (?P<when>\S+)")
-OLD_SYSTEM = _line(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
-IMAGE_ON = _line(rf"{IMAGE_WORDS} is on (?P<volume>\S+)")
-ONLY_COPIES = _line(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
-REDUNDANT_DISK = _line(r"nothing exists only on (?P<volume>\S+), replaced (?P<when>\S+)")
-HOURLY_JOB = _line(r"hourly job (?P<version>[0-9]{1,9}) installed on (?P<volume>\S+)")
-REFUSED_IMAGE = _line(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
-IMAGE = _line(IMAGE_WORDS)
-SETUP_SCRIPT = _line(r"setup script (?P<digest>[0-9a-f+]+)")
-SETUP_SCRIPT_ON = _line(r"setup script (?P<digest>[0-9a-f+]+) ran on (?P<volume>\S+)")
-UPDATED = _line(r"packages updated (?P<when>\S+)")
-DATA_DISK = _line(
+IMAGE_PATTERN = r"image (?P<sum>[0-9a-f]{8,64})(?: of (?P<when>\S+))?"
+ANY = _line_pattern(".*")
+REPLACED = _line_pattern(r"replaced (?P<when>\S+)")
+OLD_SYSTEM = _line_pattern(r"old system disk (?P<volume>\S+) \((?P<size>\S+)\), replaced (?P<when>\S+)")
+IMAGE_ON = _line_pattern(rf"{IMAGE_PATTERN} is on (?P<volume>\S+)")
+ONLY_COPIES = _line_pattern(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
+REDUNDANT_DISK = _line_pattern(r"nothing exists only on (?P<volume>\S+), replaced (?P<when>\S+)")
+HOURLY_JOB = _line_pattern(r"hourly job (?P<version>[0-9]{1,9}) installed on (?P<volume>\S+)")
+REFUSED_IMAGE = _line_pattern(r"not renewed with image (?P<sum>[0-9a-f]{8,64})")
+IMAGE = _line_pattern(IMAGE_PATTERN)
+SETUP_SCRIPT = _line_pattern(r"setup script (?P<digest>[0-9a-f+]+)")
+SETUP_SCRIPT_ON = _line_pattern(r"setup script (?P<digest>[0-9a-f+]+) ran on (?P<volume>\S+)")
+UPDATED = _line_pattern(r"packages updated (?P<when>\S+)")
+DATA_DISK = _line_pattern(
     r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
 )
-DISK_BY_UUID = _line("data disk mounted by UUID")
-HOST_PATHS = _line(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
-ENCODED_HOST_PATHS = _line(r"data disk also has, percent-encoded: (?P<folders>/\S*(?: /\S*)*)")
-HOST_KEY = _line(r"SSH host key (?:(?P<unseen>not seen yet)|of (?P<system>.+?): (?P<key>\S+ \S+))")
-CLUSTER = _line(r"(?:member of k3s cluster (?P<joined>[0-9a-f]{12,64})|forgot k3s cluster (?P<left>[0-9a-f]{12,64}))")
-DUE = _line(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
-REBUILD = _line(r"rebuilding (?P<fields>\{.*\})")
-CLAIM = _line(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
+DISK_BY_UUID = _line_pattern("data disk mounted by UUID")
+HOST_PATHS = _line_pattern(r"data disk also has (?P<folders>/\S*(?: /\S*)*)")
+ENCODED_HOST_PATHS = _line_pattern(r"data disk also has, percent-encoded: (?P<folders>/\S*(?: /\S*)*)")
+HOST_KEY = _line_pattern(r"SSH host key (?:(?P<unseen>not seen yet)|of (?P<system>.+?): (?P<key>\S+ \S+))")
+CLUSTER = _line_pattern(
+    r"(?:member of k3s cluster (?P<joined>[0-9a-f]{12,64})|forgot k3s cluster (?P<left>[0-9a-f]{12,64}))"
+)
+DUE = _line_pattern(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
+REBUILD = _line_pattern(r"rebuilding (?P<fields>\{.*\})")
+CLAIM = _line_pattern(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
 
 
 def without_record(text: str) -> str:
-    """A VM's notes without any line of homelab, also of other versions."""
+    """Return the notes without any `homelab:` line, including those of other versions."""
     return ANY.sub("", text).strip()
 
 
 def text_of(record: VmRecord) -> str:
-    """The VM's notes with this record. What has changed goes to their end; all else stays, also what is not known."""
+    """Return the VM's notes updated with this record.
+
+    Changed lines move to the end. Everything else stays in place, including lines that this version does not know.
+    """
     text = record.config.notes
-    before = [*_lines_of(_parsed(text))]
-    after = [*_lines_of(record)]
-    for kind in dict.fromkeys(line[0] for line in (*after, *before) if after.count(line) != before.count(line)):
-        lines = (f"homelab: {words}" for its_kind, words in after if its_kind is kind)
+    before = [*_record_lines(_parse_notes(text))]
+    after = [*_record_lines(record)]
+    changed_lines = [line for line in (*after, *before) if after.count(line) != before.count(line)]
+    for kind in dict.fromkeys(changed_kind for changed_kind, _ in changed_lines):
+        lines = (f"homelab: {content}" for line_kind, content in after if line_kind is kind)
         text = "\n\n".join([kind.sub("", text).strip(), *lines])
     return text.strip()
 
 
-def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
-    """The kind and the words of each line."""
+def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    """Yield the pattern and the content of each line of the record."""
     if record.replaced_at is not None:
         yield REPLACED, f"replaced {stamp(record.replaced_at)}"
     for old in record.replaced_systems:
         yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"
         if old.image:
-            yield IMAGE_ON, f"{_image_words(old.image)} is on {old.volume}"
+            yield IMAGE_ON, f"{_format_image(old.image)} is on {old.volume}"
         if old.setup_script:
             yield SETUP_SCRIPT_ON, f"setup script {old.setup_script} ran on {old.volume}"
     if record.only_copies:
@@ -155,15 +162,15 @@ def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if record.refused_image:
         yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
     if record.image:
-        yield IMAGE, _image_words(record.image)
+        yield IMAGE, _format_image(record.image)
     if record.setup_script:
         yield SETUP_SCRIPT, f"setup script {record.setup_script}"
     if record.updated_at is not None:
         yield UPDATED, f"packages updated {stamp(record.updated_at)}"
-    yield from _lines_of_data_disk(record)
+    yield from _data_disk_lines(record)
     if job := record.hourly_job:
         yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
-    yield from _lines_of_identity(record)
+    yield from _identity_lines(record)
     if due := record.due:
         yield DUE, f"due for a new system since {stamp(due.since)}, generation {due.generation or 'none'}"
     if rebuild := record.rebuild:
@@ -172,7 +179,7 @@ def _lines_of(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield CLAIM, f"being made by {record.claim.owner} until {stamp(record.claim.until)}"
 
 
-def _lines_of_data_disk(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+def _data_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if disk := record.data_disk:
         since = f"in use since {stamp(disk.since)}, generation {disk.generation or 'none'}"
         yield DATA_DISK, f"data disk {disk.volume}, {since}"
@@ -188,7 +195,7 @@ def _lines_of_data_disk(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str
         yield ENCODED_HOST_PATHS, f"data disk also has, percent-encoded: {' '.join(encoded)}"
 
 
-def _lines_of_identity(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if record.noted_key:
         yield HOST_KEY, f"SSH host key of {record.noted_key.system}: {record.noted_key.key}"
     elif record.is_key_unseen:
@@ -199,25 +206,35 @@ def _lines_of_identity(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]
         yield CLUSTER, f"forgot k3s cluster {record.forgotten_cluster}"
 
 
-def _image_words(image: KnownImage) -> str:
-    of_day = "" if image.published_at is None else f" of {stamp(image.published_at)}"
-    return f"image {image.sha256[:IMAGE_DIGITS]}{of_day}"
+def _format_image(image: KnownImage) -> str:
+    published = "" if image.published_at is None else f" of {stamp(image.published_at)}"
+    return f"image {image.sha256[:IMAGE_DIGITS]}{published}"
 
 
 @lru_cache(maxsize=256)
-def _parsed(text: str) -> VmRecord:
-    """Of several lines of one kind the first counts, but the newest replacement, and all old systems."""
+def _parse_notes(text: str) -> VmRecord:
+    """Parse the notes into a record.
+
+    If a kind of line occurs more than once, the first is used. The exceptions are the replacement time, where the
+    newest is used, and the lines about old OS disks, which are all used.
+    """
 
     def first(kind: re.Pattern[str]) -> Mapping[str, str]:
-        """The groups of the line; all empty if there is none."""
+        """Return the groups of the first matching line. They are all empty if there is none."""
         line = kind.search(text)
         return line.groupdict("") if line else dict.fromkeys(kind.groupindex, "")
 
     def dated(kind: re.Pattern[str]) -> list[tuple[re.Match[str], float]]:
         return [(line, at) for line in kind.finditer(text) if (at := read_stamp(line["when"])) is not None]
 
-    claim, cluster, key, data, due = map(first, (CLAIM, CLUSTER, HOST_KEY, DATA_DISK, DUE))
-    until, used_since, due_since = (read_stamp(line["when"]) for line in (claim, data, due))
+    claim = first(CLAIM)
+    cluster = first(CLUSTER)
+    key = first(HOST_KEY)
+    data = first(DATA_DISK)
+    due = first(DUE)
+    until = read_stamp(claim["when"])
+    used_since = read_stamp(data["when"])
+    due_since = read_stamp(due["when"])
     images = {line["volume"]: _read_image(line.groupdict("")) for line in IMAGE_ON.finditer(text)}
     scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
     job = first(HOURLY_JOB)

@@ -1,4 +1,4 @@
-"""Reads what earlier versions of homelab left, and turns it into what this version would have left.
+"""Converts state that earlier versions of homelab stored into its current form.
 
-VMs with one disk are the exception: they have to be changed, which vm_manager/rebuild/single_disk.py does.
+Single-disk VMs are the exception. They have to be modified, which vm_manager/rebuild/single_disk.py does.
 """

@@ -1,6 +1,6 @@
-"""Knows the systems that earlier versions gave a data disk: they mount it by a name that Proxmox VE 9 changes.
+"""Handles VMs that earlier versions set up to mount the data disk by a name that Proxmox VE 9 changes.
 
-Any login has a system mount the disk by UUID, and notes that in the VM.
+When homelab connects to such a VM, it switches the mount to the UUID and records that in the VM's notes.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from homelab.model import VmRecord
 
 
 def may_mount_by_name(record: VmRecord) -> bool:
-    """True until a login has noted otherwise."""
+    """Return True unless the notes record that the OS mounts the data disk by UUID."""
     return not record.is_disk_by_uuid
 
 

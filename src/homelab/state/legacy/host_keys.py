@@ -1,4 +1,7 @@
-"""Earlier versions did not note in a VM that its SSH host key was not seen yet. The tag of unfinished VMs stands in."""
+"""Handles VMs whose notes do not say whether their SSH host key has been seen.
+
+Earlier versions did not record this, so the tag for unfinished VMs is used instead.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,12 @@ def is_key_unseen(record: VmRecord) -> bool:
 
 
 def trusting_next_key(pve: Proxmox, vm: VmFacts) -> str:
-    """The beginning of a cure for a VM that such a version may have finished without a login; empty for any other."""
+    """Return the start of a cure for a VM that an earlier version may have finished without logging in.
+
+    Return an empty string for any other VM.
+    """
     if not vm.is_ours or MEMBER_TAGS & vm.config.tags:
         return ""
     tags = ",".join(sorted(vm.config.tags | {TAG_UNFINISHED}))
-    trusting = f"{pve.login(vm.node)} qm set {vm.vmid} --tags {tags}"
-    return f"if the VM is new, trust the key that it shows: {trusting}; then run again; else "
+    trust_command = f"{pve.login(vm.node)} qm set {vm.vmid} --tags {tags}"
+    return f"if the VM is new, trust the key that it shows: {trust_command}; then run again; else "

@@ -1,4 +1,4 @@
-"""Earlier versions kept what a receiver of messages was told in one file, whichever `.env` it was about."""
+"""Migrates the notification state of earlier versions, which shared one file per target among all `.env` files."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def take_over(shared: Path, own: Path) -> None:
-    """Give that file to the first `.env` that has none of its own. If this fails, the receiver is told once more."""
+def take_over(shared_path: Path, env_path: Path) -> None:
+    """Rename the shared file for the first `.env` that has none. If this fails, the target is notified once more."""
     with suppress(OSError):
-        if not own.exists():
-            shared.rename(own)
+        if not env_path.exists():
+            shared_path.rename(env_path)

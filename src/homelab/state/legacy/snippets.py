@@ -10,28 +10,29 @@ from homelab.model import Outcome, Status, VmFacts
 
 SNIPPET = re.compile(r"[^,:]+:snippets/homelab-vendor-[0-9a-f]+\.yaml")
 OLD_SNIPPET = re.compile(f"vendor=({SNIPPET.pattern})")
-"""The `cicustom` of a VM that has one."""
+"""The `cicustom` value of a VM that uses such a snippet."""
 
 
 def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, tuple[Outcome, ...]]:
-    """Remove the vendor-data snippet that earlier versions gave a VM; returns the VM, and what could not be done.
+    """Remove the VM's old vendor-data snippet. Return the updated VM and an outcome for anything that failed.
 
-    The setting goes first, since a VM with a missing snippet does not start. The file stays while another VM uses it.
+    The setting is removed first, because a VM with a missing snippet does not start. The file is kept while another VM
+    uses it.
     """
-    named = OLD_SNIPPET.fullmatch(vm.config.values.get("cicustom", ""))
-    if named is None:
+    match = OLD_SNIPPET.fullmatch(vm.config.values.get("cicustom", ""))
+    if match is None:
         return vm, ()
-    volume = named[1]
+    volume = match[1]
     try:
         config = pve.set_vm(vm.node, vm.vmid, {}, delete=("cicustom",), digest=vm.config.digest)
     except HomelabError as error:
         what = f"VM {vm.config.name} still has the unneeded snippet {volume}"
         return vm, (Outcome(node, Status.SKIPPED, what, str(error), error.cure or "run again"),)
-    without = vm._replace(config=config)
+    updated_vm = vm._replace(config=config)
     try:
         if not pve.is_used_by_vms(vm.node, volume, except_vmid=vm.vmid):
             pve.free_volume(vm.node, volume, as_root=True)
     except HomelabError as error:
         what = f"{vm.node}: the unneeded snippet {volume} is left"
-        return without, (Outcome(node, Status.SKIPPED, what, str(error), f"on {vm.node}: pvesm free {volume}"),)
-    return without, ()
+        return updated_vm, (Outcome(node, Status.SKIPPED, what, str(error), f"on {vm.node}: pvesm free {volume}"),)
+    return updated_vm, ()

@@ -1,4 +1,4 @@
-"""Completes what earlier versions wrote into a VM's notes."""
+"""Fills in what earlier versions did not record in a VM's notes."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from homelab.model import VmRecord
 
 
 def completed(record: VmRecord) -> VmRecord:
-    """With the generation of the VM when its rebuild began, which those versions did not note.
+    """Return the record with the generation that the VM had when its rebuild started.
 
-    That of the data disk is as good, unless the VM was to leave the cluster and join anew.
+    The data disk's generation is equivalent, unless the VM was going to leave the cluster and join it again.
     """
     rebuild = record.rebuild
-    data = record.data_disk
-    if rebuild is None or rebuild.generation or rebuild.boot_id or data is None:
+    data_disk = record.data_disk
+    if rebuild is None or rebuild.generation or rebuild.boot_id or data_disk is None:
         return record
-    return record._replace(rebuild=rebuild._replace(generation=data.generation))
+    return record._replace(rebuild=rebuild._replace(generation=data_disk.generation))
