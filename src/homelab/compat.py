@@ -18,9 +18,11 @@ from homelab.errors import HomelabError, Problem
 if TYPE_CHECKING:
     from homelab.clients.ssh.shell import Shell
     from homelab.context import Context
+    from homelab.guest.login import Guests, MountedShell
     from homelab.guest.packages import PackageInstaller
     from homelab.health_checker.risks import StakesReader
     from homelab.k3s_manager import K3sManager
+    from homelab.k3s_manager.data_disk.access import DataDisks
     from homelab.k3s_manager.finalize import Completion
     from homelab.k3s_manager.membership.live_servers import Survivors
     from homelab.k3s_manager.upgrade.workflow import Upgrading
@@ -98,6 +100,26 @@ class DeprecatedHealthMethods:
     @deprecated
     def reasons_against_rebuilding(self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
         return self._stakes.reasons_against_rebuilding(vm, node, k3s)
+
+
+class DeprecatedGuestsMethods:
+    """The deprecated methods of Guests, which inherits them. Scripts reach it as `K3sManager.guests`."""
+
+    _context: Context
+
+    @cached_property
+    def _data_disks(self) -> DataDisks:
+        from homelab.k3s_manager.data_disk.access import DataDisks
+
+        return DataDisks(self._context, cast("Guests", self))
+
+    @deprecated
+    def login(self, node: NodeConfig, vm: VmFacts, least_s: float = 15) -> MountedShell:
+        return self._data_disks.ensure_mounted(node, vm, least_s)
+
+    @deprecated
+    def mount_again(self, node: NodeConfig, vm: VmFacts) -> None:
+        self._data_disks.mount_again(node, vm)
 
 
 class DeprecatedK3sMethods:
@@ -233,7 +255,7 @@ class DeprecatedK3sMethods:
         from homelab.planning.data_disk import is_in_use
 
         self._k3s.guests.forget(vm)
-        shell = self._k3s.guests.login(plan.config, vm)
+        shell = self._k3s.data_disks.ensure_mounted(plan.config, vm)
         if stays_member and is_in_use(vm.config):
             start_k3s(shell, plan.facts.vm_title)
 
@@ -241,23 +263,23 @@ class DeprecatedK3sMethods:
     def move_data(self, plan: NodePlan, vm: VmFacts, size_bytes: int) -> None:
         from homelab.k3s_manager.data_disk.migrate import Mover
 
-        guests = self._k3s.guests
-        guests.mount_again(plan.config, vm)
-        shell = guests.login(plan.config, vm)
+        data_disks = self._k3s.data_disks
+        data_disks.mount_again(plan.config, vm)
+        shell = data_disks.ensure_mounted(plan.config, vm)
         Mover(shell, plan.facts.vm_title, self._context.clock, self._context.report.progress).move(size_bytes)
-        guests.mount_again(plan.config, vm)
+        data_disks.mount_again(plan.config, vm)
 
     @deprecated
     def prepare_new_join(self, plan: NodePlan, vm: VmFacts) -> None:
         from homelab.k3s_manager.data_disk.mount import leave_k3s
 
-        leave_k3s(self._k3s.guests.login(plan.config, vm), plan.facts.vm_title)
+        leave_k3s(self._k3s.data_disks.ensure_mounted(plan.config, vm), plan.facts.vm_title)
 
     @deprecated
-    def shell(self, plan: NodePlan, *, is_restarted: bool = False) -> Shell:
+    def shell(self, plan: NodePlan, *, is_restarted: bool = False) -> MountedShell:
         if is_restarted:
-            self._k3s.guests.mount_again(plan.config, plan.facts.found)
-        return self._k3s.guests.login(plan.config, plan.facts.found)
+            self._k3s.data_disks.mount_again(plan.config, plan.facts.found)
+        return self._k3s.data_disks.ensure_mounted(plan.config, plan.facts.found)
 
     @deprecated
     def size_of_data(self, plan: NodePlan) -> int:
@@ -287,7 +309,7 @@ class DeprecatedK3sMethods:
         self._k3s.roles.exclude(node)
 
     @deprecated
-    def join(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
+    def join(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
         return self._k3s.joining.join(plan, vm, shell)
 
     @deprecated

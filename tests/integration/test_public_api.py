@@ -93,3 +93,15 @@ def test_deprecated_methods_work_on_a_member(context):
         assert k3s.observe().node(name).is_cordoned
     k3s.uncordon(vm.config.uuid)
     assert not k3s.observe().node(name).is_cordoned
+
+
+@ALLOW_DEPRECATED
+def test_deprecated_login_shares_its_session_with_ensure_mounted(context):
+    k3s = K3sManager(context)
+    node = VMHealthChecker(context, k3s).observe().nodes[-1]
+
+    first = k3s.guests.login(node.config, node.found)
+    assert k3s.data_disks.ensure_mounted(node.config, node.found) is first
+
+    k3s.guests.mount_again(node.config, node.found)
+    assert k3s.guests.session(node.found) not in (first, None)

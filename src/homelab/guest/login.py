@@ -7,18 +7,18 @@ import shlex
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import NewType
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.queries import LIST_INTERFACES, interfaces_in
 from homelab.clients.ssh.connect import NoAnswer
 from homelab.clients.ssh.host_keys import HostKey, KeyRefused, LearnOnce, LoginRefused, PinnedKey, host_name
 from homelab.clients.ssh.shell import Shell
+from homelab.compat import DeprecatedGuestsMethods
 from homelab.context import Context
 from homelab.context.lifecycle import state_root
 from homelab.errors import (
     FORBIDDEN,
-    BeingMoved,
     ChangedIdentity,
     HomelabError,
     Misunderstood,
@@ -28,15 +28,13 @@ from homelab.errors import (
     TimedOut,
     Undecided,
     Unreachable,
-    UnusableDisk,
 )
-from homelab.guest import apt
 from homelab.guest.address import address_of, link_local_address, net0_mac
 from homelab.guest.qemu_agent import does_agent_answer, lacks_agent
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, NotedKey, Rebuild, VmConfig, VmFacts
-from homelab.model.settings import NodeConfig, each_package_once
+from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, NotedKey, VmConfig, VmFacts
+from homelab.model.settings import NodeConfig
 from homelab.planning import vm_spec
-from homelab.planning.data_disk import Use, drive_of, is_use_noted, with_use_noted
+from homelab.planning.data_disk import drive_of
 from homelab.runtime.clock import Pace, Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -49,8 +47,6 @@ HOST_KEY = "/etc/ssh/ssh_host_ed25519_key.pub"
 INSTALL_AGENT = "install and start qemu-guest-agent in the VM"
 NO_ADDRESS = "it has no address"
 NO_WAY = "is there a way from this machine to its network (VLAN, guest Wi-Fi, VPN)? else "
-SWITCH_TIMEOUT_S = 3600
-"""How long k3s may stand still while its data gets a disk of its own."""
 NEW_KEY = "~/.ssh/id_ed25519.pub"
 """Where ssh-keygen puts a new public key."""
 MIN_TIMEOUT_S = 15
@@ -77,66 +73,62 @@ def is_new(vm: VmFacts) -> bool:
     return not MEMBER_TAGS & record.tags and (record.is_key_unseen or host_keys.is_key_unseen(record))
 
 
-def _awaits_copy(vm: VmFacts) -> bool:
-    """Is the VM in a rebuild that copies from the old disk? Of k3s' data, only the data disk tells if that is done."""
-    rebuild = vm_notes.read(vm.config).rebuild
-    return rebuild is not None and rebuild.reads_old_disk
-
-
 InstallPackage = Callable[[str], object]
 """Installs a package in a VM, with those of CLOUD_PACKAGES, as far as they can be had."""
 
 
-class MountData(Protocol):
-    """Mounts a VM's data disk, which it may format only if the VM's notes call it new.
+MountedShell = NewType("MountedShell", Shell)
+"""A shell on a VM that has its data disk mounted, if it has one. Only `DataDisks.ensure_mounted` returns one."""
 
-    Raises BeingMoved while k3s is stopped for a moment, other HomelabErrors if the disk cannot be used.
-    """
-
-    def __call__(
-        self, shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None, install: InstallPackage
-    ) -> Use: ...
+EnsureMounted = Callable[[NodeConfig, VmFacts], MountedShell]
 
 
-class Guests:
-    """Finds the VMs' addresses and logs in to them over SSH, once per VM and run."""
+class Guests(DeprecatedGuestsMethods):
+    """Connects to VMs over SSH and keeps track of their host keys. Never changes anything inside a VM."""
 
-    def __init__(self, context: Context, mount_data: MountData, *, is_read_only: bool = False) -> None:
+    def __init__(self, context: Context) -> None:
+        self._context = context
         self.pve = context.pve
         self.config = context.config
         self.shells = context.shells
         self.clock = context.clock
         self.say = context.report.progress
         self.note = context.report.note
-        self.is_read_only = is_read_only or context.is_dry_run
-        self.keys = GuestKeys(context.folder, self.is_read_only)
-        self.found_late: set[str] = set()
-        """The system UUIDs of VMs that have found their data disk only in this run."""
+        self.keys = GuestKeys(context.folder, context.is_dry_run)
         self.hanging: dict[str, Hanging] = {}
         """The VMs that gave no sign of life at the last attempt to log in, by system UUID."""
-        self._mount_data = mount_data
-        self._shells: dict[str, Shell] = {}
+        self._shells: dict[str, MountedShell] = {}
         self._noted: dict[str, str] = {}
         self._trust_store = TrustStore(state_root() / "trust")
         self._trust_lock = threading.Lock()
 
-    def login(self, node: NodeConfig, vm: VmFacts, least_s: float = MIN_TIMEOUT_S, *, to_copy: bool = False) -> Shell:
-        """Wait until the VM answers over SSH, and return a shell on it. Raises HomelabError if it does not in time.
+    def connect(self, node: NodeConfig, vm: VmFacts) -> Shell:
+        """Wait until the VM answers over SSH, check its host key, and return a new shell. Raises HomelabError.
 
-        The address is the VM's static one, else the one that its guest agent reports, else the VM itself is asked
-        through its Proxmox node, at its link-local address. The time limit counts from the VM's start, and is `least_s`
-        at least. If it `is_read_only`, as in a dry run, nothing changes in the VM, nor what is noted of it.
-
-        While the VM's k3s data is to be copied from its old disk, only who comes `to_copy` gets a shell: to all
-        others k3s would seem to be gone from the VM.
+        This has no side effects: it stores nothing and does not mount the data disk. Use `DataDisks.ensure_mounted`
+        for work on k3s.
         """
-        if known := self._shells.get(vm_notes.read(vm.config).system_id):
-            return known
-        self.say(f"{vm.config.name}: waiting for the VM to answer over SSH")
+        return self._connect(node, vm, MIN_TIMEOUT_S, stores_key=False)
+
+    def connect_and_remember(self, node: NodeConfig, vm: VmFacts, least_s: float) -> Shell:
+        """Like `connect`, but store the host key on this machine and in the VM's notes, and update `hanging`."""
         self.hanging.pop(vm.config.uuid, None)
+        try:
+            return self._connect(node, vm, least_s, stores_key=not self._context.is_dry_run)
+        except Hanging as error:
+            self.hanging[vm.config.uuid] = error
+            raise
+
+    def _connect(self, node: NodeConfig, vm: VmFacts, least_s: float, *, stores_key: bool) -> Shell:
+        """Find the VM's address and log in. The time limit counts from the VM's start, and is at least `least_s`.
+
+        A static address is used if there is one. Otherwise the guest agent is asked, or the VM itself at its link-local
+        address, through its Proxmox node.
+        """
+        self.say(f"{vm.config.name}: waiting for the VM to answer over SSH")
         timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
-        address = vm_spec.own_address(node, vm.config) or self._address(node, vm, timeout_s)
-        trust = self._trust(vm, address, timeout_s)
+        address = vm_spec.own_address(node, vm.config) or self._address(node, vm, timeout_s, stores_key=stores_key)
+        trust = self._trust(vm, address, timeout_s, stores_key=stores_key)
         shell = self._shell_at(vm, address, trust)
 
         failure: HomelabError | None = None
@@ -144,7 +136,7 @@ class Guests:
         def is_connected() -> bool:
             nonlocal failure
             try:
-                self._ask_address(vm, shell, trust)
+                self._ask_address(vm, shell, trust, stores_key=stores_key)
             except ChangedIdentity:
                 raise
             except CONNECTION_ERRORS as error:
@@ -159,25 +151,32 @@ class Guests:
                 raise _not_let_in(self.pve, vm, failure) from error
             hint = NO_WAY if isinstance(failure, NoAnswer) else ""
             raise self._not_responding(vm, f"{error.what}, {error.why}", hint) from error
-        use = Use.NOT_YET
-        if drive_of(vm.config) and not self.is_read_only:  # until it is mounted, k3s seems to be gone from the VM
-            shell, use = self._with_data(node, vm, shell)
-        if use is not Use.NOT_YET or self.is_read_only or not _awaits_copy(vm):
-            self._shells[vm_notes.read(vm.config).system_id] = shell
-        elif not to_copy:
-            why = "what its k3s needs is still on its old disk"
-            raise UnusableDisk(f"{vm.title} is half rebuilt", why, f"to finish that: {command()}")
         return shell
+
+    def follow_host_key(self, vm: VmFacts, shell: Shell) -> Shell:
+        """Store the host key that the VM has now, and return a shell that expects it.
+
+        A new OS gets the host key of the previous one when its data disk is mounted.
+        """
+        key = HostKey.parse(shell.run(["cat", HOST_KEY]).stdout)
+        self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
+        self._note_key(vm, key)
+        return self.shells.guest(shell.machine.host, self.config.ssh.guest_port, self._user(vm), PinnedKey((key,)))
+
+    def session(self, vm: VmFacts) -> MountedShell | None:
+        """Return the shell that this run keeps open on the VM's current OS, if there is one."""
+        return self._shells.get(vm_notes.read(vm.config).system_id)
+
+    def keep_session(self, vm: VmFacts, shell: MountedShell) -> None:
+        self._shells[vm_notes.read(vm.config).system_id] = shell
+
+    def drop_session(self, vm: VmFacts) -> None:
+        self._shells.pop(vm_notes.read(vm.config).system_id, None)
 
     def keep_for_disk(self, config: VmConfig) -> None:
         """Store the host key under the name that the system has once the VM has another one too."""
         record = vm_notes.read(config)
         self.keys.keep(record.disk_id, self.keys.recall(record.system_id))
-
-    def mount_again(self, node: NodeConfig, vm: VmFacts) -> None:
-        """Log in once more, after the VM's k3s data has moved to its data disk."""
-        self._shells.pop(vm_notes.read(vm.config).system_id, None)
-        self.login(node, vm)
 
     def log_out(self, vm: VmFacts) -> None:
         """Have the next login be a new one, whichever system the VM has then: that may need its data disk mounted."""
@@ -186,13 +185,13 @@ class Guests:
 
     def forgetting_key(self, vm: VmFacts) -> str:
         """The command with which a person's ssh forgets the host key that the VM had before; empty without a login."""
-        shell = self._shells.get(vm_notes.read(vm.config).system_id)
+        shell = self.session(vm)
         host = host_name(shell.machine.host, self.config.ssh.guest_port) if shell else ""
         return f"ssh-keygen -R {shlex.quote(host)}" if host else ""
 
     def forget(self, vm: VmFacts) -> None:
         """Forget the host key of the system on this disk: Proxmox gives the names of deleted disks again."""
-        self._shells.pop(vm_notes.read(vm.config).system_id, None)
+        self.drop_session(vm)
         self.keys.keep(vm_notes.read(vm.config).system_id, "")
 
     def trust_by_address(self, vm: VmFacts, addresses: Sequence[str] = ()) -> None:
@@ -209,7 +208,7 @@ class Guests:
             with self._trust_lock, suppress(HomelabError):
                 self._trust_store.keep_host_key(host_name(host, self.config.ssh.guest_port), key)
 
-    def _address(self, node: NodeConfig, vm: VmFacts, timeout_s: float) -> str:
+    def _address(self, node: NodeConfig, vm: VmFacts, timeout_s: float, *, stores_key: bool) -> str:
         """The address of a VM that uses DHCP, from its guest agent or from the VM itself through its Proxmox node."""
         sources: list[Callable[[], str]] = [
             lambda: address_of(self.pve.agent_interfaces(vm.node, vm.vmid), net0_mac(vm.config))
@@ -217,7 +216,7 @@ class Guests:
         jump_error: HomelabError | None = None
         try:
             shell, trust = self._shell_through_node(vm)
-            sources.append(lambda: self._ask_address(vm, shell, trust))
+            sources.append(lambda: self._ask_address(vm, shell, trust, stores_key=stores_key))
         except ChangedIdentity:
             raise
         except HomelabError as error:
@@ -307,21 +306,18 @@ class Guests:
     def _not_responding(self, vm: VmFacts, why: str, hint: str = "") -> NodeFailed:
         """The error for a VM whose SSH does not answer: Hanging, unless its guest agent does."""
         problem = _no_response(vm, why, hint)
-        if does_agent_answer(self.pve, vm):
-            return NodeFailed(*problem)
-        self.hanging[vm.config.uuid] = Hanging(*problem)
-        return self.hanging[vm.config.uuid]
+        return NodeFailed(*problem) if does_agent_answer(self.pve, vm) else Hanging(*problem)
 
     def _user(self, vm: VmFacts) -> str:
         """The user that homelab made the VM with, whatever `.env` says by now."""
         wanted = self.config.guest.user
         return vm.config.values.get("ciuser", wanted) if vm.is_ours else wanted
 
-    def _ask_address(self, vm: VmFacts, shell: Shell, trust: PinnedKey | LearnOnce) -> str:
+    def _ask_address(self, vm: VmFacts, shell: Shell, trust: PinnedKey | LearnOnce, *, stores_key: bool) -> str:
         """Log in and read the address of net0; empty if it has none yet.
 
-        The host key is stored, also in the VM's notes, which other machines read. One that is seen for the first time
-        has to come from a machine with the VM's MAC address; otherwise this raises NodeFailed.
+        With `stores_key`, the host key is stored here and in the VM's notes, which other machines read. Raises
+        NodeFailed if a key that is seen for the first time comes from a machine without the VM's MAC address.
         """
         listed = shell.run(LIST_INTERFACES)
         if listed.exit_code:
@@ -329,7 +325,7 @@ class Guests:
         interfaces = interfaces_in(listed.stdout)
         mac = net0_mac(vm.config)
         if isinstance(trust, PinnedKey):
-            if len(trust.keys) == 1:  # else _with_data sees which it is
+            if stores_key and len(trust.keys) == 1:  # otherwise follow_host_key finds out which one it is
                 self._note_key(vm, trust.keys[0])
         elif trust.learned and not self.keys.recall(vm_notes.read(vm.config).system_id):
             if all(one.mac != mac for one in interfaces):
@@ -339,48 +335,12 @@ class Guests:
                     "give the other machine another address, then run again; or set CLOUD_IP_CONFIG_n and make the VM "
                     f"anew: {command(f'--replace {vm.config.name}')}",
                 )
-            self._note_key(vm, trust.learned)
-            self.keys.keep(vm_notes.read(vm.config).system_id, str(trust.learned))
+            if stores_key:
+                self._note_key(vm, trust.learned)
+                self.keys.keep(vm_notes.read(vm.config).system_id, str(trust.learned))
             log = logger.info if shell.machine.jump else self.note
             log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
         return address_of(interfaces, mac)
-
-    def _with_data(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, Use]:
-        """Mount the VM's data disk; the shell has the host key that the VM has then. Raises HomelabError."""
-        record = vm_notes.read(vm.config)
-        title = vm.title
-        is_empty = record.is_data_disk_new
-
-        def install(package: str) -> None:
-            apt.install(shell, each_package_once([package, *node.packages]), self.clock)
-
-        def mount() -> Use | str:
-            try:
-                return self._mount_data(shell, title, may_format=is_empty, rebuild=record.rebuild, install=install)
-            except BeingMoved as error:
-                return str(error)
-
-        wait = Wait(f"{title}: its k3s is still stopped", SWITCH_TIMEOUT_S, self.clock)
-        use = wait_for(mount, lambda seen: isinstance(seen, Use), wait)
-        if use is Use.FOUND_LATE:
-            self.found_late.add(vm.config.uuid)
-        if use is Use.NEW_SYSTEM or record.rebuild:
-            key = HostKey.parse(shell.run(["cat", HOST_KEY]).stdout)
-            self.keys.keep(record.system_id, str(key))
-            self._note_key(vm, key)
-            at = shell.machine.host
-            port = self.config.ssh.guest_port
-            shell = self.shells.guest(at, port, self._user(vm), PinnedKey((key,)))
-        if use is not Use.NOT_YET and not is_use_noted(vm.config):
-            self._note_use(vm)
-        return shell, use if isinstance(use, Use) else Use.NOT_YET
-
-    def _note_use(self, vm: VmFacts) -> None:
-        """Write into the VM's notes that its data disk is in use, and may never be formatted again."""
-        record = with_use_noted(vm_notes.load(self.pve, vm), self.clock.now())
-        if record.data_disk:
-            self.keys.keep_data_disk(record.config.uuid, record.data_disk)
-        vm_notes.save(self.pve, vm, record)
 
     def _note_key(self, vm: VmFacts, key: HostKey) -> None:
         """Write the host key into the VM's notes. Raises HomelabError if a new VM would go on to count as new."""
@@ -388,7 +348,7 @@ class Guests:
         text = str(key)
         system = record.system_id
         is_noted = record.host_key == text
-        if self.is_read_only or is_noted or self._noted.get(system) == text or not (vm.is_ours and system):
+        if is_noted or self._noted.get(system) == text or not (vm.is_ours and system):
             return
         try:
             vm_notes.save(self.pve, vm, vm_notes.load(self.pve, vm)._replace(noted_key=NotedKey(system, text)))
@@ -397,7 +357,7 @@ class Guests:
                 raise
         self._noted[system] = text
 
-    def _trust(self, vm: VmFacts, address: str, timeout_s: float) -> PinnedKey | LearnOnce:
+    def _trust(self, vm: VmFacts, address: str, timeout_s: float, *, stores_key: bool) -> PinnedKey | LearnOnce:
         """The host key to accept: read through the guest agent, else the one stored by an earlier login, or any.
 
         Raises NodeFailed if there is neither.
@@ -410,7 +370,8 @@ class Guests:
                 self._require_sign_of_life(vm, address)
                 raise _unchecked(self.pve, vm, f"the guest agent does not give it: {error.why}") from error
             return known
-        self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
+        if stores_key:
+            self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
         return PinnedKey((key,))
 
     def _known_key(self, vm: VmFacts) -> PinnedKey | LearnOnce | None:

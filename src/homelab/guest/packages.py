@@ -11,7 +11,7 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.guest.apt import AGENT, install
 from homelab.guest.cloud_init import keep_host_keys
-from homelab.guest.login import Guests
+from homelab.guest.login import EnsureMounted
 from homelab.guest.qemu_agent import AgentAnswer, ask_agent, has_agent_enabled
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Status, VmFacts
 from homelab.model.settings import NodeConfig, each_package_once
@@ -52,9 +52,9 @@ def _has_failed_today(journal: Journal, vm: VmFacts) -> bool:
 class PackageInstaller:
     """Installs packages in VMs, in each at most once per run. Thread-safe."""
 
-    def __init__(self, context: Context, guests: Guests) -> None:
+    def __init__(self, context: Context, ensure_mounted: EnsureMounted) -> None:
         self._context = context
-        self._guests = guests
+        self._ensure_mounted = ensure_mounted
         self._say = context.report.progress
         self._missing: dict[str, tuple[Outcome, ...]] = {}
         self._lock = threading.Lock()
@@ -77,7 +77,7 @@ class PackageInstaller:
         """Install the packages unless this run has done so. Returns what cannot be had. Raises Interrupted."""
         if vm.config.uuid not in self._missing:
             try:
-                shell = self._guests.login(plan.config, vm)
+                shell = self._ensure_mounted(plan.config, vm)
                 agent = ask_agent(self._context.pve, vm)  # it may have started meanwhile
                 if needs_packages(self._context, vm, agent):
                     self.install(plan, vm, shell)

@@ -10,7 +10,7 @@ from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.defaults import apply_defaults
 from homelab.guest.files.scan_os_disk import MARKER
-from homelab.guest.login import Guests
+from homelab.guest.login import EnsureMounted
 from homelab.guest.packages import PackageInstaller, has_new_system
 from homelab.guest.script_runner import ScriptRunner
 from homelab.guest.user_data import os_scan
@@ -28,9 +28,9 @@ MACHINE_ID = "/etc/machine-id"
 class Provisioner:
     """Provisions each new OS once. Different VMs can be provisioned in parallel."""
 
-    def __init__(self, context: Context, guests: Guests, packages: PackageInstaller) -> None:
+    def __init__(self, context: Context, ensure_mounted: EnsureMounted, packages: PackageInstaller) -> None:
         self._context = context
-        self._guests = guests
+        self._ensure_mounted = ensure_mounted
         self._packages = packages
         self._progress = context.report.progress
         self._warnings: dict[str, tuple[Outcome, ...]] = {}
@@ -48,9 +48,9 @@ class Provisioner:
         return self._warnings[vm.config.uuid]
 
     def _login(self, plan: NodePlan, vm: VmFacts) -> Shell | None:
-        """Log in, which mounts the data disk. Return None if that fails for a VM that is usable without a login."""
+        """Log in and mount the data disk. Return None if that fails for a VM that is usable without a login."""
         try:
-            return self._guests.login(plan.config, vm)
+            return self._ensure_mounted(plan.config, vm)
         except Interrupted:
             raise
         except HomelabError as error:

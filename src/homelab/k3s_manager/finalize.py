@@ -79,7 +79,7 @@ class Completion:
         return lines
 
     def _look_at_data_disk(self, plan: NodePlan, vm: VmFacts) -> None:
-        """Log in to a member, which sets its data disk up, and notes the use of that.
+        """Mount the data disk of a k3s node, which records in the VM's notes that the disk is in use.
 
         The note is missing after the disk was moved to another storage, and if `data-disk` was killed at its end, which
         raises HomelabError.
@@ -87,7 +87,7 @@ class Completion:
         name = plan.config.vm_name
         is_by_name = disk_names.may_mount_by_name(vm_notes.read(vm.config))
         try:
-            self._k3s.guests.login(plan.config, vm)
+            self._k3s.data_disks.ensure_mounted(plan.config, vm)
         except Interrupted:
             raise
         except HomelabError as error:

@@ -24,8 +24,8 @@ from homelab.k3s_manager.cluster.server import STARTING, Answer
 from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
 from homelab.k3s_manager.cluster.server_pool import Servers
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
+from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.data_disk.data_risks import Risks
-from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.k3s_manager.membership.join import Joining
 from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import (
@@ -60,12 +60,13 @@ class K3sManager(DeprecatedK3sMethods):
         self._api = ApiReader(self._config, self._kubeconfig, self.servers, self._progress)
         self.members = Members(self.servers, context.journal)
         self.roles = RoleAssignment(context.report.note)
-        self.guests = Guests(context, mount_data)
-        self.package_installer = PackageInstaller(context, self.guests)
-        self.provisioner = Provisioner(context, self.guests, self.package_installer)
-        self.joining = Joining(context, self.servers, self.members, self.roles, self.guests)
+        self.guests = Guests(context)
+        self.data_disks = DataDisks(context, self.guests)
+        self.package_installer = PackageInstaller(context, self.data_disks.ensure_mounted)
+        self.provisioner = Provisioner(context, self.data_disks.ensure_mounted, self.package_installer)
+        self.joining = Joining(context, self.servers, self.members, self.roles, self.data_disks)
         self.addresses = ServerAddresses(context.config, self.servers)
-        self.risks = Risks(context, self.servers)
+        self.risks = Risks(context, self.servers, self.guests)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
 
     @property
@@ -184,7 +185,7 @@ class K3sManager(DeprecatedK3sMethods):
         """Make the VM a Ready node of the cluster, and join it if it is not a node yet. Raises HomelabError."""
         if outcomes := self.keep_member(plan, vm, facts):
             return outcomes
-        shell = self.guests.login(plan.config, vm)
+        shell = self.data_disks.ensure_mounted(plan.config, vm)
         self._context.report.add(self.joining.wait_for_cloud_init(plan, vm, shell))  # reported even if the join fails
         with self.package_installer.installing(plan, vm, shell):  # in parallel with the join, which saves minutes
             return self.joining.join(plan, vm, shell)

@@ -21,7 +21,7 @@ def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcom
     vm = node.facts.found
     title = node.facts.vm_title
     pve = context.pve
-    patched = os_update.patch(k3s.guests.login(node.config, vm), context.clock, context.report.progress)
+    patched = os_update.patch(k3s.data_disks.ensure_mounted(node.config, vm), context.clock, context.report.progress)
     if patched.needs_reboot:
         _reboot(context, k3s, node)
     vm_notes.save(pve, vm, vm_notes.load(pve, vm)._replace(updated_at=context.journal.now))
@@ -37,7 +37,7 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     vm = node.facts.found
     title = node.facts.vm_title
     context.report.progress(f"{node.name}: restarting {title}, as its updates need")
-    shell = k3s.guests.login(node.config, vm)
+    shell = k3s.data_disks.ensure_mounted(node.config, vm)
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         power.stop_k3s(context, k3s, node)
         before = os_update.reboot(shell)
@@ -53,5 +53,5 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
         cure = f"look at its console, on {vm.node}: qm terminal {vm.vmid}"
         wait = Wait(f"{title} does not come back", REBOOT_S, context.clock, cure)
         wait_for(has_booted, bool, wait, lambda _: "no new boot, in the VM or on its Node")
-    k3s.guests.mount_again(node.config, vm)
+    k3s.data_disks.mount_again(node.config, vm)
     k3s.members.uncordon_machine(vm.config.uuid)

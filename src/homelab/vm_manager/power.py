@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
-from homelab.guest.login import Guests
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.k3s_manager.service.stop import stop_for_shutdown
 from homelab.model import (
     NodePlan,
@@ -29,7 +27,7 @@ def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
         return
     try:
         # nothing is mounted in a system that is about to end, nor noted of it
-        shell = Guests(context, mount_data, is_read_only=True).login(plan.config, vm)
+        shell = k3s.guests.connect(plan.config, vm)
         stop_for_shutdown(shell, vm.title)
     except Interrupted:
         raise

@@ -162,7 +162,7 @@ def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
         return step
     try:
         with context.report.at_work(step.node.name):
-            scan = os_changes.scan_now(context, k3s, step.node.config, step.node.facts.found)
+            scan = os_changes.scan_now(k3s, step.node.config, step.node.facts.found)
     except Interrupted:
         raise
     except HomelabError as error:

@@ -15,8 +15,7 @@ from homelab.clients.ssh.connect import Machine
 from homelab.clients.ssh.host_keys import HostKey
 from homelab.config.files import home
 from homelab.errors import ExitCode, Misunderstood, NodeFailed
-from homelab.guest.login import HOST_KEY
-from homelab.k3s_manager import K3sManager
+from homelab.guest.login import HOST_KEY, Guests
 from homelab.runtime.invocation import command
 
 
@@ -57,7 +56,7 @@ def _find(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
         cure = f"{command('plan', node.name)} shows what a run would do about it"
         raise NodeFailed(f"{vm.title} does not run", f"it is {vm.status.qmpstatus}", cure)
     with opened.report.at_work(node.name):
-        shell = K3sManager(opened).guests.login(node, vm)
+        shell = Guests(opened).connect(node, vm)
         shown = shell.run(["cat", HOST_KEY])
     try:
         return shell.machine, HostKey.parse(shown.stdout)

@@ -24,7 +24,6 @@ from homelab.k3s_manager.cluster.shared_config import read_setup
 from homelab.k3s_manager.cluster.tokens import read_tokens
 from homelab.k3s_manager.cluster.versions import etcd_in
 from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS
-from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
 from homelab.model.settings import Secret
 
@@ -40,7 +39,8 @@ class Taking:
         self._cluster = cluster
         self._series = retention.series_of(context, cluster)
         self._vms = {one.vm.config.uuid: one for one in facts.nodes if one.vm and one.vm.config.uuid}
-        self._guests = Guests(context, mount_data, is_read_only=True)
+        self._guests = Guests(context)
+        self._shells: dict[str, Shell] = {}
         self.gaps: list[str] = []
 
     def take(self) -> tuple[Path, Backup]:
@@ -121,7 +121,10 @@ class Taking:
     def _log_in(self, node: K3sNode) -> Shell:
         if not node.is_ready:
             raise NodeFailed(f"{node.name} is not Ready", cure=f"see why: kubectl describe node {node.name}")
-        return log_in_to_member(self._context, self._guests, node, self._vms.get(node.system_uuid))
+        if node.name not in self._shells:
+            own = self._vms.get(node.system_uuid)
+            self._shells[node.name] = log_in_to_member(self._context, self._guests.connect, node, own)
+        return self._shells[node.name]
 
     def _read_servers(self) -> list[tuple[K3sNode, Shell, ServerFiles]]:
         """The one to take the database from comes first: a VM of ours if possible, since a restore can make that."""

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from homelab.clients.ssh.files import PRIVATE, Sudo, Target, put_file, put_private_file
 from homelab.clients.ssh.shell import Readable, Shell
 from homelab.errors import Misunderstood, NodeFailed
+from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import PLACES, K3sServer, last_line
 from homelab.k3s_manager.service import install
@@ -54,14 +55,14 @@ def own_settings(saved: Mapping[str, object], data_folder: str, *, is_etcd: bool
     return {"cluster-init": True, **kept} if is_etcd else kept
 
 
-def data_folder_in(shell: Shell, name: str) -> str:
+def data_folder_in(shell: MountedShell, name: str) -> str:
     """Where k3s in this VM keeps its data. In a new VM that is the usual folder, which is on its data disk."""
     files = K3sServer(shell, shell.machine.host)
     unit = "".join(shell.run(["systemctl", "cat", one]).stdout for one in install.unit_states(shell, name))
     return k3s_config.data_folder(k3s_config.read_settings(unit, files.file, files.names_in, name))
 
 
-def stop_k3s(shell: Shell, name: str) -> None:
+def stop_k3s(shell: MountedShell, name: str) -> None:
     """Stop k3s and its pods, and keep them from starting with the VM. Raises NodeFailed if k3s runs on."""
     root = Sudo(shell)
     units = install.unit_states(shell, name)
@@ -77,7 +78,7 @@ def stop_server(shell: Shell, name: str) -> None:
     _do(shell, name, ["systemctl", "stop", "k3s"])
 
 
-def set_database_aside(shell: Shell, name: str, stamp: str, data_folder: str) -> str:
+def set_database_aside(shell: MountedShell, name: str, stamp: str, data_folder: str) -> str:
     """Rename the folder with a server's database and snapshots; returns the new path, empty if there was none.
 
     The token that decrypts them, and config.yaml, are copied into it.
@@ -110,7 +111,7 @@ def block_missing(shell: Shell, name: str, paths: Collection[str]) -> tuple[str,
     return tuple(blocked)
 
 
-def load_database(shell: Shell, order: JoinOrder, releases: Releases, database: Database, stamp: str) -> None:
+def load_database(shell: MountedShell, order: JoinOrder, releases: Releases, database: Database, stamp: str) -> None:
     """Install k3s as the only server of the saved cluster, without starting it. Can be repeated. Raises HomelabError.
 
     Source: k3s' documentation, "Restoring Snapshots" and "Backup and Restore with SQLite".
@@ -134,7 +135,7 @@ def load_database(shell: Shell, order: JoinOrder, releases: Releases, database: 
         root.run(["rm", "-f", path])
 
 
-def _reset_etcd(shell: Shell, order: JoinOrder, snapshot: str) -> None:
+def _reset_etcd(shell: MountedShell, order: JoinOrder, snapshot: str) -> None:
     """Make etcd a cluster of one with the snapshot's data. With S3 in its settings, k3s would look for it there."""
     reset = [*PLACES.split(), "k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}"]
     reset += ["--etcd-s3=false"] if order.shared_flags.get("etcd-s3") else []

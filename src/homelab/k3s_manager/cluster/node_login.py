@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.guest.login import Guests
-from homelab.model import K3sNode, NodeFacts
-from homelab.model.settings import is_address
+from homelab.model import K3sNode, NodeFacts, VmFacts
+from homelab.model.settings import NodeConfig, is_address
 
 
-def log_in_to_member(context: Context, guests: Guests, node: K3sNode, own: NodeFacts | None) -> Shell:
+def log_in_to_member(
+    context: Context, connect: Callable[[NodeConfig, VmFacts], Shell], node: K3sNode, own: NodeFacts | None
+) -> Shell:
     """Return a connected shell on the Node's machine. Raises HomelabError.
 
     `own` holds the facts of the Proxmox node in `.env` that hosts this VM, if there is one.
     """
     if own:
-        return guests.login(own.config, own.found)
+        return connect(own.config, own.found)
     config = context.config
     listed = [address for address in node.addresses if address in config.k3s.existing_servers]
     address = next(iter([*listed, *filter(is_address, node.addresses)]), node.name)

@@ -12,7 +12,6 @@ from homelab.guest.login import Guests
 from homelab.guest.path_inspection import Finding, inspect_paths
 from homelab.k3s_manager.cluster.local_data import Survival, read_deletion_risks
 from homelab.k3s_manager.cluster.server_pool import Servers
-from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.model import DeletionRisks, K3sFacts, VmFacts
 from homelab.planning.data_disk import FOLDERS, is_in_use
 from homelab.state import vm_notes
@@ -21,9 +20,10 @@ from homelab.state import vm_notes
 class Risks:
     """Assesses which workload data a deletion or a rebuild of a VM would lose."""
 
-    def __init__(self, context: Context, servers: Servers) -> None:
+    def __init__(self, context: Context, servers: Servers, guests: Guests) -> None:
         self._context = context
         self._servers = servers
+        self._guests = guests
         # The keys are the system UUIDs of VMs.
         self._to_move: dict[str, set[str]] = defaultdict(set)
         self._dismissed: dict[str, set[str]] = defaultdict(set)
@@ -75,7 +75,7 @@ class Risks:
         if node is None or is_mid_rebuild or not (vm.is_running and facts.has_ready(vm)):
             return {}
         try:
-            findings = inspect_paths(Guests(self._context, mount_data, is_read_only=True).login(node, vm), paths)
+            findings = inspect_paths(self._guests.connect(node, vm), paths)
         except Interrupted:
             raise
         except HomelabError as error:

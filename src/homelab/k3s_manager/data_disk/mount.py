@@ -10,7 +10,7 @@ from homelab.clients.ssh.shell import Shell
 from homelab.errors import BeingMoved, UnusableDisk
 from homelab.guest.files.k3s_files import ARCHIVE
 from homelab.guest.fstab import DATA, DATA_ID, FSTAB, SYSTEM_ID, folders_in, has_disk_by_uuid, with_disk, with_folders
-from homelab.guest.login import InstallPackage
+from homelab.guest.login import InstallPackage, MountedShell
 from homelab.guest.mounts import mounted_devices, remove_misplaced_mounts, write_fstab
 from homelab.guest.user_data.restore import restore_belongings
 from homelab.guest.user_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
@@ -189,7 +189,7 @@ def _restore_system_files(root: Sudo, title: str) -> None:
     _do(root, title, ["systemctl", "daemon-reload"], ["systemctl", "restart", "ssh"])
 
 
-def start_k3s(shell: Shell, title: str) -> bool:
+def start_k3s(shell: MountedShell, title: str) -> bool:
     """Start k3s if it is enabled and did not come up with the VM; does not wait for it. Raises NodeFailed.
 
     It does not come up in a new system, or if the data disk was not found at the boot. What somebody has stopped since
@@ -208,7 +208,7 @@ def start_k3s(shell: Shell, title: str) -> bool:
     return was_off
 
 
-def leave_k3s(shell: Shell, title: str) -> None:
+def leave_k3s(shell: MountedShell, title: str) -> None:
     """Make the VM, which has left the cluster, ready to join anew in any role. Its volumes stay."""
     for unit in unit_states(shell, title):
         remove_service(shell, unit)

@@ -19,7 +19,7 @@ from homelab.k3s_manager.cluster.api_reader import host_in
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, membership_of
 from homelab.k3s_manager.cluster.vm_tags import note_member
-from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
 from homelab.k3s_manager.membership.join_checks import ROUTES
 from homelab.k3s_manager.service import install
@@ -46,7 +46,8 @@ class ClusterCreation:
         self._context = context
         self._progress = context.report.progress
         self._memory = ClusterMemory(context.folder)
-        self._guests = Guests(context, mount_data)
+        self._guests = Guests(context)
+        self._data_disks = DataDisks(context, self._guests)
         self._releases = releases_for(context)
 
     @property
@@ -88,7 +89,7 @@ class ClusterCreation:
     def create_cluster(self, node: NodeConfig, vm: VmFacts) -> KnownCluster:
         """Install k3s in the running VM and wait until it is a Ready server. May be repeated. Raises HomelabError."""
         name = vm.config.name.lower()
-        shell = self._guests.login(node, vm)
+        shell = self._data_disks.ensure_mounted(node, vm)
         local = look_at_k3s(shell, name)
         if not local.unit:
             self._progress(f"{name}: waiting for cloud-init to end")

@@ -10,7 +10,6 @@ from functools import partial
 from homelab.clients.kubernetes import url_at
 from homelab.clients.ssh.files import get_text
 from homelab.clients.ssh.host_keys import UnknownHostKey
-from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import (
     ChangedIdentity,
@@ -22,13 +21,14 @@ from homelab.errors import (
     UnusableDisk,
 )
 from homelab.guest.cloud_init import wait_for_cloud_init
-from homelab.guest.login import Guests
+from homelab.guest.login import MountedShell
 from homelab.guest.packages import has_new_system
 from homelab.k3s_manager.cluster import k3s_config, roles
 from homelab.k3s_manager.cluster.node_sync import Members, is_member
 from homelab.k3s_manager.cluster.roles import RoleAssignment
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S, SERVER_FAILURES, Servers
+from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.data_disk.mount import start_k3s
 from homelab.k3s_manager.membership import join_checks
 from homelab.k3s_manager.membership.join_config import JoinOrders
@@ -66,7 +66,7 @@ class Joining:
     """
 
     def __init__(
-        self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment, guests: Guests
+        self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment, data_disks: DataDisks
     ) -> None:
         self._context = context
         self._servers = servers
@@ -82,7 +82,7 @@ class Joining:
             assigned.note_role,
             context.report.warn,
         )
-        self.guests = guests
+        self.data_disks = data_disks
         self.releases = releases_for(context)
         self.orders = JoinOrders(context, servers, self.releases)
         self.started_uuids: set[str] = set()
@@ -129,13 +129,13 @@ class Joining:
         Raises UnusableDisk. A VM that cannot be logged in to may become Ready all the same.
         """
         try:
-            was_off = start_k3s(self.guests.login(plan.config, vm), plan.facts.vm_title)
+            was_off = start_k3s(self.data_disks.ensure_mounted(plan.config, vm), plan.facts.vm_title)
         except (ChangedIdentity, Interrupted, UnusableDisk):
             raise
         except HomelabError as error:
             self._progress(f"{plan.config.vm_name}: it cannot be seen whether its k3s starts: {error}")
             return ()
-        if not was_off and vm.config.uuid not in self.guests.found_late:
+        if not was_off and vm.config.uuid not in self.data_disks.found_late:
             return ()
         self._has_started_k3s = True
         what = f"{plan.config.vm_name} runs k3s again, which did not come up with the VM"
@@ -203,7 +203,7 @@ class Joining:
 
         `timeout_s` applies if the service is running already; after a start it is BACK_TIMEOUT_S.
         """
-        shell = self.guests.login(plan.config, vm, least_s=REBOOT_S)
+        shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
         unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)
         local = look_at_k3s(shell, node.name)
         if not local.unit:
@@ -246,7 +246,7 @@ class Joining:
         except SERVER_FAILURES:
             return False
 
-    def _helps_to_renew(self, error: NotReady, node: K3sNode, shell: Shell) -> bool:
+    def _helps_to_renew(self, error: NotReady, node: K3sNode, shell: MountedShell) -> bool:
         """Is it the token or the server's address that keeps k3s from the cluster? False if that cannot be told."""
         try:
             is_outdated = (error.known and error.known.is_renewable) or self._was_sent_elsewhere(shell)
@@ -262,14 +262,14 @@ class Joining:
         own = {url_at(address) for address in node.addresses}
         return node.is_server and (not others or self.orders.credentials().server_url in own)
 
-    def _was_sent_elsewhere(self, shell: Shell) -> bool:
+    def _was_sent_elsewhere(self, shell: MountedShell) -> bool:
         """Does no server of the cluster answer where k3s in the VM looks for one, as after a change of address?"""
         url = k3s_config.document(install.CONFIG, get_text(shell, install.CONFIG) or "").get("server")
         if not url or url == self.orders.credentials().server_url:  # what it would be told again
             return False
         return not self.orders.leads_to_cluster(shell, str(url))
 
-    def _renew_token(self, plan: NodePlan, vm: VmFacts, shell: Shell, local: LocalK3s) -> None:
+    def _renew_token(self, plan: NodePlan, vm: VmFacts, shell: MountedShell, local: LocalK3s) -> None:
         """For a member whose token was rotated, or whose certificate has expired. Restarts k3s."""
         name = plan.config.vm_name
         role = UNITS[local.unit]
@@ -290,7 +290,7 @@ class Joining:
 
     # --- a VM without a Node -------------------------------------------------------------------------------------
 
-    def wait_for_cloud_init(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
+    def wait_for_cloud_init(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
         """Returns errors that leave the VM usable. Raises HomelabError."""
         name = plan.config.vm_name
         if has_new_system(vm):  # provisioning has waited already
@@ -300,7 +300,7 @@ class Joining:
         self._progress(f"{name}: waiting for cloud-init to end")
         return Outcome.noted(plan.name, wait_for_cloud_init(name, shell, self._context.clock))
 
-    def join(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> tuple[Outcome, ...]:
+    def join(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
         """Install k3s, or only renew the token if the VM was a member before. Servers join one at a time."""
         name = plan.config.vm_name
         local = look_at_k3s(shell, name)
@@ -361,7 +361,7 @@ class Joining:
         members = self._servers.ask(K3sServer.etcd_members)
         return any(etcd_name == member.name or name == member.node for member in members)
 
-    def _install_and_wait(self, plan: NodePlan, vm: VmFacts, shell: Shell, role: Role, local: LocalK3s) -> None:
+    def _install_and_wait(self, plan: NodePlan, vm: VmFacts, shell: MountedShell, role: Role, local: LocalK3s) -> None:
         """Run the last checks, install k3s and wait until the Node is Ready, has its role, and votes if it is to.
 
         If a server fails before it is in the cluster, its service is disabled: it must not join later, when another VM
@@ -397,7 +397,7 @@ class Joining:
         self._context.marker.acquire()
         self.started_uuids.add(vm.config.uuid)
 
-    def _check_etcd(self, plan: NodePlan, shell: Shell, local: LocalK3s) -> bool:
+    def _check_etcd(self, plan: NodePlan, shell: MountedShell, local: LocalK3s) -> bool:
         """Raise unless etcd can take another server now, and the VM and the servers reach each other's etcd ports.
 
         Returns whether the cluster has etcd.
@@ -419,7 +419,7 @@ class Joining:
         join_checks.check_reached_by_peers(self._servers, shell, name, clock)
         return True
 
-    def _install(self, shell: Shell, order: JoinOrder, local: LocalK3s) -> str:
+    def _install(self, shell: MountedShell, order: JoinOrder, local: LocalK3s) -> str:
         """Install and start k3s, or restart it with a new token. Returns the start time, as `restart_service` does."""
         if local.has_joined_as(order.role):
             has_left_etcd = local.etcd_name != "" and not self._is_still_server(order.name, local.etcd_name)

@@ -15,6 +15,7 @@ from homelab.clients.ssh.files import Sudo, Target, get_text, put_file, put_priv
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed
 from homelab.guest.files import k3s_files
+from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.server import REGISTRIES
 from homelab.k3s_manager.cluster.shared_config import MANIFESTS, CopiedFile, Inheritance
@@ -58,7 +59,7 @@ class LocalK3s:
         return self.state in RUNNING_STATES
 
 
-def look_at_k3s(shell: Shell, name: str, data_folder: str = k3s_config.DATA_FOLDER) -> LocalK3s:
+def look_at_k3s(shell: MountedShell, name: str, data_folder: str = k3s_config.DATA_FOLDER) -> LocalK3s:
     """Raises NodeFailed if both units are installed (they would use the same ports), or if systemd does not answer."""
     states = unit_states(shell, name)
     if len(states) > 1:
@@ -161,13 +162,13 @@ class JoinOrder(NamedTuple):
         return "k3s" if self.role is Role.SERVER else "k3s-agent"
 
 
-def install_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> str:
+def install_k3s(shell: MountedShell, order: JoinOrder, releases: Releases) -> str:
     """Install k3s and start it. Returns the start time, as `restart_service` does."""
     put_k3s(shell, order, releases)
     return restart_service(shell, order.unit)
 
 
-def put_k3s(shell: Shell, order: JoinOrder, releases: Releases) -> None:
+def put_k3s(shell: MountedShell, order: JoinOrder, releases: Releases) -> None:
     """Write config.yaml, copy the k3s binary, and run the install script, which enables the service.
 
     The token is only in config.yaml (mode 0600), not in a command line or the unit.
@@ -238,7 +239,7 @@ def restart_service(shell: Shell, unit: str) -> str:
     return since
 
 
-def renew_token(shell: Shell, order: JoinOrder, *, has_left_etcd: bool = False) -> str:
+def renew_token(shell: MountedShell, order: JoinOrder, *, has_left_etcd: bool = False) -> str:
     """Write token and server address into the config.yaml of a former member, and restart k3s.
 
     Keeps other settings; raises NodeFailed if they cannot be read. Returns the start time, as `restart_service` does.
@@ -257,7 +258,7 @@ def renew_token(shell: Shell, order: JoinOrder, *, has_left_etcd: bool = False) 
     return restart_service(shell, order.unit)
 
 
-def forget_etcd(shell: Shell) -> None:
+def forget_etcd(shell: MountedShell) -> None:
     """Have k3s put its old etcd data aside at its next start, and join as a new member. Volumes stay."""
     shell.run(["sudo", "-n", "touch", "/var/lib/rancher/k3s/server/db/etcd/tombstone"])
 
@@ -279,7 +280,7 @@ def disable_service(shell: Shell, unit: str) -> None:
     shell.run(["sudo", "-n", "systemctl", "disable", "--now", unit], timeout_s=60)
 
 
-def remove_service(shell: Shell, unit: str) -> None:
+def remove_service(shell: MountedShell, unit: str) -> None:
     """Remove the service of the other role, left by an unfinished installation: both would use the same ports."""
     disable_service(shell, unit)
     file = f"/etc/systemd/system/{unit}.service"

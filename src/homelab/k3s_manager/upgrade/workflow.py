@@ -227,7 +227,9 @@ class Upgrading:
 
     def _log_in(self, node: K3sNode) -> K3sMember:
         """Raises HomelabError if that is not possible, or k3s is not where its install script puts it."""
-        shell = log_in_to_member(self._context, self._joining.guests, node, self._vms.get(node.system_uuid))
+        shell = log_in_to_member(
+            self._context, self._joining.data_disks.ensure_mounted, node, self._vms.get(node.system_uuid)
+        )
         role = Role.SERVER if node.is_server else Role.AGENT
         unit = next(unit for unit, its_role in UNITS.items() if its_role is role)
         if unit not in install.unit_states(shell, node.name) or Sudo(shell).run(["ls", BINARY]).exit_code:

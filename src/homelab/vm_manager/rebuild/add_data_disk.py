@@ -32,11 +32,11 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
     vm = with_data_disk(context, node, size_bytes)
     if data_disk.drive_of(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
         vm = _restarted(context, k3s, node, vm)
-    k3s.guests.mount_again(node.config, vm)  # it may have been restarted
-    Mover(k3s.guests.login(node.config, vm), node.facts.vm_title, context.clock, context.report.progress).move(
-        size_bytes
-    )
-    k3s.guests.mount_again(node.config, vm)
+    k3s.data_disks.mount_again(node.config, vm)  # it may have been restarted
+    Mover(
+        k3s.data_disks.ensure_mounted(node.config, vm), node.facts.vm_title, context.clock, context.report.progress
+    ).move(size_bytes)
+    k3s.data_disks.mount_again(node.config, vm)
     what = f"{node.facts.vm_title} has its k3s data on a disk of its own"
     left = "what was copied stays on the system disk, until the VM gets a new one"
     return Outcome(node.name, Status.CHANGED, what, left)
@@ -46,7 +46,7 @@ def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
     """In bytes, what a VM that runs would have on a data disk. Raises HomelabError, also if it cannot be there."""
     if k3s.servers.config.is_join_wanted:
         check_data_folder(node.config.vm_name, k3s.servers.node(node.config.vm_name))
-    shell = k3s.guests.login(node.config, node.facts.found)
+    shell = k3s.data_disks.ensure_mounted(node.config, node.facts.found)
     check_folders(shell, node.facts.vm_title)
     return used_bytes(shell)
 

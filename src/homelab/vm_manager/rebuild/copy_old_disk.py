@@ -39,7 +39,7 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     pve = context.pve
     say = context.report.progress
     k3s.guests.forget(vm)
-    shell = k3s.guests.login(node.config, vm, to_copy=True)
+    shell = k3s.data_disks.mount_for_copy(node.config, vm)
     if data_disk.drive_of(vm.config) and old_disk.is_copied(shell):
         return vm._replace(config=pve.vm_config(vm.node, vm.vmid))
     say(f"{node.name}: reading the k3s data of {node.facts.vm_title} from its old disk")
@@ -49,7 +49,7 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     found = old_disk.contents(shell, host_paths)
     check_unattended(context, node, found.size_bytes)
     vm = with_data_disk(context, node, found.size_bytes)
-    k3s.guests.login(node.config, vm, to_copy=True)  # which formats and mounts it
+    k3s.data_disks.mount_for_copy(node.config, vm)  # which formats and mounts it
     old_disk.copy(shell, Mover(shell, vm.title, context.clock, say), found, context.clock.now(), node.facts.past.image)
     old_disk.unmount(shell)
     _unplug(pve, vm, rebuild)
@@ -74,7 +74,7 @@ def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Reb
     pve = context.pve
     name = node.config.vm_name
     k3s.guests.forget(vm)
-    shell = k3s.guests.login(node.config, vm, to_copy=True)
+    shell = k3s.data_disks.mount_for_copy(node.config, vm)
     context.report.progress(f"{node.name}: reading the old disk of {node.facts.vm_title}")
     host_paths = _folders_of_pods(k3s, vm)
     found = None

@@ -176,7 +176,7 @@ class Rebuilder:
             copy = copy_member if rebuild.copies_data else copy_folders
             now = copy(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=now)), rebuild)
         self._k3s.guests.forget(now)
-        self._k3s.guests.login(node.config, now)
+        self._k3s.data_disks.ensure_mounted(node.config, now)
         if is_in_use(now.config):
             host_paths.check_mounts_of_pods(self._context, self._k3s, node, now)
         self._k3s.provisioner.provision(node, now)

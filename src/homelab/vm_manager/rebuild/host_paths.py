@@ -70,7 +70,7 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     if not (folders or noted & k3s.risks.dismissed(vm)):
         return
     try:
-        shell = k3s.guests.login(plan.config, vm)
+        shell = k3s.data_disks.ensure_mounted(plan.config, vm)
         mover = Mover(shell, vm.title, context.clock, context.report.progress)
         moved = bring_to_data_disk(shell, mover, folders, sorted(noted))
         k3s.risks.dismiss(vm, moved.dismissed)
@@ -100,7 +100,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
     name = plan.config.vm_name
     if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
         return
-    shell = k3s.guests.login(plan.config, vm)
+    shell = k3s.data_disks.ensure_mounted(plan.config, vm)
     if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.mounted_paths(vm))):
         consent = consent_to_replace(name)
         raise NodeFailed(

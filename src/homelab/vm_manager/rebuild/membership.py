@@ -102,7 +102,7 @@ class SystemChanges:
     def _start_k3s(self, node: NodePlan, rebuild: Rebuild, vm: VmFacts) -> None:
         """Start k3s. Raise NodeFailed if a new OS cannot run it and the old OS can still be restored."""
         # The code that works inside a VM is imported late, because a run that changes nothing does not need it.
-        shell = self._k3s.guests.login(node.config, vm)
+        shell = self._k3s.data_disks.ensure_mounted(node.config, vm)
         name = node.config.vm_name
         can_roll_back = rebuild.is_new and not (rebuild.is_lost or rebuild.copies_data)
         if not can_roll_back or node.config.number in self._context.config.request.data_loss:
@@ -135,7 +135,7 @@ class SystemChanges:
                 may_have_left = True
                 k3s.changes.remove(name, vm.config.uuid)
             if boot_id in ("", rebuild.boot_id) and is_in_use(now.config):
-                leave_k3s(k3s.guests.login(node.config, now), node.facts.vm_title)
+                leave_k3s(k3s.data_disks.ensure_mounted(node.config, now), node.facts.vm_title)
             return now
         except (Interrupted, InUse, StillMember):
             raise

@@ -11,13 +11,11 @@ from homelab.errors import HomelabError, Interrupted, or_none
 from homelab.guest.apt import AGENT
 from homelab.guest.files.scan_os_disk import RESULT_FILE
 from homelab.guest.fstab import FSTAB
-from homelab.guest.login import Guests
 from homelab.guest.packages import FOR_VOLUMES
 from homelab.guest.qemu_agent import has_agent_enabled
 from homelab.guest.user_data import os_scan
 from homelab.guest.user_data.mounts import known_to_stay
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.model import Action, NodePlan, Outcome, Plan, Status, VmFacts
 from homelab.model.os_changes import Change, ChangeKind, OsScan
 from homelab.model.settings import NodeConfig
@@ -32,9 +30,9 @@ CACHE_REFRESH_S = 25 * 60
 """A VM scans its disk every hour, and scheduled runs are half an hour apart."""
 
 
-def scan_now(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan:
+def scan_now(k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan:
     """Scan the OS disk of a running VM without changing it. Raises HomelabError if the result is unknown."""
-    shell = Guests(context, mount_data, is_read_only=True).login(config, vm)
+    shell = k3s.guests.connect(config, vm)
     scan = os_scan.scan_running_os(shell, vm_notes.read(vm.config).image, k3s.risks.folders_to_move(vm))
     mounts = (Change(ChangeKind.MOUNT, path) for path in known_to_stay(get_text(shell, FSTAB) or ""))
     return without_reinstalled(scan._replace(changes=(*scan.changes, *mounts)), config, vm)
@@ -44,7 +42,7 @@ def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFac
     """Scan the disk if the VM answers, and otherwise return its last known scan. Return None if there is neither."""
     if vm.is_running and is_answering(context, k3s, vm):
         try:
-            return scan_now(context, k3s, config, vm)
+            return scan_now(k3s, config, vm)
         except Interrupted:
             raise
         except HomelabError as error:

@@ -150,7 +150,7 @@ class Preparation:
         vm = node.facts.found
         trouble = None
         try:
-            self._k3s.guests.login(node.config, vm)
+            self._k3s.data_disks.ensure_mounted(node.config, vm)
         except Interrupted:
             raise
         except HomelabError as error:
@@ -202,7 +202,7 @@ class Preparation:
         vm = node.facts.found
         pve = self._context.pve
         with suppress(HomelabError):
-            self._k3s.guests.mount_again(node.config, vm._replace(config=pve.vm_config(vm.node, vm.vmid)))
+            self._k3s.data_disks.mount_again(node.config, vm._replace(config=pve.vm_config(vm.node, vm.vmid)))
             return is_in_use(pve.vm_config(vm.node, vm.vmid))
         return False
 

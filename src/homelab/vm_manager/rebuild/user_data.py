@@ -8,11 +8,9 @@ from collections.abc import Iterator, Sequence
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.guest.fstab import FSTAB
-from homelab.guest.login import Guests
 from homelab.guest.user_data import os_scan, save
 from homelab.guest.user_data.restore import UNREADABLE, Restored, restored_in
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.data_disk.mount import mount_data
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
 from homelab.model.os_changes import ChangeKind
 from homelab.planning.data_disk import drive_of, is_in_use
@@ -32,7 +30,7 @@ def save_before_shutdown(context: Context, k3s: K3sManager, plan: NodePlan) -> N
     if not is_in_use(vm.config) or not is_answering(context, k3s, vm):
         return
     try:
-        shell = Guests(context, mount_data, is_read_only=True).login(plan.config, vm)
+        shell = k3s.guests.connect(plan.config, vm)
         save.save(shell, vm_notes.read(vm.config).image)
     except Interrupted:
         raise
@@ -67,7 +65,7 @@ def ensure_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmF
 
 
 def _install_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
-    shell = k3s.guests.login(plan.config, vm)
+    shell = k3s.data_disks.ensure_mounted(plan.config, vm)
     record = vm_notes.load(context.pve, vm)
     if not is_in_use(record.config):
         return
@@ -88,7 +86,7 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
     rebuild = vm_notes.read(vm.config).rebuild
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
-    restored = restored_in(k3s.guests.login(plan.config, vm))
+    restored = restored_in(k3s.data_disks.ensure_mounted(plan.config, vm))
     if restored.scan:
         restored = restored._replace(scan=os_changes.without_reinstalled(restored.scan, plan.config, vm))
     outcomes = [*_preserved(plan, restored)]

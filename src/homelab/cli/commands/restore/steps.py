@@ -16,14 +16,14 @@ from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.guest.address import net0_mac
 from homelab.guest.cloud_init import wait_for_cloud_init
-from homelab.guest.login import Guests
+from homelab.guest.login import Guests, MountedShell
 from homelab.k3s_manager.backup import archive, restore
 from homelab.k3s_manager.backup.manifest import Member
 from homelab.k3s_manager.cluster import ca, k3s_config, roles
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.shared_config import Inheritance
 from homelab.k3s_manager.cluster.vm_tags import note_member
-from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import releases_for
@@ -70,7 +70,8 @@ class Procedure:
         self._file = file
         self._progress = progress
         self._say = context.report.progress
-        self._guests = Guests(context, mount_data)
+        self._guests = Guests(context)
+        self._data_disks = DataDisks(context, self._guests)
         self._releases = releases_for(context)
 
     def make_vms(self) -> dict[str, VmFacts]:
@@ -110,11 +111,11 @@ class Procedure:
                 if not is_prepared:
                     self._prepare(place, vm)
                 if place is first and self._manifest.has_etcd:
-                    _check_address(place, vm, self._guests.login(place.config, vm))
+                    _check_address(place, vm, self._data_disks.ensure_mounted(place.config, vm))
         context.journal.interruption.check()
         vm = vms[first.config.name]
         with context.report.at_work(first.config.name):
-            shell = self._guests.login(first.config, vm)
+            shell = self._data_disks.ensure_mounted(first.config, vm)
             if first.step is not Step.LOADED:
                 self._load(first, shell)
                 self._progress.note(Step.LOADED, first.name, vm.config)
@@ -146,7 +147,7 @@ class Procedure:
     def _prepare(self, place: Place, vm: VmFacts) -> None:
         """End the k3s that the VM has, give it the release of the backup, and block the volumes that it lacks."""
         name = place.name
-        shell = self._guests.login(place.config, vm)
+        shell = self._data_disks.ensure_mounted(place.config, vm)
         data_folder = restore.data_folder_in(shell, name)
         local = install.look_at_k3s(shell, name, data_folder)
         if not self._progress.has_done(Step.PREPARED, name, vm.config):  # else its CA is of a failed attempt
@@ -166,7 +167,7 @@ class Procedure:
 
     # --- the first server ------------------------------------------------------------------------------------
 
-    def _load(self, place: Place, shell: Shell) -> None:
+    def _load(self, place: Place, shell: MountedShell) -> None:
         context = self._context
         manifest = self._manifest
         self._say(f"{place.name}: loading the database, with k3s {manifest.k3s_release}")
@@ -184,7 +185,7 @@ class Procedure:
             database = restore.Database(content, self._progress.backup, manifest.has_etcd)
             restore.load_database(shell, order, self._releases, database, stamp(context.clock.now()))
 
-    def _run(self, place: Place, vm: VmFacts, shell: Shell) -> K3sServer:
+    def _run(self, place: Place, vm: VmFacts, shell: MountedShell) -> K3sServer:
         """Start k3s, and wait until its Node is Ready. Until its kubelet has reported, that is as in the backup."""
         name = place.name
         server = K3sServer(shell, shell.machine.host)
