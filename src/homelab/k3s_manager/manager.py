@@ -60,14 +60,24 @@ class K3sManager(DeprecatedK3sMethods):
         self._api = ApiReader(self._config, self._kubeconfig, self.servers, self._progress)
         self.members = Members(self.servers, context.journal)
         self.roles = RoleAssignment(context.report.note)
-        self.guests = Guests(context)
+        self._guests = Guests(context)
         self.data_disks = DataDisks(context, self.guests)
         self.package_installer = PackageInstaller(context, self.data_disks.ensure_mounted)
         self.provisioner = Provisioner(context, self.data_disks.ensure_mounted, self.package_installer)
-        self.joining = Joining(context, self.servers, self.members, self.roles, self.data_disks)
+        self._joining = Joining(context, self.servers, self.members, self.roles, self.data_disks)
         self.addresses = ServerAddresses(context.config, self.servers)
         self.risks = Risks(context, self.servers, self.guests)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
+
+    @property
+    def guests(self) -> Guests:
+        """Connects to VMs."""
+        return self._guests
+
+    @property
+    def joining(self) -> Joining:
+        """Joins VMs to the cluster."""
+        return self._joining
 
     @property
     def changes(self) -> MembershipChanges:
