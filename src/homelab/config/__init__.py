@@ -1,6 +1,6 @@
-"""Settings: `.env` and the environment -> settings.Config, or ConfigError with every problem.
+"""Turns `.env` and the environment into a Config, or raises ConfigError with every problem.
 
-keys.py is the table of all keys.
+keys.py has the table of all keys.
 """
 
 from homelab.config.env_file import example

@@ -56,18 +56,16 @@ _LOOKS_SECRET = re.compile(
 
 
 class Texts(NamedTuple):
-    """The unparsed values by key; the environment's include those of other programs.
-
-    `why_missing` is the reason that messages give for a key that is not set. Relative paths of setup scripts start at
-    `env_dir`, because a scheduled run has another working directory.
-    """
+    """The unparsed values by key. They include the environment variables of other programs."""
 
     by_key: Mapping[str, str]
     why_missing: str = "neither .env nor the environment has it"
+    """The reason that messages give for a key that is not set."""
     env_dir: Path = Path()
+    """The base for relative paths of setup scripts. A scheduled run has a different working directory."""
 
     def get(self, key: str) -> str:
-        """The value without surrounding whitespace; empty if the key is not set.
+        """Return the value without surrounding whitespace, or an empty string if the key is not set.
 
         No-break spaces, as pasted from web pages, become spaces, except in secrets.
         """
@@ -77,9 +75,9 @@ class Texts(NamedTuple):
     def parsed(
         self, keys: Iterable[Key], defaults: Mapping[str, Any], node: int | None = None
     ) -> tuple[dict[str, Any], dict[str, Problem]]:
-        """Parse these keys; returns the values by key name, and the problems of invalid keys, which get their default.
+        """Parse these keys, and return their values and their problems by key name. An invalid key gets its default.
 
-        With `node`, STORAGE_n is read from that node's key, such as STORAGE_2.
+        With `node=2`, STORAGE_n is read from STORAGE_2, and so on.
         """
         values = {key.name: defaults[key.name] for key in keys}
         problems = {}
@@ -89,25 +87,30 @@ class Texts(NamedTuple):
                 try:
                     check_characters(text)
                     values[key.name] = key.parse(text)
-                except BadValue as bad:
-                    problems[name] = self.invalid(name, bad)
+                except BadValue as error:
+                    problems[name] = self.invalid(name, error)
         return values, problems
 
-    def invalid(self, key: str, bad: BadValue) -> Problem:
-        """The problem that the value of `key` cannot be used."""
+    def invalid(self, key: str, error: BadValue) -> Problem:
+        """Return the problem to report for an invalid value of `key`."""
         shown = "" if _SECRET_NAME.search(key) else self.shown(self.get(key))
-        value = f" {shown}" if shown.startswith("(") else f"={shown}" if shown else ""
-        return Problem(f"{key}{value} cannot be used", bad.why, f"set {key} to {bad.wanted}")
+        if not shown:
+            value = ""
+        elif shown.startswith("("):
+            value = f" {shown}"
+        else:
+            value = f"={shown}"
+        return Problem(f"{key}{value} cannot be used", error.why, f"set {key} to {error.wanted}")
 
     def missing(self, key: str, wanted: str) -> Problem:
-        """The problem that `key` is required and not set."""
+        """Return the problem to report when `key` is required but not set."""
         return Problem(f"{key} is not set", self.why_missing, f"set {key} to {wanted}")
 
     def shown(self, text: str) -> str:
-        """`text` quoted and shortened for a message, or "(value not shown)" if it may contain a secret."""
+        """Return `text` quoted and shortened for a message, or "(value not shown)" if it may contain a secret."""
         secrets = (value.strip() for key, value in self.by_key.items() if _SECRET_NAME.search(key))
-        known = [part for secret in secrets for part in (secret, secret.partition("=")[2])]
-        if _LOOKS_SECRET.search(text) or any(len(part) >= MIN_SECRET_LENGTH and part in text for part in known):
+        secret_parts = [part for secret in secrets for part in (secret, secret.partition("=")[2])]
+        if _LOOKS_SECRET.search(text) or any(len(part) >= MIN_SECRET_LENGTH and part in text for part in secret_parts):
             return "(value not shown)"
         return repr(text if len(text) <= MAX_SHOWN_LENGTH else text[:MAX_SHOWN_LENGTH] + "...")
 
@@ -116,17 +119,17 @@ class Texts(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The parsed keys of one node, by names such as STORAGE_n. If it has `problems`, the node is left out of the run.
-
-    An `address_problem` stops the whole run, since two machines might get the same address. `is_vm_named`: VM_NAME_n is
-    set.
-    """
+    """The parsed keys of one node."""
 
     number: int
     values: Mapping[str, Any]
+    """The values by generic key name, such as STORAGE_n."""
     problems: list[Problem]
+    """Problems that exclude this node from the run."""
     address_problem: Problem | None = None
+    """A problem that stops the whole run, because two machines might get the same address."""
     is_vm_named: bool = False
+    """True if VM_NAME_n is set."""
 
     @property
     def node(self) -> str:
@@ -143,12 +146,12 @@ class Entry(NamedTuple):
 
 
 def node_numbers(texts: Texts) -> list[int]:
-    """The n of every NODE_n that is set, in order."""
+    """Return the n of every NODE_n that is set, in ascending order."""
     return sorted(int(number) for number in _numbers_in_keys(texts) if _is_node_number(number))
 
 
 def invalid_numbers(texts: Texts) -> list[Problem]:
-    """A problem for each NODE_n whose number is out of range or has leading zeros."""
+    """Return a problem for each NODE_n whose number is out of range or has leading zeros."""
     return [
         Problem(f"NODE_{number} is not read", "the numbers of nodes go from 1 to 9999", "give the node another number")
         for number in sorted(_numbers_in_keys(texts))
@@ -157,7 +160,7 @@ def invalid_numbers(texts: Texts) -> list[Problem]:
 
 
 def number_warnings(texts: Texts) -> list[str]:
-    """Warnings about skipped numbers, and about keys of a node whose NODE_n is not set."""
+    """Return warnings about skipped numbers, and about the keys of a node whose NODE_n is not set."""
     numbers = node_numbers(texts)
     unused: dict[int, list[str]] = {}
     for key in sorted(filter(texts.get, texts.by_key)):
@@ -186,21 +189,22 @@ def _is_node_number(number: str) -> bool:
     return re.fullmatch("[1-9][0-9]{0,3}", number) is not None
 
 
-# --- each node -------------------------------------------------------------------------------------------------------
+# --- each node --------------------------------------------------------------------------------------------------------
 
 
 def read_entries(texts: Texts, general: Mapping[str, Any]) -> list[Entry]:
-    """One entry for each NODE_n. VM_DISK_SIZE_n takes the value of VM_DISK_SIZE if it is not set, and so on."""
+    """Return an entry for each NODE_n. A key such as VM_DISK_SIZE_n defaults to the value of VM_DISK_SIZE."""
     defaults = {key.name: general.get(key.name.removesuffix("_n"), key.default_value) for key in NODE_KEYS}
-    entries = [_entry(texts, number, defaults, general["VM_NAME_TEMPLATE"]) for number in node_numbers(texts)]
+    entries = [_read_entry(texts, number, defaults, general["VM_NAME_TEMPLATE"]) for number in node_numbers(texts)]
     _add_duplicate_problems(texts, entries)
     return entries
 
 
-def _entry(texts: Texts, number: int, defaults: Mapping[str, Any], name_template: str) -> Entry:
+def _read_entry(texts: Texts, number: int, defaults: Mapping[str, Any], name_template: str) -> Entry:
     values, invalid = texts.parsed(NODE_KEYS, defaults, number)
-    general_packages, own_packages = (one["CLOUD_PACKAGES_n"] or () for one in (defaults, values))
-    values["CLOUD_PACKAGES_n"] = each_package_once([*general_packages, *own_packages])
+    general_packages = defaults["CLOUD_PACKAGES_n"] or ()
+    node_packages = values["CLOUD_PACKAGES_n"] or ()
+    values["CLOUD_PACKAGES_n"] = each_package_once([*general_packages, *node_packages])
     scripts = {"VM_SETUP_SCRIPT": defaults["VM_SETUP_SCRIPT_n"]}
     if texts.get(f"VM_SETUP_SCRIPT_{number}"):
         scripts[f"VM_SETUP_SCRIPT_{number}"] = values["VM_SETUP_SCRIPT_n"]
@@ -216,9 +220,11 @@ def _entry(texts: Texts, number: int, defaults: Mapping[str, Any], name_template
     if node and not is_vm_named:
         try:
             values["VM_NAME_n"] = vm_name(name_template, node)
-        except BadValue as bad:
+        except BadValue as error:
             what = f"NODE_{number}={texts.shown(node)} gives no VM name"
-            problems.append(Problem(what, f"with VM_NAME_TEMPLATE {bad.why}", f"set VM_NAME_{number} to {bad.wanted}"))
+            problems.append(
+                Problem(what, f"with VM_NAME_TEMPLATE {error.why}", f"set VM_NAME_{number} to {error.wanted}")
+            )
     return Entry(number, values, problems, address_problem, is_vm_named)
 
 
@@ -227,37 +233,38 @@ def _add_duplicate_problems(texts: Texts, entries: Iterable[Entry]) -> None:
     taken: dict[tuple[str, object], str] = {}
 
     def duplicate(kind: str, value: object, key: str, cure: str) -> list[Problem]:
-        first = taken.setdefault((kind, value), key) if value else key
-        return (
-            [] if first == key else [Problem(f"{key} repeats a {kind}", f"{first} has the same {kind} already", cure)]
-        )
+        if not value:
+            return []
+        first = taken.setdefault((kind, value), key)
+        if first == key:
+            return []
+        return [Problem(f"{key} repeats a {kind}", f"{first} has the same {kind} already", cure)]
 
     for entry in entries:
-        node, vmid, vm = (f"{key}_{entry.number}" for key in ("NODE", "VMID", "VM_NAME"))
-        cure = f"set {vmid} to the VMID of this node's own VM, or leave it out"
-        entry.problems.extend(duplicate("VMID", entry.values["VMID_n"], vmid, cure))
-        cure = f"remove {node} with its other keys, or name another node"
-        same_node = duplicate("node", entry.node.lower(), node, cure)
-        cure = f"set {vm} to a VM name that no other node has"
-        same_vm = duplicate("VM name", entry.values["VM_NAME_n"], vm if texts.get(vm) else node, cure)
+        node_key, vmid_key, vm_name_key = (f"{key}_{entry.number}" for key in ("NODE", "VMID", "VM_NAME"))
+        cure = f"set {vmid_key} to the VMID of this node's own VM, or leave it out"
+        entry.problems.extend(duplicate("VMID", entry.values["VMID_n"], vmid_key, cure))
+        cure = f"remove {node_key} with its other keys, or name another node"
+        same_node = duplicate("node", entry.node.lower(), node_key, cure)
+        cure = f"set {vm_name_key} to a VM name that no other node has"
+        same_vm = duplicate(
+            "VM name", entry.values["VM_NAME_n"], vm_name_key if texts.get(vm_name_key) else node_key, cure
+        )
         entry.problems.extend(same_node or same_vm)
 
 
 def node_config(entry: Entry, api_port: int) -> NodeConfig:
-    """The settings of a node without problems; `api_port` is used if NODE_HOST_n has no port."""
-    filled = {key.fills.removeprefix("node."): entry.values[key.name] for key in NODE_KEYS}
-    host, own_api_port = filled["host"] or (None, None)
-    return NodeConfig(
-        number=entry.number,
-        **filled
-        | {
-            "host": host,
-            "api_port": own_api_port or api_port,
-            "disk_storage": filled["disk_storage"] or filled["storage"],
-            "labels": filled["labels"] or (),
-            "vm_named_after": "" if entry.is_vm_named else entry.node,
-        },
-    )
+    """Build the settings of a node that has no problems. `api_port` is used if NODE_HOST_n has no port."""
+    fields = {key.fills.removeprefix("node."): entry.values[key.name] for key in NODE_KEYS}
+    host, node_api_port = fields["host"] or (None, None)
+    fields |= {
+        "host": host,
+        "api_port": node_api_port or api_port,
+        "disk_storage": fields["disk_storage"] or fields["storage"],
+        "labels": fields["labels"] or (),
+        "vm_named_after": "" if entry.is_vm_named else entry.node,
+    }
+    return NodeConfig(number=entry.number, **fields)
 
 
 def dropped_node(entry: Entry) -> DroppedNode:
@@ -265,17 +272,17 @@ def dropped_node(entry: Entry) -> DroppedNode:
 
 
 def address_problems(texts: Texts, entries: Sequence[Entry], general: Mapping[str, Any]) -> list[Problem]:
-    """Problems with invalid static addresses, and with those that `.env` also gives to another machine."""
+    """Return a problem for each static address that is invalid, or that `.env` also assigns to another machine."""
     problems = [entry.address_problem for entry in entries if entry.address_problem and entry.values["NODE_ENABLED_n"]]
-    used = [entry for entry in entries if entry.values["NODE_ENABLED_n"] and not entry.address_problem]
-    own = [entry for entry in used if texts.get(f"CLOUD_IP_CONFIG_{entry.number}")]
-    sharing = [f"NODE_{entry.number}" for entry in used if entry not in own]
-    if static_addresses(general["CLOUD_IP_CONFIG"]) and len(sharing) > 1:
-        why = f"it gives one static address to the VMs of {', '.join(sharing)}"
-        wanted = "dhcp, and give each node that needs a static address its own CLOUD_IP_CONFIG_n"
-        problems.append(texts.invalid("CLOUD_IP_CONFIG", BadValue(why, wanted)))
-    vm_ip_configs = {"CLOUD_IP_CONFIG": general["CLOUD_IP_CONFIG"]} if sharing else {}
-    vm_ip_configs |= {f"CLOUD_IP_CONFIG_{entry.number}": entry.values["CLOUD_IP_CONFIG_n"] for entry in own}
+    enabled = [entry for entry in entries if entry.values["NODE_ENABLED_n"] and not entry.address_problem]
+    with_ip_config = [entry for entry in enabled if texts.get(f"CLOUD_IP_CONFIG_{entry.number}")]
+    using_default = [f"NODE_{entry.number}" for entry in enabled if entry not in with_ip_config]
+    if static_addresses(general["CLOUD_IP_CONFIG"]) and len(using_default) > 1:
+        why = f"it gives one static address to the VMs of {', '.join(using_default)}"
+        expected = "dhcp, and give each node that needs a static address its own CLOUD_IP_CONFIG_n"
+        problems.append(texts.invalid("CLOUD_IP_CONFIG", BadValue(why, expected)))
+    vm_ip_configs = {"CLOUD_IP_CONFIG": general["CLOUD_IP_CONFIG"]} if using_default else {}
+    vm_ip_configs |= {f"CLOUD_IP_CONFIG_{entry.number}": entry.values["CLOUD_IP_CONFIG_n"] for entry in with_ip_config}
     node_hosts = [(f"NODE_HOST_{entry.number}", entry.host) for entry in entries]
     node_hosts += [(f"NODE_{entry.number}", entry.node) for entry in entries]
     node_hosts += [("PVE_IPS", host) for host in general["PVE_IPS"] or ()]
@@ -283,9 +290,10 @@ def address_problems(texts: Texts, entries: Sequence[Entry], general: Mapping[st
 
 
 def _address_conflicts(vm_ip_configs: Mapping[str, str], node_hosts: Iterable[tuple[str, str]]) -> list[Problem]:
-    """Problems with static addresses of VMs that another VM, a Proxmox node or a gateway has. Keys are those of `.env`.
+    """Return a problem for each static VM address that another VM, a Proxmox node or a gateway also has.
 
-    K3S_EXISTING_NODE_IP is not checked: it rightly lists the addresses of VMs that are k3s servers.
+    Both arguments identify their values by `.env` key. K3S_EXISTING_NODE_IP is not checked, because it is meant to list
+    the addresses of VMs that are k3s servers.
     """
     taken: dict[Address, str] = {}
     for key, address_or_name in node_hosts:
@@ -333,13 +341,13 @@ def build(texts: Texts, via: Via) -> Config:
     texts, warnings = without_legacy_mistakes(texts)
     defaults = {key.name: key.default_value for key in GENERAL_KEYS}
     values, invalid = texts.parsed(GENERAL_KEYS, defaults)
-    for key, bad in contradictions(texts, values):
-        invalid[key] = texts.invalid(key, bad)
+    for key, error in contradictions(texts, values):
+        invalid[key] = texts.invalid(key, error)
         values[key] = defaults[key]
     token_problems, token_warnings = check_token(texts, invalid, via)
     entries = read_entries(texts, values)
-    problems = [
-        *([] if entries else [texts.missing("NODE_1", "the name of your first Proxmox node")]),
+    problems = [] if entries else [texts.missing("NODE_1", "the name of your first Proxmox node")]
+    problems += [
         *token_problems,
         *invalid.values(),
         *missing_keys(texts, values),
@@ -360,22 +368,23 @@ def build(texts: Texts, via: Via) -> Config:
 
 
 def messages_in(texts: Texts) -> MessageConfig:
-    """Whom to tell, also where other keys are wrong."""
+    """Return the notification settings, even if other keys are invalid."""
     keys = [key for key in GENERAL_KEYS if key.fills.startswith("messages.")]
     values, _ = texts.parsed(keys, dict.fromkeys(key.name for key in keys))
     return MessageConfig(**_fields_in("messages", {key.fills: values[key.name] for key in keys}))
 
 
 def _fields_in(section: str, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields whose path begins with the section, as {"user": ...} for `ssh.user`."""
+    """Return the fields of one section without their prefix, such as {"user": ...} for `ssh.user`."""
     prefix = f"{section}."
     return {path.removeprefix(prefix): value for path, value in fields.items() if path.startswith(prefix)}
 
 
 def without_legacy_mistakes(texts: Texts) -> tuple[Texts, list[str]]:
-    """Remove values that older versions never checked, so that old files still work. Also returns warnings about them.
+    """Drop invalid values that older versions never checked, so that old files still work.
 
-    These are entries of PVE_IPS that are no hosts, and UBUNTU_IMG_URL if ISO_URL is set too.
+    Return the remaining values and any warnings. This drops entries of PVE_IPS that are not hosts, and UBUNTU_IMG_URL
+    if ISO_URL is also set.
     """
     usable: dict[str, None] = {}
     warnings = []
@@ -389,35 +398,37 @@ def without_legacy_mistakes(texts: Texts) -> tuple[Texts, list[str]]:
 
 
 def check_token(texts: Texts, invalid: dict[str, Problem], via: Via) -> tuple[list[Problem], list[str]]:
-    """Problems and warnings about the API token. Removes those of the token keys from `invalid`.
+    """Return the problems and warnings about the API token, and remove the token keys from `invalid`.
 
-    With --via ssh, which needs no token, all of them are warnings.
+    With --via ssh, which needs no token, every problem becomes a warning.
     """
     problems = [invalid.pop(key) for key in TOKEN_KEYS if key in invalid]
-    given = [key for key in TOKEN_KEYS if texts.get(key)]
-    if len(given) > 1:
+    set_keys = [key for key in TOKEN_KEYS if texts.get(key)]
+    if len(set_keys) > 1:
         cure = "remove one of them, or set it to an empty value in the environment"
         problems.append(Problem("API_TOKEN and API_TOKEN_FILE are both set", "only one token can be meant", cure))
     if via is Via.SSH:
         return [], [f"{problem}; --via ssh does not need it" for problem in problems]
-    return problems if given else [texts.missing("API_TOKEN", TOKEN_WANTED)], []
+    if not set_keys:
+        return [texts.missing("API_TOKEN", TOKEN_WANTED)], []
+    return problems, []
 
 
 def contradictions(texts: Texts, values: Mapping[str, Any]) -> Iterator[tuple[str, BadValue]]:
-    """Keys with values that are valid by themselves, but not together with other keys."""
+    """Yield the keys whose values are valid on their own but conflict with other keys."""
     template = values["VM_NAME_TEMPLATE"]
     sums_url = values["IMAGE_SHA256SUMS_URL"]
-    sharing = [f"NODE_{number}" for number in node_numbers(texts) if not texts.get(f"VM_NAME_{number}")]
-    if "{node" not in template and len(sharing) > 1:
-        why = f"it gives the VMs of {', '.join(sharing)} the same name"
+    using_template = [f"NODE_{number}" for number in node_numbers(texts) if not texts.get(f"VM_NAME_{number}")]
+    if "{node" not in template and len(using_template) > 1:
+        why = f"it gives the VMs of {', '.join(using_template)} the same name"
         yield "VM_NAME_TEMPLATE", BadValue(why, "a name with {node} in it, such as k3s-vm-{node}")
     if sums_url and not sums_url.startswith("https://") and not texts.get("IMAGE_SIGNING_KEY"):
-        wanted = "a URL that begins with https://, or set IMAGE_SIGNING_KEY to the key that signs the list"
-        yield "IMAGE_SHA256SUMS_URL", BadValue("over http:// anybody on the way can change the list", wanted)
+        expected = "a URL that begins with https://, or set IMAGE_SIGNING_KEY to the key that signs the list"
+        yield "IMAGE_SHA256SUMS_URL", BadValue("over http:// anybody on the way can change the list", expected)
 
 
 def missing_keys(texts: Texts, values: Mapping[str, Any]) -> Iterator[Problem]:
-    """Keys that are not set although another key needs them."""
+    """Yield a problem for each key that is not set although another key requires it."""
     pair = ("IMAGE_SIGNING_KEY", "IMAGE_SIGNING_FINGERPRINT")
     for missing, other in (pair, pair[::-1]):
         if texts.get(other) and not texts.get(missing):
@@ -426,13 +437,13 @@ def missing_keys(texts: Texts, values: Mapping[str, Any]) -> Iterator[Problem]:
     if not texts.get("ISO_NAME"):
         try:
             image_name(_name_in_url(values))
-        except BadValue as bad:
+        except BadValue as error:
             why = "the URL of the image does not end in a file name of a disk image"
-            yield Problem("ISO_NAME is not set", why, f"set ISO_NAME to {bad.wanted}")
+            yield Problem("ISO_NAME is not set", why, f"set ISO_NAME to {error.wanted}")
 
 
 def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """The fields of Config that depend on several keys or on existing files, and warnings about them."""
+    """Return the fields of Config that depend on several keys or on existing files, and warnings about them."""
     warnings = []
     key_path = values["SSH_KEY_PATH"]
     known_hosts = values["SSH_KNOWN_HOSTS"]
@@ -448,7 +459,7 @@ def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, 
         warnings += files.warning_if_shared("the file that API_TOKEN_FILE names", path)
     if values["K3S_SERVER_URL"] and not values["K3S_EXISTING_NODE_IP"]:
         warnings.append("K3S_SERVER_URL is not used: without K3S_EXISTING_NODE_IP nothing joins")
-    public_keys, public_keys_file = values["SSH_PUBKEY_PATH"] or _usual_public_keys(values["SSH_KEY_PATH"], warnings)
+    public_keys, public_keys_file = values["SSH_PUBKEY_PATH"] or _default_public_keys(values["SSH_KEY_PATH"], warnings)
     signing_key = values["IMAGE_SIGNING_KEY"]
     fingerprint = values["IMAGE_SIGNING_FINGERPRINT"]
     return {
@@ -469,23 +480,25 @@ def _name_in_url(values: Mapping[str, Any]) -> str:
     return PurePosixPath(urlsplit(values["UBUNTU_IMG_URL"] or values["ISO_URL"]).path).name
 
 
-def _usual_public_keys(private_key: Path | None, warnings: list[str]) -> tuple[str, Path | None]:
-    """The public key of SSH_KEY_PATH and the first usable one of ~/.ssh, joined, and the first file used.
+def _default_public_keys(private_key: Path | None, warnings: list[str]) -> tuple[str, Path | None]:
+    """Return the default public keys, one per line, and the path of the first file that was used.
 
-    Adds to `warnings` for files that cannot be used.
+    These are the public key of SSH_KEY_PATH and the first usable key in ~/.ssh. A warning is appended to `warnings` for
+    each file that cannot be used.
     """
-    usual = [files.home() / ".ssh" / name for name in files.USUAL_PUBLIC_KEYS]
-    found: dict[Path, str] = {}
-    for candidates in ([_public_half(private_key)] if private_key else [], usual):
+    default_paths = [files.home() / ".ssh" / name for name in files.USUAL_PUBLIC_KEYS]
+    keys_by_file: dict[Path, str] = {}
+    configured = [_public_key_path(private_key)] if private_key else []
+    for candidates in (configured, default_paths):
         for path in filter(files.is_file, candidates):
             try:
-                found[path] = files.public_keys_in(path)
+                keys_by_file[path] = files.public_keys_in(path)
                 break
-            except BadValue as bad:
-                warnings.append(f"{path} is not used as public key: {bad.why}")
-    return "\n".join(dict.fromkeys(found.values())), next(iter(found), None)
+            except BadValue as error:
+                warnings.append(f"{path} is not used as public key: {error.why}")
+    return "\n".join(dict.fromkeys(keys_by_file.values())), next(iter(keys_by_file), None)
 
 
-def _public_half(key: Path) -> Path:
-    """The public key file of SSH_KEY_PATH, which may be one itself if only the agent has the private key."""
+def _public_key_path(key: Path) -> Path:
+    """Return the public key file for SSH_KEY_PATH, which may itself name that file if the agent has the private key."""
     return key if key.suffix == ".pub" else Path(f"{key}.pub")

@@ -20,10 +20,13 @@ from homelab.runtime import invocation
 
 
 SIMILARITY = 0.87
-"""Least difflib ratio of a misspelled key: a missing letter or `_` scores higher, API_TOKEN_ID for API_TOKEN lower."""
+"""The minimum difflib ratio for a misspelled key.
+
+A missing letter or `_` passes, API_TOKEN_ID for API_TOKEN does not.
+"""
 
 _NODE_SUFFIX = re.compile(r"_\d+$")
-_NODE_SLIP = re.compile(r"NODE(\d*)")
+_MALFORMED_NODE_KEY = re.compile(r"NODE(\d*)")
 """NODE_n without its number, or without the `_`."""
 _PLACEHOLDER = re.compile(r"(?P<name>\w+)_[Nn]")
 """A node's key as the manual writes it, with a letter in place of the number."""
@@ -37,23 +40,26 @@ _VALID_KEY = re.compile(r"\s*(?:export\s+)?'?(?P<key>[A-Z]\w*)'?\s*(?P<sign>=?)"
 
 
 def number_of(key: str) -> str:
-    """The digits at the end of STORAGE_1; empty for a key without a number."""
-    found = _NODE_SUFFIX.search(key)
-    return found[0][1:] if found else ""
+    """Return the node number at the end of a key such as STORAGE_1, or an empty string if it has none."""
+    match = _NODE_SUFFIX.search(key)
+    return match[0][1:] if match else ""
 
 
 def is_known(key: str) -> bool:
-    """Is it in the table of keys.py, where STORAGE_1 is listed as STORAGE_n?"""
+    """Return whether the key is in the table in keys.py, which lists STORAGE_1 as STORAGE_n."""
     return not _is_placeholder(key) and _NODE_SUFFIX.sub("_n", key) in NAMES
 
 
 def _is_placeholder(key: str) -> bool:
-    found = _PLACEHOLDER.fullmatch(key)
-    return found is not None and f"{found['name']}_n" in NAMES
+    match = _PLACEHOLDER.fullmatch(key)
+    return match is not None and f"{match['name']}_n" in NAMES
 
 
 def corrected_key(key: str) -> str | None:
-    """NODE_1 for node_1, NODE-1 and NODE_01; None if that gives no known key."""
+    """Return the correct spelling, such as NODE_1 for node_1, NODE-1 or NODE_01.
+
+    Return None if it is not a known key.
+    """
     name = re.sub(r"_0+(?=[1-9]\d*$)", "_", key.upper().replace("-", "_"))
     return name if is_known(name) else None
 
@@ -65,21 +71,28 @@ def with_corrected_keys(text: str) -> tuple[str, dict[int, str]]:
     has the correct spelling, since the other one may belong to another program.
     """
     lines = text.split("\n")
-    valid = [found["key"] if (found := _VALID_KEY.match(line)) and found["sign"] else None for line in lines]
+    valid_keys = [_assigned_key(line) for line in lines]
     changed = {}
-    for at, line in enumerate(lines):
-        found = _ASSIGNMENT.fullmatch(line)
-        key = corrected_key(found["key"]) if found else None
-        if found and key and key != valid[at] and (number_of(key) or key not in valid):
-            lines[at] = f"{key}={found['value'].strip()}"
-            changed[at + 1] = key
+    for index, line in enumerate(lines):
+        match = _ASSIGNMENT.fullmatch(line)
+        key = corrected_key(match["key"]) if match else None
+        if match and key and key != valid_keys[index] and (number_of(key) or key not in valid_keys):
+            lines[index] = f"{key}={match['value'].strip()}"
+            changed[index + 1] = key
     return "\n".join(lines), changed
 
 
-def known_keys_in(text: str) -> list[str]:
-    """The known keys at the start of lines.
+def _assigned_key(line: str) -> str | None:
+    """Return the key that python-dotenv would read from the line, or None if the line is not a valid assignment."""
+    match = _VALID_KEY.match(line)
+    return match["key"] if match and match["sign"] else None
 
-    A key without a number counts only before `=` or a single value, as in `STOPPED_VM keep`: else it may be a word.
+
+def known_keys_in(text: str) -> list[str]:
+    """Return the known keys at the start of lines.
+
+    A key without a number could be an ordinary word. It counts only if it is followed by `=` or by a single value, as
+    in `STOPPED_VM keep`.
     """
     matches = [match for line in text.split("\n") if (match := _VALID_KEY.match(line))]
     return [match["key"] for match in matches if is_known(match["key"]) and (match["sign"] or _is_setting(match))]
@@ -91,19 +104,22 @@ def _is_setting(match: re.Match[str]) -> bool:
 
 
 def similar(keys: Iterable[str]) -> dict[str, str]:
-    """Unknown keys that resemble a known one, with that one; without those that have problems of their own."""
-    unknown = [key for key in keys if not (is_known(key) or _NODE_SLIP.fullmatch(key) or _is_placeholder(key))]
+    """Map each unknown key to the known key that it resembles.
+
+    Skip keys that are reported separately, such as NODE1.
+    """
+    unknown = [key for key in keys if not (is_known(key) or _MALFORMED_NODE_KEY.fullmatch(key) or _is_placeholder(key))]
     if not unknown:
         return {}
     from difflib import get_close_matches
 
-    found = {}
+    suggestions = {}
     for key in unknown:
         number = re.search(r"\d+$", key)
         names = {re.sub("_n$", f"_{number[0]}", name) for name in NAMES} if number else NAMES
-        if close := get_close_matches(key.upper(), sorted(names), 1, SIMILARITY):
-            found[key] = close[0]
-    return found
+        if close_matches := get_close_matches(key.upper(), sorted(names), 1, SIMILARITY):
+            suggestions[key] = close_matches[0]
+    return suggestions
 
 
 # --- the file ---------------------------------------------------------------------------------------------------------
@@ -122,50 +138,52 @@ class Line(NamedTuple):
 
 
 class EnvFile(NamedTuple):
-    """A parsed `.env` file. `problems` concern known keys; `unreadable` are syntax errors in other lines."""
+    """A parsed `.env` file."""
 
     lines: tuple[Line, ...] = ()
     problems: tuple[Problem, ...] = ()
+    """Problems with known keys."""
     unreadable: tuple[Problem, ...] = ()
+    """Syntax errors in other lines."""
     warnings: tuple[str, ...] = ()
 
 
 def search_path() -> list[Path]:
-    """Where to look for `.env`: in a clone of the project, the current directory, and the user's configuration."""
+    """Return the candidates for `.env`: in the Git checkout, the current directory and the user's config directory."""
     in_project = (invocation.PACKAGE, invocation.PROJECT) if invocation.IS_CHECKOUT else ()
-    folders = (*in_project, *_current_folder(), config_home() / "homelab")
-    return list(dict.fromkeys(folder / ".env" for folder in folders))
+    directories = (*in_project, *_current_dir(), config_home() / "homelab")
+    return list(dict.fromkeys(directory / ".env" for directory in directories))
 
 
 def named_file(named: Path | None, environment: Mapping[str, str]) -> Path | None:
-    """The file of --env (`named`), else that of HOMELAB_ENV."""
+    """Return the file given with --env (`named`), or otherwise the one in HOMELAB_ENV."""
     return named or (Path(environment["HOMELAB_ENV"]) if environment.get("HOMELAB_ENV") else None)
 
 
 def file_to_read(named: Path | None, environment: Mapping[str, str]) -> Path | None:
-    """The named file, which may be missing, else the first of search_path() that exists."""
+    """Return the named file, even if it is missing, or otherwise the first existing file in search_path()."""
     return named_file(named, environment) or next(filter(files.is_file, search_path()), None)
 
 
 def config_home() -> Path:
-    """$XDG_CONFIG_HOME, or ~/.config. A relative path is ignored."""
-    given = Path(os.environ.get("XDG_CONFIG_HOME", ""))
-    return given if given.is_absolute() else files.home() / ".config"
+    """Return $XDG_CONFIG_HOME if it is an absolute path, or otherwise ~/.config."""
+    configured = Path(os.environ.get("XDG_CONFIG_HOME", ""))
+    return configured if configured.is_absolute() else files.home() / ".config"
 
 
 def default_path() -> Path:
-    """Where `init` writes a new `.env`: into the clone of the project, else into the user's configuration."""
+    """Return where `init` writes a new `.env`: in the Git checkout, or otherwise in the config directory."""
     return invocation.PROJECT / ".env" if invocation.IS_CHECKOUT else search_path()[-1]
 
 
 def example() -> str:
-    """`.env.example`, which explains every key. It is installed with the package."""
-    folder = invocation.PROJECT if invocation.IS_CHECKOUT else invocation.PACKAGE
-    return (folder / ".env.example").read_text(encoding="utf-8")
+    """Return the text of `.env.example`, which explains every key and is installed with the package."""
+    directory = invocation.PROJECT if invocation.IS_CHECKOUT else invocation.PACKAGE
+    return (directory / ".env.example").read_text(encoding="utf-8")
 
 
-def _current_folder() -> tuple[Path, ...]:
-    """Empty if the current directory was deleted."""
+def _current_dir() -> tuple[Path, ...]:
+    """Return the current directory as a tuple of one, or an empty tuple if it was deleted."""
     try:
         return (Path.cwd(),)
     except OSError:
@@ -185,16 +203,20 @@ def read(path: Path) -> EnvFile:
     unreadable: list[Problem] = []
     for binding in parse_stream(StringIO(text)):
         original = binding.original.string
-        number = binding.original.line + original[: len(original) - len(original.lstrip())].count("\n")
-        known = known_keys_in(original.strip())
+        leading_whitespace = original.removesuffix(original.lstrip())
+        number = binding.original.line + leading_whitespace.count("\n")
+        known_keys = known_keys_in(original.strip())
         if binding.error:
             problem = _unreadable(path, number, "it is not KEY=value, or a quote is not closed")
-            (problems if known else unreadable).append(problem)
+            if known_keys:
+                problems.append(problem)
+            else:
+                unreadable.append(problem)
         elif binding.key is not None:
             value = binding.value or ""
-            if swallowed := [key for key in known if key != binding.key]:
+            if swallowed := [key for key in known_keys if key != binding.key]:
                 problems.append(_unreadable(path, number, f"its quote is closed only after {', '.join(swallowed)}"))
-            if binding.key in known and not files.is_utf_8(value):
+            if binding.key in known_keys and not files.is_utf_8(value):
                 why = f"{binding.key} has letters in another encoding, such as Windows-1252 (ANSI)"
                 cure = "save the file as UTF-8, or type the value anew"
                 problems.append(Problem(f"{path}, line {number} is not UTF-8", why, cure))
@@ -229,48 +251,55 @@ def _read_text(path: Path) -> str:
 
 
 def misspelled(where: str, key: str) -> Problem:
-    """The problem that `key` is misspelled; `where` is the line or variable."""
-    way_out = ", or remove it" if number_of(key) else f"; if another program reads it, add the line {key}="
-    return Problem(f"{where} is not read", f"the correct spelling is {key}=", f"write {key}=... there{way_out}")
+    """Return the problem to report for a misspelling of `key`. `where` names the line or variable."""
+    alternative = ", or remove it" if number_of(key) else f"; if another program reads it, add the line {key}="
+    return Problem(f"{where} is not read", f"the correct spelling is {key}=", f"write {key}=... there{alternative}")
 
 
-def similar_key(path: Path | None, key: str, meant: str, *, is_error: bool) -> Problem:
-    """The problem that an unknown key looks like a known one. It may be another program's."""
-    way_out = f"; if another program reads it, add the line {meant}=" if is_error else ""
-    return Problem(f"{path}: {key} is not read", f"it looks like {meant}", f"rename it if {meant} is meant{way_out}")
+def similar_key(path: Path | None, key: str, intended: str, *, is_error: bool) -> Problem:
+    """Return the problem to report for an unknown key that resembles a known one but may belong to another program."""
+    alternative = f"; if another program reads it, add the line {intended}=" if is_error else ""
+    return Problem(
+        f"{path}: {key} is not read", f"it looks like {intended}", f"rename it if {intended} is meant{alternative}"
+    )
 
 
 def lost_nodes(path: Path, lines: Sequence[Line]) -> list[Problem]:
-    """A problem for each NODE= and NODE1=, whose node would be left out of the run.
+    """Return a problem for each key such as NODE= or NODE1=, whose node would be left out of the run.
 
-    Another program may read such a key too: none if a NODE_n has the same value, or is there without one.
+    Another program may read such a key. It is therefore accepted if a NODE_n has the same value, or if the intended
+    NODE_n is present, even without a value.
     """
-    nodes = _nodes(lines)
+    nodes = _node_values(lines)
     free = _free_number(nodes)
     problems = []
     for line in lines:
-        found = _NODE_SLIP.fullmatch(line.key)
+        match = _MALFORMED_NODE_KEY.fullmatch(line.key)
         value = line.value.strip()
-        meant = f"NODE_{found[1] or free}" if found else ""
-        if found and value and value not in nodes.values() and meant not in nodes:
-            problems.append(similar_key(path, line.key, meant, is_error=True))
+        intended = f"NODE_{match[1] or free}" if match else ""
+        if match and value and value not in nodes.values() and intended not in nodes:
+            problems.append(similar_key(path, line.key, intended, is_error=True))
     return problems
 
 
 def unnumbered_keys(path: Path, lines: Sequence[Line]) -> list[Problem]:
-    """One problem for all keys such as NODE_N, pasted from the manual; none if that node has a number as well."""
-    nodes = _nodes(lines)
+    """Return one problem for all keys such as NODE_N that were pasted from the manual without a number.
+
+    Return no problem if the same node also has a numbered key.
+    """
+    nodes = _node_values(lines)
     pasted = {line.key: line.value.strip() for line in lines if _is_placeholder(line.key) and line.value.strip()}
     node = pasted.get("NODE_N") or pasted.get("NODE_n")
     if not pasted or node in nodes.values():
         return []
-    number, whose = (_free_number(nodes), "the next free number") if node else (1, "the number of its node, as in")
-    meant = ", ".join(f"{key[:-1]}{number}" for key in pasted)
+    number = _free_number(nodes) if node else 1
+    number_hint = "the next free number" if node else "the number of its node, as in"
+    intended = ", ".join(f"{key[:-1]}{number}" for key in pasted)
     what = f"{path}: {', '.join(pasted)} {'is' if len(pasted) == 1 else 'are'} not read"
-    return [Problem(what, "the last letter stands for a node's number", f"write {whose}: {meant}")]
+    return [Problem(what, "the last letter stands for a node's number", f"write {number_hint}: {intended}")]
 
 
-def _nodes(lines: Iterable[Line]) -> dict[str, str]:
+def _node_values(lines: Iterable[Line]) -> dict[str, str]:
     return {line.key: line.value.strip() for line in lines if re.fullmatch(r"NODE_\d+", line.key)}
 
 
@@ -283,9 +312,9 @@ def _unreadable(path: Path, number: int, why: str) -> Problem:
 
 
 def _duplicate_keys(path: Path, lines: Iterable[Line]) -> tuple[list[Problem], list[str]]:
-    """Problems and warnings about known keys that are set more than once.
+    """Return the problems and warnings about known keys that are set more than once.
 
-    Different values for a node's key are a problem: probably its block was copied and the number not changed.
+    Different values for a node's key are a problem, because its block was probably copied without changing the number.
     """
     by_key: dict[str, list[Line]] = {}
     for line in lines:
@@ -293,16 +322,16 @@ def _duplicate_keys(path: Path, lines: Iterable[Line]) -> tuple[list[Problem], l
             by_key.setdefault(line.key, []).append(line)
     problems = []
     warnings = []
-    for key, found in by_key.items():
-        non_empty = [line for line in found if line.value.strip()]
+    for key, assignments in by_key.items():
+        non_empty = [line for line in assignments if line.value.strip()]
         if number_of(key) and len({line.value for line in non_empty}) > 1:
             cure = "give each node a number of its own, or remove all but one of these lines"
-            why = f"it is set in lines {_numbers(non_empty)}"
+            why = f"it is set in lines {_format_line_numbers(non_empty)}"
             problems.append(Problem(f"{path}: {key} has several values", why, cure))
-        elif len(found) > 1:
-            warnings.append(f"{path}: {key} is set in lines {_numbers(found)}; the last one counts")
+        elif len(assignments) > 1:
+            warnings.append(f"{path}: {key} is set in lines {_format_line_numbers(assignments)}; the last one counts")
     return problems, warnings
 
 
-def _numbers(lines: Iterable[Line]) -> str:
+def _format_line_numbers(lines: Iterable[Line]) -> str:
     return ", ".join(str(line.number) for line in lines)

@@ -27,7 +27,7 @@ _NOT_UTF_8 = re.compile("[\udc80-\udcff]")
 
 
 def home() -> Path:
-    """The home directory, or `/` if the account has none."""
+    """Return the home directory, or `/` if the account has none."""
     try:
         return Path.home()
     except RuntimeError:
@@ -35,7 +35,7 @@ def home() -> Path:
 
 
 def as_typed(path: Path) -> str:
-    """The path for use in a shell command: quoted, with `~` for the home directory."""
+    """Format the path for a shell command: quoted, and with `~` for the home directory."""
     try:
         return f"~/{shlex.quote(str(path.relative_to(home())))}"
     except ValueError:
@@ -43,12 +43,12 @@ def as_typed(path: Path) -> str:
 
 
 def identity(path: Path | None) -> str:
-    """Eight hexadecimal digits that are the same for every path to a file, which need not exist; empty for None."""
+    """Return eight hex digits that are the same for every path to a file, which need not exist. None gives ""."""
     return hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:8] if path else ""
 
 
 def is_file(path: Path) -> bool:
-    """As Path.is_file, but False if the path cannot be accessed."""
+    """Return whether the path is a file. Unlike Path.is_file, return False if it cannot be accessed."""
     try:
         return path.is_file()
     except OSError:
@@ -56,7 +56,7 @@ def is_file(path: Path) -> bool:
 
 
 def warning_if_shared(what: str, path: Path) -> list[str]:
-    """A warning if other users may read or write a file with a secret; `what` names the file in it."""
+    """Return a warning if other users can read or write a file that holds a secret. `what` names the file."""
     try:
         mode = path.stat().st_mode
     except OSError:
@@ -74,7 +74,7 @@ def read_text(path: Path) -> str:
         return as_windows_1252(decoded(stream.read(MAX_FILE_BYTES)))
 
 
-# --- encodings -------------------------------------------------------------------------------------------------------
+# --- encodings --------------------------------------------------------------------------------------------------------
 
 
 def decoded(data: bytes) -> str:
@@ -96,18 +96,18 @@ def decoded(data: bytes) -> str:
 
 
 def is_utf_16(data: bytes) -> bool:
-    """Does the data begin with a UTF-16 byte-order mark?"""
+    """Return whether the data starts with a UTF-16 byte-order mark."""
     return data.startswith(tuple(mark for mark, _ in _UTF_16))
 
 
 def _utf_16_length(data: bytes, line_end: bytes) -> int:
-    """The length of the UTF-16 part: a shell may have appended lines in UTF-8, which have no zero bytes."""
+    """Return the length of the UTF-16 part. A shell may have appended lines in UTF-8, which have no zero bytes."""
     last_line = data.rfind(line_end) + len(line_end)
     return len(data) if b"\0" in data[last_line:] else last_line
 
 
 def is_utf_8(text: str) -> bool:
-    """Was the text that decoded() returned valid UTF-8, without surrogates for other bytes?"""
+    """Return whether decoded text came from valid UTF-8, which means that it contains no surrogates."""
     return _NOT_UTF_8.search(text) is None
 
 
@@ -120,7 +120,7 @@ def as_windows_1252(text: str) -> str:
 
 
 def file_path(text: str) -> Path:
-    """The path, with `~/` or `$HOME/` at its beginning expanded: .env files expand only `${HOME}`."""
+    """Parse a path and expand a leading `~/` or `$HOME/`. The `.env` syntax itself expands only `${HOME}`."""
     text = re.sub(r"\A\$HOME(?=/|\Z)", "~", text)
     if text == "~" or text.startswith("~/"):
         return home() / text[2:]
@@ -130,21 +130,21 @@ def file_path(text: str) -> Path:
 
 
 def backup_place(text: str) -> BackupConfig:
-    """A folder, or `off`. Not a relative one: scheduled runs start in another folder."""
+    """Parse a directory or `off`. Relative paths are rejected, because scheduled runs start in another directory."""
     if text.lower() == "off":
         return BackupConfig(is_scheduled=False)
-    if not (folder := file_path(text)).is_absolute():
+    if not (directory := file_path(text)).is_absolute():
         raise BadValue("it is a relative path", "an absolute path, one that begins with ~/, or off")
-    return BackupConfig(folder)
+    return BackupConfig(directory)
 
 
 def file_paths(text: str) -> tuple[Path, ...]:
-    """Paths separated by colons, as in KUBECONFIG."""
+    """Parse paths separated by colons, as in KUBECONFIG."""
     return tuple(file_path(part) for part in text.split(":") if part)
 
 
 def is_missing(text: str, *, may_be_new: bool) -> bool:
-    """Does this machine lack the file that a value names; for one that may be new, the folder for it?"""
+    """Return whether the file that a value names is missing here. With `may_be_new`, only its directory must exist."""
     try:
         return not any(path.parent.is_dir() if may_be_new else path.is_file() for path in file_paths(text))
     except (BadValue, OSError):
@@ -153,14 +153,14 @@ def is_missing(text: str, *, may_be_new: bool) -> bool:
 
 def token_file(text: str) -> ApiToken:
     """Read the API token from a file that contains nothing else."""
-    wanted = "the path of a file that holds user@realm!tokenid=secret and nothing else"
-    content = _content(file_path(text), wanted).strip()
+    expected = "the path of a file that holds user@realm!tokenid=secret and nothing else"
+    content = _content(file_path(text), expected).strip()
     if extra := extra_around_token(content):
-        raise BadValue(f"the file has {extra}", wanted)
+        raise BadValue(f"the file has {extra}", expected)
     try:
         return api_token(content)
     except BadValue:
-        raise BadValue("the file does not hold user@realm!tokenid=secret", wanted) from None
+        raise BadValue("the file does not hold user@realm!tokenid=secret", expected) from None
 
 
 def ca_bundle(text: str) -> Path:
@@ -179,59 +179,59 @@ def ca_bundle(text: str) -> Path:
 
 def openpgp_key(text: str) -> str:
     """Read an ASCII-armored OpenPGP public key from a file."""
-    wanted = "the file of the publisher's OpenPGP key, as gpg --export --armor writes it"
-    content = _content(file_path(text), wanted)
+    expected = "the file of the publisher's OpenPGP key, as gpg --export --armor writes it"
+    content = _content(file_path(text), expected)
     if "-----BEGIN PGP PUBLIC KEY BLOCK-----" not in content:
-        raise BadValue("the file holds no armored OpenPGP public key", wanted)
+        raise BadValue("the file holds no armored OpenPGP public key", expected)
     return content
 
 
 def public_keys(text: str) -> tuple[str, Path]:
-    """The OpenSSH public keys in a file, one per line, and its path."""
+    """Return the OpenSSH public keys in a file, one per line, and the file's path."""
     path = file_path(text)
     return public_keys_in(path), path
 
 
 def public_keys_in(path: Path) -> str:
-    """The keys, one per line, without comments and blank lines.
+    """Return the file's keys, one per line, without comments and blank lines.
 
-    Raises BadValue if any line is no valid key, since nobody could log in to a VM with damaged keys.
+    Raises BadValue if any line is not a valid key, because nobody could log in to a VM with damaged keys.
     """
-    wanted = "the path of an OpenSSH public key file, such as ~/.ssh/id_ed25519.pub"
-    text = _content(path, wanted)
+    expected = "the path of an OpenSSH public key file, such as ~/.ssh/id_ed25519.pub"
+    text = _content(path, expected)
     if "PRIVATE KEY" in text or text.startswith("PuTTY-User-Key-File"):
-        raise BadValue("the file is a private key, which must never leave this machine", wanted)
+        raise BadValue("the file is a private key, which must never leave this machine", expected)
     keys = [line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")]
     if not keys:
-        raise BadValue("the file holds no key", wanted)
+        raise BadValue("the file holds no key", expected)
     if not all(map(_is_public_key, keys)):
-        raise BadValue("the file is not an OpenSSH public key file", wanted)
+        raise BadValue("the file is not an OpenSSH public key file", expected)
     return "\n".join(keys)
 
 
 def _is_public_key(line: str) -> bool:
-    """Is the line `[options] type base64 [comment]`, with the same type inside the base64 data?"""
+    """Return whether the line has the form `[options] type base64 [comment]`, and the base64 data has the same type."""
     types = (
         *("ssh-ed25519", "ssh-rsa", "ecdsa-sha2-nistp256", "ecdsa-sha2-nistp384", "ecdsa-sha2-nistp521"),
         *("sk-ssh-ed25519@openssh.com", "sk-ecdsa-sha2-nistp256@openssh.com"),
     )
-    words = line.split()
-    position = next((at for at, word in enumerate(words) if word in types), None)
-    if position is None or position + 1 == len(words):
+    fields = line.split()
+    position = next((index for index, field in enumerate(fields) if field in types), None)
+    if position is None or position + 1 == len(fields):
         return False
     try:
-        blob = base64.b64decode(words[position + 1], validate=True)
+        blob = base64.b64decode(fields[position + 1], validate=True)
     except (binascii.Error, ValueError):
         return False
-    name = words[position].encode()
+    name = fields[position].encode()
     return blob.startswith(len(name).to_bytes(4, "big") + name) and len(blob) > len(name) + 4
 
 
-def _content(path: Path, wanted: str) -> str:
+def _content(path: Path, expected: str) -> str:
     """Read a file that is named in `.env`; raises BadValue if that fails."""
     try:
         return read_text(path)
     except UnicodeDecodeError:
-        raise BadValue("the file is not text", wanted) from None
+        raise BadValue("the file is not text", expected) from None
     except OSError as error:
-        raise BadValue(f"the file cannot be read ({error.strerror or 'no reason given'})", wanted) from error
+        raise BadValue(f"the file cannot be read ({error.strerror or 'no reason given'})", expected) from error

@@ -14,24 +14,25 @@ from homelab.model.settings import Role, Secret, StoppedVm
 
 
 class Key(NamedTuple):
-    """One key. STORAGE_n stands for STORAGE_1, STORAGE_2 and so on, one for each node.
-
-    `fills` is the field of settings.Config that gets the value, or `node.` and a field of NodeConfig. It is empty for
-    keys that build.py combines with others, and for defaults of node keys: VM_DISK_SIZE_n takes the value of
-    VM_DISK_SIZE if it is not set. `default` is text as in `.env`, empty for none.
-    """
+    """One key of `.env`. STORAGE_n stands for STORAGE_1, STORAGE_2 and so on, one for each node."""
 
     name: str
     fills: str
+    """The field of Config that gets the value, or `node.` followed by a field of NodeConfig.
+
+    It is empty for keys that build.py combines with others. It is also empty for the defaults of node keys, such as
+    VM_DISK_SIZE, which is used if VM_DISK_SIZE_n is not set.
+    """
     parse: Callable[[str], object]
     default: str = ""
+    """The default as it would be written in `.env`, or empty if there is none."""
 
     @property
     def default_value(self) -> object:
         return self.parse(self.default) if self.default else None
 
     def of_node(self, number: int) -> str:
-        """STORAGE_2 for STORAGE_n and 2."""
+        """Return the key's name for one node, such as STORAGE_2 for STORAGE_n and 2."""
         return f"{self.name.removesuffix('_n')}_{number}"
 
 
@@ -47,7 +48,7 @@ KEYS = (
     Key("SSH_PORT", "ssh_port", port, "22"),
     Key("SSH_KNOWN_HOSTS", "ssh.known_hosts", files.file_path),
     Key("VM_SSH_PORT", "ssh.guest_port", port, "22"),
-    # --- where the nodes are
+    # --- node addresses
     Key("NODE_DOMAIN", "node_domain", parsers.domain, "maas"),
     Key("PVE_IPS", "fallback_addresses", parsers.hosts),
     # --- each node
@@ -111,7 +112,7 @@ KEYS = (
     Key("K3S_ARTIFACT_URL", "k3s.artifact_url", parsers.web_url),
     Key("K3S_CHANNEL_URL", "k3s.channel_url", parsers.web_url, "https://update.k3s.io/v1-release/channels"),
     Key("K3S_AIRGAP_IMAGES", "k3s.is_airgapped", boolean, "0"),
-    # --- how far a run may go
+    # --- limits of a run
     Key("STOPPED_VM", "policy.stopped_vm", one_of(StoppedVm), "replace"),
     Key("MAX_REPLACEMENTS", "policy.max_replacements", whole_number(0, 10_000), "1"),
     Key("MAX_PARALLEL", "policy.max_parallel", whole_number(1, 64), "8"),

@@ -16,57 +16,65 @@ from homelab.model.settings import Config, MessageConfig, Via
 from homelab.runtime import invocation
 
 PROTECTING_KEYS = ("STOPPED_VM", "MAX_REPLACEMENTS")
-"""Keys that limit which VMs are deleted. A misspelled one is an error, since the user counts on it."""
+"""Keys that limit which VMs are rebuilt. Misspelling one is an error, because the user relies on the limit."""
 
 
 def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = None) -> Config:
-    """Load the configuration. The environment overrides systemd credentials, and these override `.env`.
+    """Load the configuration. The environment overrides systemd credentials, which override `.env`.
 
-    The file is `named`, else the one in HOMELAB_ENV, else the first of env_file.search_path() that exists; there may be
-    none. Raises ConfigError.
+    The file is `named`, or the one in HOMELAB_ENV, or the first existing file in env_file.search_path(). Having no file
+    is allowed. Raises ConfigError.
     """
     environment, problems = _with_corrected_keys(os.environ if environment is None else environment)
     path = env_file.file_to_read(named, environment)
     file = env_file.read(path) if path else EnvFile()
-    texts = _merged(file.lines, environment)
+    texts = _merge_sources(file.lines, environment)
     misspelled, maybe_misspelled = _misspelled_keys(path, file.lines, texts)
     problems += [*file.problems, *misspelled]
-    notes = [*file.unreadable, *maybe_misspelled]
+    warnings = [*file.unreadable, *maybe_misspelled]
     try:
         config = build(Texts(texts, _why_missing(path), path.absolute().parent if path else Path()), via)
     except ConfigError as error:
         if path is None and not any(key.startswith("NODE_") and is_known(key) for key in texts):
-            places = ", ".join(map(str, env_file.search_path()))
-            named_txt = next((f"{one}.txt" for one in env_file.search_path() if files.is_file(Path(f"{one}.txt"))), "")
-            cure = f"rename {named_txt}, as Notepad has named it, to .env" if named_txt else invocation.command("init")
-            none = Problem("there is no .env", f"looked for {places}", cure)
-            raise ConfigError([*problems, none]) from None
-        raise ConfigError([*error.problems, *problems, *notes]) from None
+            raise ConfigError([*problems, _missing_file_problem()]) from None
+        raise ConfigError([*error.problems, *problems, *warnings]) from None
     if problems:
         node_problems = [problem for node in config.dropped for problem in node.problems]
-        raise ConfigError([*node_problems, *problems, *notes])
-    public = {key: text for key, text in texts.items() if is_known(key) and key not in SECRET_KEYS and text.strip()}
-    return replace(config, warnings=(*config.warnings, *map(str, notes), *file.warnings), file=path, texts=public)
+        raise ConfigError([*node_problems, *problems, *warnings])
+    non_secret = {key: text for key, text in texts.items() if is_known(key) and key not in SECRET_KEYS and text.strip()}
+    return replace(
+        config, warnings=(*config.warnings, *map(str, warnings), *file.warnings), file=path, texts=non_secret
+    )
+
+
+def _missing_file_problem() -> Problem:
+    """Return the problem to report when there is no `.env`, with a hint if it was saved as `.env.txt`."""
+    candidates = env_file.search_path()
+    searched = ", ".join(map(str, candidates))
+    txt_file = next((f"{path}.txt" for path in candidates if files.is_file(Path(f"{path}.txt"))), "")
+    cure = f"rename {txt_file}, as Notepad has named it, to .env" if txt_file else invocation.command("init")
+    return Problem("there is no .env", f"looked for {searched}", cure)
 
 
 def messages(named: Path | None) -> MessageConfig:
-    """Whom to tell of a run whose `.env` cannot be used; nobody if it cannot even be read."""
+    """Return the notification settings for a run whose `.env` is invalid. They are empty if it cannot even be read."""
     try:
         path = env_file.file_to_read(named, os.environ)
-        return messages_in(Texts(_merged(env_file.read(path).lines if path else (), os.environ)))
+        return messages_in(Texts(_merge_sources(env_file.read(path).lines if path else (), os.environ)))
     except ConfigError:
         return MessageConfig()
 
 
 def file_id(named: Path | None) -> str:
-    """The identity of the file that load() reads, which tells the homes of one machine apart."""
+    """Return an ID of the file that load() reads, which distinguishes several setups on one machine."""
     return files.identity(env_file.file_to_read(named, os.environ))
 
 
 def path_for_new(named: Path | None) -> Path:
-    """Where `init` writes the first `.env`, so that load() finds it.
+    """Return where `init` should write the first `.env`, so that load() finds it.
 
-    Raises ConfigError if the file exists, or, for a file that is not named, any other that load() might read instead.
+    Raises ConfigError if the file exists or cannot be written. If no file is named, also raises it if there is another
+    file that load() might read instead.
     """
     named = env_file.named_file(named, os.environ)
     path = named.absolute() if named else env_file.default_path()
@@ -74,35 +82,35 @@ def path_for_new(named: Path | None) -> Path:
     if existing := next((candidate for candidate in candidates if os.path.lexists(candidate)), None):
         cure = f"edit it; or have another one written: {invocation.command('--env FILE init')}"
         raise ConfigError([Problem(f"{existing} is there already", "init replaces no file", cure)])
-    folder = next(one for one in path.parents if one.is_dir())
-    if not os.access(folder, os.W_OK):
+    directory = next(parent for parent in path.parents if parent.is_dir())
+    if not os.access(directory, os.W_OK):
         cure = f"name a file that you may write: {invocation.command('--env FILE init')}"
-        raise ConfigError([Problem(f"{path} cannot be written", f"{folder} is not yours", cure)])
+        raise ConfigError([Problem(f"{path} cannot be written", f"{directory} is not yours", cure)])
     return path
 
 
 def is_found_by_itself(path: Path) -> bool:
-    """Would load() read this file without --env?"""
-    found = env_file.file_to_read(None, os.environ)
-    return found is not None and found.absolute() == path
+    """Return whether load() would read this file without --env."""
+    default_file = env_file.file_to_read(None, os.environ)
+    return default_file is not None and default_file.absolute() == path
 
 
 def without_file(environment: Mapping[str, str] | None = None) -> tuple[Config, dict[str, str]]:
-    """The configuration before there is a `.env`, and the values of all known keys in the environment.
+    """Return the configuration to use before `.env` exists, and the values of all known keys in the environment.
 
-    Keys of single nodes are ignored; the configuration has one placeholder node. Raises ConfigError.
+    Per-node keys are ignored, and the configuration has one placeholder node. Raises ConfigError.
     """
     environment, problems = _with_corrected_keys(os.environ if environment is None else environment)
     if problems:
         raise ConfigError(problems)
-    given = {key: text for key, text in environment.items() if is_known(key) and text.strip()}
-    general = {key: text for key, text in given.items() if not number_of(key)}
-    via = Via.AUTO if any(key in given for key in TOKEN_KEYS) else Via.SSH
-    return build(Texts({**general, "NODE_1": "pve", "STORAGE_1": "local"}), via), given
+    values = {key: text for key, text in environment.items() if is_known(key) and text.strip()}
+    general = {key: text for key, text in values.items() if not number_of(key)}
+    via = Via.AUTO if any(key in values for key in TOKEN_KEYS) else Via.SSH
+    return build(Texts({**general, "NODE_1": "pve", "STORAGE_1": "local"}), via), values
 
 
 def _with_corrected_keys(environment: Mapping[str, str]) -> tuple[Mapping[str, str], list[Problem]]:
-    """The environment with node keys such as node_1 added as NODE_1, and a problem for each misspelled one.
+    """Return the environment with keys such as node_1 added as NODE_1, and a problem for each misspelled key.
 
     Keys without a number may belong to other programs, and are not corrected.
     """
@@ -112,8 +120,8 @@ def _with_corrected_keys(environment: Mapping[str, str]) -> tuple[Mapping[str, s
     return {**corrected, **environment}, problems
 
 
-def _merged(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str, str]:
-    """The values of all sources by key. API_TOKEN_FILE overrides a token in systemd's credentials."""
+def _merge_sources(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the values from all sources by key. API_TOKEN_FILE overrides a token in the systemd credentials."""
     texts = {**expanded(lines, environment), **environment}
     credentials = systemd_credentials(environment)
     if texts.get("API_TOKEN_FILE", "").strip():
@@ -122,23 +130,25 @@ def _merged(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str, 
 
 
 def expanded(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str, str]:
-    """The assignments with ${NAME} and ${NAME:-default} expanded from the environment, else from earlier lines."""
+    """Return the values with ${NAME} and ${NAME:-default} expanded from the environment, or from earlier lines."""
     from dotenv.variables import parse_variables
 
     texts: dict[str, str] = {}
-    known = ChainMap(dict(environment), texts)
+    variables = ChainMap(dict(environment), texts)
     for line in lines:
-        texts[line.key] = "".join(atom.resolve(known) for atom in parse_variables(line.value))
+        texts[line.key] = "".join(atom.resolve(variables) for atom in parse_variables(line.value))
     return texts
 
 
 def systemd_credentials(environment: Mapping[str, str]) -> dict[str, str]:
-    """The secrets that LoadCredential= provides as files named like the key, in upper or lower case.
+    """Return the secrets that LoadCredential= provides as files named after the key, in upper or lower case.
 
     Raises ConfigError if such a file cannot be read.
     """
-    folder = environment.get("CREDENTIALS_DIRECTORY", "")
-    paths = [(key, Path(folder) / name) for key in SECRET_KEYS for name in (key.lower(), key)] if folder else []
+    directory = environment.get("CREDENTIALS_DIRECTORY", "")
+    if not directory:
+        return {}
+    paths = [(key, Path(directory) / name) for key in SECRET_KEYS for name in (key.lower(), key)]
     return {key: text for key, path in paths if files.is_file(path) and (text := _read_credential(path))}
 
 
@@ -154,18 +164,22 @@ def _read_credential(path: Path) -> str:
 def _misspelled_keys(
     path: Path | None, lines: Iterable[Line], texts: Mapping[str, str]
 ) -> tuple[list[Problem], list[Problem]]:
-    """Problems for unknown keys in the file that resemble a known one.
+    """Return the errors and the warnings for unknown keys in the file that resemble a known key.
 
-    First those that stop the run, since the known key is not set and belongs to a configured node or protects VMs; then
-    all others, which may be keys of other programs.
+    It is an error if the known key is not set, and it belongs to a configured node or protects VMs. Any other key may
+    belong to another program, so it gives only a warning.
     """
     errors: list[Problem] = []
-    notes: list[Problem] = []
+    warnings: list[Problem] = []
     numbers = {number_of(key) for key in texts if is_known(key)} - {""}
     for key, name in similar(line.key for line in lines).items():
         is_error = name not in texts and (number_of(name) in numbers or name in PROTECTING_KEYS)
-        (errors if is_error else notes).append(env_file.similar_key(path, key, name, is_error=is_error))
-    return errors, notes
+        problem = env_file.similar_key(path, key, name, is_error=is_error)
+        if is_error:
+            errors.append(problem)
+        else:
+            warnings.append(problem)
+    return errors, warnings
 
 
 def _why_missing(path: Path | None) -> str:

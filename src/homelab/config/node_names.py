@@ -1,4 +1,4 @@
-"""Which node a name on the command line means: the node's own, its VM's, or its VM's VMID."""
+"""Resolves a name on the command line to a node. It may be the node's name, its VM's name or its VM's VMID."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ NO_VMIDS: Mapping[int, int] = MappingProxyType({})
 
 
 def node_numbers(config: Config, vmids: Mapping[int, int] = NO_VMIDS) -> dict[str, int]:
-    """The n of NODE_n, by every name that means this node or its VM, in lower case.
+    """Map every lower-case name of a node or its VM to the n of its NODE_n.
 
-    `vmids` has the VMID of each node's VM by the node's number, as Proxmox knows it; VMID_n counts without that. If a
-    name is that of one node and of another one's VM, it means the node.
+    `vmids` has the VMIDs that Proxmox reports, by node number, and overrides VMID_n. If a node and another node's VM
+    have the same name, the node wins.
     """
-    known = {node.number: node.vmid for node in config.nodes if node.vmid} | dict(vmids)
+    vmid_by_number = {node.number: node.vmid for node in config.nodes if node.vmid} | dict(vmids)
     return (
-        {str(vmid): number for number, vmid in known.items()}
+        {str(vmid): number for number, vmid in vmid_by_number.items()}
         | {node.vm_name.lower(): node.number for node in config.nodes}
         | {node.vm_named_after.lower(): node.number for node in config.nodes if node.vm_named_after}
         | {node.host.lower(): node.number for node in config.nodes if node.host}
@@ -30,23 +30,25 @@ def node_numbers(config: Config, vmids: Mapping[int, int] = NO_VMIDS) -> dict[st
 
 
 def needs_vmids(config: Config, by_name: RequestByName) -> bool:
-    """Is a VM named by a number that only Proxmox can explain?"""
-    known = node_numbers(config)
-    return any(name.isdigit() and name not in known for _, name in _named(by_name))
+    """Return whether the request names a VMID that can only be resolved by querying Proxmox."""
+    number_by_name = node_numbers(config)
+    return any(name.isdigit() and name not in number_by_name for _, name in _names_with_options(by_name))
 
 
 def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int] = NO_VMIDS) -> Config:
-    """Add the options of the command line, with names resolved as by node_numbers.
+    """Return the config with the command-line request added and its names resolved to node numbers.
 
     Raises ConfigError with every unknown name.
     """
-    known = node_numbers(config, vmids)
-    named = _named(by_name)
+    number_by_name = node_numbers(config, vmids)
+    arguments = _names_with_options(by_name)
 
     def numbers(names: Iterable[str]) -> frozenset[int]:
-        return frozenset(known[name.lower()] for name in names)
+        return frozenset(number_by_name[name.lower()] for name in names)
 
-    if unknown := [unknown_name(config, option, name, vmids) for option, name in named if name.lower() not in known]:
+    if unknown := [
+        unknown_name(config, option, name, vmids) for option, name in arguments if name.lower() not in number_by_name
+    ]:
         raise ConfigError(unknown)
     undone = numbers(by_name.undone)
     moved = numbers(by_name.moved)
@@ -58,8 +60,8 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
             f"--node names {', '.join(by_name.nodes)}",
             "add its node with --node, or leave --node out",
         )
-        for option, name in named
-        if only is not None and known[name.lower()] not in only
+        for option, name in arguments
+        if only is not None and number_by_name[name.lower()] not in only
     ]
     if problems:
         raise ConfigError(problems)
@@ -68,7 +70,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
         only=only,
         replaced=numbers((*by_name.replaced, *by_name.renewed)) | forced | undone | moved,
         forced=forced,
-        data_loss=numbers(by_name.data_loss) | undone,  # its volumes stay on the disk that is taken out
+        data_loss=numbers(by_name.data_loss) | undone,  # After undo, volumes stay on the detached disk.
         undone=undone,
         moved=moved,
         data_storage=by_name.data_storage,
@@ -78,16 +80,16 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
 
 
 def unknown_name(config: Config, option: str, name: str, vmids: Mapping[int, int] = NO_VMIDS) -> Problem:
-    """The problem that the name after this option or command is none of node_numbers."""
+    """Return the problem to report when the name after this option or command matches no node or VM."""
     nodes = {node.number: node.name for node in config.nodes} | {node.number: node.name for node in config.dropped}
     vms = [node.vm_name + (f" ({vmids[node.number]})" if node.number in vmids else "") for node in config.nodes]
-    known = ", ".join([*(nodes[number] for number in sorted(nodes)), *vms])
+    valid_names = ", ".join([*(nodes[number] for number in sorted(nodes)), *vms])
     nothing = "no configured node" if option == "--node" else "no configured node and no VM of one"
-    return Problem(f"{option} {name} names {nothing}", f"there are {known}", "use one of these names")
+    return Problem(f"{option} {name} names {nothing}", f"there are {valid_names}", "use one of these names")
 
 
-def _named(by_name: RequestByName) -> list[tuple[str, str]]:
-    """Each name, after the option or command that it belongs to."""
+def _names_with_options(by_name: RequestByName) -> list[tuple[str, str]]:
+    """Return each name in the request, paired with the option or command that it was passed to."""
     options = {
         "--node": by_name.nodes,
         "--replace": by_name.replaced,

@@ -44,7 +44,7 @@ def check_characters(text: str) -> None:
 
 
 def matching(pattern: str, why: str, wanted: str) -> Callable[[str], str]:
-    """A parser that accepts text that fully matches `pattern`."""
+    """Return a parser that accepts text which fully matches `pattern`."""
 
     def parse(text: str) -> str:
         if not re.fullmatch(pattern, text):
@@ -67,7 +67,7 @@ def boolean(text: str) -> bool:
 
 
 def one_of(choices: type[Member]) -> Callable[[str], Member]:
-    """A parser for an Enum member by its value, ignoring case."""
+    """Return a parser that finds an Enum member by its value, ignoring case."""
 
     def parse(text: str) -> Member:
         allowed = [member.value for member in choices]
@@ -79,7 +79,7 @@ def one_of(choices: type[Member]) -> Callable[[str], Member]:
 
 
 def whole_number(smallest: int, largest: int, unit: str = "") -> Callable[[str], int]:
-    """A parser for whole numbers from `smallest` to `largest`; `unit` is only for the message."""
+    """Return a parser for whole numbers from `smallest` to `largest`. `unit` is used only in the message."""
 
     def parse(text: str) -> int:
         wanted = f"a whole number{f' of {unit}' if unit else ''} from {smallest} to {largest}"
@@ -98,22 +98,22 @@ DAY_MINUTES = 24 * 60
 
 
 def window(text: str) -> Window:
-    """A part of each day, such as 02:00-05:00."""
+    """Parse a daily time window, such as 02:00-05:00."""
     wanted = "two times of a day, such as 02:00-05:00"
-    found = re.fullmatch(r"(\d\d?)(?:[:.](\d\d))?\s*[-\u2013]\s*(\d\d?)(?:[:.](\d\d))?", text)
-    if not found:
+    match = re.fullmatch(r"(\d\d?)(?:[:.](\d\d))?\s*[-\u2013]\s*(\d\d?)(?:[:.](\d\d))?", text)
+    if not match:
         raise BadValue("it is not two times with a hyphen between them", wanted)
-    hour, minute, last_hour, last_minute = (int(number or 0) for number in found.groups())
-    given = Window(60 * hour + minute, 60 * last_hour + last_minute)
-    if max(minute, last_minute) > 59 or max(given) > DAY_MINUTES:
+    hour, minute, last_hour, last_minute = (int(number or 0) for number in match.groups())
+    parsed = Window(60 * hour + minute, 60 * last_hour + last_minute)
+    if max(minute, last_minute) > 59 or max(parsed) > DAY_MINUTES:
         raise BadValue("a day has no such time", wanted)
-    if given.since % DAY_MINUTES == given.until:
+    if parsed.since % DAY_MINUTES == parsed.until:
         raise BadValue("both times are the same", wanted)
-    return given
+    return parsed
 
 
 def ratio(text: str) -> float:
-    """A fraction greater than 0 and at most 1."""
+    """Parse a fraction that is greater than 0 and at most 1."""
     wanted = "a fraction greater than 0 and at most 1, such as 0.5"
     fraction = _decimal(text)
     if fraction is None:
@@ -134,11 +134,11 @@ def seconds(text: str) -> float:
 
 
 def _decimal(text: str) -> float | None:
-    """The number, or None if it is none or has a sign; float() would also take `nan` and `inf`."""
+    """Parse an unsigned number, or return None. float() alone would also accept `nan` and `inf`."""
     return float(text) if re.fullmatch(r"(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,3})?", text) else None
 
 
-# --- the VM and its node ---------------------------------------------------------------------------------------------
+# --- the VM and its node ----------------------------------------------------------------------------------------------
 
 
 def disk_size(text: str) -> int:
@@ -165,7 +165,7 @@ storage = matching(
 
 
 def bridges(text: str) -> tuple[str, ...]:
-    """Bridges separated by commas; the first is for net0, the second for net1, and so on."""
+    """Parse bridge names separated by commas. The first is for net0, the second for net1, and so on."""
     wanted = "bridge names separated by commas, such as vmbr0, vmbr1, or vmbr0.40 for VLAN 40"
     names = tuple(name for name in (part.strip() for part in text.split(",")) if name)
     if not names:
@@ -183,10 +183,10 @@ cpu_type = matching(
 
 
 def vm_name(template: str, node: str) -> str:
-    """The name of the VM on `node`, from VM_NAME_TEMPLATE, as a DNS label.
+    """Return the name of the VM on `node`, from VM_NAME_TEMPLATE, as a DNS label.
 
-    Of a full host name the first label is used; in an address, dots and colons become `-`. Raises BadValue if the
-    template or the name is invalid.
+    A fully qualified host name is reduced to its first label. In an address, dots and colons become `-`. Raises
+    BadValue if the template or the name is invalid.
     """
     wanted = "a name with {node} in it, such as k3s-vm-{node}"
     try:
@@ -218,20 +218,20 @@ def dns_label(text: str) -> str:
 
 
 def packages(text: str) -> tuple[str, ...]:
-    """Ubuntu packages separated by commas or spaces, as NAME or NAME=VERSION. Names become lower case."""
+    """Parse Ubuntu packages, as NAME or NAME=VERSION separated by commas or spaces. Names become lower case."""
     wanted = "names of Ubuntu packages separated by commas, such as cifs-utils, jq=1.7*"
-    found = []
+    specs = []
     for part in re.split(rf"[,;\s{_QUOTES}]+", re.sub(r"\s*=\s*", "=", text)):
         name, sign, version = part.partition("=")
         if part and not re.fullmatch(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+.]", name.lower()):
             raise BadValue("not every part of it is the name of a package", wanted)
         if sign and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.+~:*-]*", version):
             raise BadValue("what follows a = in it is not the version of a package", wanted)
-        found.append(f"{name.lower()}{sign}{version}")
-    return tuple(filter(None, found))
+        specs.append(f"{name.lower()}{sign}{version}")
+    return tuple(filter(None, specs))
 
 
-# --- users, tokens, fingerprints -------------------------------------------------------------------------------------
+# --- users, tokens, fingerprints --------------------------------------------------------------------------------------
 
 guest_user = matching(r"[a-z_][a-z0-9_-]{0,31}", "it is not a Linux user name", "a Linux user name, such as ubuntu")
 ssh_user = matching(r"[A-Za-z_][A-Za-z0-9_.@-]{0,63}", "it is not a user name", "a user name, such as root")
@@ -263,7 +263,7 @@ def fingerprint(text: str) -> str:
     if not re.fullmatch(r"[0-9A-F]{64}", digits):
         wanted = "the 32 hexadecimal pairs that `pvenode cert info` shows on the node"
         raise BadValue("it is not a SHA-256 fingerprint", wanted)
-    return ":".join(digits[at : at + 2] for at in range(0, 64, 2))
+    return ":".join(digits[index : index + 2] for index in range(0, 64, 2))
 
 
 # --- hosts and addresses ----------------------------------------------------------------------------------------------
@@ -296,8 +296,8 @@ def node_name(text: str) -> str:
     """Check NODE_n: the node's name in Proxmox, its full host name, or its address."""
     try:
         return host(text)
-    except BadValue as bad:
-        raise BadValue(bad.why, "the name of the Proxmox node; address and port belong in NODE_HOST_n") from bad
+    except BadValue as error:
+        raise BadValue(error.why, "the name of the Proxmox node; address and port belong in NODE_HOST_n") from error
 
 
 def host_and_port(text: str) -> tuple[str, int | None]:
@@ -312,49 +312,49 @@ def host_and_port(text: str) -> tuple[str, int | None]:
         number = None
     try:
         return host(name), None if number is None else port(number)
-    except BadValue as bad:
-        raise BadValue(f"as host and port, {bad.why}", "host or host:port, such as 192.168.4.11:8006") from bad
+    except BadValue as error:
+        raise BadValue(f"as host and port, {error.why}", "host or host:port, such as 192.168.4.11:8006") from error
 
 
 def api_address(text: str) -> tuple[str, int | None]:
-    """As host_and_port, also from a browser's address bar: https://192.168.4.11:8006/#v1:0:18."""
+    """Parse a host and port, or a URL copied from a browser, such as https://192.168.4.11:8006/#v1:0:18."""
     return host_and_port(re.sub("(?i)^https?://", "", text).partition("/")[0])
 
 
 def domain(text: str) -> str:
     try:
         return host(text.strip("."))
-    except BadValue as bad:
-        raise BadValue("it is not a domain", "the domain of the nodes, such as maas") from bad
+    except BadValue as error:
+        raise BadValue("it is not a domain", "the domain of the nodes, such as maas") from error
 
 
 def hosts(text: str) -> tuple[str, ...]:
-    """Addresses or host names separated by commas, semicolons or spaces, without duplicates."""
+    """Parse addresses or host names separated by commas, semicolons or spaces, and drop duplicates."""
     wanted = "addresses of k3s servers separated by commas, without https:// and port; a VIP belongs in K3S_SERVER_URL"
     try:
-        found = tuple(dict.fromkeys(host(part) for part in re.split(r"[,;\s]+", text) if part))
-    except BadValue as bad:
-        raise BadValue(bad.why, wanted) from bad
-    if not found:
+        names = tuple(dict.fromkeys(host(part) for part in re.split(r"[,;\s]+", text) if part))
+    except BadValue as error:
+        raise BadValue(error.why, wanted) from error
+    if not names:
         raise BadValue("it names no server", wanted)
-    return found
+    return names
 
 
 def k3s_url(text: str) -> str:
-    """The URL at which VMs join the k3s cluster, as https://HOST:PORT; the default port is 6443."""
+    """Normalize the URL at which VMs join the k3s cluster to https://HOST:PORT. The default port is 6443."""
     wanted = "the address at which any k3s server answers, such as https://192.168.4.200:6443"
     scheme, separator, rest = text.partition("://")
     if separator and scheme != "https":
         raise BadValue("k3s is joined over https only", wanted)
     try:
         name, number = host_and_port((rest if separator else text).rstrip("/"))
-    except BadValue as bad:
-        raise BadValue(bad.why, wanted) from bad
+    except BadValue as error:
+        raise BadValue(error.why, wanted) from error
     return f"https://{with_port(name, number or _K3S_PORT)}"
 
 
 def nameservers(text: str) -> str:
-    """Addresses separated by commas or spaces; returns them separated by spaces, as Proxmox expects."""
+    """Parse addresses separated by commas or spaces, and return them separated by spaces, as Proxmox expects."""
     parts = [part for part in re.split(r"[,\s]+", text) if part]
     if not parts or not all(is_address(part) for part in parts):
         raise BadValue("not every part of it is an address", "addresses of name servers, such as 192.168.4.1")
@@ -362,7 +362,7 @@ def nameservers(text: str) -> str:
 
 
 def ip_config(text: str) -> str:
-    """CLOUD_IP_CONFIG as a value for Proxmox' ipconfig0; `dhcp` becomes `ip=dhcp`."""
+    """Convert CLOUD_IP_CONFIG to a value for the Proxmox setting ipconfig0. `dhcp` becomes `ip=dhcp`."""
     if text.lower() == "dhcp":
         return "ip=dhcp"
     parts: dict[str, str] = {}
@@ -377,14 +377,14 @@ def ip_config(text: str) -> str:
 
 
 def static_addresses(checked_ip_config: str) -> tuple[Address, ...]:
-    """The static addresses in a value returned by ip_config()."""
+    """Return the static addresses in a parsed CLOUD_IP_CONFIG."""
     parts = (part.split("=", 1) for part in checked_ip_config.split(","))
     fixed = (value for name, value in parts if name in _DYNAMIC and value not in _DYNAMIC[name])
     return tuple(ipaddress.ip_interface(value).ip for value in fixed)
 
 
 def gateways(checked_ip_config: str) -> tuple[Address, ...]:
-    """The gateways in a value returned by ip_config()."""
+    """Return the gateways in a parsed CLOUD_IP_CONFIG."""
     parts = (part.split("=", 1) for part in checked_ip_config.split(","))
     return tuple(ipaddress.ip_address(value) for name, value in parts if name in _GATEWAY_OF.values())
 
@@ -409,28 +409,28 @@ def _check_in_network(
     interface: ipaddress.IPv4Interface | ipaddress.IPv6Interface,
     router: Address | None,
 ) -> None:
-    """Raise BadValue if the address or the router is no host address of the network.
+    """Raise BadValue if the address or the router is not a host address of the network.
 
     A /32 or /128 has no other hosts, so its router may be anywhere.
     """
     network = interface.network
-    no_hosts = (network.network_address, network.broadcast_address) if network.num_addresses > 2 else ()
-    if interface.ip in no_hosts:
+    reserved = (network.network_address, network.broadcast_address) if network.num_addresses > 2 else ()
+    if interface.ip in reserved:
         raise BadValue("its address is the one of the network itself, not of a host", _IP_CONFIG_WANTED)
     if router is None or network.num_addresses == 1 or router.is_link_local:
         return
-    if router not in network or router == interface.ip or (router.version == 4 and router in no_hosts):
+    if router not in network or router == interface.ip or (router.version == 4 and router in reserved):
         raise BadValue("its gateway is not another host of its network", _IP_CONFIG_WANTED)
 
 
-# --- the cloud image -------------------------------------------------------------------------------------------------
+# --- the cloud image --------------------------------------------------------------------------------------------------
 
 
 WEB_URL = "a URL that begins with https:// or http://"
 
 
 def _web_address(text: str) -> SplitResult:
-    """The parts of an http or https URL. Raises BadValue."""
+    """Split an http or https URL into its parts. Raises BadValue."""
     with suppress(ValueError):
         parts = urlsplit(text)
         if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and re.fullmatch(r"[!-~]+", text):
@@ -439,14 +439,14 @@ def _web_address(text: str) -> SplitResult:
 
 
 def web_url(text: str) -> str:
-    """An http or https URL without credentials and without a trailing slash."""
+    """Check an http or https URL, which must not contain credentials, and remove any trailing slash."""
     if _web_address(text).username is not None:
         raise BadValue("it holds a user name or password", WEB_URL + "; put the credentials into ~/.netrc")
     return text.rstrip("/")
 
 
 def secret_url(text: str) -> Secret:
-    """An http or https URL, which may hold credentials."""
+    """Check an http or https URL that may contain credentials, and wrap it as a secret."""
     _web_address(text)
     return Secret(text)
 
@@ -475,7 +475,7 @@ def image_name(text: str) -> str:
 
 
 def _is_installer(name: str) -> bool:
-    """Is this the name of an installer ISO instead of a disk image?"""
+    """Return whether the name is that of an installer ISO rather than a disk image."""
     lowered = name.lower()
     return lowered.endswith(".iso") or "live-server" in lowered or "-desktop-" in lowered
 
@@ -495,7 +495,7 @@ def openpgp_fingerprint(text: str) -> str:
     return digits
 
 
-# --- k3s -------------------------------------------------------------------------------------------------------------
+# --- k3s --------------------------------------------------------------------------------------------------------------
 
 k3s_version = matching(
     r"v[0-9]+\.[0-9]+\.[0-9]+(-rc[0-9]+)?\+k3s[0-9]+",
@@ -515,7 +515,7 @@ def labels(text: str) -> tuple[tuple[str, str], ...]:
     """
     pairs: dict[str, str] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
-        key, sign, value = (one.strip() for one in part.partition("="))
+        key, sign, value = (piece.strip() for piece in part.partition("="))
         if not sign:
             raise BadValue("a label in it has no =", _LABELS_WANTED)
         _check_label_key(key)

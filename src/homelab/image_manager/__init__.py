@@ -1,4 +1,4 @@
-"""Verifies the cloud image and brings it to the nodes."""
+"""Verifies the cloud image and transfers it to the nodes."""
 
 from homelab.image_manager.manager import ImageManager
 

@@ -1,4 +1,4 @@
-"""Brings the verified cloud image to the nodes that need it, and removes older ones."""
+"""Transfers the verified cloud image to the nodes that need it, and removes older images."""
 
 from __future__ import annotations
 
@@ -18,25 +18,27 @@ from homelab.image_manager.source import ImageSource, progress_of
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
 from homelab.model.settings import NodeConfig
 
-# --- how old a VM's image is ------------------------------------------------------------------------------------------
+# --- the age of a VM's image ------------------------------------------------------------------------------------------
 
 
 def _with_image_note(node: NodePlan, published: KnownImage) -> NodePlan:
-    """Add a note to a kept VM that was created from another image. It is not replaced for that."""
-    made_from = node.facts.past.image
-    if node.action is not Action.KEEP or made_from is None:
+    """Add a note to the plan of a kept VM that was created from a different image. This does not cause a rebuild."""
+    installed = node.facts.past.image
+    if node.action is not Action.KEEP or installed is None:
         return node
-    return node._replace(note="; ".join(filter(None, (node.note, image_age(made_from, published)))))
+    return node._replace(note="; ".join(filter(None, (node.note, image_age(installed, published)))))
 
 
-def image_age(made_from: KnownImage, published: KnownImage) -> str:
-    """Such as "image 12 days newer at ISO_URL"; empty where it is the same."""
-    if published.sha256.startswith(made_from.sha256):
+def image_age(installed: KnownImage, published: KnownImage) -> str:
+    """Return a text such as "image 12 days newer at ISO_URL", or an empty string if the images are the same."""
+    if published.sha256.startswith(installed.sha256):
         return ""
-    if made_from.published_at is None or published.published_at is None:
+    if installed.published_at is None or published.published_at is None:
         return "another image at ISO_URL"
-    days = round((published.published_at - made_from.published_at) / DAY_S)
-    return f"image {abs(days)} day{'s' * (abs(days) != 1)} {'older' if days < 0 else 'newer'} at ISO_URL"
+    days = round((published.published_at - installed.published_at) / DAY_S)
+    plural = "" if abs(days) == 1 else "s"
+    direction = "older" if days < 0 else "newer"
+    return f"image {abs(days)} day{plural} {direction} at ISO_URL"
 
 
 # --- older images -----------------------------------------------------------------------------------------------------
@@ -45,19 +47,19 @@ def image_age(made_from: KnownImage, published: KnownImage) -> str:
 logger = logging.getLogger(__name__)
 
 
-def remove_older(pve: Proxmox, node: str, place: Place) -> tuple[str, ...]:
-    """Remove older versions of the image; returns their volumes. If a check fails, they stay.
+def remove_older(pve: Proxmox, node: str, location: Place) -> tuple[str, ...]:
+    """Remove older versions of the image and return their volumes. If a check fails, the images are kept.
 
-    Only files whose name has homelab's pattern with their own checksum are removed, and only if no VM uses them, for
-    example as a CD. Reading that from the VMs' configs takes root over SSH.
+    A file is removed only if its name follows homelab's pattern and contains its own checksum, and if no VM uses it,
+    for example as a CD. Reading that from the VMs' configs requires root over SSH.
     """
     try:
-        rows = pve.storage_content(node, place.storage, content=place.content)
+        rows = pve.storage_content(node, location.storage, content=location.content)
         return tuple(
-            row.volume for row in rows if _remove_unused(pve, node, row.volume, checksum_in(row.volume, place))
+            row.volume for row in rows if _remove_unused(pve, node, row.volume, checksum_in(row.volume, location))
         )
     except HomelabError as error:
-        logger.info("%s: images beside %s stay: %s", node, place.volume, error)
+        logger.info("%s: images beside %s stay: %s", node, location.volume, error)
         return ()
 
 
@@ -70,17 +72,17 @@ def _remove_unused(pve: Proxmox, node: str, volume: str, checksum: str) -> bool:
     return True
 
 
-# --- bringing it ------------------------------------------------------------------------------------------------------
+# --- the manager ------------------------------------------------------------------------------------------------------
 
 
 UNKNOWN_SHA256 = "0" * 64
-"""Stands for a checksum that is not known."""
+"""A placeholder for a checksum that is not known yet."""
 NO_FURTHER_ATTEMPT = (TimedOut, Undecided, Interrupted)
-"""After these the transfer may still be going on, or the run is ending, so no other way is tried."""
+"""After these errors, the transfer may still be running or the run is stopping, so no other method is tried."""
 
 
 class ImageManager:
-    """Brings one image to all nodes, to at most MAX_PARALLEL at a time."""
+    """Transfers one image to all nodes, at most MAX_PARALLEL at a time."""
 
     @shows_call(f"{OPENED}ImageManager(context)")
     def __init__(self, context: Context) -> None:
@@ -91,30 +93,33 @@ class ImageManager:
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
         self._is_dry_run = context.is_dry_run
         self._source = ImageSource(self.image, cache_folder(), self.clock, self.say)
-        self._places: dict[str, threading.Lock] = {}
-        self._places_lock = threading.Lock()
-        self._used: dict[str, tuple[str, Place]] = {}
+        self._volume_locks: dict[str, threading.Lock] = {}
+        self._volume_locks_mutex = threading.Lock()
+        self._used_locations: dict[str, tuple[str, Place]] = {}
 
     def check_source(self) -> bool:
-        """True; raises HomelabError if the image has no trusted checksum, unless IMAGE_UNVERIFIED is set."""
+        """Check that the image has a trusted checksum or that IMAGE_UNVERIFIED is set.
+
+        Return True or raise HomelabError.
+        """
         return self.image.is_unverified or bool(self._source.published())
 
     def check_place(self, node: NodeConfig, node_storages: Sequence[StorageState]) -> Place:
-        """The place for the image; raises HomelabError if it has no room, or if the file is no disk image.
+        """Return where the image goes on the node. Raises HomelabError if there is no room or it is not a disk image.
 
-        It is no error if this machine cannot reach the image, since the node may.
+        It is not an error if this machine cannot reach the image, because the node may be able to.
         """
         sha256 = self._source.known_sha256 or UNKNOWN_SHA256
-        place = image_storage.choose(self.pve, node, node_storages, self.image.name, sha256)
-        rows = self.pve.storage_content(node.name, place.storage, content=place.content)
-        if not any(row.volume == place.volume for row in rows):
-            self._check_file(place)
-            image_storage.check_room(node, node_storages, place, self._source.size_bytes())
-        return place
+        location = image_storage.choose(self.pve, node, node_storages, self.image.name, sha256)
+        rows = self.pve.storage_content(node.name, location.storage, content=location.content)
+        if not any(row.volume == location.volume for row in rows):
+            self._check_file(location)
+            image_storage.check_room(node, node_storages, location, self._source.size_bytes())
+        return location
 
-    def _check_file(self, place: Place) -> None:
+    def _check_file(self, location: Place) -> None:
         try:
-            self._source.check_kind(place.filename)
+            self._source.check_kind(location.filename)
         except HomelabError as error:
             raise NodeFailed(error.what, error.why, error.cure) from error
 
@@ -122,14 +127,14 @@ class ImageManager:
         return self._source.size_bytes()
 
     def newest(self) -> KnownImage | None:
-        """The image that new systems are made from now; None if that is not known before it is downloaded."""
+        """Return the image that a new OS would be installed from, or None if that is unknown until it is downloaded."""
         return None if self.image.is_unverified else self._source.published()
 
     @shows_call("images.note_age(plan)")
     def note_age(self, plan: Plan) -> Plan:
-        """Add a note to each VM that was created from another image than the one published now.
+        """Return the plan with a note for each VM whose image differs from the one that is published now.
 
-        Only done in dry runs and in runs that need the image anyway.
+        The notes are added only in dry runs and in runs that need the image anyway.
         """
         if self.image.is_unverified or not (self._is_dry_run or any(node.makes_vm for node in plan.nodes)):
             return plan
@@ -140,85 +145,93 @@ class ImageManager:
         return plan._replace(nodes=tuple(_with_image_note(node, published) for node in plan.nodes))
 
     def ensure(self, node: NodeConfig) -> ImageOnNode:
-        """Make sure that the verified image is on the node; returns how to import it there. Raises HomelabError."""
+        """Ensure that the verified image is on the node, and return how to import it there. Raises HomelabError."""
         self.say(f"{node.name}: checking the image")
         published = self._source.published()
         node_storages = self.pve.storages(node.name)
-        place = image_storage.choose(self.pve, node, node_storages, self.image.name, published.sha256)
-        with self._lock(place.volume if place.is_shared else f"{node.name}/{place.volume}"):
-            is_in_use = place.is_shared and place.volume in self._used  # VMs of this run may be reading it
-            if not is_in_use and not self._is_present(node, place):
+        location = image_storage.choose(self.pve, node, node_storages, self.image.name, published.sha256)
+        with self._lock(location.volume if location.is_shared else f"{node.name}/{location.volume}"):
+            is_in_use = (
+                location.is_shared and location.volume in self._used_locations
+            )  # VMs of this run may be reading it
+            if not is_in_use and not self._is_present(node, location):
                 with self.slots:
-                    self._transfer(node, place)
-            self._used[place.volume if place.is_shared else node.name] = (node.name, place)
-        size = self._disk_bytes(node, place)
-        if place.content == "import" and not self.pve.uses_ssh(node.name):
-            return ImageOnNode(place.volume, needs_root=False, disk_bytes=size, known=published)
-        path = self.pve.image_path(node.name, place.volume)
+                    self._transfer(node, location)
+            self._used_locations[location.volume if location.is_shared else node.name] = (node.name, location)
+        size = self._disk_bytes(node, location)
+        if location.content == "import" and not self.pve.uses_ssh(node.name):
+            return ImageOnNode(location.volume, needs_root=False, disk_bytes=size, known=published)
+        path = self.pve.image_path(node.name, location.volume)
         return ImageOnNode(path, needs_root=True, disk_bytes=size, known=published)
 
     def remove_old_images(self) -> None:
-        """At the end of a run: remove older images, where this run used a new one."""
-        for node, place in self._used.values():
-            for volume in remove_older(self.pve, node, place):
+        """Remove older images from the storages where this run used a new one. Call this at the end of a run."""
+        for node, location in self._used_locations.values():
+            for volume in remove_older(self.pve, node, location):
                 self.say(f"{node}: removed the old image {volume}")
 
-    def _disk_bytes(self, node: NodeConfig, place: Place) -> int:
+    def _disk_bytes(self, node: NodeConfig, location: Place) -> int:
         try:
-            return self.pve.disk_bytes(node.name, place.volume)
+            return self.pve.disk_bytes(node.name, location.volume)
         except HomelabError:
             return 0
 
     def _lock(self, key: str) -> threading.Lock:
-        with self._places_lock:
-            return self._places.setdefault(key, threading.Lock())
+        with self._volume_locks_mutex:
+            return self._volume_locks.setdefault(key, threading.Lock())
 
-    # --- checking the copy on the node -----------------------------------------------------------------------
+    # --- checking the copy on the node --------------------------------------------------------------------------------
 
-    def _is_present(self, node: NodeConfig, place: Place) -> bool:
-        """The checksum in the name is not trusted: the node hashes the file."""
-        rows = self.pve.storage_content(node.name, place.storage, content=place.content)
-        if not any(row.volume == place.volume for row in rows):
+    def _is_present(self, node: NodeConfig, location: Place) -> bool:
+        """Return whether the node has the image.
+
+        The node hashes the file, since the checksum in its name is not trusted.
+        """
+        rows = self.pve.storage_content(node.name, location.storage, content=location.content)
+        if not any(row.volume == location.volume for row in rows):
             return False
         try:
-            path = self.pve.image_path(node.name, place.volume)
+            path = self.pve.image_path(node.name, location.volume)
             return self.pve.file_sha256(node.name, path) == self._source.published().sha256
         except HomelabError:
             return False
 
-    # --- bringing it -----------------------------------------------------------------------------------------
+    # --- transferring the image ---------------------------------------------------------------------------------------
 
-    def _transfer(self, node: NodeConfig, place: Place) -> None:
-        """Let the node download it, else upload it by the API, else copy it over SSH."""
-        self._source.check_kind(place.filename)
-        if not self.image.is_unverified and self._download_on_node(node, place):
+    def _transfer(self, node: NodeConfig, location: Place) -> None:
+        """Transfer the image.
+
+        Try a download by the node first, then an upload through the API, then a copy over SSH.
+        """
+        self._source.check_kind(location.filename)
+        if not self.image.is_unverified and self._download_on_node(node, location):
             return
         progress = progress_of(f"{node.name}: upload of {self.image.name}", self.say, self.clock)
-        upload = Upload(self._source.local_copy(), node.name, place, self._source.published().sha256, progress)
+        upload = Upload(self._source.local_copy(), node.name, location, self._source.published().sha256, progress)
         try:
             self.pve.upload(upload)
         except NO_FURTHER_ATTEMPT:
             raise
-        except HomelabError as refused:
+        except HomelabError as api_error:
             if self.pve.uses_ssh(node.name):
                 raise
             try:
                 self.pve.upload(upload, as_root=True)
             except Unreachable:
-                raise refused from None
-        self.say(f"{node.name}: image uploaded to {place.volume}")
+                raise api_error from None
+        self.say(f"{node.name}: image uploaded to {location.volume}")
 
-    def _download_on_node(self, node: NodeConfig, place: Place) -> bool:
-        """False if the node cannot download it."""
+    def _download_on_node(self, node: NodeConfig, location: Place) -> bool:
+        """Have the node download the image. Return False if it cannot."""
         if not self.pve.reaches(node.name, self.image.url):
             return False
         sha256 = self._source.published().sha256
         self.say(f"{node.name}: downloading the image")
         try:
-            self.pve.download_url(node.name, place, self.image.url, sha256)
+            self.pve.download_url(node.name, location, self.image.url, sha256)
         except NO_FURTHER_ATTEMPT:
             raise
         except HomelabError:
             return False
-        self.say(f"{node.name}: image downloaded by the node to {place.volume}")
+        self.say(f"{node.name}: image downloaded by the node to {location.volume}")
         return True

@@ -1,7 +1,7 @@
-"""Verifies the OpenPGP signature of a list of checksums against one pinned key, without a web of trust.
+"""Verifies the OpenPGP signature of a checksum list against one pinned key, without a web of trust.
 
-The key is trusted by its fingerprint. Its self-certification only tells when it expires, so that may use SHA-1, as that
-of Ubuntu's key from 2009 does; the signature of the list must use a strong hash.
+The key is trusted because of its fingerprint. Its self-certification is used only for the expiry date, so it may use
+SHA-1, as Ubuntu's key from 2009 does. The signature of the list must use a strong hash.
 """
 
 from __future__ import annotations
@@ -42,80 +42,84 @@ class WrongSignature(BadSignature):
 
 
 def ubuntu_key() -> SigningKey:
-    """The key that comes with homelab."""
+    """Return Ubuntu's signing key, which ships with homelab."""
     file = resources.files("homelab.image_manager").joinpath("ubuntu-cloudimage-key.asc")
     return SigningKey(file.read_text(encoding="ascii"), UBUNTU_FINGERPRINT)
 
 
 def check(content: bytes, signature: bytes, key: SigningKey, now: float) -> int:
-    """Verify the signature; returns its Unix time. Raises BadSignature."""
-    public = _public_key(key)
-    _check_validity(f"the key {key.fingerprint} of the image's checksums", public, now)
-    signatures = _signatures(signature)
-    good = next((one for one in signatures if _verifies(one, public, content)), None)
-    if good is None:
+    """Verify the signature and return the Unix time at which it was made. Raises BadSignature."""
+    public_key = _load_public_key(key)
+    _check_validity(f"the key {key.fingerprint} of the image's checksums", public_key, now)
+    signatures = _parse_signatures(signature)
+    valid = next((detached for detached in signatures if _verifies(detached, public_key, content)), None)
+    if valid is None:
         raise WrongSignature(
-            "the signature of the image's checksums is invalid", _reason(signatures, public), FORGED_CURE
+            "the signature of the image's checksums is invalid", _explain_mismatch(signatures, public_key), FORGED_CURE
         )
-    _check_strength(good.signature, now)
-    for subkey in (one for one in public.public_subkeys if _is_issuer(one.key.fingerprint, good.signature)):
-        _check_subkey(subkey, now)
-    return good.signature.created() or 0
+    _check_strength(valid.signature, now)
+    for subkey in public_key.public_subkeys:
+        if _is_issuer(subkey.key.fingerprint, valid.signature):
+            _check_subkey(subkey, now)
+    return valid.signature.created() or 0
 
 
-def _public_key(key: SigningKey) -> SignedPublicKey:
+def _load_public_key(key: SigningKey) -> SignedPublicKey:
     from openpgp.composed import SignedPublicKey
 
     try:
-        found = SignedPublicKey.from_armor_many(key.armored)[0]
+        public_keys = SignedPublicKey.from_armor_many(key.armored)[0]
     except ValueError as error:
         raise BadSignature("IMAGE_SIGNING_KEY holds no OpenPGP public key", UNREADABLE, KEY_CURE) from error
-    for public in found:
-        if public.fingerprint.upper() == key.fingerprint:
+    for public_key in public_keys:
+        if public_key.fingerprint.upper() == key.fingerprint:
             try:
-                public.verify_bindings()
+                public_key.verify_bindings()
             except ValueError as error:
                 raise BadSignature("IMAGE_SIGNING_KEY cannot be trusted", GRAFTED, KEY_CURE) from error
-            return public
-    held = ", ".join(public.fingerprint.upper() for public in found)
-    raise BadSignature("IMAGE_SIGNING_KEY holds another key", f"{held}, not {key.fingerprint}", KEY_CURE)
+            return public_key
+    fingerprints = ", ".join(public_key.fingerprint.upper() for public_key in public_keys)
+    raise BadSignature("IMAGE_SIGNING_KEY holds another key", f"{fingerprints}, not {key.fingerprint}", KEY_CURE)
 
 
-def _check_validity(title: str, public: SignedPublicKey, now: float) -> None:
-    """Raises BadSignature if the key is revoked, or expired by its newest self-certification."""
-    details = public.details
+def _check_validity(title: str, public_key: SignedPublicKey, now: float) -> None:
+    """Raise BadSignature if the key is revoked, or has expired according to its newest self-certification."""
+    details = public_key.details
     if details.revocation_signatures:
         raise BadSignature(title, "its owner has revoked it", RENEW_CURE)
-    certified = [*details.direct_signatures, *(one for user in details.users for one in user.signatures)]
-    own = [one for one in certified if _is_issuer(public.fingerprint, one)]
-    newest = max(own, key=lambda one: one.created() or 0, default=None)
-    _check_expiry(title, public.created_at, newest, now)
+    certifications = [
+        *details.direct_signatures,
+        *(signature for user in details.users for signature in user.signatures),
+    ]
+    self_certifications = [signature for signature in certifications if _is_issuer(public_key.fingerprint, signature)]
+    newest = max(self_certifications, key=lambda signature: signature.created() or 0, default=None)
+    _check_expiry(title, public_key.created_at, newest, now)
 
 
 def _check_subkey(subkey: SignedPublicSubKey, now: float) -> None:
     title = f"the key {subkey.key.fingerprint.upper()} of the image's checksums"
-    if any(one.typ() == "subkey-revocation" for one in subkey.signatures):
+    if any(signature.typ() == "subkey-revocation" for signature in subkey.signatures):
         raise BadSignature(title, "its owner has revoked it", RENEW_CURE)
-    newest = max(subkey.signatures, key=lambda one: one.created() or 0)
+    newest = max(subkey.signatures, key=lambda signature: signature.created() or 0)
     _check_expiry(title, subkey.key.created_at, newest, now)
 
 
 def _check_expiry(title: str, created_at: int, certification: Signature | None, now: float) -> None:
-    lasts_s = certification.key_expiration_time() if certification else None
-    if lasts_s and created_at + lasts_s < now:
-        raise BadSignature(title, f"it expired on {day_of(created_at + lasts_s)}", RENEW_CURE)
+    lifetime_s = certification.key_expiration_time() if certification else None
+    if lifetime_s and created_at + lifetime_s < now:
+        raise BadSignature(title, f"it expired on {day_of(created_at + lifetime_s)}", RENEW_CURE)
 
 
 def _check_strength(signature: Signature, now: float) -> None:
     title = "the signature of the image's checksums is invalid"
     if signature.hash_alg() not in STRONG_HASHES:
         raise BadSignature(title, f"it is made by {signature.hash_alg()}, which can be forged", FORGED_CURE)
-    lasts_s = signature.signature_expiration_time()
-    if lasts_s and (signature.created() or 0) + lasts_s < now:
+    lifetime_s = signature.signature_expiration_time()
+    if lifetime_s and (signature.created() or 0) + lifetime_s < now:
         raise BadSignature(title, "it has expired", FORGED_CURE)
 
 
-def _signatures(signature: bytes) -> Sequence[DetachedSignature]:
+def _parse_signatures(signature: bytes) -> Sequence[DetachedSignature]:
     from openpgp.composed import DetachedSignature
 
     text = signature.decode("ascii", "replace")
@@ -127,18 +131,18 @@ def _signatures(signature: bytes) -> Sequence[DetachedSignature]:
         return ()
 
 
-def _verifies(signatures: DetachedSignature, public: SignedPublicKey, content: bytes) -> bool:
+def _verifies(detached: DetachedSignature, public_key: SignedPublicKey, content: bytes) -> bool:
     try:
-        signatures.verify(public, content)
+        detached.verify(public_key, content)
     except ValueError:
         return False
-    return signatures.signature.typ() == "binary"
+    return detached.signature.typ() == "binary"
 
 
-def _reason(signatures: Sequence[DetachedSignature], public: SignedPublicKey) -> str:
+def _explain_mismatch(signatures: Sequence[DetachedSignature], public_key: SignedPublicKey) -> str:
     if not signatures:
         return "that file holds no OpenPGP signature"
-    keys = [public.fingerprint, *(subkey.key.fingerprint for subkey in public.public_subkeys)]
+    keys = [public_key.fingerprint, *(subkey.key.fingerprint for subkey in public_key.public_subkeys)]
     if any(_is_issuer(key, one.signature) for one in signatures for key in keys):
         return "the list or the signature was altered after it was signed"
     signers = {
@@ -146,9 +150,9 @@ def _reason(signatures: Sequence[DetachedSignature], public: SignedPublicKey) ->
         for one in signatures
         for name in (one.signature.issuer_fingerprint() or one.signature.issuer_key_id())
     }
-    return f"it is by the key {', '.join(sorted(signers)) or 'of nobody'}, not by {public.fingerprint.upper()}"
+    return f"it is by the key {', '.join(sorted(signers)) or 'of nobody'}, not by {public_key.fingerprint.upper()}"
 
 
 def _is_issuer(fingerprint: str, signature: Signature) -> bool:
-    """Does the signature name this key as its issuer?"""
+    """Return whether the signature names this key as its issuer."""
     return fingerprint in signature.issuer_fingerprint() or fingerprint[-16:] in signature.issuer_key_id()

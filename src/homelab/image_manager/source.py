@@ -27,21 +27,21 @@ OnProgress = Callable[[int, int], None]
 
 
 def progress_of(what: str, say: Callable[[str], None], clock: Clock) -> OnProgress:
-    """A callback for the bytes transferred so far and in total (0 if unknown)."""
-    said_at = clock.now()
-    said_bytes = 0
+    """Return a callback that reports progress periodically. It takes the bytes done and the total (0 if unknown)."""
+    reported_at = clock.now()
+    reported_bytes = 0
 
-    def tell(done: int, total: int) -> None:
-        nonlocal said_at, said_bytes
+    def report_progress(done: int, total: int) -> None:
+        nonlocal reported_at, reported_bytes
         now = clock.now()
-        if now - said_at < EVERY_S:
+        if now - reported_at < EVERY_S:
             return
-        share = f"{100 * done // total} % of {total // MIB} MiB" if total else f"{done // MIB} MiB"
-        say(f"{what}: {share}, {(done - said_bytes) / MIB / (now - said_at):.1f} MiB/s")
-        said_at = now
-        said_bytes = done
+        amount = f"{100 * done // total} % of {total // MIB} MiB" if total else f"{done // MIB} MiB"
+        say(f"{what}: {amount}, {(done - reported_bytes) / MIB / (now - reported_at):.1f} MiB/s")
+        reported_at = now
+        reported_bytes = done
 
-    return tell
+    return report_progress
 
 
 # --- file type --------------------------------------------------------------------------------------------------------
@@ -64,15 +64,15 @@ BOOT_SECTOR = b"\x55\xaa"
 
 
 def why_unusable(head: bytes, name: str, *, goes_by_name: bool) -> str:
-    """Why a file with this beginning is no usable disk image; empty if it is one.
+    """Return why a file that starts with `head` is not a usable disk image, or an empty string if it is usable.
 
-    `goes_by_name`: the storage derives the format from the file name, so that has to match.
+    With `goes_by_name`, the storage derives the format from the file name, so the name has to match.
     """
     if head[ISO_9660_AT:].startswith(ISO_9660):
         return "it is an installer or another CD, not a disk that boots unattended"
-    packed = next((kind for magic, kind in PACKED.items() if head.startswith(magic)), None)
-    if packed:
-        return f"it is compressed ({packed}), and Proxmox needs it uncompressed"
+    compression = next((kind for magic, kind in PACKED.items() if head.startswith(magic)), None)
+    if compression:
+        return f"it is compressed ({compression}), and Proxmox needs it uncompressed"
     is_raw = head[BOOT_SECTOR_AT:].startswith(BOOT_SECTOR)
     if not head.startswith(QCOW2) and not is_raw:
         return "it is neither a qcow2 image nor a raw disk with a boot sector"
@@ -99,42 +99,42 @@ RETRY_AFTER_S = 5.0
 def published_checksum(image: ImageConfig, clock: Clock, attempts: int = http.ATTEMPTS) -> KnownImage:
     """Read the image's checksum from a trusted list. Raises HomelabError.
 
-    The list is the SHA256SUMS beside the image, signed by IMAGE_SIGNING_KEY or else by Ubuntu's key. A list at
-    IMAGE_SHA256SUMS_URL needs no signature if no key is set: then its https server is trusted.
+    The list is the SHA256SUMS file beside the image, signed by IMAGE_SIGNING_KEY or, by default, Ubuntu's key. If no
+    key is set, a list at IMAGE_SHA256SUMS_URL needs no signature, because its HTTPS server is trusted.
     """
     url = image.sums_url or f"{image.url.rpartition('/')[0]}/{NAME}"
     if image.sums_url and image.signing_key is None:
-        found = _fetch(url, CHECKSUM_CURE, clock, attempts)
-        return KnownImage(_checksum_in_list(image, url, found.content), found.modified_at)
+        response = _fetch(url, CHECKSUM_CURE, clock, attempts)
+        return KnownImage(_checksum_in_list(image, url, response.content), response.modified_at)
     try:
         return _signed_checksum(image, url, clock, attempts)
     except WrongSignature:
-        # the two files are replaced one after the other when a new image is published
+        # When a new image is published, the list and its signature are not replaced at the same moment.
         clock.sleep(RETRY_AFTER_S)
         return _signed_checksum(image, url, clock, attempts)
 
 
 def _signed_checksum(image: ImageConfig, url: str, clock: Clock, attempts: int) -> KnownImage:
     sums = _fetch(url, CHECKSUM_CURE, clock, attempts).content
-    made = _fetch(url + SIGNATURE_ENDING, SIGNATURE_CURE, clock, attempts).content
-    signed_at = signature.check(sums, made, image.signing_key or signature.ubuntu_key(), clock.now())
+    detached_signature = _fetch(url + SIGNATURE_ENDING, SIGNATURE_CURE, clock, attempts).content
+    signed_at = signature.check(sums, detached_signature, image.signing_key or signature.ubuntu_key(), clock.now())
     return KnownImage(_checksum_in_list(image, url, sums), signed_at)
 
 
-def _fetch(url: str, instead: str, clock: Clock, attempts: int) -> http.Small:
+def _fetch(url: str, alternative: str, clock: Clock, attempts: int) -> http.Small:
     try:
         return http.fetch_small(url, clock=clock, attempts=attempts)
     except http.NotFetched as error:
-        raise HomelabError(error.what, error.why, f"{error.cure}; or {instead}") from error
+        raise HomelabError(error.what, error.why, f"{error.cure}; or {alternative}") from error
 
 
 def _checksum_in_list(image: ImageConfig, url: str, sums: bytes) -> str:
-    """Understands the formats of sha256sum and BSD."""
+    """Return the image's checksum from a list in sha256sum or BSD format. Raises HomelabError if it is not listed."""
     name = image.url.rpartition("/")[2]
     for line in sums.decode("utf-8", "replace").splitlines():
-        found = GNU_LINE.fullmatch(line.strip()) or BSD_LINE.fullmatch(line.strip())
-        if found and found["name"] == name:
-            return found["sum"].lower()
+        match = GNU_LINE.fullmatch(line.strip()) or BSD_LINE.fullmatch(line.strip())
+        if match and match["name"] == name:
+            return match["sum"].lower()
     raise HomelabError(f"no checksum for {name}", f"it is not listed in {url}", CHECKSUM_CURE)
 
 
@@ -149,28 +149,29 @@ CURE = (
 
 @dataclass(slots=True)
 class ImageSource:
-    """`cache` is kept between runs. After a failure, all further requests of the run fail at once."""
+    """The image's download source for one run. After a failure, all further requests fail immediately."""
 
     image: ImageConfig
     cache: Path
+    """The download directory, which is kept between runs."""
     clock: Clock
     say: Callable[[str], None]
     _published: KnownImage | None = None
     _local: Path | None = None
     _head: Beginning | None = None
     _failure: HomelabError | None = None
-    _once: threading.RLock = field(default_factory=threading.RLock)
+    _lock: threading.RLock = field(default_factory=threading.RLock)
 
     @property
     def known_sha256(self) -> str:
-        """The checksum if it has been read already, else empty."""
+        """The checksum, or empty if it has not been read yet."""
         return self._published.sha256 if self._published else ""
 
     def published(self, attempts: int = http.ATTEMPTS) -> KnownImage:
-        """The checksum that the image must have: IMAGE_SHA256, or the one in a trusted list."""
+        """Return the image with its required checksum, which comes from IMAGE_SHA256 or from a trusted list."""
         if self._published:
             return self._published
-        with self._one_at_a_time():
+        with self._serialized():
             self._published = self._published or self._find_checksum(attempts)
             return self._published
 
@@ -182,27 +183,27 @@ class ImageSource:
         return published_checksum(self.image, self.clock, attempts)
 
     def check_kind(self, filename: str) -> None:
-        """Raise HomelabError if the first bytes show that it is no disk image, or not of the format in `filename`.
+        """Raise HomelabError if the first bytes show that the file is not a disk image in the format of `filename`.
 
-        It is no error if this machine cannot reach the source, since a node may.
+        It is not an error if this machine cannot reach the source, because a node may be able to.
         """
         head = self._first_bytes().content
-        flaw = why_unusable(head, filename, goes_by_name=not filename.endswith(".img")) if head else ""
-        if flaw:
-            raise HomelabError(f"{self.image.url} is no usable image", flaw, CURE)
+        reason = why_unusable(head, filename, goes_by_name=not filename.endswith(".img")) if head else ""
+        if reason:
+            raise HomelabError(f"{self.image.url} is no usable image", reason, CURE)
 
     def size_bytes(self) -> int:
-        """The size of the file; 0 if unknown."""
+        """Return the size of the file, or 0 if it is unknown."""
         try:
             return self._first_bytes().total_bytes
         except HomelabError:
             return 0
 
     def _first_bytes(self) -> Beginning:
-        """Read once per run; empty if that failed."""
+        """Return the start of the file, which is read once per run. It is empty after a temporary failure."""
         if self._head is not None:
             return self._head
-        with self._one_at_a_time():
+        with self._serialized():
             if self._head is None:
                 try:
                     self._head = http.first_bytes(self.image.url, HEAD_BYTES)
@@ -211,13 +212,16 @@ class ImageSource:
             return self._head
 
     def local_copy(self) -> Path:
-        """The verified image on this machine, downloaded if necessary."""
+        """Return the path of the verified image on this machine, downloading it if necessary."""
         sha256 = self.published().sha256
-        with self._one_at_a_time():
+        with self._serialized():
             return self._local or self._fetch(sha256)
 
     def _fetch(self, sha256: str | None) -> Path:
-        """Removes older versions of the image from the cache."""
+        """Download the image unless it is cached, and return its path.
+
+        A download evicts older versions from the cache.
+        """
         target = self.cache / (f"{sha256[:SHOWN_DIGITS]}-{self.image.name}" if sha256 else self.image.name)
         if sha256 is None or not http.is_whole(target, sha256):
             progress = progress_of(f"download of {self.image.name}", self.say, self.clock)
@@ -229,9 +233,12 @@ class ImageSource:
         return target
 
     @contextmanager
-    def _one_at_a_time(self) -> Iterator[None]:
-        """Raises the error of the first failure again, so that not every node waits for it."""
-        with self._once:
+    def _serialized(self) -> Iterator[None]:
+        """Serialize requests to the source.
+
+        Re-raise the first failure, so that each node does not wait for it again.
+        """
+        with self._lock:
             if self._failure:
                 raise self._failure
             try:
