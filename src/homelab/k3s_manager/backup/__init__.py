@@ -1,1 +1,1 @@
-"""Backups of the cluster on this machine: the file's format, taking one, and which ones are kept."""
+"""Cluster backups on this machine: the archive format, creation, retention and restore."""

@@ -3,12 +3,12 @@
     manifest.json                 `format`, the keys of manifest_to_json, and `sha256` of every other member
     etcd.snapshot or state.db     the cluster's database
     token                         the servers' token, without which k3s cannot decrypt the database
-    env.json                      the settings of homelab, without secrets
+    env.json                      homelab's settings, without secrets
     setup-scripts/KEY             the script that VM_SETUP_SCRIPT or VM_SETUP_SCRIPT_n names
     servers/NAME/unit             the systemd unit of k3s on that server
     servers/NAME/files/PATH       its files, with their modes
 
-Nothing is extracted on this machine. A server gets only those files that its settings lead to.
+Nothing is extracted on this machine. A server gets only the files that its settings refer to.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from homelab.model.settings import Secret
 from homelab.runtime import private_files, safe_json
 
 FORMAT = 1
-"""Goes up only if an older homelab would restore the file wrongly: it ignores unknown keys and members."""
+"""Incremented only if an older homelab would restore the file incorrectly. Unknown keys and members are ignored."""
 MANIFEST = "manifest.json"
 TOKEN = "token"
 ENV = "env.json"
@@ -50,9 +50,9 @@ STATE_DB = "state.db"
 SETUP_SCRIPTS = "setup-scripts"
 UNIT = re.compile(r"servers/([^/]+)/unit")
 LARGEST_DATABASE_BYTES = 8 * GIB
-"""What etcd allows itself at most."""
+"""The maximum size of an etcd database."""
 LARGEST_REST_BYTES = 64 * MIB
-"""Of all other members together, which are held in memory."""
+"""The limit for all other members combined, which are held in memory."""
 MOST_MEMBERS = 2000
 GZIP = b"\x1f\x8b"
 SQLITE = b"SQLite format 3\x00"
@@ -61,7 +61,7 @@ OLDER_ONE = "copy it again from where it came, or take an older backup"
 
 
 class BadBackup(CannotBegin):
-    """The file cannot be read, is no backup, or is not whole."""
+    """The file is unreadable, is not a backup, or is incomplete."""
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ class BadBackup(CannotBegin):
 def write(path: Path, backup: Backup, database: IO[bytes]) -> None:
     """Write PATH.part with mode 0600, read it back, then rename it. `database` must be seekable.
 
-    Raises OSError, or BadBackup if `read` would refuse the file; then no file is left.
+    Raise OSError, or BadBackup if `read` would reject the file. No file is left behind in either case.
     """
     manifest = backup.manifest
     parts = {
@@ -116,49 +116,49 @@ def _database_name(manifest: Manifest) -> str:
 
 
 def read(path: Path) -> Backup:
-    """Check the whole file, and return all but the database. Raises BadBackup."""
+    """Verify the whole file and return everything except the database. Raises BadBackup."""
     scans: dict[str, _Scan] = {}
     files: dict[str, CopiedFile] = {}
-    with _members(path) as members:
-        left_bytes = LARGEST_REST_BYTES
+    with _open_members(path) as members:
+        remaining_bytes = LARGEST_REST_BYTES
         for entry, content in members:
             is_database = entry.name in (SNAPSHOT, STATE_DB)
-            if entry.size > (LARGEST_DATABASE_BYTES if is_database else left_bytes):
-                raise _no_backup(path, f"{entry.name!r} in it is larger than a backup may have it")
+            if entry.size > (LARGEST_DATABASE_BYTES if is_database else remaining_bytes):
+                raise _not_a_backup_error(path, f"{entry.name!r} in it is larger than a backup may have it")
             if not is_database:
-                left_bytes -= entry.size
+                remaining_bytes -= entry.size
                 files[entry.name] = CopiedFile(entry.name, f"{entry.mode & 0o777:o}", content.read())
             scans[entry.name] = _scan(content if is_database else io.BytesIO(files[entry.name].content))
     try:
-        return _checked(path, files, scans)
+        return _parse_backup(path, files, scans)
     except (ValueError, Misunderstood) as error:
-        raise _damaged(path, str(error)) from error
+        raise _damaged_error(path, str(error)) from error
 
 
 @contextmanager
 def open_database(path: Path) -> Iterator[IO[bytes]]:
-    """The etcd snapshot or state.db of a file that `read` has accepted, to be read once. Raises BadBackup."""
-    with _members(path) as members:
+    """Open the etcd snapshot or state.db of a backup that `read` accepted, for a single pass. Raises BadBackup."""
+    with _open_members(path) as members:
         content = next((content for entry, content in members if entry.name in (SNAPSHOT, STATE_DB)), None)
         if content is None:
-            raise _damaged(path, "it has no database")
+            raise _damaged_error(path, "it has no database")
         yield content
 
 
 def database_sha256(path: Path) -> str:
-    """To compare a copy of the database with. Raises BadBackup."""
+    """Return the SHA-256 of the database, for verifying a copy of it. Raises BadBackup."""
     with open_database(path) as content:
         return _scan(content).sha256
 
 
 @contextmanager
-def _members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, IO[bytes]]]]:
-    """The regular files in the archive, in their order. Errors of reading become BadBackup."""
+def _open_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, IO[bytes]]]]:
+    """Open the archive and iterate over its regular files in order. Read errors become BadBackup."""
 
     def members(tar: tarfile.TarFile, unpacked: gzip.GzipFile) -> Iterator[tuple[tarfile.TarInfo, IO[bytes]]]:
         for count, entry in enumerate(tar):
             if count == MOST_MEMBERS:
-                raise _no_backup(path, f"it has more than {MOST_MEMBERS} members")
+                raise _not_a_backup_error(path, f"it has more than {MOST_MEMBERS} members")
             if entry.isfile() and (content := tar.extractfile(entry)):
                 entry.name = entry.name.removeprefix("./")
                 yield entry, content
@@ -168,22 +168,22 @@ def _members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, IO[bytes]]]
         with path.open("rb") as file:
             start = file.read(len(GZIP))
             if start != GZIP:
-                raise _no_backup(path, "it is not a .tar.gz" if start else "it is empty")
+                raise _not_a_backup_error(path, "it is not a .tar.gz" if start else "it is empty")
             with gzip.GzipFile(fileobj=_rewound(file)) as unpacked, tarfile.open(None, "r|", unpacked) as tar:
                 yield members(tar, unpacked)
     except EOFError as error:
         raise BadBackup(f"{path} is cut off", "its end is missing", OLDER_ONE) from error
     except (gzip.BadGzipFile, zlib.error, tarfile.TarError) as error:
-        raise _damaged(path, f"it cannot be unpacked ({error})") from error
+        raise _damaged_error(path, f"it cannot be unpacked ({error})") from error
     except OSError as error:
         raise BadBackup(f"{path} cannot be read", error.strerror or str(error), "check its path and owner") from error
 
 
-def _checked(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _Scan]) -> Backup:
-    """Raises ValueError with what is damaged, and BadBackup for a file of another kind."""
+def _parse_backup(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _Scan]) -> Backup:
+    """Validate the members and build the Backup. Raise ValueError for damage, or BadBackup for another file format."""
     document = safe_json.read(files[MANIFEST].content) if MANIFEST in files else None
     if not isinstance(document, dict) or not isinstance(document.get("format"), int):
-        raise _no_backup(path, f"it has no {MANIFEST} with a format")
+        raise _not_a_backup_error(path, f"it has no {MANIFEST} with a format")
     if document["format"] > FORMAT:
         why = f"it has format {document['format']}, and this homelab reads format {FORMAT}"
         raise BadBackup(f"{path} was made by a newer homelab", why, "upgrade homelab")
@@ -195,36 +195,40 @@ def _checked(path: Path, files: Mapping[str, CopiedFile], scans: Mapping[str, _S
         if scans[name].sha256 != hashes.get(name):
             raise ValueError(f"{name!r} does not have the checksum that it was saved with")
     _check_database(scans[_database_name(manifest)], is_etcd=manifest.has_etcd)
-    listed = {name: file for name, file in files.items() if name in hashes}
+    verified = {name: file for name, file in files.items() if name in hashes}
     return Backup(
         manifest,
         Secret(files[TOKEN].content.decode()),
-        tuple(_server(found[1], listed) for name in listed if (found := UNIT.fullmatch(name))),
+        tuple(_parse_server_files(match[1], verified) for name in verified if (match := UNIT.fullmatch(name))),
         string_map(safe_json.read(files[ENV].content), ENV),
-        {posixpath.basename(name): listed[name].content for name in listed if posixpath.dirname(name) == SETUP_SCRIPTS},
+        {
+            posixpath.basename(name): verified[name].content
+            for name in verified
+            if posixpath.dirname(name) == SETUP_SCRIPTS
+        },
     )
 
 
-def _server(name: str, files: Mapping[str, CopiedFile]) -> ServerFiles:
+def _parse_server_files(name: str, files: Mapping[str, CopiedFile]) -> ServerFiles:
     root = f"servers/{name}/files"
-    own = tuple(
+    server_files = tuple(
         CopiedFile(member.removeprefix(root), file.mode, file.content)
         for member, file in files.items()
         if member.startswith(f"{root}/")
     )
-    if odd := [file.path for file in own if posixpath.normpath(file.path) != file.path]:
-        raise ValueError(f"{odd[0]!r} is no plain path")
-    server = ServerFiles(name, Secret(files[f"servers/{name}/unit"].content.decode()), own)
-    if unnamed := server.unnamed():
-        raise ValueError(f"it has the file {unnamed[0]!r}, which no setting of k3s on {name} names")
+    if unnormalized := [file.path for file in server_files if posixpath.normpath(file.path) != file.path]:
+        raise ValueError(f"{unnormalized[0]!r} is no plain path")
+    server = ServerFiles(name, Secret(files[f"servers/{name}/unit"].content.decode()), server_files)
+    if unreferenced := server.unnamed():
+        raise ValueError(f"it has the file {unreferenced[0]!r}, which no setting of k3s on {name} names")
     return server
 
 
-def _damaged(path: Path, why: str) -> BadBackup:
+def _damaged_error(path: Path, why: str) -> BadBackup:
     return BadBackup(f"{path} is damaged", why, OLDER_ONE)
 
 
-def _no_backup(path: Path, why: str) -> BadBackup:
+def _not_a_backup_error(path: Path, why: str) -> BadBackup:
     return BadBackup(f"{path} is no backup of homelab", why, "name a file that `homelab backup` has made")
 
 
@@ -232,12 +236,13 @@ def _no_backup(path: Path, why: str) -> BadBackup:
 
 
 class _Scan(NamedTuple):
-    """What one pass over a member shows. `ends_with_hash`: its last 32 bytes are the SHA-256 of all before them."""
+    """The result of reading an archive member once."""
 
     size_bytes: int
     sha256: str
     start: bytes
     ends_with_hash: bool
+    """The last 32 bytes are the SHA-256 of everything before them."""
 
 
 def _scan(content: IO[bytes]) -> _Scan:
@@ -246,7 +251,7 @@ def _scan(content: IO[bytes]) -> _Scan:
     start = b""
     end = b""
     while chunk := content.read(MIB):
-        size_bytes = size_bytes + len(chunk)
+        size_bytes += len(chunk)
         start = start or chunk[:100]
         pending = end + chunk
         digest.update(pending[:-HASH_BYTES])
@@ -257,7 +262,10 @@ def _scan(content: IO[bytes]) -> _Scan:
 
 
 def _check_database(scan: _Scan, *, is_etcd: bool) -> None:
-    """Raises ValueError. Sources: etcd, etcdutl/snapshot/v3_snapshot.go; sqlite.org/fileformat.html, section 1.3."""
+    """Raise ValueError unless the database is complete.
+
+    Sources: etcd, etcdutl/snapshot/v3_snapshot.go; sqlite.org/fileformat.html, section 1.3.
+    """
     if is_etcd:
         if scan.size_bytes % 512 != HASH_BYTES or not scan.ends_with_hash:
             raise ValueError("the snapshot does not end with its checksum, so etcd would refuse it")

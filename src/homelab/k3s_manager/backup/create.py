@@ -1,4 +1,4 @@
-"""Takes a backup: reads the cluster and its servers, and writes the file."""
+"""Creates a backup: reads the cluster and its servers, and writes the archive."""
 
 from __future__ import annotations
 
@@ -31,20 +31,23 @@ MEASURE_TIMEOUT_S = 60
 
 
 class Taking:
-    """One backup of the cluster that `facts` show. `gaps` says what could not be read, and so is not in it."""
+    """Creates one backup of the cluster in `facts`. `gaps` lists what could not be read and is therefore missing."""
 
     def __init__(self, context: Context, facts: Facts, cluster: KnownCluster) -> None:
         self._context = context
         self._facts = facts
         self._cluster = cluster
         self._series = retention.series_of(context, cluster)
-        self._vms = {one.vm.config.uuid: one for one in facts.nodes if one.vm and one.vm.config.uuid}
+        self._vms = {node.vm.config.uuid: node for node in facts.nodes if node.vm and node.vm.config.uuid}
         self._guests = Guests(context)
         self._shells: dict[str, Shell] = {}
         self.gaps: list[str] = []
 
     def take(self) -> tuple[Path, Backup]:
-        """Write the file, except in a dry run. Raises HomelabError."""
+        """Collect the backup and write its file, except in a dry run.
+
+        Return the path and contents. Raises HomelabError.
+        """
         retention.prepare(self._context, self._series)
         (node, shell, files), *others = self._read_servers()
         server = K3sServer(shell, shell.machine.host)
@@ -53,7 +56,7 @@ class Taking:
             why = "k3s has its data in a database of yours (datastore-endpoint)"
             cure = "use that database's own backup"
             raise NodeFailed("homelab cannot save this cluster", why, cure)
-        token = self._token(server, settings)
+        token = self._read_token(server, settings)
         manifest = Manifest(
             made_at=int(self._context.clock.now()),
             taken_on=node.name,
@@ -61,8 +64,8 @@ class Taking:
             etcd_version=".".join(map(str, etcd_in(node.version))) if node.is_etcd else "",
             authorities=self._cluster.authorities,
             cluster_uid=self._cluster.uid,
-            members=self._members(),
-            volumes=self._measured(
+            members=self._describe_members(),
+            volumes=self._with_disk_usage(
                 volumes_in(
                     server.objects("pv"),
                     server.objects("pods", "-A"),
@@ -72,7 +75,7 @@ class Taking:
                 )
             ),
         )
-        servers = (files, *(one for _, _, one in others))
+        servers = (files, *(other_files for _, _, other_files in others))
         backup = Backup(manifest, token, servers, self._context.config.texts, self._read_setup_scripts())
         path = self._series.path_at(manifest.made_at)
         if not self._context.is_dry_run:
@@ -80,16 +83,18 @@ class Taking:
         return path, backup
 
     def prune(self, made_at: float) -> list[Path]:
-        """Delete the backups that the new one makes too old, and return them. A failure is a warning."""
+        """Delete the backups that expire now that there is a new one, and return them. Failures are only warnings."""
         files = {*self._series.files(), retention.Kept(made_at, self._series.path_at(made_at))}  # a dry run has no file
-        old = [one.path for one in retention.expired(list(files), made_at)]
-        for path in () if self._context.is_dry_run else list(old):
+        expired = [file.path for file in retention.expired(list(files), made_at)]
+        if self._context.is_dry_run:
+            return expired
+        for path in list(expired):
             try:
                 path.unlink(missing_ok=True)
             except OSError as error:
-                old.remove(path)
+                expired.remove(path)
                 self._context.report.warn(f"the old backup {path} cannot be deleted: {error.strerror}")
-        return old
+        return expired
 
     def _write(self, path: Path, backup: Backup, shell: Shell, settings: k3s_config.Settings) -> None:
         self._context.report.progress(f"{backup.manifest.taken_on}: saving the cluster's database")
@@ -122,16 +127,19 @@ class Taking:
         if not node.is_ready:
             raise NodeFailed(f"{node.name} is not Ready", cure=f"see why: kubectl describe node {node.name}")
         if node.name not in self._shells:
-            own = self._vms.get(node.system_uuid)
-            self._shells[node.name] = log_in_to_member(self._context, self._guests.connect, node, own)
+            managed = self._vms.get(node.system_uuid)
+            self._shells[node.name] = log_in_to_member(self._context, self._guests.connect, node, managed)
         return self._shells[node.name]
 
     def _read_servers(self) -> list[tuple[K3sNode, Shell, ServerFiles]]:
-        """The one to take the database from comes first: a VM of ours if possible, since a restore can make that."""
+        """Read the configuration of each server. The first result is the server to take the database from.
+
+        That is a managed VM if possible, because a restore can recreate it.
+        """
         servers = [node for node in self._facts.k3s.nodes if node.is_server or node.is_etcd]
-        found = []
+        results = []
         errors = []
-        for node in sorted(servers, key=lambda one: (not one.is_etcd, one.system_uuid not in self._vms, one.name)):
+        for node in sorted(servers, key=lambda node: (not node.is_etcd, node.system_uuid not in self._vms, node.name)):
             try:
                 shell = self._log_in(node)
                 server = K3sServer(shell, shell.machine.host)
@@ -143,14 +151,14 @@ class Taking:
                 errors.append(error)
                 self.gaps.append(f"the settings of {node.name} ({error})")
             else:
-                found.append((node, shell, ServerFiles(node.name, Secret(unit), files)))
+                results.append((node, shell, ServerFiles(node.name, Secret(unit), files)))
                 self.gaps += missing
-        if not found or found[0][0].is_etcd != any(node.is_etcd for node in servers):
+        if not results or results[0][0].is_etcd != any(node.is_etcd for node in servers):
             raise errors[0] if errors else NodeFailed("no Node of the cluster is a server", cure="kubectl get nodes")
-        return found
+        return results
 
-    def _token(self, server: K3sServer, settings: k3s_config.Settings) -> Secret:
-        """Raises HomelabError unless both server and token are of this cluster."""
+    def _read_token(self, server: K3sServer, settings: k3s_config.Settings) -> Secret:
+        """Read the server token. Raise HomelabError unless both the server and the token belong to this cluster."""
         pem = server.authority_pem()
         if not self._cluster.is_same_as(KnownCluster(ca.cluster_ids(pem))):
             cure = "compare its address with those in: kubectl get nodes -o wide"
@@ -159,29 +167,31 @@ class Taking:
 
     # --- members and volumes ---------------------------------------------------------------------------------
 
-    def _members(self) -> tuple[Member, ...]:
-        vms = self._unseen_vms() | {uuid: _vm(node) for uuid, node in self._vms.items()}
-        unseen = {node.config.vm_name.lower() for node in self._unseen()}
+    def _describe_members(self) -> tuple[Member, ...]:
+        vms = self._vms_from_last_backup() | {uuid: _describe_vm(node) for uuid, node in self._vms.items()}
+        unseen = {node.config.vm_name.lower() for node in self._unobserved_nodes()}
         members = tuple(
             Member(
                 node.name, node.is_server or node.is_etcd, node.addresses, node.system_uuid, vms.get(node.system_uuid)
             )
             for node in self._facts.k3s.nodes
         )
-        lacking = [one.name for one in members if one.vm is None and one.name in unseen]
-        self.gaps += [f"what made the VM {name} (Proxmox does not show it now)" for name in lacking]
+        without_vm_config = [member.name for member in members if member.vm is None and member.name in unseen]
+        self.gaps += [f"what made the VM {name} (Proxmox does not show it now)" for name in without_vm_config]
         return members
 
-    def _unseen(self) -> list[NodeFacts]:
+    def _unobserved_nodes(self) -> list[NodeFacts]:
         return [node for node in self._facts.nodes if node.vm is None and node.verdict is not Verdict.ABSENT]
 
-    def _unseen_vms(self) -> dict[str, Vm]:
-        """The VMs on nodes that are off, as the last backup has them, by system UUID."""
-        numbers = {node.config.number for node in self._unseen()}
+    def _vms_from_last_backup(self) -> dict[str, Vm]:
+        """Return the VMs on Proxmox nodes that are down, as recorded in the last backup, by system UUID."""
+        numbers = {node.config.number for node in self._unobserved_nodes()}
         with suppress(HomelabError):
             if numbers and (last := self._series.last(self._context.clock.now())):
                 members = archive.read(last.path).manifest.members
-                return {one.system_uuid: one.vm for one in members if one.vm and one.vm.number in numbers}
+                return {
+                    member.system_uuid: member.vm for member in members if member.vm and member.vm.number in numbers
+                }
         return {}
 
     def _inspect(self, node: K3sNode, paths: Collection[str]) -> dict[str, Finding]:
@@ -191,20 +201,23 @@ class Taking:
                 return inspect_paths(self._log_in(node), paths)
         return {}
 
-    def _measured(self, volumes: Sequence[Volume]) -> tuple[Volume, ...]:
-        """With what those in our VMs take up. Unattended runs show no sizes, and spare the disks that walk."""
+    def _with_disk_usage(self, volumes: Sequence[Volume]) -> tuple[Volume, ...]:
+        """Add the disk usage of volumes in managed VMs. Unattended runs show no sizes, so they skip the disk scan."""
         used: dict[tuple[str, str], int] = {}
-        for node in () if self._context.config.request.is_unattended else self._facts.k3s.nodes:
-            paths = sorted({one.path for one in volumes if one.node == node.name and one.path.startswith("/")})
+        nodes = () if self._context.config.request.is_unattended else self._facts.k3s.nodes
+        for node in nodes:
+            paths = sorted(
+                {volume.path for volume in volumes if volume.node == node.name and volume.path.startswith("/")}
+            )
             if paths and node.system_uuid in self._vms:
                 with suppress(HomelabError):
-                    shown = Sudo(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
-                    rows = (line.partition("\t") for line in shown.splitlines())
+                    output = Sudo(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
+                    rows = (line.partition("\t") for line in output.splitlines())
                     used |= {(node.name, path): int(size) for size, _, path in rows if size.isdecimal()}
-        return tuple(one._replace(used_bytes=used.get((one.node, one.path))) for one in volumes)
+        return tuple(volume._replace(used_bytes=used.get((volume.node, volume.path))) for volume in volumes)
 
 
-def _vm(node: NodeFacts) -> Vm:
+def _describe_vm(node: NodeFacts) -> Vm:
     vm = node.found
     values = {key: text for key, text in vm.config.values.items() if key != "cipassword"}
     return Vm(node.config.number, vm.node, vm.vmid, values, vm.pool)

@@ -1,4 +1,4 @@
-"""The folder for backups: which one it is, whether it is there, and whether it would be lost with Proxmox."""
+"""Locates the backup directory, and checks that it is available and whether it would be lost with a Proxmox node."""
 
 from __future__ import annotations
 
@@ -18,87 +18,94 @@ ANSWER_TIMEOUT_S = 60
 FSTAB = Path("/etc/fstab")
 MOUNTS = Path("/proc/mounts")
 OF_A_NODE = Path("/etc/pve/local")
-"""On a Proxmox node, a link to the folder with its name."""
+"""On a Proxmox node, a symlink to the directory that is named after the node."""
 ON_ANOTHER_MACHINE = re.compile(r"nfs4?|cifs|smb3|autofs|fuse\.(rclone|sshfs|s3fs)")
 
 
 def of(config: Config) -> Path:
-    """BACKUP_DIR, else $XDG_DATA_HOME/homelab/backups: not the state folder, which `destroy` deletes."""
-    given = Path(os.environ.get("XDG_DATA_HOME", ""))
-    return config.backup.folder or (given if given.is_absolute() else home() / ".local/share") / "homelab/backups"
+    """Return BACKUP_DIR, or $XDG_DATA_HOME/homelab/backups. The state directory is avoided: `destroy` deletes it."""
+    if config.backup.folder:
+        return config.backup.folder
+    data_home = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not data_home.is_absolute():
+        data_home = home() / ".local/share"
+    return data_home / "homelab/backups"
 
 
-def listed(folder: Path) -> list[Path]:
-    """What is in the folder; nothing if it does not exist. Raises HomelabError.
+def listed(backup_dir: Path) -> list[Path]:
+    """List the directory, which counts as empty if it does not exist. Raises HomelabError.
 
-    NFS waits for ever for a server that is off, and a run that waited with it would keep all later ones out.
+    The listing has a timeout, because NFS waits forever for a server that is down, and a hung run would lock out all
+    later runs.
     """
-    found: list[Path] = []
+    entries: list[Path] = []
     errors: list[OSError] = []
 
-    def look() -> None:
+    def read_entries() -> None:
         try:
-            found.extend(folder.iterdir())
+            entries.extend(backup_dir.iterdir())
         except FileNotFoundError:
             pass
         except OSError as error:
             errors.append(error)
 
-    if not start_thread(look, "backups").wait(ANSWER_TIMEOUT_S):
+    if not start_thread(read_entries, "backups").wait(ANSWER_TIMEOUT_S):
         why = f"no answer within {ANSWER_TIMEOUT_S} s"
         cure = "start the machine that has this share"
-        raise HomelabError(f"the folder for backups, {folder}, cannot be used", why, cure)
+        raise HomelabError(f"the folder for backups, {backup_dir}, cannot be used", why, cure)
     if errors:
-        raise unusable(folder, errors[0])
-    return found
+        raise unusable(backup_dir, errors[0])
+    return entries
 
 
 def prepare(config: Config, *, is_dry_run: bool) -> None:
-    """Create the default folder. Raises HomelabError if BACKUP_DIR is not there.
+    """Create the default directory, or raise HomelabError if BACKUP_DIR is set but unavailable.
 
-    That one is never created: below the mount point of a share that is away, it would fill the local disk.
+    BACKUP_DIR is never created: under the mount point of an unmounted share, backups would fill the local disk.
     """
-    folder = of(config)
-    listed(folder)  # before anything that could wait for ever
+    backup_dir = of(config)
+    listed(backup_dir)  # before anything that could hang
     try:
         if config.backup.folder is None:
             if not is_dry_run:
-                private_files.make_folder(folder)
-        elif away := [place for place in _mounts_above(folder, FSTAB) if not os.path.ismount(place)]:
-            why = f"{away[0]} is not mounted"
-            raise HomelabError(f"BACKUP_DIR {folder} is not there", why, f"sudo mount {as_typed(away[0])}")
-        elif not folder.is_dir():
-            cure = f"mount the share or disk that has it; the first time: mkdir -p {as_typed(folder)}"
-            raise HomelabError(f"BACKUP_DIR {folder} is not there", "no such folder", cure)
+                private_files.make_folder(backup_dir)
+        elif unmounted := [
+            mount_point for mount_point in _mounts_above(backup_dir, FSTAB) if not os.path.ismount(mount_point)
+        ]:
+            why = f"{unmounted[0]} is not mounted"
+            raise HomelabError(f"BACKUP_DIR {backup_dir} is not there", why, f"sudo mount {as_typed(unmounted[0])}")
+        elif not backup_dir.is_dir():
+            cure = f"mount the share or disk that has it; the first time: mkdir -p {as_typed(backup_dir)}"
+            raise HomelabError(f"BACKUP_DIR {backup_dir} is not there", "no such folder", cure)
     except OSError as error:
-        raise unusable(folder, error) from error
+        raise unusable(backup_dir, error) from error
 
 
-def unusable(folder: Path, error: OSError) -> HomelabError:
+def unusable(backup_dir: Path, error: OSError) -> HomelabError:
     cure = "make room there, or make it yours; or set BACKUP_DIR to another folder"
-    return HomelabError(f"the folder for backups, {folder}, cannot be used", error.strerror or str(error), cure)
+    return HomelabError(f"the folder for backups, {backup_dir}, cannot be used", error.strerror or str(error), cure)
 
 
-def is_local(folder: Path) -> bool:
-    """Is it on a disk of this machine, and not on a share?"""
-    mounts = _mounts_above(folder, MOUNTS)
+def is_local(backup_dir: Path) -> bool:
+    """Check whether the directory is on a local disk rather than a network share."""
+    mounts = _mounts_above(backup_dir, MOUNTS)
     return not (mounts and ON_ANOTHER_MACHINE.fullmatch(mounts[max(mounts)]))
 
 
 def own_node() -> str:
-    """The name of this machine if it is a Proxmox node; else empty."""
+    """Return this machine's name if it is a Proxmox node, otherwise ""."""
     with suppress(OSError):
         return OF_A_NODE.readlink().name
     return ""
 
 
-def _mounts_above(folder: Path, table: Path) -> dict[Path, str]:
-    """The mount points of a table like /etc/fstab on the way to the folder, each with its type of file system."""
+def _mounts_above(backup_dir: Path, table: Path) -> dict[Path, str]:
+    """Return the filesystem type of each mount point in `table` (fstab format) that contains the directory."""
     try:
         lines = table.read_text(errors="replace").splitlines()
     except OSError:  # macOS has neither
         return {}
     rows = (line.split() for line in lines if not line.lstrip().startswith("#"))
-    places = {Path(row[1].replace(r"\040", " ")): row[2] for row in rows if row[2:]}
-    real = Path(os.path.realpath(folder))
-    return {place: kind for place, kind in places.items() if real.is_relative_to(place)}
+    fs_types = {Path(row[1].replace(r"\040", " ")): row[2] for row in rows if row[2:]}
+    real = Path(os.path.realpath(backup_dir))
+    return {mount_point: fs_type for mount_point, fs_type in fs_types.items() if real.is_relative_to(mount_point)}

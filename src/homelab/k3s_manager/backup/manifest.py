@@ -1,4 +1,4 @@
-"""What a backup holds besides the cluster's database. Also defines the keys of manifest.json."""
+"""The contents of a backup other than the database, and the format of manifest.json."""
 
 from __future__ import annotations
 
@@ -17,47 +17,53 @@ Value = TypeVar("Value")
 
 
 class Vm(NamedTuple):
-    """A VM of ours. `number` is the n of its NODE_n, `node` where it was, `values` its config without the password."""
+    """A managed VM."""
 
     number: int
+    """The n of its NODE_n."""
     node: str
+    """The Proxmox node that it was on."""
     vmid: int
     values: Mapping[str, str]
+    """Its Proxmox config, without the password."""
     pool: str = ""
 
     @property
     def config(self) -> VmConfig:
-        """Has its name, MACs, SMBIOS UUID, ipconfig0, and its disks with their storages and sizes."""
+        """The parsed config, with the name, MACs, SMBIOS UUID, ipconfig0, and each disk's storage and size."""
         return VmConfig(self.values)
 
 
 class Member(NamedTuple):
-    """A Node of the cluster. `vm` is None for a machine that is no VM of ours."""
+    """A Node of the cluster."""
 
     name: str
     is_server: bool
     addresses: tuple[str, ...]
     system_uuid: str
     vm: Vm | None = None
+    """None if the machine is not a managed VM."""
 
 
 class Volume(NamedTuple):
-    """A PersistentVolume, or a host path of a pod, whose data is not in the backup.
+    """A PersistentVolume or a pod's host path. Its data is not in the backup.
 
-    `claim` is NAMESPACE/NAME, `kind` the key of its source, such as hostPath, local, nfs or csi. `claim`, `node` and
-    `path` are empty if it has none. `size` is its capacity, such as 2Gi; `used_bytes` is None if unknown.
-    `may_move`: nothing binds its pods to `node`, and on another one they would get a folder of the same path.
-    For the kind OF_POD, `claim` is the pod.
+    `claim`, `node` and `path` are empty if they do not apply.
     """
 
     name: str
     claim: str
+    """The claim as NAMESPACE/NAME or, for the kind OF_POD, the pod."""
     kind: str
+    """The volume source, such as hostPath, local, nfs or csi."""
     node: str
     path: str
     size: str
+    """The capacity, such as 2Gi."""
     used_bytes: int | None = None
+    """None if unknown."""
     may_move: bool = False
+    """Nothing binds its pods to `node`. On another node they would get a different directory at the same path."""
 
     @property
     def title(self) -> str:
@@ -65,19 +71,20 @@ class Volume(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """Describes the cluster. A new key needs a default in manifest_from_json, so that older files are still read.
-
-    `made_at` is in Unix seconds. `taken_on` is the Node of the server whose database this is, and `k3s_release` is what
-    ran there. `etcd_version` is such as 3.5.21, and empty for SQLite. `authorities` and `cluster_uid` are as in
-    KnownCluster.
-    """
+    """Describes the cluster. A new key needs a default in manifest_from_json, so that older files remain readable."""
 
     made_at: int
+    """In Unix seconds."""
     taken_on: str
+    """The Node of the server that the database was taken from."""
     k3s_release: str
+    """The release that ran on that server."""
     etcd_version: str
+    """For example 3.5.21. Empty for SQLite."""
     authorities: tuple[str, ...]
+    """The CA hashes, as in KnownCluster."""
     cluster_uid: str
+    """The UID, as in KnownCluster."""
     members: tuple[Member, ...]
     volumes: tuple[Volume, ...]
 
@@ -87,44 +94,46 @@ class Manifest(NamedTuple):
 
 
 class ServerFiles(NamedTuple):
-    """How k3s is set up on the server with the Node `name`.
-
-    `unit` is what `systemctl cat k3s` prints. `files` are its environment files, config.yaml with its drop-ins,
-    registries.yaml, the `.skip` files of packaged components, and the files that settings name.
-    """
+    """The k3s configuration of the server whose Node is `name`."""
 
     name: str
     unit: Secret
+    """The output of `systemctl cat k3s`."""
     files: tuple[CopiedFile, ...]
+    """Environment files, config.yaml and its drop-ins, registries.yaml, `.skip` files, and referenced files."""
 
     def text(self, path: str) -> str | None:
-        """None if the server had no such file."""
-        found = (file for file in self.files if file.path == posixpath.normpath(path))
-        return next((file.content.decode(errors="replace") for file in found), None)
+        """Return the text of a saved file, or None if the server had no such file."""
+        matches = (file for file in self.files if file.path == posixpath.normpath(path))
+        return next((file.content.decode(errors="replace") for file in matches), None)
 
-    def names_in(self, folder: str) -> list[str]:
-        folder = posixpath.normpath(folder)
-        return [posixpath.basename(file.path) for file in self.files if posixpath.dirname(file.path) == folder]
+    def names_in(self, directory: str) -> list[str]:
+        directory = posixpath.normpath(directory)
+        return [posixpath.basename(file.path) for file in self.files if posixpath.dirname(file.path) == directory]
 
     def settings(self) -> k3s_config.Settings:
-        """What K3sServer.settings returned on that server. Raises Misunderstood."""
+        """Return the settings that K3sServer.settings returned on that server. Raises Misunderstood."""
         return k3s_config.read_settings(self.unit.reveal(), self.text, self.names_in, self.name)
 
     def to_write(self, data_folder: str) -> tuple[CopiedFile, ...]:
-        """The files that the settings name, and the `.skip` files, for a server with this data folder.
+        """Return the referenced files and `.skip` files to restore on a server with this data directory.
 
-        Not those that the settings come from: they say where the server joined. Raises Misunderstood.
+        The files that the settings come from are left out, because they say which server this one joined. Raises
+        Misunderstood.
         """
-        named = paths_named_by(self.settings(), self.text) - self._sources()
-        skips = (f"{data_folder}/{MANIFESTS}/{posixpath.basename(path)}" for path in self._skips())
-        return (*(one for one in self.files if one.path in named), *(CopiedFile(one, PRIVATE, b"") for one in skips))
+        referenced = paths_named_by(self.settings(), self.text) - self._config_file_paths()
+        skips = (f"{data_folder}/{MANIFESTS}/{posixpath.basename(path)}" for path in self._skip_file_paths())
+        return (
+            *(file for file in self.files if file.path in referenced),
+            *(CopiedFile(path, PRIVATE, b"") for path in skips),
+        )
 
     def unnamed(self) -> list[str]:
-        """The paths of files that `backup` would not have taken. Raises Misunderstood."""
-        known = {*paths_named_by(self.settings(), self.text), *self._sources(), *self._skips()}
+        """Return the paths of files that `backup` would not have included. Raises Misunderstood."""
+        known = {*paths_named_by(self.settings(), self.text), *self._config_file_paths(), *self._skip_file_paths()}
         return [file.path for file in self.files if file.path not in known]
 
-    def _sources(self) -> set[str]:
+    def _config_file_paths(self) -> set[str]:
         paths = set()
 
         def text(path: str) -> str | None:
@@ -134,22 +143,22 @@ class ServerFiles(NamedTuple):
         k3s_config.read_settings(self.unit.reveal(), text, self.names_in, self.name)
         return paths
 
-    def _skips(self) -> list[str]:
-        folder = posixpath.normpath(f"{k3s_config.data_folder(self.settings())}/{MANIFESTS}")
-        return [f"{folder}/{name}" for name in self.names_in(folder) if name.endswith(SKIP)]
+    def _skip_file_paths(self) -> list[str]:
+        manifests_dir = posixpath.normpath(f"{k3s_config.data_folder(self.settings())}/{MANIFESTS}")
+        return [f"{manifests_dir}/{name}" for name in self.names_in(manifests_dir) if name.endswith(SKIP)]
 
 
 class Backup(NamedTuple):
-    """`servers` lacks those that could not be read, but never `taken_on`. `env` has the keys that are no secrets.
-
-    `setup_scripts` has the content of each setup script by its key in `env`.
-    """
+    """The contents of a backup, except for the database."""
 
     manifest: Manifest
     token: Secret
     servers: tuple[ServerFiles, ...]
+    """Omits servers that could not be read, but always includes `taken_on`."""
     env: Mapping[str, str]
+    """The keys of `.env` that are not secrets."""
     setup_scripts: Mapping[str, bytes] = {}
+    """The content of each setup script, by its key in `env`."""
 
 
 # --- manifest.json ----------------------------------------------------------------------------------------------------
@@ -245,18 +254,18 @@ def _volume_from_json(document: Mapping[str, Any]) -> Volume:
 
 def string_map(value: object, name: str) -> dict[str, str]:
     """Return a JSON object whose values are all strings. Raise ValueError for anything else."""
-    return {key: _checked(item, name, str) for key, item in _checked(value, name, dict).items()}
+    return {key: _require_type(item, name, str) for key, item in _require_type(value, name, dict).items()}
 
 
 def _value(document: Mapping[str, Any], key: str, kind: type[Value], default: Value | None = None) -> Value:
-    return _checked(document.get(key, default), key, kind)
+    return _require_type(document.get(key, default), key, kind)
 
 
 def _items(document: Mapping[str, Any], key: str, kind: type[Value]) -> tuple[Value, ...]:
-    return tuple(_checked(item, key, kind) for item in _value(document, key, list))
+    return tuple(_require_type(item, key, kind) for item in _value(document, key, list))
 
 
-def _checked(value: object, name: str, kind: type[Value]) -> Value:
+def _require_type(value: object, name: str, kind: type[Value]) -> Value:
     if type(value) is not kind:
         raise ValueError(f"{name} is missing or has the wrong type")
     return value

@@ -1,4 +1,4 @@
-"""The backup files of one home: where they are, when the next one is due, and which ones are deleted."""
+"""Manages one cluster's backup files: their names, when the next one is due, and which ones expire."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ NAME = re.compile(r"homelab-(?P<home>[0-9a-f]{8})-(?P<day>[\d-]{10})T(?P<time>[\
 
 
 class Kept(NamedTuple):
-    """A backup file, which has passed its check since it has its name. `made_at` is in Unix seconds."""
+    """A backup file. It passed verification, since it gets its final name only afterwards."""
 
     made_at: float
+    """In Unix seconds."""
     path: Path
 
 
 class Series(NamedTuple):
-    """The backups in `folder` that have `home` in their name. No other file there is touched."""
+    """The backups in `folder` that have the ID `home` in their name. Other files there are never touched."""
 
     folder: Path
     home: str
@@ -37,32 +38,35 @@ class Series(NamedTuple):
         return self.folder / f"homelab-{self.home}-{stamp(now).replace(':', '-')}.tar.gz"
 
     def files(self) -> list[Kept]:
-        """The oldest first. Raises HomelabError."""
-        whole = [(found, path) for found, path in self._named() if not found["part"]]
-        times = [(read_stamp(f"{found['day']}T{found['time'].replace('-', ':')}Z"), path) for found, path in whole]
-        return sorted(Kept(at, path) for at, path in times if at is not None)
+        """List the complete backups, oldest first. Raises HomelabError."""
+        complete = [(match, path) for match, path in self._matching_files() if not match["part"]]
+        times = [(read_stamp(f"{match['day']}T{match['time'].replace('-', ':')}Z"), path) for match, path in complete]
+        return sorted(Kept(made_at, path) for made_at, path in times if made_at is not None)
 
     def parts(self) -> list[Path]:
-        """What killed runs have left. Raises HomelabError."""
-        return [path for found, path in self._named() if found["part"]]
+        """List the partial files that killed runs left behind. Raises HomelabError."""
+        return [path for match, path in self._matching_files() if match["part"]]
 
     def last(self, now: float) -> Kept | None:
-        """Files from the future do not count, or a clock that was wrong once would stop all backups."""
-        return max((one for one in self.files() if one.made_at <= now), default=None)
+        """Return the latest backup. Future dates are ignored, or a clock that was once wrong would stop all backups."""
+        return max((file for file in self.files() if file.made_at <= now), default=None)
 
-    def _named(self) -> list[tuple[re.Match[str], Path]]:
+    def _matching_files(self) -> list[tuple[re.Match[str], Path]]:
         matches = ((NAME.fullmatch(path.name), path) for path in directory.listed(self.folder))
-        return [(found, path) for found, path in matches if found and found["home"] == self.home]
+        return [(match, path) for match, path in matches if match and match["home"] == self.home]
 
 
 def series_of(context: Context, cluster: KnownCluster) -> Series:
-    """A home is one k3s cluster on one Proxmox: a cluster that is made anew never deletes the old one's backups."""
-    home = f"{context.folder.name}\n{cluster.uid or cluster.ca_hash}"
-    return Series(directory.of(context.config), hashlib.sha256(home.encode()).hexdigest()[:8])
+    """Return the backups of this k3s cluster on this Proxmox.
+
+    A recreated cluster never prunes the old one's backups.
+    """
+    identity = f"{context.folder.name}\n{cluster.uid or cluster.ca_hash}"
+    return Series(directory.of(context.config), hashlib.sha256(identity.encode()).hexdigest()[:8])
 
 
 def prepare(context: Context, series: Series) -> None:
-    """Delete what killed runs have left, and try to write a .part file. Raises HomelabError if that fails."""
+    """Delete partial files from killed runs and check that the directory is writable. Raises HomelabError."""
     directory.prepare(context.config, is_dry_run=context.is_dry_run)
     if context.is_dry_run:
         return
@@ -81,12 +85,14 @@ def is_due(last: Kept | None, now: float) -> bool:
 
 
 def expired(files: Sequence[Kept], now: float) -> list[Kept]:
-    """All but those of the last 7 days that have any, and the newest of each of 4 weeks before them.
+    """Return the backups to delete.
 
-    Days without a backup do not count, so that a long pause deletes nothing. Files from the future stay.
+    All backups from the last 7 days that have any are kept, and so is the newest of each of the 4 weeks before them.
+    Days without a backup do not count, so a long pause deletes nothing. Files dated in the future are kept.
     """
-    past = sorted(one for one in files if one.made_at <= now)
-    days = sorted({one.made_at // DAY_S for one in past})[-KEPT_DAYS:]
-    older = [one for one in past if one.made_at // DAY_S not in days]
-    newest_of_week = {one.made_at // (7 * DAY_S): one for one in older}
-    return [one for one in older if one not in list(newest_of_week.values())[-KEPT_WEEKS:]]
+    past = sorted(file for file in files if file.made_at <= now)
+    days = sorted({file.made_at // DAY_S for file in past})[-KEPT_DAYS:]
+    older = [file for file in past if file.made_at // DAY_S not in days]
+    newest_of_week = {file.made_at // (7 * DAY_S): file for file in older}
+    weekly = list(newest_of_week.values())[-KEPT_WEEKS:]
+    return [file for file in older if file not in weekly]

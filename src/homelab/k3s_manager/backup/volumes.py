@@ -1,4 +1,4 @@
-"""Lists the data that a backup does not hold: PersistentVolumes, and the host paths of pods."""
+"""Lists the data that a backup does not contain: PersistentVolumes and the host paths of pods."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ from homelab.model import K3sNode
 
 SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
 NOT_OF_PODS = ("/etc/rancher", "/var/lib/rancher", "/var/lib/homelab", *STORES)
-"""A file in place of a folder there would break k3s, or a store whose volumes are listed by themselves."""
+"""Host paths that are not listed.
+
+Blocking one of them during a restore would break k3s, or a storage system whose volumes are listed separately.
+"""
 
 
 def volumes_in(
@@ -38,16 +41,17 @@ def volumes_in(
     `inspect` examines host paths on a node, and returns nothing if it cannot.
     """
     labels = {node.name: node.labels for node in nodes}
-    left_out = {*NOT_OF_PODS, *(k3s_config.data_folder(node.settings or {}) for node in nodes)}
+    excluded = {*NOT_OF_PODS, *(k3s_config.data_folder(node.settings or {}) for node in nodes)}
     with understanding("the list of volumes"):
         placed = placed_pods(labels, pods, documents, workloads)
-        volumes = [_volume(one, labels, placed) for one in documents]
+        volumes = [_volume(document, labels, placed) for document in documents]
     for node in nodes:
         uses = [
             (pod, path)
             for pod in placed
             for path in pod.folders
-            if pod.node == node.name and not any(is_below(path, [one]) or is_below(one, [path]) for one in left_out)
+            if pod.node == node.name
+            and not any(is_below(path, [directory]) or is_below(directory, [path]) for directory in excluded)
         ]
         findings = inspect(node, {path for _, path in uses}) if inspect and uses else {}
         volumes += [
@@ -59,7 +63,10 @@ def volumes_in(
 
 
 def _volume(document: Document, labels: Mapping[str, Labels], pods: Sequence[PlacedPod]) -> Volume:
-    """A hostPath volume that may be on several Nodes is taken to be where its pod runs."""
+    """Describe a PersistentVolume.
+
+    A hostPath volume that is not tied to one Node is assumed to be where its pod runs.
+    """
     spec = document["spec"]
     path = path_of(document)
     claim = spec.get("claimRef")
@@ -73,5 +80,7 @@ def _volume(document: Document, labels: Mapping[str, Labels], pods: Sequence[Pla
     )
     if volume.node or volume.kind != "hostPath" or not claim:
         return volume
-    user = next((pod for pod in pods if volume.claim in pod.claims and (pod.is_pinned or not pod.template_of)), None)
-    return volume._replace(node=user.node if user else "", may_move=not (user and user.is_pinned))
+    consumer = next(
+        (pod for pod in pods if volume.claim in pod.claims and (pod.is_pinned or not pod.template_of)), None
+    )
+    return volume._replace(node=consumer.node if consumer else "", may_move=not (consumer and consumer.is_pinned))

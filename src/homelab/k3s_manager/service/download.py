@@ -1,4 +1,4 @@
-"""Downloads k3s releases, once for all VMs, and copies them there."""
+"""Downloads each k3s release once and copies it to the VMs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from homelab.model.settings import K3sConfig
 from homelab.runtime import safe_json
 
 RELEASES = "https://github.com/k3s-io/k3s/releases/download"
-"""The default of K3S_ARTIFACT_URL."""
+"""The default value of K3S_ARTIFACT_URL."""
 ARCHITECTURES: Mapping[str, str] = MappingProxyType({"x86_64": "amd64", "aarch64": "arm64"})
 BINARY = "/usr/local/bin/k3s"
 IMAGES_FOLDER = "/var/lib/rancher/k3s/agent/images"
@@ -41,14 +41,14 @@ class ReleaseFile(NamedTuple):
 
 
 def release_files(architecture: str, *, has_images: bool) -> tuple[ReleaseFile, ...]:
-    """The k3s binary, and optionally the archive of its container images. Source: the assets of a k3s release."""
+    """Return the k3s binary and, optionally, its container image archive. Source: the assets of a k3s release."""
     binary = ReleaseFile("k3s" if architecture == "amd64" else f"k3s-{architecture}", BINARY, "0755")
     archive = f"k3s-airgap-images-{architecture}.tar.zst"
     return (binary, ReleaseFile(archive, f"{IMAGES_FOLDER}/{archive}", "0644")) if has_images else (binary,)
 
 
 def releases_for(context: Context) -> Releases:
-    """Releases that are cached on this machine and copied to at most MAX_PARALLEL VMs at a time."""
+    """Create a downloader that caches releases on this machine and copies to at most MAX_PARALLEL VMs at a time."""
     clock = context.clock
     report = context.report
 
@@ -67,18 +67,17 @@ def releases_for(context: Context) -> Releases:
 
 @dataclass(slots=True)
 class Releases:
-    """Downloads k3s releases and copies them to VMs.
-
-    `fetch` returns the text at a URL; its second argument is the setting to name in errors. `cache` is the cache that
-    outlasts the run. `slots` limits the number of copies at a time.
-    """
+    """Downloads k3s releases and copies them to VMs."""
 
     config: K3sConfig
     cache: DownloadCache
+    """Keeps downloads between runs."""
     fetch: Callable[[str, str], str]
+    """Returns the text at a URL. Its second argument is the setting to name in errors."""
     progress: Callable[[str], None]
     warn: Callable[[str], None]
     slots: threading.Semaphore
+    """Limits the number of concurrent copies."""
     _checksums: dict[str, Mapping[str, str] | HomelabError] = field(default_factory=dict)
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
@@ -87,46 +86,53 @@ class Releases:
         self._checksum(version, "amd64", "k3s")
 
     def try_again(self) -> None:
-        """Forget which downloads have failed in this run."""
+        """Forget the downloads that failed in this run, so that they are retried."""
         with self._lock:
-            failed = [version for version, found in self._checksums.items() if isinstance(found, HomelabError)]
+            failed = [version for version, result in self._checksums.items() if isinstance(result, HomelabError)]
             for version in failed:
                 del self._checksums[version]
 
     def wanted_for_new_cluster(self) -> str:
-        """K3S_VERSION, else the current stable release. Raises HomelabError if that is neither online nor cached."""
+        """Return K3S_VERSION, or the current stable release. Raise HomelabError if it is neither online nor cached."""
         if self.config.version:
             return self.config.version
         url = self.config.channel_url
-        return stable_release(url, self._text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", stable_release))
+        return stable_release(
+            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", stable_release)
+        )
 
     def newest(self) -> Mapping[str, str]:
-        """The newest release of each line, such as v1.33. Raises HomelabError if they are neither online nor cached."""
+        """Return the newest release of each minor version.
+
+        Raise HomelabError if the list is neither online nor cached.
+        """
         url = self.config.channel_url
-        return newest_releases(url, self._text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", newest_releases))
+        return newest_releases(
+            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", newest_releases)
+        )
 
     def install_script(self) -> str:
-        """The k3s install script. Raises HomelabError if it is neither online nor cached."""
-        return self._text(self.config.install_url, "K3S_INSTALL_URL", "the k3s install script", _check_script)
+        """Return the k3s install script. Raise HomelabError if it is neither online nor cached."""
+        return self._fetch_text(self.config.install_url, "K3S_INSTALL_URL", "the k3s install script", _check_script)
 
     def copy_to(self, shell: Shell, name: str, version: str) -> None:
         """Copy the k3s binary to a VM, and its container images if K3S_AIRGAP_IMAGES is set. Raises HomelabError."""
-        architecture = _architecture(shell, name)
-        for wanted in release_files(architecture, has_images=self.config.is_airgapped):
-            sha256, cached = self._downloaded(version, architecture, wanted.name)
+        architecture = _detect_architecture(shell, name)
+        for asset in release_files(architecture, has_images=self.config.is_airgapped):
+            sha256, cached = self._download(version, architecture, asset.name)
             with cached as file, self.slots:
-                self.progress(f"{name}: copying {wanted.name} {version} to the VM")
-                put_file(Sudo(shell), Target(wanted.path, sha256, wanted.mode, COPY_TIMEOUT_S), file)
+                self.progress(f"{name}: copying {asset.name} {version} to the VM")
+                put_file(Sudo(shell), Target(asset.path, sha256, asset.mode, COPY_TIMEOUT_S), file)
         _check_version(shell, name, version)
 
     def bring(self, version: str) -> None:
-        """Download what copy_to will need, so that a failing download does not cost a VM its place in the cluster."""
-        for wanted in release_files("amd64", has_images=self.config.is_airgapped):
-            _, cached = self._downloaded(version, "amd64", wanted.name)
+        """Download what copy_to will need in advance, so that a failed download cannot keep a VM out of the cluster."""
+        for asset in release_files("amd64", has_images=self.config.is_airgapped):
+            _, cached = self._download(version, "amd64", asset.name)
             cached.close()
 
-    def _downloaded(self, version: str, architecture: str, file: str) -> tuple[str, BinaryIO]:
-        """The SHA-256 of a release file, and the file itself from the cache. Raises HomelabError."""
+    def _download(self, version: str, architecture: str, file: str) -> tuple[str, BinaryIO]:
+        """Return the SHA-256 of a release file and the open file from the cache. Raises HomelabError."""
         sha256 = self._checksum(version, architecture, file)
         with self._lock:  # one thread downloads the file, the others wait for it
             return sha256, self.cache.downloaded(self._url(version, file), f"{sha256[:12]}-{file}", sha256)
@@ -135,33 +141,33 @@ class Releases:
         return f"{self.config.artifact_url or RELEASES}/{quote(version)}/{file}"
 
     def _checksum(self, version: str, architecture: str, file: str) -> str:
-        """The published SHA-256 of a release file. Raises NodeFailed if the release has no such file."""
+        """Return the published SHA-256 of a release file. Raise NodeFailed if the release has no such file."""
         url = self._url(version, f"sha256sum-{architecture}.txt")
-        found = self._checksums_at(url).get(file)
-        if found is None:
+        sha256 = self._checksums_at(url).get(file)
+        if sha256 is None:
             raise NodeFailed(
                 f"k3s {version} cannot be downloaded",
                 f"{url} lists no {file}",
                 "check K3S_ARTIFACT_URL and K3S_VERSION",
             )
-        return found
+        return sha256
 
     def _checksums_at(self, url: str) -> Mapping[str, str]:
-        """The SHA-256 of each release file. Downloaded once per run; after a failure, later calls raise it again."""
+        """Return the SHA-256 of each release file. The result, or the error, is cached for the rest of the run."""
         with self._lock:
             if url not in self._checksums:
                 try:
-                    text = self._text(url, "K3S_ARTIFACT_URL", "the list of k3s's checksums")
+                    text = self._fetch_text(url, "K3S_ARTIFACT_URL", "the list of k3s's checksums")
                     self._checksums[url] = parse_checksums(text)
                 except HomelabError as error:
                     cure = f"check K3S_VERSION; or {error.cure}" if "answered 404" in error.why else error.cure
                     self._checksums[url] = error.reworded(error.what, error.why, cure)
-            found = self._checksums[url]
-        if isinstance(found, HomelabError):
-            raise found
-        return found
+            result = self._checksums[url]
+        if isinstance(result, HomelabError):
+            raise result
+        return result
 
-    def _text(self, url: str, key: str, title: str, check: Callable[[str, str], object] | None = None) -> str:
+    def _fetch_text(self, url: str, key: str, title: str, check: Callable[[str, str], object] | None = None) -> str:
         """Download a text and cache it; if that fails, use the copy cached by an earlier run. Raises HomelabError.
 
         `key` is the setting to name in errors. `check` raises HomelabError if the text is not what was expected.
@@ -172,34 +178,38 @@ class Releases:
             if check:
                 check(url, text)
         except HomelabError as error:
-            if before := self.cache.text(cached_as):
+            if cached := self.cache.text(cached_as):
                 self.warn(f"{title} that an earlier run downloaded is used: {error}")
-                return before
+                return cached
             raise
         self.cache.keep_text(cached_as, text)
         return text
 
 
 def parse_checksums(text: str) -> Mapping[str, str]:
-    """SHA-256 by file name, from the output of `sha256sum`."""
-    return {found[2]: found[1] for line in text.splitlines() if (found := CHECKSUM_LINE.fullmatch(line.strip()))}
+    """Parse the output of `sha256sum` into hashes by file name."""
+    return {match[2]: match[1] for line in text.splitlines() if (match := CHECKSUM_LINE.fullmatch(line.strip()))}
 
 
 def newest_releases(url: str, text: str) -> Mapping[str, str]:
-    """The newest release of each line, such as v1.33, in the same list, oldest first. Raises NodeFailed."""
+    """Return the newest release of each minor version in the channel list, oldest first. Raises NodeFailed."""
     stable_release(url, text)
-    lines = {name: release for name, release in _channels(text).items() if re.fullmatch(r"v1\.\d+", name)}
-    return dict(sorted(lines.items(), key=lambda one: parse_version(one[1])))
+    by_minor = {name: release for name, release in _parse_channels(text).items() if re.fullmatch(r"v1\.\d+", name)}
+    return dict(sorted(by_minor.items(), key=lambda item: parse_version(item[1])))
 
 
-def _channels(text: str) -> Mapping[str, str]:
-    return {str(one["name"]): str(one["latest"]) for one in safe_json.read(text)["data"] if one.get("latest")}
+def _parse_channels(text: str) -> Mapping[str, str]:
+    return {
+        str(channel["name"]): str(channel["latest"])
+        for channel in safe_json.read(text)["data"]
+        if channel.get("latest")
+    }
 
 
 def stable_release(url: str, text: str) -> str:
-    """The stable version in the list of channels of update.k3s.io. Raises NodeFailed if the text has none."""
+    """Return the stable release in the channel list of update.k3s.io. Raise NodeFailed if there is none."""
     try:
-        return _channels(text)["stable"]
+        return _parse_channels(text)["stable"]
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise NodeFailed(
             "the stable release of k3s is unknown",
@@ -217,7 +227,7 @@ def _check_script(url: str, text: str) -> None:
         )
 
 
-def _architecture(shell: Shell, name: str) -> str:
+def _detect_architecture(shell: Shell, name: str) -> str:
     machine = " ".join(shell.run(["uname", "-m"]).stdout.split())
     if machine not in ARCHITECTURES:
         raise NodeFailed(
@@ -231,11 +241,11 @@ def _architecture(shell: Shell, name: str) -> str:
 def _check_version(shell: Shell, name: str, version: str) -> None:
     """Raise NodeFailed unless the copied binary runs in the VM and reports this version."""
     # as root, since releases before v1.27.3 read config.yaml first
-    shown = shell.run(["sudo", "-n", BINARY, "--version"])
-    if shown.exit_code or version not in shown.stdout.split():
+    result = shell.run(["sudo", "-n", BINARY, "--version"])
+    if result.exit_code or version not in result.stdout.split():
         raise NodeFailed(
             f"{name}: {BINARY} is not k3s {version}",
-            (shown.stdout or shown.stderr).strip().partition("\n")[0][:200]
-            or f"k3s --version: exit code {shown.exit_code}",
+            (result.stdout or result.stderr).strip().partition("\n")[0][:200]
+            or f"k3s --version: exit code {result.exit_code}",
             "check K3S_ARTIFACT_URL, which has another version there",
         )

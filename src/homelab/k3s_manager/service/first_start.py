@@ -19,23 +19,25 @@ QUIET_S = 45
 """A k3s that has neither come up nor exited within this time is waiting for something, such as quorum."""
 LIMIT_S = 240
 EXITS = 3
-"""After this many exits, k3s is not failing by chance."""
+"""After this many exits, the failure is considered persistent."""
 WAITS_FOR_OTHERS = re.compile(
     r"deadline exceeded|context canceled|timed out|i/o timeout|connection refused|no route to host"
     r"|leaderelection lost|etcdserver: |panic: unreachable"
 )
-"""Reasons to exit that lie with other servers or an external datastore."""
+"""Exit reasons that are caused by other servers or by an external datastore."""
 ROUTINE = re.compile(r"Consumed |Scheduled restart job|^(Failed to start|Starting|Stopped) k3s")
 """What systemd logs about any failed start."""
 REASON_LINES = 3
 
 
 class Service(NamedTuple):
-    """The state of k3s' unit. `invocation` changes with each start, and `restarts` counts the automatic ones."""
+    """The state of the k3s systemd unit."""
 
     state: str
     invocation: str
+    """Changes with each start."""
     restarts: int
+    """The number of automatic restarts."""
 
 
 def start_failure(shell: Shell, title: str, since: str, clock: Clock) -> str:
@@ -53,19 +55,19 @@ def start_failure(shell: Shell, title: str, since: str, clock: Clock) -> str:
 
 def keeps_exiting(read: Callable[[], Service | None], clock: Clock) -> bool:
     """Poll the unit until it is stable or has exited repeatedly. `read` returns None if the state is unknown."""
-    began = clock.now()
-    changed = began
+    started_at = clock.now()
+    changed_at = started_at
     first: Service | None = None
     previous: Service | None = None
-    while clock.now() - began < LIMIT_S:
+    while clock.now() - started_at < LIMIT_S:
         service = read()
         first = first or service
         if service != previous:
             previous = service
-            changed = clock.now()
+            changed_at = clock.now()
         if service and first and (service.state == "failed" or service.restarts - first.restarts >= EXITS):
             return True
-        if clock.now() - changed >= (STABLE_S if service and service.state == "active" else QUIET_S):
+        if clock.now() - changed_at >= (STABLE_S if service and service.state == "active" else QUIET_S):
             return False
         clock.sleep(POLL_S)
     return False
@@ -77,8 +79,8 @@ def os_failure(journal: str) -> str:
     exits = [line for line in lines if known_errors.is_exit(line)]
     recognized = exits or [line for line in lines if known_errors.error_in(line)]
     if not recognized:  # k3s was not even run, as when an ExecStartPre command fails
-        telling = [line for line in lines if not ROUTINE.search(line)]
-        return "; ".join(map(known_errors.message_in, telling[-REASON_LINES:]))
+        informative = [line for line in lines if not ROUTINE.search(line)]
+        return "; ".join(map(known_errors.message_in, informative[-REASON_LINES:]))
     error = known_errors.error_in(recognized[-1])
     if error is None or not (error.is_crash or error.depends_on_os) or WAITS_FOR_OTHERS.search(recognized[-1]):
         return ""
@@ -86,8 +88,8 @@ def os_failure(journal: str) -> str:
 
 
 def _read_service(shell: Shell, unit: str) -> Service | None:
-    shown = shell.run(["systemctl", "show", "-p", "ActiveState,InvocationID,NRestarts", f"{unit}.service"])
-    values = dict(line.partition("=")[::2] for line in shown.stdout.splitlines())
+    result = shell.run(["systemctl", "show", "-p", "ActiveState,InvocationID,NRestarts", f"{unit}.service"])
+    values = dict(line.partition("=")[::2] for line in result.stdout.splitlines())
     if not values.get("NRestarts", "").isdecimal():
         return None
     return Service(values.get("ActiveState", ""), values.get("InvocationID", ""), int(values["NRestarts"]))

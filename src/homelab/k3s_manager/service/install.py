@@ -1,4 +1,4 @@
-"""Installs k3s in a VM, and finds out whether it is installed already."""
+"""Installs k3s in a VM and inspects an existing installation."""
 
 from __future__ import annotations
 
@@ -34,20 +34,20 @@ RUNNING_STATES = frozenset({"active", "activating", "reloading"})
 
 @dataclass(frozen=True, slots=True)
 class LocalK3s:
-    """The k3s installation in a VM.
-
-    `unit` is its service (empty if there is none) and `state` the ActiveState of that, `authorities` the fingerprints
-    of its cluster's CA, `etcd_name` its name as an etcd member (empty if it has no etcd).
-    """
+    """The k3s installation in a VM."""
 
     unit: str
+    """Its systemd service. Empty if there is none."""
     state: str
+    """The ActiveState of the service."""
     authorities: frozenset[str]
+    """The fingerprints of its cluster's CA."""
     etcd_name: str = ""
+    """Its etcd member name. Empty if it does not run etcd."""
 
     @property
     def has_joined(self) -> bool:
-        """Has it ever received a cluster's CA?"""
+        """Whether it has ever received a cluster's CA."""
         return bool(self.unit and self.authorities)
 
     def has_joined_as(self, role: Role) -> bool:
@@ -55,12 +55,16 @@ class LocalK3s:
 
     @property
     def is_running(self) -> bool:
-        """Is the service running or starting?"""
+        """Whether the service is running or starting."""
         return self.state in RUNNING_STATES
 
 
 def look_at_k3s(shell: MountedShell, name: str, data_folder: str = k3s_config.DATA_FOLDER) -> LocalK3s:
-    """Raises NodeFailed if both units are installed (they would use the same ports), or if systemd does not answer."""
+    """Inspect the k3s installation in a VM.
+
+    Raise NodeFailed if both the server and agent units are installed (they would use the same ports), or if systemd
+    does not respond.
+    """
     states = unit_states(shell, name)
     if len(states) > 1:
         raise NodeFailed(
@@ -72,22 +76,22 @@ def look_at_k3s(shell: MountedShell, name: str, data_folder: str = k3s_config.DA
         )
     unit, state = next(iter(states.items()), ("", ""))
     name_file, *ca_files = (path.replace(k3s_config.DATA_FOLDER, data_folder) for path in (ETCD_NAME_FILE, *CA_FILES))
-    authority_pem = shell.run(["sudo", "-n", "cat", *ca_files]).stdout
+    ca_pem = shell.run(["sudo", "-n", "cat", *ca_files]).stdout
     etcd_name = shell.run(["sudo", "-n", "cat", name_file]).stdout.strip() if unit == "k3s" else ""
-    return LocalK3s(unit, state, ca.fingerprints(authority_pem), etcd_name)
+    return LocalK3s(unit, state, ca.fingerprints(ca_pem), etcd_name)
 
 
 def unit_states(shell: Shell, name: str) -> dict[str, str]:
-    """The ActiveState of each installed unit."""
-    shown = shell.run(["systemctl", "show", "-p", "Id,LoadState,ActiveState", *(f"{unit}.service" for unit in UNITS)])
-    if shown.exit_code:
+    """Return the ActiveState of each installed k3s unit."""
+    result = shell.run(["systemctl", "show", "-p", "Id,LoadState,ActiveState", *(f"{unit}.service" for unit in UNITS)])
+    if result.exit_code:
         raise NodeFailed(
             f"{name}: systemd in the VM does not say whether k3s is there",
-            shown.stderr.strip()[-300:] or f"systemctl show: exit code {shown.exit_code}",
+            result.stderr.strip()[-300:] or f"systemctl show: exit code {result.exit_code}",
             f"{shell.login} 'systemctl status'; then run again",
         )
     blocks = [
-        dict(line.partition("=")[::2] for line in block.splitlines()) for block in shown.stdout.strip().split("\n\n")
+        dict(line.partition("=")[::2] for line in block.splitlines()) for block in result.stdout.strip().split("\n\n")
     ]
     return {
         block["Id"].removesuffix(".service"): block["ActiveState"]
@@ -97,7 +101,7 @@ def unit_states(shell: Shell, name: str) -> dict[str, str]:
 
 
 def check_same_cluster(local: LocalK3s, name: str, authorities: frozenset[str], login: str) -> None:
-    """Raise NodeFailed if k3s in the VM belongs to another cluster than the one with these CA fingerprints."""
+    """Raise NodeFailed if k3s in the VM belongs to a cluster other than the one with these CA fingerprints."""
     if local.authorities & authorities:
         return
     if local.authorities:
@@ -124,9 +128,9 @@ CONFIG = "/etc/rancher/k3s/config.yaml"
 ENVIRONMENT_FILES = ("/etc/default/{unit}", "/etc/sysconfig/{unit}", "/etc/systemd/system/{unit}.service.env")
 """The EnvironmentFile entries of the k3s unit. Source: install.sh of k3s."""
 LOG_LINES = 400
-"""More than the stack of a panic, some 150 lines."""
+"""Enough to include the line before a panic's stack trace, which is about 150 lines long."""
 STACK_LINE = re.compile(r"\s|goroutine \d+ |created by |\S+\(.*\)$|r\w+ +0x[0-9a-f]+$")
-"""Goroutines, calls with their files, registers."""
+"""Matches the lines of a Go stack trace: goroutines, calls with their files, and registers."""
 JOIN_VARIABLE = re.compile(r"\s*(?:export\s+)?K3S_(?:URL|TOKEN|TOKEN_FILE)\s*=")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 INSTALL_TIMEOUT_S = 600
@@ -135,9 +139,9 @@ VARIABLES = ("INSTALL_K3S_SKIP_DOWNLOAD=true", "INSTALL_K3S_SKIP_START=true", "I
 
 
 class JoinOrder(NamedTuple):
-    """The parameters of an installation. `labels` are key=value; `inherited` comes from a server of the cluster.
+    """The parameters of a k3s installation.
 
-    Without `server_url`, a server shares the datastore in `shared_flags`; if there is no token either, k3s starts a new
+    Without `server_url`, a server uses the datastore in `shared_flags`. If there is no token either, k3s starts a new
     cluster.
     """
 
@@ -149,87 +153,93 @@ class JoinOrder(NamedTuple):
     script: str
     shared_flags: dict[str, object]
     labels: tuple[str, ...] = ()
+    """Node labels as key=value."""
     inherited: Inheritance = Inheritance()
+    """The configuration copied from an existing server."""
 
     @property
     def files(self) -> tuple[CopiedFile, ...]:
-        """The files that the settings of this role name."""
-        own = self.inherited.server_files if self.role is Role.SERVER else ()
-        return (*self.inherited.member_files, *own)
+        """The files that the settings for this role refer to."""
+        server_files = self.inherited.server_files if self.role is Role.SERVER else ()
+        return (*self.inherited.member_files, *server_files)
 
     @property
     def unit(self) -> str:
         return "k3s" if self.role is Role.SERVER else "k3s-agent"
 
 
-def install_k3s(shell: MountedShell, order: JoinOrder, releases: Releases) -> str:
-    """Install k3s and start it. Returns the start time, as `restart_service` does."""
-    put_k3s(shell, order, releases)
-    return restart_service(shell, order.unit)
+def install_k3s(shell: MountedShell, join_config: JoinOrder, releases: Releases) -> str:
+    """Install k3s and start it. Return the start time, as `restart_service` does."""
+    put_k3s(shell, join_config, releases)
+    return restart_service(shell, join_config.unit)
 
 
-def put_k3s(shell: MountedShell, order: JoinOrder, releases: Releases) -> None:
+def put_k3s(shell: MountedShell, join_config: JoinOrder, releases: Releases) -> None:
     """Write config.yaml, copy the k3s binary, and run the install script, which enables the service.
 
     The token is only in config.yaml (mode 0600), not in a command line or the unit.
     """
     _remove_partial_files(shell)
-    put_private_file(Sudo(shell), CONFIG, config_text(order).encode())
-    if (registries := order.inherited.registries.reveal()) and not get_text(shell, REGISTRIES):
+    put_private_file(Sudo(shell), CONFIG, config_text(join_config).encode())
+    if (registries := join_config.inherited.registries.reveal()) and not get_text(shell, REGISTRIES):
         put_private_file(Sudo(shell), REGISTRIES, registries.encode())
-    _put_inherited_files(shell, order)
-    put_private_file(Sudo(shell), SCRIPT, order.script.encode())
-    releases.copy_to(shell, order.name, order.version)
+    _put_inherited_files(shell, join_config)
+    put_private_file(Sudo(shell), SCRIPT, join_config.script.encode())
+    releases.copy_to(shell, join_config.name, join_config.version)
     # an empty environment, since the script copies K3S_* and proxy variables into the unit's environment file
-    command = ["sudo", "-n", "env", "-i", f"PATH={PATH}", f"INSTALL_K3S_EXEC={order.role.value}", *VARIABLES]
+    command = ["sudo", "-n", "env", "-i", f"PATH={PATH}", f"INSTALL_K3S_EXEC={join_config.role.value}", *VARIABLES]
     command += ["sh", SCRIPT]
     result = shell.run(command, timeout_s=INSTALL_TIMEOUT_S)
     if result.exit_code:
         raise NodeFailed(
-            f"{order.name}: the k3s install script failed",
+            f"{join_config.name}: the k3s install script failed",
             f"exit code {result.exit_code}: {without_tokens(result.stderr or result.stdout).strip()[-400:]}",
             f"check K3S_INSTALL_URL; to run it by hand: {shell.machine.login} {shlex.quote(shlex.join(command))}",
         )
 
 
-def _put_inherited_files(shell: Shell, order: JoinOrder) -> None:
-    """Write the files that settings name, and for a server those that keep k3s from deploying a component."""
-    for file in _without_os_files(shell, order.files):
+def _put_inherited_files(shell: Shell, join_config: JoinOrder) -> None:
+    """Write the files that the settings refer to and, on a server, the `.skip` files of packaged components."""
+    for file in _without_os_files(shell, join_config.files):
         sha256 = hashlib.sha256(file.content).hexdigest()
         put_file(Sudo(shell), Target(file.path, sha256, file.mode, COPY_TIMEOUT_S), file.content)
-    if order.role is Role.SERVER:
-        for name in order.inherited.skipped:
+    if join_config.role is Role.SERVER:
+        for name in join_config.inherited.skipped:
             put_private_file(Sudo(shell), f"{k3s_config.DATA_FOLDER}/{MANIFESTS}/{name}", b"")
 
 
 def _without_os_files(shell: Shell, files: Sequence[CopiedFile]) -> list[CopiedFile]:
-    """Leave out the files that the VM's OS generates or has from a package: its own are the right ones."""
+    """Filter out files that the VM's OS generates or installs from a package, because its own copies are correct."""
     spellings = {file.path: k3s_files.package_spellings(file.path) for file in files}
     paths = sorted(set().union(*spellings.values()))
-    listed = shell.run(["dpkg-query", "-S", *paths]).stdout if paths else ""
-    owned = {line.partition(": ")[2] for line in listed.splitlines()}
-    return [file for file in files if not k3s_files.is_generated(file.path) and owned.isdisjoint(spellings[file.path])]
+    output = shell.run(["dpkg-query", "-S", *paths]).stdout if paths else ""
+    packaged = {line.partition(": ")[2] for line in output.splitlines()}
+    return [
+        file for file in files if not k3s_files.is_generated(file.path) and packaged.isdisjoint(spellings[file.path])
+    ]
 
 
 def _remove_partial_files(shell: Shell) -> None:
     """Remove the `.new` files that early versions of homelab left behind when they were killed."""
-    paths = [file.path for kind in ARCHITECTURES.values() for file in release_files(kind, has_images=True)]
+    paths = [
+        file.path for architecture in ARCHITECTURES.values() for file in release_files(architecture, has_images=True)
+    ]
     shell.run(["sudo", "-n", "rm", "-f", *(f"{path}.new" for path in sorted({CONFIG, SCRIPT, *paths}))])
 
 
 def time_in(shell: Shell) -> str:
-    """The present time by the VM's clock, in the format of `journalctl --since`."""
+    """Return the current time on the VM's clock, in the format of `journalctl --since`."""
     return shell.run(["date", "+@%s.%N"]).stdout.strip()
 
 
 def restart_service(shell: Shell, unit: str) -> str:
-    """Enable and restart a service. Does not wait for it, since k3s blocks until a server answers.
+    """Enable and restart a service without waiting for it, because k3s blocks until a server responds.
 
-    Returns the start time by the VM's clock, in the format of `journalctl --since`.
+    Return the start time on the VM's clock, in the format of `journalctl --since`.
     """
     since = time_in(shell)
-    for words in (["enable", unit], ["restart", "--no-block", unit]):
-        result = shell.run(["sudo", "-n", "systemctl", *words], timeout_s=60)
+    for args in (["enable", unit], ["restart", "--no-block", unit]):
+        result = shell.run(["sudo", "-n", "systemctl", *args], timeout_s=60)
         if result.exit_code:
             raise NodeFailed(
                 f"{shell.where}: {unit} cannot be started",
@@ -239,27 +249,31 @@ def restart_service(shell: Shell, unit: str) -> str:
     return since
 
 
-def renew_token(shell: MountedShell, order: JoinOrder, *, has_left_etcd: bool = False) -> str:
-    """Write token and server address into the config.yaml of a former member, and restart k3s.
+def renew_token(shell: MountedShell, join_config: JoinOrder, *, has_left_etcd: bool = False) -> str:
+    """Write the token and server address into a former member's config.yaml, and restart k3s.
 
-    Keeps other settings; raises NodeFailed if they cannot be read. Returns the start time, as `restart_service` does.
-    With `has_left_etcd`, k3s joins etcd as a new member. It is told so only when it knows where to join: without a
-    server in config.yaml it would found a new cluster.
+    Other settings are kept, and an error is raised if they cannot be read. Return the start time, as `restart_service`
+    does.
+
+    With `has_left_etcd`, k3s rejoins etcd as a new member. That is requested only after config.yaml names a server,
+    because k3s would otherwise start a new cluster.
     """
     settings = k3s_config.document(CONFIG, get_text(shell, CONFIG) or "")
-    settings.update({"server": order.server_url, "token": order.token.reveal(), "node-name": order.name})
+    settings.update(
+        {"server": join_config.server_url, "token": join_config.token.reveal(), "node-name": join_config.name}
+    )
     settings.pop("token-file", None)
-    if not order.server_url:
+    if not join_config.server_url:
         del settings["server"]
     put_private_file(Sudo(shell), CONFIG, yaml.safe_dump(settings, sort_keys=False).encode())
-    _remove_join_variables(shell, order.unit)
+    _remove_join_variables(shell, join_config.unit)
     if has_left_etcd:
         forget_etcd(shell)
-    return restart_service(shell, order.unit)
+    return restart_service(shell, join_config.unit)
 
 
 def forget_etcd(shell: MountedShell) -> None:
-    """Have k3s put its old etcd data aside at its next start, and join as a new member. Volumes stay."""
+    """Make k3s move its old etcd data aside on its next start and join as a new member. Volumes are kept."""
     shell.run(["sudo", "-n", "touch", "/var/lib/rancher/k3s/server/db/etcd/tombstone"])
 
 
@@ -281,35 +295,35 @@ def disable_service(shell: Shell, unit: str) -> None:
 
 
 def remove_service(shell: MountedShell, unit: str) -> None:
-    """Remove the service of the other role, left by an unfinished installation: both would use the same ports."""
+    """Remove the other role's service, left by an unfinished installation. Both would use the same ports."""
     disable_service(shell, unit)
     file = f"/etc/systemd/system/{unit}.service"
-    for words in (["rm", "-f", file, f"{file}.env"], ["systemctl", "daemon-reload"]):
-        shell.run(["sudo", "-n", *words], timeout_s=60)
+    for argv in (["rm", "-f", file, f"{file}.env"], ["systemctl", "daemon-reload"]):
+        shell.run(["sudo", "-n", *argv], timeout_s=60)
 
 
 def service_log(shell: Shell, unit: str, since: str) -> str:
-    """The service's last log lines since that time, without stacks and with tokens removed."""
-    lines = ["-u", unit, "--since", since, "-n", str(LOG_LINES), "--no-pager", "-o", "cat"]
-    return without_tokens(without_stacks(shell.run(["sudo", "-n", "journalctl", *lines]).stdout))
+    """Return the service's last log lines since that time, without stack traces or tokens."""
+    options = ["-u", unit, "--since", since, "-n", str(LOG_LINES), "--no-pager", "-o", "cat"]
+    return without_tokens(without_stacks(shell.run(["sudo", "-n", "journalctl", *options]).stdout))
 
 
 def without_stacks(journal: str) -> str:
-    """The log without the calls that a program in Go lists after the reason of its panic."""
+    """Remove the stack traces that a Go program prints after a panic message."""
     return "".join(line for line in journal.splitlines(keepends=True) if not STACK_LINE.match(line))
 
 
-def config_text(order: JoinOrder) -> str:
-    """The config.yaml for an installation. Only servers get `shared_flags`."""
-    token = order.token.reveal()
+def config_text(join_config: JoinOrder) -> str:
+    """Render the config.yaml for an installation. Only servers get `shared_flags`."""
+    token = join_config.token.reveal()
     document: dict[str, object] = {"token": token} if token else {"cluster-init": True}
-    if order.server_url:
-        document = {"server": order.server_url, "token": token}
-    document["node-name"] = order.name
-    if order.labels:
-        document["node-label"] = list(order.labels)
-    document.update(order.inherited.for_members)
-    if order.role is Role.SERVER:
-        for key, value in order.shared_flags.items():
+    if join_config.server_url:
+        document = {"server": join_config.server_url, "token": token}
+    document["node-name"] = join_config.name
+    if join_config.labels:
+        document["node-label"] = list(join_config.labels)
+    document.update(join_config.inherited.for_members)
+    if join_config.role is Role.SERVER:
+        for key, value in join_config.shared_flags.items():
             document[key] = value.reveal() if isinstance(value, Secret) else value
     return yaml.safe_dump(document, sort_keys=False)

@@ -1,4 +1,4 @@
-"""Known errors in the log of a k3s service that does not join, with their causes and cures."""
+"""Recognizes known errors in the log of a k3s service that fails to join, and gives their causes and cures."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from homelab.errors import Problem
 from homelab.runtime.invocation import command
 
 RECENT_LINES = 30
-"""Only so many lines at the end of a log tell of the present, unless k3s ends again and again."""
+"""Only this many lines at the end of a log count as current, unless k3s is in a crash loop."""
 RESTARTS = re.compile(r"restart counter is at (\d+)")
-"""What systemd says before it starts k3s again, 5 s after its end."""
+"""What systemd logs before it restarts k3s, 5 s after the exit."""
 SETTLED = re.compile(r"^(?:Started|Stopped) k3s(?:-agent)?\..*$", re.MULTILINE)
-"""What systemd says once k3s is up, or was stopped on purpose."""
+"""What systemd logs once k3s is up or was stopped on purpose."""
 REJOINS = "tombstone file has been detected, removing"
-"""What a server says that etcd has taken out, when it joins anew: what it said before is over."""
+"""What a server logs when it rejoins after being removed from etcd. Errors before this line are obsolete."""
 AT_EVERY_START = 3
-"""After so many restarts k3s does not end by chance."""
+"""After this many restarts, k3s is considered to be in a crash loop."""
 HARMLESS = ("panic: unreachable", "panic: context canceled", "Shutdown request received: context canceled")
-"""How a server ends that is no longer the leader, as on a busy host, and one that is stopped while it starts."""
-OF_SYSTEMD = re.compile(
+"""Exit messages of a server that lost leadership, as on a busy host, or that was stopped while starting."""
+SYSTEMD_LINE = re.compile(
     r"-- |k3s(-agent)?\.service: |(Started|Starting|Stopped|Stopping|Failed to start) k3s(-agent)?\."
 )
 FATAL = ("level=fatal", 'level=error msg="Shutdown request received')
@@ -31,25 +31,24 @@ MESSAGE = re.compile(r'msg="((?:[^"\\]|\\.)*)"')
 
 @dataclass(frozen=True, slots=True)
 class KnownError:
-    """An error that is recognized by one of the texts in the log.
-
-    `is_temporary`: it may go away by itself. Any other is final once k3s has logged it for `lasts_s`, over several of
-    its starts. `is_crash`: it counts only if k3s ends at every start, and the line in the log is the reason.
-    `is_renewable`: a restart with a new token ends it. Certificates are valid for a year, and renewed when k3s starts.
-    `depends_on_os`: the cause lies in the OS and not in the cluster or its data, so a rollback can end it.
-    """
+    """An error that is recognized by any of its `texts` in the log."""
 
     texts: tuple[str, ...]
     cause: str
     cure: str
     is_temporary: bool = False
+    """The error may resolve on its own."""
     lasts_s: float = 20
+    """An error that is not temporary is final once k3s has logged it for this long, across several starts."""
     is_crash: bool = False
+    """The error counts only if k3s exits on every start. The log line is then reported as the reason."""
     is_renewable: bool = False
+    """A restart with a new token fixes it. Certificates are valid for a year and are renewed when k3s starts."""
     depends_on_os: bool = False
+    """The cause is in the OS, not in the cluster or its data, so a rollback can fix it."""
 
     def problem(self, name: str, line: str) -> Problem:
-        """For the machine with this name; `line` is that of the log."""
+        """Build the problem to report for the machine `name`. `line` is the log line that matched."""
         cure = self.cure.format(name=name, replace=command(f"--replace {name}"))
         return Problem(self.cause, message_in(line) if self.is_crash else "", cure)
 
@@ -61,7 +60,7 @@ OTHER_PASSWORD = KnownError(
     "on a server: sudo k3s kubectl -n kube-system delete secret {name}.node-password.k3s, then run again",
     is_renewable=True,
 )
-"""Also that of a VM's own Node after a snapshot was rolled back; its secret has to go before a restart."""
+"""Also occurs for a VM's own Node after a snapshot rollback. The secret must be deleted before a restart."""
 KNOWN_ERRORS = (
     OTHER_PASSWORD,
     KnownError(
@@ -242,26 +241,31 @@ KNOWN_ERRORS = (
         is_crash=True,
     ),
 )
-"""If a line contains the texts of several errors, the first of them counts."""
+"""If a line matches several errors, the first one wins."""
 
 
 def diagnose(name: str, journal: str) -> Problem | None:
-    """The latest known error in the log as a problem of this machine; None if there is none."""
-    found = latest_error(journal)
-    return found[0].problem(name, found[1]) if found else None
+    """Return the latest known error in the log as a problem of this machine, or None if there is none."""
+    latest = latest_error(journal)
+    if latest is None:
+        return None
+    error, line = latest
+    return error.problem(name, line)
 
 
 def latest_error(journal: str) -> tuple[KnownError, str] | None:
-    """The latest known error in the log, with its line."""
+    """Return the latest known error in the log, together with its line."""
     journal = journal.rpartition(REJOINS)[2]
-    since_it_ran = SETTLED.split(journal)[-1]
-    is_ending = any(int(number) >= AT_EVERY_START for number in RESTARTS.findall(since_it_ran))
-    errors = [error for error in KNOWN_ERRORS if is_ending or not error.is_crash]
-    for line in reversed(since_it_ran.splitlines() if is_ending else journal.splitlines()[-RECENT_LINES:]):
-        if not any(text in line for text in HARMLESS):
-            for error in errors:
-                if any(text in line for text in error.texts):
-                    return error, line
+    since_settled = SETTLED.split(journal)[-1]
+    is_crash_loop = any(int(count) >= AT_EVERY_START for count in RESTARTS.findall(since_settled))
+    errors = [error for error in KNOWN_ERRORS if is_crash_loop or not error.is_crash]
+    lines = since_settled.splitlines() if is_crash_loop else journal.splitlines()[-RECENT_LINES:]
+    for line in reversed(lines):
+        if any(text in line for text in HARMLESS):
+            continue
+        for error in errors:
+            if any(text in line for text in error.texts):
+                return error, line
     return None
 
 
@@ -276,18 +280,18 @@ def is_exit(line: str) -> bool:
 
 
 def last_log_line(journal: str) -> str:
-    """The last line that k3s itself has written, and not systemd about it; empty if there is none."""
-    lines = [line.strip() for line in journal.splitlines() if line.strip() and not OF_SYSTEMD.match(line)]
+    """Return the last line that k3s itself logged, ignoring systemd's lines, or "" if there is none."""
+    lines = [line.strip() for line in journal.splitlines() if line.strip() and not SYSTEMD_LINE.match(line)]
     return lines[-1][-300:] if lines else ""
 
 
 def words_before_restart(journal: str) -> str:
-    """What k3s said last before systemd first started it again; empty if that has not happened."""
+    """Return the last message of k3s before systemd first restarted it, or "" if there was no restart."""
     before, *restarts = RESTARTS.split(journal, maxsplit=1)
     return (message_in(last_log_line(before)) or "nothing") if restarts else ""
 
 
 def message_in(line: str) -> str:
-    """What a line of the log says, without its time and level."""
-    found = MESSAGE.search(line)
-    return (found[1].replace('\\"', '"') if found else line.strip())[:300]
+    """Return the message of a log line, without its time and level."""
+    match = MESSAGE.search(line)
+    return (match[1].replace('\\"', '"') if match else line.strip())[:300]

@@ -1,4 +1,4 @@
-"""Waits until a VM is a Ready member; gives up early if its log shows an error that will not go away."""
+"""Waits until a VM's Node is Ready, and gives up early if the k3s log shows a permanent error."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from homelab.state.reported import LOG
 
 PACE = Pace(first_s=1.0, longest_s=5.0)
 FIRST_LOG_S = 5
-"""The log is not read before this: k3s has hardly started."""
+"""The log is not read earlier than this, because k3s has barely started."""
 STALE_READY_S = 60
-"""Kubernetes marks a Node NotReady some 40 s after its machine went off; one that is Ready after 60 s is alive."""
+"""Kubernetes marks a Node NotReady about 40 s after its machine goes down, so one that is Ready after 60 s is up."""
 LONGEST_START_S = 2700
-"""The longest first start of k3s on a small machine, if it makes progress."""
+"""The time allowed for the first start of k3s on a small machine, as long as it makes progress."""
 STUCK_S = 300
-"""Without anything new in its log for this long, k3s makes no progress."""
+"""k3s counts as stuck if it logs nothing new for this long."""
 LONG_STEPS = ("Preparing data dir", "Importing images from")
 """Steps during which k3s may log nothing for many minutes, on a slow disk."""
 VARYING = re.compile(r'time="[^"]*"|\b[0-9a-f]{8,}\b|\d+')
@@ -30,21 +30,23 @@ VARYING = re.compile(r'time="[^"]*"|\b[0-9a-f]{8,}\b|\d+')
 
 @dataclass(frozen=True, slots=True)
 class Awaited:
-    """The VM to wait for.
-
-    `journal` returns the log of its k3s service. A Node that is Ready with the boot ID `stale_boot_id` does not count
-    for STALE_READY_S: that may be its state from before the VM was started. `goes_on` is for the first start of k3s:
-    the wait is extended while k3s makes progress, up to LONGEST_START_S, and `goes_on` is called with a message.
-    `is_server` and `is_etcd` are the roles that its Node has to show: it is Ready before it has them.
-    """
+    """The VM to wait for."""
 
     name: str
     vm: VmFacts
     journal: Callable[[], str]
+    """Returns the log of its k3s service."""
     stale_boot_id: str = "-"
+    """A Ready Node with this boot ID is ignored for STALE_READY_S, since its state may predate the VM's start."""
     goes_on: Callable[[str], None] | None = None
+    """Receives progress messages. Set only for the first start of k3s.
+
+    If it is set, the wait is extended while k3s makes progress, up to LONGEST_START_S.
+    """
     is_server: bool = False
+    """The Node must have the control-plane role. It becomes Ready before it has its roles."""
     is_etcd: bool = False
+    """The Node must have the etcd role."""
 
     def has_joined(self, node: K3sNode) -> bool:
         has_roles = (node.is_server or not self.is_server) and (node.is_etcd or not self.is_etcd)
@@ -52,7 +54,7 @@ class Awaited:
 
 
 class NotReady(NodeFailed):
-    """The VM is no Ready member; `known` is the known error in its log, if there is one."""
+    """The VM's Node did not become Ready. `known` is the known error in its log, if there is one."""
 
     def __init__(self, problem: Problem, known: KnownError | None = None) -> None:
         super().__init__(*problem)
@@ -61,61 +63,63 @@ class NotReady(NodeFailed):
 
 @dataclass(slots=True)
 class Progress:
-    """Whether k3s gets on with its start: its log tells of no trouble, and of something new now and then."""
+    """Tracks whether k3s is making progress: its log shows no known error and keeps gaining new messages."""
 
     name: str
     seen_s: float
-    _said: set[str] = field(default_factory=set)
+    """When progress was last seen."""
+    _seen_messages: set[str] = field(default_factory=set)
     _failing_since: float | None = None
 
     def look(self, journal: str, now: float) -> None:
-        """Raise NotReady once the log has shown permanent errors for long enough.
+        """Update the progress from the log. Raise NotReady once it has shown a permanent error for long enough.
 
-        Numbers and times do not make a line new: k3s that waits says the same again and again.
+        A line that differs only in numbers or times is not new, because a waiting k3s keeps repeating the same message.
         """
         lines = journal.splitlines()
-        found = known_errors.latest_error(journal)
-        said = {VARYING.sub("#", line) for line in lines}
+        latest = known_errors.latest_error(journal)
+        messages = {VARYING.sub("#", line) for line in lines}
         is_busy = bool(lines) and any(step in lines[-1] for step in LONG_STEPS)
-        if (is_busy or said - self._said) and found is None:
+        if (is_busy or messages - self._seen_messages) and latest is None:
             self.seen_s = now
-        self._said |= said
-        if found is None or found[0].is_temporary:
+        self._seen_messages |= messages
+        if latest is None or latest[0].is_temporary:
             self._failing_since = None
             return
-        error, line = found
-        self._failing_since = now if self._failing_since is None else self._failing_since
+        error, line = latest
+        if self._failing_since is None:
+            self._failing_since = now
         if now - self._failing_since >= error.lasts_s:
             raise NotReady(error.problem(self.name, line), error)
 
 
 def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, clock: Clock, timeout_s: float) -> None:
-    """Return when the VM is a Ready member. `look` returns its Node; errors in it are retried.
+    """Wait until the VM's Node is Ready. `look` returns the Node, and is retried if it fails.
 
-    Raises NotReady if that takes too long, and sooner if the VM's log keeps showing a permanent error.
+    Raise NotReady on timeout, or earlier if the VM's log keeps showing a permanent error.
     """
-    began = clock.now()
-    seen = ""
-    has_told = False
-    progress = Progress(awaited.name, began)
+    started_at = clock.now()
+    last_state = ""
+    has_reported_restart = False
+    progress = Progress(awaited.name, started_at)
 
     def is_ready() -> bool:
-        nonlocal seen, has_told
+        nonlocal last_state, has_reported_restart
         node = None
         try:
             node = look()
-            seen = _described(node)
+            last_state = _describe_node(node)
         except (Unreachable, Undecided, Refused, TimedOut) as error:
-            seen = str(error)
-        waited_s = clock.now() - began
+            last_state = str(error)
+        waited_s = clock.now() - started_at
         if node and awaited.has_joined(node):
             return node.boot_id != awaited.stale_boot_id or waited_s >= STALE_READY_S
         if waited_s >= FIRST_LOG_S:
-            journal = _log_of(awaited)
+            journal = _read_log(awaited)
             progress.look(journal, clock.now())
-            if awaited.goes_on and not has_told and (words := known_errors.words_before_restart(journal)):
-                has_told = True
-                awaited.goes_on(f"{awaited.name}: k3s has ended, and is started again; it said: {words}")
+            if awaited.goes_on and not has_reported_restart and (message := known_errors.words_before_restart(journal)):
+                has_reported_restart = True
+                awaited.goes_on(f"{awaited.name}: k3s has ended, and is started again; it said: {message}")
         return False
 
     while True:
@@ -124,14 +128,16 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
             return
         except TimedOut as error:
             now = clock.now()
-            timeout_s = min(progress.seen_s + STUCK_S, began + LONGEST_START_S) - now
+            timeout_s = min(progress.seen_s + STUCK_S, started_at + LONGEST_START_S) - now
             if timeout_s <= 0 or awaited.goes_on is None:
-                raise _too_late(awaited, f"not within {now - began:.0f} s; last seen: {seen}") from error
+                raise _timeout_error(
+                    awaited, f"not within {now - started_at:.0f} s; last seen: {last_state}"
+                ) from error
             awaited.goes_on(f"{awaited.name}: k3s is slow, and gets up to {LONGEST_START_S // 60} minutes to start")
 
 
-def _log_of(awaited: Awaited) -> str:
-    """Empty if it cannot be read at the moment."""
+def _read_log(awaited: Awaited) -> str:
+    """Return the VM's k3s log, or "" if it cannot be read at the moment."""
     try:
         return awaited.journal()
     except ChangedIdentity:
@@ -140,19 +146,21 @@ def _log_of(awaited: Awaited) -> str:
         return ""
 
 
-def _too_late(awaited: Awaited, why: str) -> NotReady:
-    """With the known error in the VM's log, else with the last words of k3s there."""
-    journal = _log_of(awaited)
-    if found := known_errors.latest_error(journal):
-        error, line = found
+def _timeout_error(awaited: Awaited, why: str) -> NotReady:
+    """Build the timeout error, with the known error in the VM's log or, failing that, the last line that k3s logged."""
+    journal = _read_log(awaited)
+    if latest := known_errors.latest_error(journal):
+        error, line = latest
         problem = error.problem(awaited.name, line)
         return NotReady(problem._replace(why="; ".join(filter(None, (problem.why, why)))), error)
-    words = known_errors.last_log_line(journal)
+    last_line = known_errors.last_log_line(journal)
     cure = f"kubectl describe node {awaited.name}; in the VM: journalctl -u k3s -u k3s-agent -n 50"
-    return NotReady(Problem(f"{awaited.name} did not become Ready", f"{why}{LOG}{words}" if words else why, cure))
+    return NotReady(
+        Problem(f"{awaited.name} did not become Ready", f"{why}{LOG}{last_line}" if last_line else why, cure)
+    )
 
 
-def _described(node: K3sNode | None) -> str:
+def _describe_node(node: K3sNode | None) -> str:
     if node is None:
         return "no Node of that name"
     state = "Ready" if node.is_ready else "not Ready"

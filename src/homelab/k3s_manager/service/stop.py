@@ -1,4 +1,4 @@
-"""Stops k3s and its pods, also before their VM shuts down, which otherwise waits 90 s for containerd's shims."""
+"""Stops k3s and its pods. Without this, a VM shutdown waits 90 s for containerd's shims."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from homelab.clients.ssh.shell import Shell
 from homelab.k3s_manager.service.install import RUNNING_STATES, unit_states
 
 KILLALL = "/usr/local/bin/k3s-killall.sh"
-"""Kills the pods, which go on without k3s, and their shims."""
+"""Kills the pods, which keep running without k3s, and their shims."""
 PODS = "kubepods.slice"
-"""The unit of systemd that holds all containers."""
+"""The systemd unit that holds all containers."""
 GRACE_S = 30
-"""How long they may take to end by themselves, as long as Kubernetes gives them by default."""
+"""How long the containers may take to exit. This is the default grace period in Kubernetes."""
 COMEBACK = "homelab-k3s-comeback"
-"""A unit of systemd: it starts k3s again in a VM that was not shut down after all, as when the run was killed."""
+"""A systemd unit that restarts k3s if the VM is not shut down after all, for example because the run was killed."""
 COMEBACK_FILE = "/var/lib/homelab/k3s-comeback.sh"
 COMEBACK_S = 120
 
 
 def stopping(units: Collection[str]) -> list[list[str]]:
-    """The commands that stop these units of k3s, and the pods; each is due even if the one before has failed.
+    """Return the commands that stop these k3s units and the pods. Run each one even if the previous one fails.
 
-    Pods are asked to end before they are killed, so that a database is stopped in order where nothing was drained.
+    Pods are asked to stop before they are killed, so that a database shuts down cleanly on a node that was not drained.
     """
     if not units:
         return []
@@ -31,17 +31,17 @@ def stopping(units: Collection[str]) -> list[list[str]]:
 
 
 def stop_for_shutdown(shell: Shell, title: str) -> None:
-    """Stop k3s and its pods, unless k3s would then stay off if no shutdown follows. Raises HomelabError."""
+    """Stop k3s and its pods, unless a restart cannot be scheduled in case no shutdown follows. Raises HomelabError."""
     root = Sudo(shell)
     states = unit_states(shell, title)
     if running := [unit for unit, state in states.items() if state in RUNNING_STATES]:
         put_short_files(root, {COMEBACK_FILE: f"sleep {COMEBACK_S}\nsystemctl start --no-block {' '.join(running)}\n"})
         if root.run(["systemd-run", f"--unit={COMEBACK}", "--collect", "sh", COMEBACK_FILE]).exit_code:
             return
-    for words in stopping(states):
-        root.run(words, timeout_s=COMEBACK_S)
+    for argv in stopping(states):
+        root.run(argv, timeout_s=COMEBACK_S)
 
 
 def is_stopped_for_shutdown(shell: Shell) -> bool:
-    """Is it homelab that has stopped k3s in the VM, and not a person?"""
+    """Check whether k3s in the VM was stopped by homelab rather than by a user."""
     return shell.run(["systemctl", "is-active", COMEBACK]).exit_code == 0

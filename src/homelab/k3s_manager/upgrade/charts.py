@@ -1,4 +1,4 @@
-"""The charts that k3s installs by Jobs in kube-system, and which of them are not installed yet."""
+"""Checks the Helm charts that k3s installs through Jobs in kube-system."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ TRAEFIK = "traefik"
 
 
 def is_wanted(server: K3sServer, chart: str) -> bool:
-    """Does k3s install this chart?"""
+    """Check whether k3s installs this chart."""
     return f"{JOB}{chart}" in map(_name, _install_jobs(server))
 
 
 def uninstalled(server: K3sServer) -> tuple[str, ...]:
-    """The Jobs that have yet to install a chart."""
+    """Return the names of the install Jobs that have not completed."""
     return tuple(_name(job) for job in _install_jobs(server) if not _is_complete(job))
 
 
@@ -25,7 +25,7 @@ def _install_jobs(server: K3sServer) -> list[Document]:
 
 def _is_complete(job: Document) -> bool:
     conditions = job.get("status", {}).get("conditions") or ()
-    return any(one.get("type") == "Complete" and one.get("status") == "True" for one in conditions)
+    return any(condition.get("type") == "Complete" and condition.get("status") == "True" for condition in conditions)
 
 
 def _name(document: Document) -> str:

@@ -1,9 +1,9 @@
-"""Settings that newer releases of k3s and Kubernetes refuse to start with.
+"""Finds settings that newer releases of k3s and Kubernetes refuse to start with. Pure functions.
 
-The tables name what was removed in the first release of a line. Pure functions. Sources: the release notes of
-Kubernetes 1.23 to 1.37 (github.com/kubernetes/sig-release) and its page "Feature Gates (removed)"; for flags of k3s
-itself its pull requests 6069, 6574 and 7311, and the release notes of v1.29.0+k3s1. Those of the first releases of
-later lines name none.
+The tables list what was removed in the first release of each minor version. Sources: the release notes of Kubernetes
+1.23 to 1.37 (github.com/kubernetes/sig-release) and its page "Feature Gates (removed)". For the flags of k3s itself:
+its pull requests 6069, 6574 and 7311, and the release notes of v1.29.0+k3s1. The notes for the first releases of later
+minor versions list no removals.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from homelab.k3s_manager.cluster.versions import line_of
 from homelab.model import K3sNode
 
 FIRST_KNOWN = "v1.23"
-"""What older lines removed is not in the tables."""
+"""The tables do not cover removals in older minor versions."""
 COMPONENTS = (
     "kubelet-arg",
     "kube-apiserver-arg",
@@ -25,7 +25,7 @@ COMPONENTS = (
     "kube-scheduler-arg",
     "kube-proxy-arg",
 )
-OF_KLOG = (
+KLOG_FLAGS = (
     "add-dir-header alsologtostderr log-backtrace-at log-dir log-file log-file-max-size logtostderr one-output "
     "skip-headers skip-log-headers stderrthreshold"
 )
@@ -52,7 +52,7 @@ FLAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
             "kube-controller-manager-arg": "deleting-pods-burst deleting-pods-qps "
             "experimental-cluster-signing-duration register-retry-count",
         },
-        "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard", **dict.fromkeys(COMPONENTS, OF_KLOG)},
+        "v1.26": {"disable-selinux": "", "flannel-backend": "wireguard", **dict.fromkeys(COMPONENTS, KLOG_FLAGS)},
         "v1.27": {
             "flannel-backend": "ipsec",
             "kubelet-arg": "container-runtime master-service-namespace",
@@ -81,7 +81,7 @@ FLAGS: Mapping[str, Mapping[str, str]] = MappingProxyType(
         },
     }
 )
-"""By line and k3s flag the arguments, or values, that are refused. Without any, the flag itself is."""
+"""The refused arguments or values, by minor version and k3s flag. An empty string means the flag itself is refused."""
 
 FEATURE_GATES: Mapping[str, str] = MappingProxyType(
     {
@@ -141,53 +141,54 @@ LISTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
         "disable-admission-plugins": ADMISSION_PLUGINS,
     }
 )
-"""Arguments that take a list of names, with the names that each line removed."""
+"""Arguments that take a list of names, with the names that each minor version removed."""
 
 
 def refused_settings(settings: Mapping[str, object], running: str, goal: str) -> tuple[str, ...]:
-    """The settings of a member with the release `running` that `goal` refuses, such as `kubelet-arg runonce`."""
-    found = []
-    for line in sorted({*FLAGS, *FEATURE_GATES}, key=parse_version):
-        if parse_version(line_of(running)) < parse_version(line) <= parse_version(goal):
-            found += [f"{text} (removed in {line})" for text in _refused_in(line, settings)]
-    return tuple(dict.fromkeys(found))
+    """Return the settings, such as `kubelet-arg runonce`, that were removed between releases `running` and `goal`."""
+    refused = []
+    for minor in sorted({*FLAGS, *FEATURE_GATES}, key=parse_version):
+        if parse_version(line_of(running)) < parse_version(minor) <= parse_version(goal):
+            refused += [f"{text} (removed in {minor})" for text in _refused_in(minor, settings)]
+    return tuple(dict.fromkeys(refused))
 
 
-def _refused_in(line: str, settings: Mapping[str, object]) -> Iterator[str]:
-    flags = FLAGS.get(line, {})
+def _refused_in(minor: str, settings: Mapping[str, object]) -> Iterator[str]:
+    flags = FLAGS.get(minor, {})
     for flag, value in settings.items():
         if flag in flags and not flags[flag] and value not in (None, False):
             yield flag
-        for one in value if isinstance(value, list) else [value]:
-            argument, _, given = str(one).lstrip("-").partition("=")
+        entries = value if isinstance(value, list) else [value]
+        for entry in entries:
+            argument, _, argument_value = str(entry).lstrip("-").partition("=")
             if argument in flags.get(flag, "").split():
                 yield f"{flag} {argument}"
             if flag.endswith("-arg") and argument in LISTS:
-                names = [item.partition("=")[0].strip() for item in given.split(",")]
-                removed = LISTS[argument].get(line, "").split()
+                names = [item.partition("=")[0].strip() for item in argument_value.split(",")]
+                removed = LISTS[argument].get(minor, "").split()
                 yield from (f"{flag} {argument}={name}" for name in names if name in removed)
 
 
 def unchecked_lines(running: str, goal: str) -> tuple[str, ...]:
-    """The lines on the way from the release `running` to `goal` whose removals are not in the tables."""
+    """Return the minor versions between `running` and `goal` whose removals the tables do not cover."""
     first = parse_version(FIRST_KNOWN)[1]
-    last = max(parse_version(line)[1] for line in FEATURE_GATES)
+    last = max(parse_version(version)[1] for version in FEATURE_GATES)
     minors = range(parse_version(running)[1] + 1, parse_version(goal)[1] + 1)
     return tuple(f"v1.{minor}" for minor in minors if not first <= minor <= last)
 
 
 def refusals(nodes: Sequence[K3sNode], goal: str) -> tuple[Problem, ...]:
-    """At most one problem: the settings with which members would not start after an upgrade to `goal`."""
-    members: dict[str, list[str]] = {}
+    """Return one problem listing the settings that would keep nodes from starting with `goal`, or none."""
+    nodes_by_setting: dict[str, list[str]] = {}
     for node in nodes:
-        for text in refused_settings(node.settings or {}, node.version, goal):
-            members.setdefault(text, []).append(node.name)
-    if not members:
+        for setting in refused_settings(node.settings or {}, node.version, goal):
+            nodes_by_setting.setdefault(setting, []).append(node.name)
+    if not nodes_by_setting:
         return ()
     return (
         Problem(
             f"k3s {goal} refuses settings that members have, and would not start there",
-            "; ".join(f"{text} on {', '.join(names)}" for text, names in members.items()),
+            "; ".join(f"{setting} on {', '.join(names)}" for setting, names in nodes_by_setting.items()),
             "take them out of config.yaml and config.yaml.d in /etc/rancher/k3s there, or out of the unit "
             "(systemctl cat k3s); restart k3s there, one member after the other; then run again",
         ),

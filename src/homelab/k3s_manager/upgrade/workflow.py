@@ -1,6 +1,6 @@
-"""Upgrades k3s on all members of the cluster, one after the other: a new program, a restart, and a look at the result.
+"""Upgrades k3s on one node at a time: replaces the binary, restarts the service and verifies the result.
 
-The unit and config.yaml stay as they are. The old program is kept beside the new one, and put back if that fails.
+The unit and config.yaml are not changed. The old binary is kept next to the new one and restored if the new one fails.
 """
 
 from __future__ import annotations
@@ -36,32 +36,34 @@ from homelab.runtime.clock import Clock, Wait, duration, wait_for
 from homelab.runtime.private_files import make_folder, remove_older, write_whole
 from homelab.state.vm_notes import stamp
 
-OLD_PROGRAM = f"{BINARY}.before"
-PUT_BACK = ("mv", "-f", OLD_PROGRAM, BINARY)
+OLD_BINARY = f"{BINARY}.before"
+RESTORE_OLD_BINARY = ("mv", "-f", OLD_BINARY, BINARY)
 START_TIMEOUT_S = 900
-"""For the first start of a new release, which unpacks itself: minutes on a slow disk."""
+"""A new release unpacks itself on its first start, which takes minutes on a slow disk."""
 STEADY_S = 60
-"""So long has a member to stay Ready before the next one is upgraded."""
+"""How long a node must stay Ready before the next one is upgraded."""
 COMPLETE_TIMEOUT_S = 180
 FAILED_STARTS = 3
-"""After so many restarts by systemd, a release does not start. One is normal where a server is no longer the leader."""
+"""After this many restarts by systemd, a release has failed. One restart is normal if a server loses leadership."""
 COPY_TIMEOUT_S = 600
 CHARTS_TIMEOUT_S = 300
 KEPT = 10
-"""So many snapshots stay on this machine."""
+"""The number of snapshots to keep on this machine."""
 ROLLBACK_GUIDE = "https://docs.k3s.io/upgrades/roll-back"
 
 
 class UpgradePlan(NamedTuple):
-    """All members get the releases `stops` in turn. `newer` is one beyond the goal; empty if there is none."""
+    """The releases that an upgrade installs."""
 
     goal: str
     stops: tuple[str, ...]
+    """The releases that all nodes get, in order."""
     newer: str
+    """A release that is newer than the goal. Empty if there is none."""
 
 
 class K3sMember(NamedTuple):
-    """A member with a shell on its machine, and its systemd unit."""
+    """A k3s node, with a shell on its machine and the name of its systemd unit."""
 
     node: K3sNode
     shell: Shell
@@ -73,12 +75,12 @@ class K3sMember(NamedTuple):
 
     @property
     def installed(self) -> str:
-        """The release of its program, which may not run yet."""
+        """The release of the installed binary, which may not be running yet."""
         return K3sServer(self.shell, self.shell.machine.host).version()
 
 
 def _api_failure(member: K3sMember) -> str:
-    """Why the API server on a server is not ready; empty if it is."""
+    """Return why the API server on a server is not ready, or "" if it is."""
     try:
         K3sServer(member.shell, member.shell.machine.host).kubectl("get", "--raw", "/readyz")
     except SERVER_FAILURES as error:
@@ -86,8 +88,8 @@ def _api_failure(member: K3sMember) -> str:
     return ""
 
 
-def _read_log(member: K3sMember) -> str:
-    """As a cure."""
+def _log_cure(member: K3sMember) -> str:
+    """Return the cure that tells the user how to read the node's k3s log."""
     return f"look at its log: {member.shell.login} 'journalctl -u {member.unit} -n 100'"
 
 
@@ -96,7 +98,7 @@ def _is_older(node: K3sNode, release: str) -> bool:
 
 
 class Upgrading:
-    """One upgrade. `clock` is not ended by Ctrl-C: a member whose program was exchanged is looked after to the end."""
+    """Runs one upgrade. Ctrl-C does not interrupt `clock`, so a node whose binary was replaced is always finished."""
 
     def __init__(
         self,
@@ -107,14 +109,17 @@ class Upgrading:
     ) -> None:
         self._context = context
         self._servers, self._joining, self._members = parts
-        self._vms = {one.vm.config.uuid: one for one in vms if one.vm}
+        self._vms = {node.vm.config.uuid: node for node in vms if node.vm}
         self._clock = clock
         self._report = context.report
 
     # --- planning --------------------------------------------------------------------------------------------
 
     def plan(self, wanted: str = "") -> UpgradePlan:
-        """The path to a release, or to the newest of a line such as v1.35. Raises HomelabError if there is none now."""
+        """Plan the upgrade to a release, or to the newest release of a minor version such as v1.35.
+
+        Raise HomelabError if that is not possible now.
+        """
         nodes = self._servers.nodes()
         newest = self._joining.releases.newest()
         servers = [node.version for node in nodes if node.is_server]
@@ -127,29 +132,29 @@ class Upgrading:
                 self._joining.releases.check(release)
             except HomelabError as error:
                 raise error.reworded(error.what, error.why, error.cure.replace("K3S_VERSION", "--to")) from error
-        further = newest.get(line_of(goal), goal)
-        if further == goal:
-            further = newest.get(line_after(line_of(goal)), goal)
-        return UpgradePlan(goal, stops, further if parse_version(further) > parse_version(goal) else "")
+        newer = newest.get(line_of(goal), goal)
+        if newer == goal:
+            newer = newest.get(line_after(line_of(goal)), goal)
+        return UpgradePlan(goal, stops, newer if parse_version(newer) > parse_version(goal) else "")
 
     def outside(self) -> tuple[str, ...]:
-        """The members that are no VMs of `.env`. By its name a VM is known whose Proxmox node is off."""
+        """Return the Nodes that are not VMs from `.env`. A VM whose Proxmox node is down is recognized by its name."""
         names = {node.vm_name for node in self._context.config.nodes}
         nodes = [node for node in self._servers.nodes() if node.system_uuid not in self._vms]
         return tuple(node.name for node in nodes if node.name not in names)
 
     def obstacles(self, goal: str) -> tuple[Problem, ...]:
-        """What people have set up and the release `goal` does not take; nothing has to be changed in most homes."""
+        """Return the user configuration that the release `goal` does not accept. Most clusters have none."""
         nodes = [node for node in self._servers.nodes() if _is_older(node, goal)]
         oldest = min((node.version for node in nodes), key=parse_version, default=goal)
-        found = refusals(nodes, goal)
+        problems = refusals(nodes, goal)
         if traefik.becomes_traefik_3(oldest, goal):
-            found += traefik.refusals_of_traefik_3(self._servers.ask(traefik.read_traefik), oldest, goal)
-        return found
+            problems += traefik.refusals_of_traefik_3(self._servers.ask(traefik.read_traefik), oldest, goal)
+        return problems
 
     def check(self, except_name: str = "") -> None:
-        """Raise NodeFailed unless all members, apart from the one called `except_name`, are there and well."""
-        if missing := self._missing(except_name):
+        """Raise NodeFailed unless all nodes other than `except_name` are present and healthy."""
+        if missing := self._describe_unhealthy(except_name):
             raise NodeFailed(
                 "k3s is not upgraded now",
                 missing,
@@ -157,25 +162,27 @@ class Upgrading:
                 'only in etcd: RUNBOOK.md, "etcd counts a server that is gone"; then run again',
             )
 
-    def _missing(self, except_name: str = "") -> str:
+    def _describe_unhealthy(self, except_name: str = "") -> str:
         return read_missing(self._servers, self._servers.nodes(), except_name)
 
     # --- one release -----------------------------------------------------------------------------------------
 
     def upgrade_all(self, release: str) -> None:
-        """Bring all members to this release, servers first. Those that have it are left alone. Raises HomelabError."""
+        """Upgrade all nodes to this release, servers first, skipping those that already run it. Raises HomelabError."""
         self.uncordon()
         nodes = self._servers.nodes()
-        begun = next((node.name for node in nodes if self._is_begun(node, release)), "")
-        self.check(except_name=begun)
+        interrupted_node = next((node.name for node in nodes if self._was_interrupted(node, release)), "")
+        self.check(except_name=interrupted_node)
         members = [self._log_in(node) for node in nodes if _is_older(node, release)]
         self._joining.releases.bring(release)
         self._save_etcd(members)
-        turns = [
-            Turn(one.name, partial(self._upgrade, one, release), partial(self._reasons_to_wait, one.name))
-            for one in sorted(members, key=lambda one: (one.name != begun, *self._turn(one.node)))
+        steps = [
+            Turn(member.name, partial(self._upgrade, member, release), partial(self._reasons_to_wait, member.name))
+            for member in sorted(
+                members, key=lambda member: (member.name != interrupted_node, *self._upgrade_order(member.node))
+            )
         ]
-        _, error = take_turns(self._context, turns, patience_s=COMPLETE_TIMEOUT_S, steady_s=0)  # see _restart
+        _, error = take_turns(self._context, steps, patience_s=COMPLETE_TIMEOUT_S, steady_s=0)  # see _restart
         if isinstance(error, TimedOut):
             cure = "bring these back; then the same command goes on"
             raise error.reworded("the upgrade of k3s stops before the next member", error.why, cure) from error
@@ -183,19 +190,19 @@ class Upgrading:
             raise error
 
     def uncordon(self) -> None:
-        """Let Nodes take pods again that an upgrade drained before it was cut off, but none that people drained."""
+        """Uncordon the Nodes that an interrupted upgrade drained, but not those that a user drained."""
         for node in self._servers.nodes():
             if node.is_cordoned and self._members.uncordon(node):
                 self._report.say(f"{node.name} takes pods again")
 
     def wait_for_charts(self) -> None:
-        """Wait until k3s has installed its charts, Traefik's above all; warn if that takes too long.
+        """Wait until k3s has installed its charts, in particular Traefik. Warn if that takes too long.
 
-        Only now: while the servers have different releases, each installs its own version over the others'.
+        Call this only at the end: while servers run different releases, each overwrites the others' chart versions.
         """
         waiting: tuple[str, ...] = ()
 
-        def look() -> str:
+        def describe_pending() -> str:
             nonlocal waiting
             try:
                 waiting = self._servers.ask(charts.uninstalled)
@@ -206,32 +213,32 @@ class Upgrading:
         wait = Wait("k3s has not installed its charts again", CHARTS_TIMEOUT_S, self._context.clock, pace=PACE)
         try:
             with self._report.at_work(text="waiting for k3s to install its charts"):
-                wait_for(look, lambda text: not text, wait)
+                wait_for(describe_pending, lambda text: not text, wait)
         except TimedOut as error:
             job = waiting[0] if waiting else f"{charts.JOB}{charts.TRAEFIK}"
             cure = f"kubectl -n kube-system logs --tail=30 job/{job}"
             self._report.warn(f"all members are upgraded, but {error}; to see why: {cure}")
 
-    def _is_begun(self, node: K3sNode, release: str) -> bool:
-        """Has an earlier upgrade exchanged its program, and been cut off before it was Ready? False if unknown."""
-        own = self._vms.get(node.system_uuid)
-        if node.is_ready or not _is_older(node, release) or (own and not own.found.is_running):
+    def _was_interrupted(self, node: K3sNode, release: str) -> bool:
+        """Check whether an interrupted upgrade replaced the binary before the Node became Ready. False if unknown."""
+        managed = self._vms.get(node.system_uuid)
+        if node.is_ready or not _is_older(node, release) or (managed and not managed.found.is_running):
             return False
         with suppress(HomelabError):
             return self._log_in(node).installed == release
         return False
 
-    def _turn(self, node: K3sNode) -> tuple[bool, bool]:
-        """Servers before agents, and what is outside of Proxmox first."""
+    def _upgrade_order(self, node: K3sNode) -> tuple[bool, bool]:
+        """Return the sort key: servers before agents, and unmanaged machines first within each group."""
         return not node.is_server, node.system_uuid in self._vms
 
     def _log_in(self, node: K3sNode) -> K3sMember:
-        """Raises HomelabError if that is not possible, or k3s is not where its install script puts it."""
+        """Log in to the node. Raise HomelabError if that fails, or if k3s is not where its install script puts it."""
         shell = log_in_to_member(
             self._context, self._joining.data_disks.ensure_mounted, node, self._vms.get(node.system_uuid)
         )
         role = Role.SERVER if node.is_server else Role.AGENT
-        unit = next(unit for unit, its_role in UNITS.items() if its_role is role)
+        unit = next(unit for unit, unit_role in UNITS.items() if unit_role is role)
         if unit not in install.unit_states(shell, node.name) or Sudo(shell).run(["ls", BINARY]).exit_code:
             why = f"there is no {BINARY} with the unit {unit}"
             cure = "upgrade it in the way that it was installed, before all others; then run again"
@@ -239,29 +246,29 @@ class Upgrading:
         return K3sMember(node, shell, unit)
 
     def _reasons_to_wait(self, name: str) -> list[str]:
-        """Only Nodes and etcd count: pods may be away while servers with different releases install their charts."""
+        """Check only Nodes and etcd, since pods may be down while servers with different releases install charts."""
         try:
-            return list(filter(None, [self._missing(name)]))
+            return list(filter(None, [self._describe_unhealthy(name)]))
         except SERVER_FAILURES as error:
             return [str(error)]
 
     # --- one member ------------------------------------------------------------------------------------------
 
     def _upgrade(self, member: K3sMember, release: str) -> bool:
-        """Raises HomelabError, so that no other member follows."""
+        """Upgrade one node. Raise HomelabError on failure, which stops the rolling upgrade."""
         name = member.name
-        began = self._clock.now()
+        started_at = self._clock.now()
         with self._report.at_work(name):
             with ExitStack() as stack:
                 if line_of(member.node.version) != line_of(release):
-                    self._move_pods(member.node, stack)
-                self._exchange(member, release)
+                    self._drain(member.node, stack)
+                self._replace_binary(member, release)
             self._members.uncordon(member.node)
-            self._report.say(f"{name} has k3s {release} ({duration(self._clock.now() - began)})")
+            self._report.say(f"{name} has k3s {release} ({duration(self._clock.now() - started_at)})")
         return True
 
-    def _move_pods(self, node: K3sNode, stack: ExitStack) -> None:
-        """Drain the Node until the end of `stack`, if others can take its pods, as Kubernetes wants it."""
+    def _drain(self, node: K3sNode, stack: ExitStack) -> None:
+        """Keep the Node drained until `stack` closes, as Kubernetes requires, if other nodes can take its pods."""
         why = "no other Node can take them"
         try:
             if stack.enter_context(self._joining.changes.paused(node.system_uuid, is_running=True)):
@@ -270,72 +277,72 @@ class Upgrading:
             why = error.why
         self._report.note(f"{node.name}: its pods may restart: {why}")
 
-    def _exchange(self, member: K3sMember, release: str) -> None:
-        """Start the new release; if it does not become Ready, put the old program back. Raises HomelabError.
+    def _replace_binary(self, member: K3sMember, release: str) -> None:
+        """Install and start the new release, and roll back if it does not become Ready. Raises HomelabError.
 
-        It stays where the old one could no longer read the data of etcd.
+        There is no rollback if the old release could no longer read the etcd data.
         """
         name = member.name
-        before = member.node.version
+        old_release = member.node.version
         others = [node.version for node in self._servers.nodes() if node.is_etcd and node.name != name]
-        if member.installed != release:  # else an earlier upgrade was cut off after that
-            _run(Sudo(member.shell), ["cp", "-p", BINARY, OLD_PROGRAM])
+        if member.installed != release:  # otherwise an interrupted upgrade has already replaced it
+            _run(Sudo(member.shell), ["cp", "-p", BINARY, OLD_BINARY])
             try:
                 self._joining.releases.copy_to(member.shell, name, release)
             except HomelabError:
                 with suppress(HomelabError):
-                    _run(Sudo(member.shell), PUT_BACK)
+                    _run(Sudo(member.shell), RESTORE_OLD_BINARY)
                 raise
         try:
             self._restart(member, release)
         except HomelabError as error:
             what = f"{name}: k3s {release} does not start"
             why = error.why or error.what
-            if member.node.is_etcd and not may_return(before, (release, *others)):
-                why += f"; k3s {before} is not put back, since its etcd refuses the data of the newer one"
+            if member.node.is_etcd and not may_return(old_release, (release, *others)):
+                why += f"; k3s {old_release} is not put back, since its etcd refuses the data of the newer one"
                 cure = f"{error.cure}; k3s tries again by itself; once it runs, the same command goes on"
                 raise NodeFailed(what, why, f"{cure}{self._last_resort()}") from error
             self._report.progress(f"{name}: putting the old program back, since the new one fails: {error}")
-            self._put_back(member, release, error)
-            cure = f"fix that, and the same command goes on; until then k3s {before} runs there again"
+            self._roll_back(member, release, error)
+            cure = f"fix that, and the same command goes on; until then k3s {old_release} runs there again"
             raise NodeFailed(what, why, cure) from error
 
-    def _put_back(self, member: K3sMember, release: str, failure: HomelabError) -> None:
-        """Raises NodeFailed if the old program does not start either."""
-        before = member.node.version
+    def _roll_back(self, member: K3sMember, release: str, failure: HomelabError) -> None:
+        """Restore and start the old binary. Raise NodeFailed if it does not start either."""
+        old_release = member.node.version
         try:
-            _run(Sudo(member.shell), PUT_BACK)
-            self._restart(member, before)
+            _run(Sudo(member.shell), RESTORE_OLD_BINARY)
+            self._restart(member, old_release)
         except HomelabError as error:
             raise NodeFailed(
-                f"{member.name}: neither k3s {release} nor {before} starts",
+                f"{member.name}: neither k3s {release} nor {old_release} starts",
                 f"{failure.why or failure.what}; {error.why or error.what}",
                 f"{error.cure}; then the same command goes on{self._last_resort()}",
             ) from error
 
     def _last_resort(self) -> str:
-        """How to go back to the saved etcd, as the end of a cure; empty while a server answers, whose data is newer."""
+        """Return a cure suffix on restoring the etcd snapshot, or "" if a server responds, since its data is newer."""
         try:
             self._servers.nodes()
         except HomelabError:
-            saved = self._context.folder / "snapshots"
-            return f"; if no server starts any more, go back to the etcd saved in {saved}: {ROLLBACK_GUIDE}"
+            snapshot_dir = self._context.folder / "snapshots"
+            return f"; if no server starts any more, go back to the etcd saved in {snapshot_dir}: {ROLLBACK_GUIDE}"
         return ""
 
     def _restart(self, member: K3sMember, release: str) -> None:
-        """Restart k3s, and wait until the member is Ready with this release, and stays so. Raises HomelabError."""
+        """Restart k3s and wait until the node is Ready with this release and stays Ready. Raises HomelabError."""
         name = member.name
-        with suppress(HomelabError):  # it is the only server that answers
+        with suppress(HomelabError):  # fails if no other server responds
             self._servers.keep_away_from(name)
         self._report.progress(f"{name}: restarting k3s with {release}")
         since = install.time_in(member.shell)
-        # else the counter has the restarts of the old process until the new one runs; it fails if there is no counter
+        # Reset the restart counter, which still counts the old process. This fails harmlessly if there is none.
         Sudo(member.shell).run(["systemctl", "reset-failed", member.unit])
         _run(Sudo(member.shell), ["systemctl", "restart", "--no-block", member.unit])
 
-        def missing() -> str:
+        def why_not_ready() -> str:
             try:
-                self._check_starts(member, since)
+                self._check_crash_loop(member, since)
                 node = self._servers.node(name)
             except SERVER_FAILURES as error:
                 return str(error)
@@ -345,28 +352,28 @@ class Upgrading:
                 return "its Node is not Ready, or does not vote in etcd"
             return _api_failure(member) if node.is_server else ""
 
-        wait = Wait(f"{name} does not become Ready", START_TIMEOUT_S, self._clock, _read_log(member), PACE)
-        wait_for(missing, lambda text: not text, wait)
+        wait = Wait(f"{name} does not become Ready", START_TIMEOUT_S, self._clock, _log_cure(member), PACE)
+        wait_for(why_not_ready, lambda text: not text, wait)
         self._clock.sleep(STEADY_S)
-        wait_for(missing, lambda text: not text, wait)
+        wait_for(why_not_ready, lambda text: not text, wait)
 
-    def _check_starts(self, member: K3sMember, since: str) -> None:
-        """Raise NodeFailed, with the reason in its log, if k3s ends again and again."""
-        shown = member.shell.run(["systemctl", "show", "-p", "NRestarts", "--value", member.unit]).stdout.strip()
-        if not shown.isdecimal() or int(shown) < FAILED_STARTS:
+    def _check_crash_loop(self, member: K3sMember, since: str) -> None:
+        """Raise NodeFailed, with the reason from the log, if k3s is in a crash loop."""
+        restarts = member.shell.run(["systemctl", "show", "-p", "NRestarts", "--value", member.unit]).stdout.strip()
+        if not restarts.isdecimal() or int(restarts) < FAILED_STARTS:
             return
         journal = install.service_log(member.shell, member.unit, since)
-        found = known_errors.diagnose(member.name, journal)
-        why = found.why if found and found.why else known_errors.last_log_line(journal)
-        raise NodeFailed(f"{member.name}: k3s ends at every start", why, found.cure if found else _read_log(member))
+        problem = known_errors.diagnose(member.name, journal)
+        why = problem.why if problem and problem.why else known_errors.last_log_line(journal)
+        raise NodeFailed(f"{member.name}: k3s ends at every start", why, problem.cure if problem else _log_cure(member))
 
-    # --- the way back ----------------------------------------------------------------------------------------
+    # --- etcd snapshots --------------------------------------------------------------------------------------
 
     def _save_etcd(self, members: Sequence[K3sMember]) -> None:
-        """Copy a snapshot of etcd to this machine, with the token that it is encrypted with. Raises HomelabError."""
-        member = next((one for one in members if one.node.is_etcd and one.node.is_ready), None)
+        """Download an etcd snapshot to this machine, with the token that decrypts it. Raises HomelabError."""
+        member = next((candidate for candidate in members if candidate.node.is_etcd and candidate.node.is_ready), None)
         if member is None:
-            if any(one.node.is_server and not one.node.is_etcd for one in members):
+            if any(candidate.node.is_server and not candidate.node.is_etcd for candidate in members):
                 self._report.note(
                     "the cluster has no etcd of its own, so that its data is not saved before the upgrade"
                 )
@@ -381,11 +388,11 @@ class Upgrading:
             raise error.reworded(f"{error.what}, so k3s is not upgraded", error.why, error.cure) from error
         token = server.file(f"{k3s_config.data_folder(settings)}/server/token") or ""
         self._report.hide(Secret(token.strip()))
-        path = self._keep(member, bytes(snapshot), token)
+        path = self._store_snapshot(member, bytes(snapshot), token)
         self._report.say(f"etcd is saved in {path}, its token beside it")
 
-    def _keep(self, member: K3sMember, content: bytes, token: str) -> Path:
-        """Raises NodeFailed if the snapshot cannot be written."""
+    def _store_snapshot(self, member: K3sMember, content: bytes, token: str) -> Path:
+        """Write the snapshot and token, prune old ones, and return the path. Raise NodeFailed if writing fails."""
         path = (
             self._context.folder / "snapshots" / f"{member.node.version}-{stamp(self._clock.now()).replace(':', '-')}"
         )
@@ -400,8 +407,8 @@ class Upgrading:
         return path
 
 
-def _run(root: Sudo, words: Sequence[str]) -> None:
-    result = root.run(words, timeout_s=COPY_TIMEOUT_S)
+def _run(root: Sudo, argv: Sequence[str]) -> None:
+    result = root.run(argv, timeout_s=COPY_TIMEOUT_S)
     if result.exit_code:
-        why = f"{' '.join(words)}: {result.stderr.strip()[-300:] or f'exit code {result.exit_code}'}"
+        why = f"{' '.join(argv)}: {result.stderr.strip()[-300:] or f'exit code {result.exit_code}'}"
         raise NodeFailed(f"a command failed on {root.where}", why, "run again")
