@@ -38,7 +38,7 @@ CONNECT_TIMEOUT_S = 5.0
 
 
 class UnknownCertificate(Unreachable):
-    """The certificate `shown` is neither stored nor signed by a trusted CA. The request was not sent."""
+    """The presented certificate (`shown`) is neither stored nor signed by a trusted CA. The request was not sent."""
 
     def __init__(self, what: str, why: str, cure: str, *, shown: str) -> None:
         super().__init__(what, why, cure)
@@ -50,16 +50,17 @@ class NoConnection(Unreachable):
 
 
 class NotPinned(Unreachable):
-    """The certificate is not the one pinned for the expected node; it may be that of another node."""
+    """The certificate is not the one pinned for the expected node. It may belong to another node."""
 
 
 class ApiAddress(NamedTuple):
-    """The address of an API and its trusted certificate. `number` is the n of NODE_n, None while it is unknown."""
+    """The address of an API and the certificate to trust there."""
 
     host: str
     port: int
     trust: TlsTrust
     number: int | None = None
+    """The n of NODE_n, or None while it is unknown which node responds here."""
 
     def __str__(self) -> str:
         return f"https://{with_port(self.host, self.port)}"
@@ -69,12 +70,12 @@ class Session:
     """HTTPS requests with the API token over reused connections. Thread-safe; ignores proxy environment variables."""
 
     def __init__(self, address: ApiAddress, token: ApiToken, verifier: Verifier | None = None) -> None:
-        """`verifier` decides about unknown certificates; without one they are rejected."""
+        """Create a session. `verifier` decides whether to trust unknown certificates; without it they are rejected."""
         self.address = address
         self._authorization = f"PVEAPIToken={token.user}!{token.token_id}={token.secret.reveal()}"
         self._verifier = verifier
         self._verify_lock = threading.Lock()
-        self._is_silent = False
+        self._is_unresponsive = False
         self._connections = Connections(address.host, address.port, address.trust)
 
     def request(
@@ -87,24 +88,24 @@ class Session:
         body: Any = None,
         headers: Mapping[str, str] | None = None,
     ) -> BaseHTTPResponse:
-        """Send one request, after verifying the certificate if it is unknown.
+        """Send one request and return the response. An unknown certificate is verified first.
 
-        `send_timeout_s` limits the connecting, and each write. A connection that does not come about in time is tried
-        once more, but not while the machine stays silent: one that is off costs that time only once.
+        `send_timeout_s` limits connecting and each socket write. A connection timeout is retried once, unless the host
+        has not responded since the last failed retry. A host that is down therefore costs the extra time only once.
         """
 
         def send() -> BaseHTTPResponse:
             try:
                 response = send_once()
             except NoConnection:
-                if self._is_silent:
+                if self._is_unresponsive:
                     raise
                 try:
                     response = send_once()
                 except NoConnection:
-                    self._is_silent = True
+                    self._is_unresponsive = True
                     raise
-            self._is_silent = False
+            self._is_unresponsive = False
             return response
 
         def send_once() -> BaseHTTPResponse:
@@ -118,7 +119,7 @@ class Session:
                     timeout=Timeout(connect=send_timeout_s, read=timeout_s),
                 )
             except HTTPError as error:
-                raise self._failure(error, send_timeout_s) from error
+                raise self._convert_error(error, send_timeout_s) from error
 
         try:
             return send()
@@ -130,26 +131,26 @@ class Session:
         """Trust an unknown certificate from now on, or raise the reason why it is rejected."""
         with self._verify_lock:
             address = self.address
-            shown = unknown.shown
-            known = address.trust.known
-            if shown == known:
+            presented = unknown.shown
+            stored = address.trust.known
+            if presented == stored:
                 return
             is_trusted = self._verifier and self._verifier.is_trusted(
-                address.host, address.port, shown, is_changed=known is not None
+                address.host, address.port, presented, is_changed=stored is not None
             )
             if is_trusted is False:
-                raise self._not_of_node()
+                raise self._foreign_certificate_error()
             if not is_trusted:
-                raise self._changed(shown, known) if known else unknown
-            self.address = address._replace(trust=address.trust._replace(known=shown))
+                raise self._changed_certificate_error(presented, stored) if stored else unknown
+            self.address = address._replace(trust=address.trust._replace(known=presented))
             self._connections = Connections(address.host, address.port, self.address.trust)
 
-    def _failure(self, error: HTTPError, send_timeout_s: float) -> HomelabError:
-        """Unreachable if the request was certainly not executed, Undecided if it may have been."""
+    def _convert_error(self, error: HTTPError, send_timeout_s: float) -> HomelabError:
+        """Convert a urllib3 error: Unreachable if the request was certainly not executed, otherwise Undecided."""
         what = f"API {self.address}"
         if isinstance(error, HandshakeFailed):
             if error.shown:
-                return self._untrusted(error.shown, str(error))
+                return self._untrusted_error(error.shown, str(error))
             return Unreachable(what, f"SSL routines::{error}", self._tls_cure())
         if isinstance(error, NameResolutionError):
             return Unreachable(what, "its name is not known here", "set NODE_HOST_n to its IP address")
@@ -163,27 +164,31 @@ class Session:
             return Undecided(what, "connected, but no answer in time", cure)
         return Undecided(what, f"the connection was cut off: {error.args[-1]}", "check whether it was done")
 
-    def _untrusted(self, shown: str, why: str) -> Unreachable:
-        """NotPinned instead of ChangedCertificate while it is unknown which node answers: another pin may match."""
+    def _untrusted_error(self, presented: str, why: str) -> Unreachable:
+        """Return the error for an untrusted certificate.
+
+        While the node is unidentified, a pin mismatch is NotPinned instead of ChangedCertificate, because another
+        node's pin may match.
+        """
         pinned = self.address.trust.fingerprint
         if pinned and self.address.number:
-            return self._changed(shown, pinned)
+            return self._changed_certificate_error(presented, pinned)
         what = f"API {self.address}"
         why = f"SSL routines::{why}"
         if pinned:
             return NotPinned(what, why, self._tls_cure())
-        return UnknownCertificate(what, why, self._tls_cure(), shown=shown)
+        return UnknownCertificate(what, why, self._tls_cure(), shown=presented)
 
-    def _changed(self, shown: str, known: str) -> Unreachable:
-        why = f"its certificate has changed: it shows SHA-256 {shown}, and {known} is trusted"
+    def _changed_certificate_error(self, presented: str, trusted: str) -> Unreachable:
+        why = f"its certificate has changed: it shows SHA-256 {presented}, and {trusted} is trusted"
         accept = f"{command('trust')} shows both and asks"
         if self.address.trust.fingerprint:
             accept = f"correct PROXMOX_FINGERPRINT_{self.address.number}"
         cure = f"compare with `pvenode cert info` on the node's own console; if that certificate is new there: {accept}"
         return ChangedCertificate(f"API {self.address}", why, cure)
 
-    def _not_of_node(self) -> Unreachable:
-        """The error for a certificate that is not installed on the node."""
+    def _foreign_certificate_error(self) -> Unreachable:
+        """Return the error for a certificate that is not installed on the node."""
         cure = (
             "find out what answers there in the node's place; if it is a proxy of yours, set PROXMOX_FINGERPRINT_"
             f"{self.address.number or 'n'} to the SHA-256 fingerprint that the proxy itself has for its certificate"
@@ -206,50 +211,53 @@ logger = logging.getLogger(__name__)
 
 MAX_READ_S = 60.0
 SEND_TIMEOUT_S = 60.0
-"""For one write of an upload: the disk of the node may be busy."""
+"""The timeout for one socket write of an upload. It is long because the node's disk may be busy."""
 MIN_UPLOAD_BYTES_PER_S = 500_000
 TARGET_NOT_REACHED = 595
 PROXY_ERRORS = (502, 503, 504, 596, 597, 598, 599)
 """Proxmox uses 595-599 for errors while it forwards a request to another node."""
 ROOT = "/api2/json"
 MAX_CLOCK_SKEW_S = 60
-AS_FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 class Api:
     """The API transport of one node. Thread-safe."""
 
     def __init__(self, address: ApiAddress, token: ApiToken, clock: Clock, verifier: Verifier | None = None) -> None:
-        """See Session."""
+        """Create the transport. See Session for `verifier`."""
         self._token = token
         self._clock = clock
         self._session = Session(address, token, verifier)
 
     def identify(self, number: int) -> None:
-        """Note that NODE_n answers here, so that messages name its settings."""
+        """Record that this address belongs to NODE_n, so that messages name that node's settings."""
         self._session.address = self._session.address._replace(number=number)
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
-        """See Link.call. A GET is sent once more if the connection breaks, a write never.
+        """Send one request, as described in Link.call. If the connection breaks, a GET is retried once, a write never.
 
-        timeout_s is capped at MAX_READ_S, because the API answers at once with a UPID instead of waiting for the task.
+        `timeout_s` is capped at MAX_READ_S, because the API returns a UPID immediately instead of waiting for the task.
         """
         logger.debug("%s: %s %s", self._session.address.host, method, path)
         if method != "GET":
             return self._send(method, path, params, timeout_s)
         try:
             return self._send(method, path, params, timeout_s)
-        except Undecided as cut:
-            if isinstance(cut.__cause__, ReadTimeoutError):
-                kind = Busy if node_of(path) else Unreachable
-                raise kind(cut.what, cut.why, cut.cure) from cut
+        except Undecided as error:
+            if isinstance(error.__cause__, ReadTimeoutError):
+                error_class = Busy if node_of(path) else Unreachable
+                raise error_class(error.what, error.why, error.cure) from error
         try:
             return self._send(method, path, params, timeout_s)
-        except Undecided as cut:
-            raise Unreachable(cut.what, cut.why, "on the node: systemctl status pveproxy") from cut
+        except Undecided as error:
+            raise Unreachable(error.what, error.why, "on the node: systemctl status pveproxy") from error
 
     def put_file(self, upload: Upload) -> str:
-        """Stream a file to a storage; Proxmox verifies its sha256. It requires the fields in this order."""
+        """Stream a file to a storage and return its volume ID.
+
+        Proxmox verifies the sha256, and requires the form fields in this order.
+        """
         from requests_toolbelt import MultipartEncoder, MultipartEncoderMonitor
 
         size = upload.source.stat().st_size
@@ -284,24 +292,26 @@ class Api:
         return getattr(resource(path), method.lower())(**values)
 
     def data(self, method: str, path: str, response: BaseHTTPResponse) -> Any:
-        """The answer's data. Raises if the answer is an error or does not come from Proxmox."""
+        """Return the response's data. Raises if the response is an error or does not come from Proxmox."""
         what = f"{method} {path}"
         status = response.status
-        body = _json(response)
+        body = _parse_json(response)
         if status == TARGET_NOT_REACHED or (method == "GET" and status in PROXY_ERRORS):
-            error = TargetUnreachable if status == TARGET_NOT_REACHED else Busy
+            error_class = TargetUnreachable if status == TARGET_NOT_REACHED else Busy
             why = f"the node at {self._session.address} did not reach it: {status} {response.reason}"
-            raise error(what, why, "is the node that was meant switched on?")
+            raise error_class(what, why, "is the node that was meant switched on?")
         if status in PROXY_ERRORS:
             raise Undecided(what, f"{status} {response.reason}", "check whether it was done before doing it again")
         if status >= 400:
-            raise self._refusal(what, response, body if isinstance(body, Mapping) else {})
+            raise self._refusal_error(what, response, body if isinstance(body, Mapping) else {})
         if status >= 300 or not isinstance(body, Mapping) or "data" not in body:
-            kind = response.headers.get("Content-Type", "nothing").partition(";")[0]
-            raise misunderstood(what, f"{self._session.address} answered {status} with {kind} instead of Proxmox' JSON")
+            content_type = response.headers.get("Content-Type", "nothing").partition(";")[0]
+            raise misunderstood(
+                what, f"{self._session.address} answered {status} with {content_type} instead of Proxmox' JSON"
+            )
         return body["data"]
 
-    def _refusal(self, what: str, response: BaseHTTPResponse, body: Mapping[str, Any]) -> Refused:
+    def _refusal_error(self, what: str, response: BaseHTTPResponse, body: Mapping[str, Any]) -> Refused:
         text = str(body.get("message") or response.reason or "").strip()
         token = f"{self._token.user}!{self._token.token_id}"
         if response.status == 401:
@@ -320,22 +330,22 @@ class Api:
         )
 
     def _clock_skew(self, response: BaseHTTPResponse) -> str:
-        """The clock difference, for the message, if it is large enough to be the reason for a 401."""
+        """Describe the clock difference if it is large enough to explain a 401. Otherwise return an empty string."""
         try:
-            theirs = email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp()
+            node_time = email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp()
         except (KeyError, ValueError):
             return ""
-        skew_s = round(theirs - self._clock.now())
+        skew_s = round(node_time - self._clock.now())
         return f" (its clock differs from ours by {skew_s} s)" if abs(skew_s) > MAX_CLOCK_SKEW_S else ""
 
 
 class _Exchange:
-    """Sends one request that proxmoxer has put together, and reads the answer.
+    """A session and serializer for proxmoxer that sends one request and parses its response.
 
-    proxmoxer's own session is one of requests, whose loading takes a fifth of a run with nothing to do.
+    proxmoxer's own session uses requests, and importing that takes a fifth of the time of a run with no changes.
     """
 
-    status_code = 200  # of any answer that has data: the others were raised
+    status_code = 200  # error responses raise before proxmoxer sees them
     content = b""
 
     def __init__(self, api: Api, session: Session, path: str, timeout_s: float) -> None:
@@ -351,7 +361,7 @@ class _Exchange:
             response = self._session.request(method, url + query, self._timeout_s)
         else:
             body = urlencode(data or {}, doseq=True)
-            response = self._session.request(method, url, self._timeout_s, body=body, headers=AS_FORM)
+            response = self._session.request(method, url, self._timeout_s, body=body, headers=FORM_HEADERS)
         self._data = self._api.data(method, self._path, response)
         return self
 
@@ -359,7 +369,7 @@ class _Exchange:
         return self._data
 
 
-def _json(response: BaseHTTPResponse) -> Any:
+def _parse_json(response: BaseHTTPResponse) -> Any:
     try:
         return safe_json.read(response.data)
     except ValueError:

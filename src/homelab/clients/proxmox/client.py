@@ -1,4 +1,4 @@
-"""The Proxmox client: one method per operation, over API or SSH. Writes return once their result has been verified."""
+"""The Proxmox client, with one method per operation over API or SSH. Writes return once their result is verified."""
 
 from __future__ import annotations
 
@@ -21,37 +21,40 @@ from homelab.model.settings import Secret
 from homelab.model.sizes import parse_size, show_size
 from homelab.runtime.clock import Clock, Wait, wait_for
 
-Seen = TypeVar("Seen")
+State = TypeVar("State")
 
 SETTLE_S = 120
 SERVER_ERROR = 500
 LOCK_TRIES = 6
 LOCK_PAUSE_S = 5
-"""Added to the 10 s for which Proxmox itself waits for a VM's lock in each try."""
+"""The pause between attempts, in addition to the 10 s that Proxmox itself waits for a VM's lock."""
 POOL_TIMEOUT_S = 30
 DOWNLOAD_TIMEOUT_S = 2 * 3600
-"""For an image of 600 MB on each of three nodes, on a line of 2 Mbit/s."""
+"""Long enough for three nodes to download a 600 MB image each over a 2 Mbit/s connection."""
 URL_CHECK_TIMEOUT_S = 20
 GREP_TRIES = 3
-NODES = "/etc/pve/nodes"
+NODES_DIR = "/etc/pve/nodes"
 CONFIG_TIMEOUT_S = 120
 RESIZE_TIMEOUT_S = 300
 RESIZE_TRIES = 5
 RESIZE_PAUSE_S = 10
 PATIENT_START_S = 600
-"""How long a patient Proxmox waits for kvm. Whoever starts a VM may stop waiting earlier."""
+"""The start timeout that Proxmox is told to allow kvm. The caller may stop waiting earlier."""
 GRACE_S = 30
-"""How long a change may take to become visible, and how much longer than its own timeout a command may run."""
-SENT_AFTER_LOCK = ("/config", "/resize", "/status/start")
-"""The writes that wait for a VM's backup. None that stops or deletes it: the reasons for that may be gone by then."""
+"""How long a change may take to become visible, and how long a command may run past its own timeout."""
+RETRIED_AFTER_UNLOCK = ("/config", "/resize", "/status/start")
+"""The writes that are retried after a VM's backup has finished.
+
+Stop and delete are excluded, because the reason for them may no longer apply by then.
+"""
 
 
 class Proxmox(Reads):
-    """The complete client. Reads may go through any node, writes go to the node itself.
+    """The complete client. Reads may go through any node, but writes go to the node that they affect.
 
-    A write raises, the same over API and SSH:
-    Refused: Proxmox rejected it. TaskFailed: its task failed. Unreachable: it was not sent.
-    TimedOut: it is still running. Undecided: its answer was lost, and reading back does not show it as done.
+    Writes raise the same errors over API and SSH. Refused means that Proxmox rejected the request, and Unreachable that
+    it was not sent. TaskFailed means that its task failed, and TimedOut that the task is still running. Undecided means
+    that the response was lost and reading the state back does not show the change.
     """
 
     def __init__(
@@ -77,46 +80,49 @@ class Proxmox(Reads):
 
         def send() -> None:
             if import_path is None:
-                self._do(node, "POST", path, params, timeout_s)
+                self._write(node, "POST", path, params, timeout_s)
             else:
                 disk = f"{params['scsi0']},import-from={import_path}"
-                self._do(node, "POST", path, {**params, "scsi0": disk}, timeout_s, as_root=True)
+                self._write(node, "POST", path, {**params, "scsi0": disk}, timeout_s, as_root=True)
 
-        def is_made(config: VmConfig) -> bool:
-            wanted = {key for key in params if DRIVE_KEY.fullmatch(key)}
-            is_whole = wanted <= {drive.key for drive in config.drives} and "lock" not in config.values
-            return is_whole and config.name == params.get("name", "")
+        def is_created(config: VmConfig) -> bool:
+            requested_drives = {key for key in params if DRIVE_KEY.fullmatch(key)}
+            is_complete = requested_drives <= {drive.key for drive in config.drives} and "lock" not in config.values
+            return is_complete and config.name == params.get("name", "")
 
-        return self._ensure("creation", node, vmid, send, self.vm_config, is_made)
+        return self._write_and_verify("creation", node, vmid, send, self.vm_config, is_created)
 
     def set_vm(
         self, node: str, vmid: int, values: Mapping[str, str], *, delete: Sequence[str] = (), digest: str = ""
     ) -> VmConfig:
-        """Set and delete settings; returns the new config. With `digest`, fails if the config has changed since.
+        """Set and delete settings, and return the new config.
 
-        An empty text deletes the setting, since Proxmox stores none that is empty.
+        With `digest`, fail if the config has changed since it was read. An empty value deletes the setting, because
+        Proxmox does not store empty values.
         """
-        params = {key: text for key, text in values.items() if text}
-        if gone := dict.fromkeys([*delete, *(key for key in values if key not in params)]):
-            params["delete"] = ",".join(gone)
+        params = {key: value for key, value in values.items() if value}
+        emptied_keys = [key for key in values if key not in params]
+        if deleted_keys := dict.fromkeys([*delete, *emptied_keys]):
+            params["delete"] = ",".join(deleted_keys)
         if digest:
             params["digest"] = digest
 
         def is_set(config: VmConfig) -> bool:
-            return all(has_setting(config, key, value) for key, value in values.items()) and not set(delete) & set(
-                config.values
-            )
+            has_new_values = all(has_setting(config, key, value) for key, value in values.items())
+            return has_new_values and not any(key in config.values for key in delete)
 
         what = f"setting {', '.join([*values, *delete])}"
-        return self._ensure(what, node, vmid, lambda: self._configure(node, vmid, params), self.vm_config, is_set)
+        return self._write_and_verify(
+            what, node, vmid, lambda: self._configure(node, vmid, params), self.vm_config, is_set
+        )
 
     def set_password(self, node: str, vmid: int, password: Secret) -> None:
-        """Set the cloud-init user's password. It appears in no command line and no message.
+        """Set the cloud-init user's password without exposing it in a command line or message.
 
-        Fails if somebody else changes the VM at the same time.
+        Fails if someone else changes the VM at the same time.
         """
-        params = {"cipassword": password.reveal(), **_digest_of(self.vm_config(node, vmid))}
-        self._ensure(
+        params = {"cipassword": password.reveal(), **_digest_param(self.vm_config(node, vmid))}
+        self._write_and_verify(
             "setting the password",
             node,
             vmid,
@@ -136,82 +142,83 @@ class Proxmox(Reads):
         is_old_lost: bool = False,
         timeout_s: float = 900,
     ) -> VmConfig:
-        """Put another disk into a slot of a VM that is off; the one that was there stays in the VM, as an unused disk.
+        """Replace the disk in a slot of a stopped VM, and return the new config.
 
-        `disk` is a volume of the VM, or `STORAGE:0,import-from=IMAGE` for a new one; both may have options. For
-        `import_path` see create_vm. `is_old_lost`: the present disk is gone from its storage, and the new one may get
-        its name. Fails if somebody else changes the VM at the same time.
+        The previous disk stays in the config as an unused disk. `disk` is either a volume of the VM or
+        `STORAGE:0,import-from=IMAGE` for a new one, and may include options. See create_vm for `import_path`. Set
+        `is_old_lost` if the current disk is missing from its storage, in which case the new disk may get the same name.
+        Fails if someone else changes the VM at the same time.
         """
-        before = self.vm_config(node, vmid, is_current=True)
-        old = before.volume(drive)
-        wanted = property_string(disk).get("", "")
-        text = disk if import_path is None else f"{disk},import-from={import_path}"
-        params = {drive: text, **_digest_of(before)}
+        old_config = self.vm_config(node, vmid, is_current=True)
+        old_volume = old_config.volume(drive)
+        desired_volume = property_string(disk).get("", "")
+        disk_spec = disk if import_path is None else f"{disk},import-from={import_path}"
+        params = {drive: disk_spec, **_digest_param(old_config)}
         path = f"/nodes/{node}/qemu/{vmid}/config"
 
-        def is_there(config: VmConfig) -> bool:
-            now = config.volume(drive)
-            if is_old_lost and now == old:
-                return not self.missing_disks(node, vmid, (now,))
-            return now == wanted or (wanted.endswith(":0") and now not in ("", old))
+        def is_attached(config: VmConfig) -> bool:
+            volume = config.volume(drive)
+            if is_old_lost and volume == old_volume:
+                return not self.missing_disks(node, vmid, (volume,))
+            return volume == desired_volume or (desired_volume.endswith(":0") and volume not in ("", old_volume))
 
-        return self._ensure(
+        return self._write_and_verify(
             f"another disk as {drive}",
             node,
             vmid,
-            lambda: self._do(node, "POST", path, params, timeout_s, as_root=import_path is not None),
-            lambda at, number: self.vm_config(at, number, is_current=True),
-            is_there,
+            lambda: self._write(node, "POST", path, params, timeout_s, as_root=import_path is not None),
+            lambda vm_node, vm_id: self.vm_config(vm_node, vm_id, is_current=True),
+            is_attached,
         )
 
     def add_disk(self, node: str, vmid: int, slot: str, disk: str, *, timeout_s: float = 900) -> VmConfig:
-        """Add a new disk, `STORAGE:GIB` with options, in a slot that is free.
+        """Add a new disk (`STORAGE:GIB` plus options) to a free slot, and return the new config.
 
-        A running VM may see it only after its next start; until then it is not in the config with `is_current`. Fails
-        if somebody else changes the VM at the same time.
+        A running VM may not see the disk until its next start. Until then, the config read with `is_current` omits it.
+        Fails if someone else changes the VM at the same time.
         """
-        params = {slot: disk, **_digest_of(self.vm_config(node, vmid))}
+        params = {slot: disk, **_digest_param(self.vm_config(node, vmid))}
         path = f"/nodes/{node}/qemu/{vmid}/config"
-        return self._ensure(
+        return self._write_and_verify(
             f"a disk as {slot}",
             node,
             vmid,
-            lambda: self._do(node, "POST", path, params, timeout_s),
+            lambda: self._write(node, "POST", path, params, timeout_s),
             self.vm_config,
             lambda config: config.volume(slot) != "",
         )
 
     def resize_disk(self, node: str, vmid: int, disk: str, size_bytes: int) -> VmConfig:
-        """Grow a disk such as scsi0 to size_bytes. Does nothing if it is already that large.
+        """Grow a disk such as scsi0 to `size_bytes` unless it is already that large, and return the config.
 
-        Fails if somebody else changes the VM at the same time. Proxmox gives qemu-img 10 s, which is not enough on a
-        slow disk or NAS, so it is tried again. Each try asks for 1 MiB more: the file may have grown already, and
-        Proxmox notes no size that it does not change.
+        Fails if someone else changes the VM at the same time. Proxmox allows qemu-img only 10 s, which is too short for
+        a slow disk or NAS, so timeouts are retried. Each attempt requests 1 MiB more, because the file may already have
+        grown and Proxmox only records a size that it has changed.
         """
 
-        def is_large(config: VmConfig) -> bool:
-            shown = next((drive.options.get("size", "") for drive in config.drives if drive.key == disk), "")
-            return bool(shown) and parse_size(shown) >= size_bytes
+        def is_large_enough(config: VmConfig) -> bool:
+            size = next((drive.options.get("size", "") for drive in config.drives if drive.key == disk), "")
+            return bool(size) and parse_size(size) >= size_bytes
 
-        def grow(bytes_wanted: int) -> VmConfig:
+        def grow(target_bytes: int) -> VmConfig:
             config = self.vm_config(node, vmid)
-            if is_large(config):
+            if is_large_enough(config):
                 return config
-            params = {"disk": disk, "size": show_size(bytes_wanted), **_digest_of(config)}
+            params = {"disk": disk, "size": show_size(target_bytes), **_digest_param(config)}
             path = f"/nodes/{node}/qemu/{vmid}/resize"
 
             def send() -> None:
                 try:
-                    self._do(node, "PUT", path, params, RESIZE_TIMEOUT_S)
-                except (Refused, TaskFailed):  # over SSH, anything that the node says beside it looks like a failure
-                    if not is_large(self.vm_config(node, vmid)):
+                    self._write(node, "PUT", path, params, RESIZE_TIMEOUT_S)
+                except (Refused, TaskFailed):  # over SSH, any unrelated output on stderr looks like a failure
+                    if not is_large_enough(self.vm_config(node, vmid)):
                         raise
 
-            return self._ensure(f"growing {disk}", node, vmid, send, self.vm_config, is_large)
+            return self._write_and_verify(f"growing {disk}", node, vmid, send, self.vm_config, is_large_enough)
 
-        for tried in range(RESIZE_TRIES - 1):
+        for attempt in range(RESIZE_TRIES - 1):
             try:
-                return grow(size_bytes + tried * MIB)
+                return grow(size_bytes + attempt * MIB)
             except TaskFailed as error:
                 if not is_impatient(error) or is_lock_timeout(error):
                     raise
@@ -219,42 +226,44 @@ class Proxmox(Reads):
         return grow(size_bytes + (RESIZE_TRIES - 1) * MIB)
 
     def start_vm(self, node: str, vmid: int, *, timeout_s: float = 120, is_patient: bool = True) -> VmStatus:
-        """Start a VM. Does not fail if it is running. Unless `is_patient`, Proxmox gives up after some 30 s."""
+        """Start a VM unless it is already running. Without `is_patient`, Proxmox gives up after about 30 s."""
         params = {"timeout": PATIENT_START_S} if is_patient else None
-        return self._power(node, vmid, "start", lambda now: now.status == "running", timeout_s, params)
+        return self._run_power_action(node, vmid, "start", lambda status: status.status == "running", timeout_s, params)
 
     def resume_vm(self, node: str, vmid: int, *, timeout_s: float = 60) -> VmStatus:
         """Resume a paused VM."""
-        return self._power(node, vmid, "resume", lambda now: now.qmpstatus == "running", timeout_s)
+        return self._run_power_action(node, vmid, "resume", lambda status: status.qmpstatus == "running", timeout_s)
 
     def stop_vm(self, node: str, vmid: int, *, timeout_s: float = 60) -> VmStatus:
         """Power a VM off without a shutdown. Does not fail if it is stopped."""
-        return self._power(node, vmid, "stop", lambda now: now.status == "stopped", timeout_s)
+        return self._run_power_action(node, vmid, "stop", lambda status: status.status == "stopped", timeout_s)
 
     def shut_down_vm(self, node: str, vmid: int, *, timeout_s: int = 120) -> VmStatus:
-        """Have the VM's system end in order; power it off if that takes longer. Does not fail if it is stopped."""
+        """Shut the VM down gracefully, and power it off after `timeout_s`. Does not fail if it is already stopped."""
         params = {"timeout": timeout_s, "forceStop": 1}
-        return self._power(node, vmid, "shutdown", lambda now: now.status == "stopped", timeout_s, params)
+        return self._run_power_action(
+            node, vmid, "shutdown", lambda status: status.status == "stopped", timeout_s, params
+        )
 
     def delete_vm(self, node: str, vmid: int, *, timeout_s: float = 300) -> None:
-        """Destroy a stopped VM and the disks in its config; returns when the config is gone.
+        """Destroy a stopped VM and the disks in its config, and wait until the config is gone.
 
-        Backup and replication jobs for the VM are kept, and so are disks that the config does not list. It is no error
-        if the VM does not exist, but Refused is raised if it has moved to another node.
+        The VM's backup and replication jobs are kept, as are disks that the config does not list. A VM that does not
+        exist is not an error. Raises Refused if the VM has moved to another node.
         """
         params = {"purge": 0, "destroy-unreferenced-disks": 0}
         try:
-            self._do(node, "DELETE", f"/nodes/{node}/qemu/{vmid}", params, timeout_s)
+            self._write(node, "DELETE", f"/nodes/{node}/qemu/{vmid}", params, timeout_s)
         except NotThere:
             self._check_not_moved(node, vmid)
             return
-        except (Undecided, Misunderstood) as lost:
-            self._wait_for_tasks(node, vmid, lost)
+        except (Undecided, Misunderstood) as write_error:
+            self._wait_for_tasks(node, vmid, write_error)
             if not self._is_gone(node, vmid):
                 raise
         wait_for(
             lambda: "gone" if self._is_gone(node, vmid) else "there",
-            lambda seen: seen == "gone",
+            lambda state: state == "gone",
             Wait(
                 f"removal of VM {vmid} on {node}",
                 GRACE_S,
@@ -274,9 +283,10 @@ class Proxmox(Reads):
         wait_for(is_busy, lambda busy: not busy, Wait(what, timeout_s, self._clock), lambda _: "it still goes on")
 
     def is_being_changed(self, node: str, vmid: int) -> bool:
-        """Does anything hold the lock of the VM's config? Only a write shows that, so the VM is given its own name.
+        """Return whether another process holds the lock on the VM's config.
 
-        `qm set` holds the lock while it imports a disk. It is no task, and goes on when its SSH connection is lost.
+        Only a write can detect the lock, so this sets the VM's name to its current value. `qm set` holds the lock while
+        it imports a disk. It does not appear as a task, and it keeps running if its SSH connection is lost.
         """
         config = self.vm_config(node, vmid)
         try:
@@ -288,17 +298,17 @@ class Proxmox(Reads):
         return False
 
     def wait_for_backup(self, node: str, vmid: int) -> None:
-        """See vm_locks.wait_for_backup."""
+        """Wait until no running backup includes the VM. See vm_locks.wait_for_backup."""
         vm_locks.wait_for_backup(self, node, vmid, self._patience)
 
     def status_when_free(self, node: str, vmid: int) -> VmStatus:
-        """See vm_locks.status_when_free."""
+        """Return the VM's status once no backup or snapshot locks it. See vm_locks.status_when_free."""
         return vm_locks.status_when_free(self, node, vmid, self._patience)
 
     def _configure(self, node: str, vmid: int, params: Mapping[str, str]) -> None:
-        self._do(node, "PUT", f"/nodes/{node}/qemu/{vmid}/config", params, CONFIG_TIMEOUT_S)
+        self._write(node, "PUT", f"/nodes/{node}/qemu/{vmid}/config", params, CONFIG_TIMEOUT_S)
 
-    def _power(
+    def _run_power_action(
         self,
         node: str,
         vmid: int,
@@ -307,23 +317,25 @@ class Proxmox(Reads):
         timeout_s: float,
         params: Params | None = None,
     ) -> VmStatus:
-        """Run a power action. An error from Proxmox is ignored if the VM is already in the wanted state."""
+        """Run a power action. An error from Proxmox is ignored if the VM is already in the desired state."""
         path = f"/nodes/{node}/qemu/{vmid}/status/{action}"
 
         def send() -> None:
             try:
-                self._do(node, "POST", path, params, timeout_s + GRACE_S)
+                self._write(node, "POST", path, params, timeout_s + GRACE_S)
             except (Refused, TaskFailed):
                 if not is_done(self.vm_status(node, vmid)):
                     raise
 
-        return self._ensure(action, node, vmid, send, self.status_when_free, is_done, GRACE_S)
+        return self._write_and_verify(action, node, vmid, send, self.status_when_free, is_done, GRACE_S)
 
     def _check_not_moved(self, node: str, vmid: int) -> None:
-        where = next((row.node for row in self.cluster_vms() if row.vmid == vmid), node)
-        if where != node:
+        current_node = next((row.node for row in self.cluster_vms() if row.vmid == vmid), node)
+        if current_node != node:
             what = f"removal of VM {vmid} on {node}"
-            raise Refused(what, f"it has moved to {where}", "run again to decide on what is there now", status=500)
+            raise Refused(
+                what, f"it has moved to {current_node}", "run again to decide on what is there now", status=500
+            )
 
     def _is_gone(self, node: str, vmid: int) -> bool:
         try:
@@ -341,17 +353,19 @@ class Proxmox(Reads):
         try:
             with self._record(f"upload of {upload.place.volume}", upload.node, 0):
                 volume = transport.put_file(upload)
-        except (Undecided, Misunderstood) as lost:
-            if self._size_of(upload.node, upload.place.volume) != size:
-                raise lost from lost.__cause__
+        except (Undecided, Misunderstood) as write_error:
+            if self._volume_size(upload.node, upload.place.volume) != size:
+                raise write_error from write_error.__cause__
             return upload.place.volume
-        found = self._size_of(upload.node, volume)
-        if found != size:
-            raise TaskFailed(f"upload of {volume} to {upload.node}", f"it has {found} bytes, not {size}", "run again")
+        stored_size = self._volume_size(upload.node, volume)
+        if stored_size != size:
+            raise TaskFailed(
+                f"upload of {volume} to {upload.node}", f"it has {stored_size} bytes, not {size}", "run again"
+            )
         return volume
 
     def reaches(self, node: str, url: str) -> bool:
-        """Can the node reach the URL? Used before a download, for which the node would wait for hours."""
+        """Return whether the node can reach the URL. Check this before a download, which could block for hours."""
         try:
             self.check_url(node, url)
         except HomelabError:
@@ -359,12 +373,16 @@ class Proxmox(Reads):
         return True
 
     def check_url(self, node: str, url: str) -> None:
-        """Have the node request the headers of a URL. Raises HomelabError; Refused also if the token may not do it."""
-        asked = self.root(node) if self.has_root(node) else self.link(node)  # it keeps the API's server busy meanwhile
-        asked.call("GET", f"/nodes/{node}/query-url-metadata", {"url": url}, timeout_s=URL_CHECK_TIMEOUT_S)
+        """Make the node request the headers of a URL.
+
+        Raises HomelabError on failure. Refused can also mean that the token lacks the privilege for this request.
+        """
+        # SSH is preferred because this request keeps the API server busy until the URL responds.
+        transport = self.root(node) if self.has_root(node) else self.link(node)
+        transport.call("GET", f"/nodes/{node}/query-url-metadata", {"url": url}, timeout_s=URL_CHECK_TIMEOUT_S)
 
     def download_url(self, node: str, place: Place, url: str, sha256: str) -> str:
-        """Have the node download a file and verify its sha256; returns the volume ID. The file may exist already."""
+        """Make the node download a file and verify its sha256, and return the volume ID. The file may already exist."""
         params: Params = {
             "url": url,
             "content": place.content,
@@ -373,30 +391,32 @@ class Proxmox(Reads):
             "checksum-algorithm": "sha256",
         }
         try:
-            self._do(node, "POST", f"/nodes/{node}/storage/{place.storage}/download-url", params, DOWNLOAD_TIMEOUT_S)
-        except (Undecided, Misunderstood) as lost:
-            if self._size_of(node, place.volume) is None:
-                raise lost from lost.__cause__
-        if self._size_of(node, place.volume) is None:
+            self._write(node, "POST", f"/nodes/{node}/storage/{place.storage}/download-url", params, DOWNLOAD_TIMEOUT_S)
+        except (Undecided, Misunderstood) as write_error:
+            if self._volume_size(node, place.volume) is None:
+                raise write_error from write_error.__cause__
+        if self._volume_size(node, place.volume) is None:
             raise TaskFailed(f"download of {url} by {node}", f"{place.volume} is not there", "run again")
         return place.volume
 
     def free_volume(self, node: str, volume: str, timeout_s: float = 120, *, as_root: bool = False) -> None:
-        """Delete a volume. It is no error if the volume does not exist."""
+        """Delete a volume. A volume that does not exist is not an error."""
         storage = volume.partition(":")[0]
-        self._do(node, "DELETE", f"/nodes/{node}/storage/{storage}/content/{volume}", None, timeout_s, as_root=as_root)
+        self._write(
+            node, "DELETE", f"/nodes/{node}/storage/{storage}/content/{volume}", None, timeout_s, as_root=as_root
+        )
 
     def is_used_by_vms(self, node: str, volume: str, *, except_vmid: int = 0) -> bool:
-        """Does any VM config or snapshot refer to the volume? Reads /etc/pve as root over SSH.
+        """Return whether any VM config or snapshot refers to the volume. Reads /etc/pve as root over SSH.
 
-        For a node's local storage only the VMs on that node count. The VM `except_vmid` is ignored, and so is the
-        section special:cloudinit, which keeps the old values of a running VM's cloud-init drive.
+        For local storage, only the VMs on that node count. The VM `except_vmid` is ignored. So is the section
+        special:cloudinit, which holds the previous values of a running VM's cloud-init drive.
         """
-        name = volume.partition(":")[0]
-        is_local = any(one.name == name and not one.is_shared for one in self.storages(node))
-        folder = f"{NODES}/{node}/" if is_local else NODES
-        found = configs_with(volume, _grep_configs(self.root(node), volume))
-        return any(file.startswith(folder) and not file.endswith(f"/{except_vmid}.conf") for file in found)
+        storage_name = volume.partition(":")[0]
+        is_local = any(storage.name == storage_name and not storage.is_shared for storage in self.storages(node))
+        config_dir = f"{NODES_DIR}/{node}/" if is_local else NODES_DIR
+        config_files = configs_with(volume, _grep_configs(self.root(node), volume))
+        return any(file.startswith(config_dir) and not file.endswith(f"/{except_vmid}.conf") for file in config_files)
 
     def remove_parts(self, node: str, volume: str) -> None:
         """Delete partial files left by interrupted uploads of this volume. Needs root over SSH."""
@@ -408,40 +428,40 @@ class Proxmox(Reads):
         remove_key_file(self.root(node))
 
     def image_path(self, node: str, volume: str) -> str:
-        """The volume's path on the node. Needs root over SSH."""
+        """Return the volume's path on the node. Needs root over SSH."""
         return self.root(node).path_of(volume)
 
     def file_sha256(self, node: str, path: str) -> str:
-        """Reads the whole file on the node. Needs root over SSH."""
+        """Return the SHA-256 of a file on the node, which reads the whole file. Needs root over SSH."""
         return sha256_of(self.root(node), path, 600)
 
-    def _size_of(self, node: str, volume: str) -> int | None:
-        """The volume's file size; None if the storage does not list it."""
+    def _volume_size(self, node: str, volume: str) -> int | None:
+        """Return the volume's file size in bytes, or None if the storage does not list it."""
         storage = volume.partition(":")[0]
-        listed = self.storage_content(node, storage)
-        return next((row.size_bytes for row in listed if row.volume == volume), None)
+        volumes = self.storage_content(node, storage)
+        return next((row.size_bytes for row in volumes if row.volume == volume), None)
 
     # --- resource pools, which any node can change ---------------------------------------------------------
 
     def pool_comment(self, pool: str) -> str | None:
-        """The pool's comment; None if the pool does not exist or the token may not see it."""
-        found = rows(self._read("", "/pools"), "/pools")
-        return next((text(row, "comment") for row in found if text(row, "poolid") == pool), None)
+        """Return the pool's comment, or None if the pool does not exist or the token may not see it."""
+        pools = rows(self._read("", "/pools"), "/pools")
+        return next((text(row, "comment") for row in pools if text(row, "poolid") == pool), None)
 
     def create_pool(self, pool: str, comment: str) -> None:
-        """Raises Refused if the pool exists or the token lacks the privilege."""
+        """Create a resource pool. Raises Refused if it already exists or the token lacks the privilege."""
         self._change_pool("POST", "/pools", {"poolid": pool, "comment": comment})
 
     def set_pool_comment(self, pool: str, comment: str) -> None:
-        """Raises Refused if the pool no longer exists."""
+        """Replace the pool's comment. Raises Refused if the pool no longer exists."""
         self._change_pool("PUT", f"/pools/{pool}", {"comment": comment})
 
     def delete_pool(self, pool: str) -> None:
-        """Raises Refused if the pool has members or does not exist."""
+        """Delete a resource pool. Raises Refused if it has members or does not exist."""
         self._change_pool("DELETE", f"/pools/{pool}", None)
 
     def _change_pool(self, method: str, path: str, params: Params | None) -> None:
-        """Send a write to the first reachable node. If none is, raises the last node's error."""
+        """Send a write to the first reachable node. If none is reachable, raise the last node's error."""
         *others, last = self.links.values()
         for link in others:
             with suppress(Unreachable):
@@ -450,35 +470,44 @@ class Proxmox(Reads):
 
     # --- sending and verifying writes ----------------------------------------------------------------------
 
-    def _do(
+    def _write(
         self, node: str, method: str, path: str, params: Params | None, timeout_s: float, *, as_root: bool = False
     ) -> None:
-        """Send a write to the node and wait for its task; with `as_root` always over SSH."""
+        """Send a write to the node and wait for its task. With `as_root`, always use SSH.
+
+        The write may be sent a second time: over SSH if the token lacks a privilege, or after the VM is unlocked.
+        """
         transport = self.root(node) if as_root else self.link(node)
         try:
             self._send(transport, method, path, params, timeout_s)
         except (Refused, TaskFailed) as error:
-            is_for_root = isinstance(error, TaskFailed) and is_denied(error) and path.endswith("/config")
-            if is_for_root and self.link(node).switch_to_ssh(error.problem):
+            needs_root = isinstance(error, TaskFailed) and is_denied(error) and path.endswith("/config")
+            if needs_root and self.link(node).switch_to_ssh(error.problem):
                 self._send(transport, method, path, params, timeout_s)
                 return
-            may_wait = path.endswith(SENT_AFTER_LOCK) and (is_locked(error) or is_stale(error))  # a lock is a change
-            again = self._after_lock(node, vmid_of(path, params), params or {}) if may_wait else None
-            if again is None:
+            # Setting a lock changes the config's digest, so a stale digest may also be caused by a lock.
+            may_wait = path.endswith(RETRIED_AFTER_UNLOCK) and (is_locked(error) or is_stale(error))
+            if not may_wait:
                 raise
-            self._send(transport, method, path, again, timeout_s)
+            retry_params = self._params_after_unlock(node, vmid_of(path, params), params or {})
+            if retry_params is None:
+                raise
+            self._send(transport, method, path, retry_params, timeout_s)
 
-    def _after_lock(self, node: str, vmid: int, params: Params) -> Params | None:
-        """Wait for the VM's lock to go; then the parameters to send once more. None if more than that has changed."""
+    def _params_after_unlock(self, node: str, vmid: int, params: Params) -> Params | None:
+        """Wait until the VM is unlocked, and return the parameters for a retry.
+
+        Return None if the lock remains, or if the write has a digest and anything but the lock has changed.
+        """
         locked = self.vm_config(node, vmid)
         if self.status_when_free(node, vmid).lock:
             return None
         if "digest" not in params:
             return params
-        free = self.vm_config(node, vmid)
-        is_same = {**locked.values, "lock": ""} == {**free.values, "lock": ""}
-        is_as_seen = params["digest"] == free.digest or (params["digest"] == locked.digest and is_same)
-        return {**params, "digest": free.digest} if is_as_seen else None
+        unlocked = self.vm_config(node, vmid)
+        only_lock_changed = {**locked.values, "lock": ""} == {**unlocked.values, "lock": ""}
+        is_unchanged = params["digest"] == unlocked.digest or (params["digest"] == locked.digest and only_lock_changed)
+        return {**params, "digest": unlocked.digest} if is_unchanged else None
 
     def _send(self, transport: Link | Ssh, method: str, path: str, params: Params | None, timeout_s: float) -> None:
         """Send a write and wait for its task. Retries while another task holds the VM's lock."""
@@ -494,50 +523,51 @@ class Proxmox(Reads):
     def _send_once(
         self, transport: Link | Ssh, method: str, path: str, params: Params | None, timeout_s: float
     ) -> None:
-        with self._record(f"{method} {path}", node_of(path), vmid_of(path, params)) as note_task:
+        with self._record(f"{method} {path}", node_of(path), vmid_of(path, params)) as record_task:
             try:
-                answer = transport.call(method, path, params, timeout_s=timeout_s)
+                response = transport.call(method, path, params, timeout_s=timeout_s)
             except Refused as refused:
                 raise _as_task_failure(refused, method, path) from refused
-            if answer is not None or _returns_task(transport, method, path):
-                tasks.check(answer, f"{method} {path}")
-                note_task(answer)
-                tasks.wait(transport, answer, clock=self._clock, timeout_s=timeout_s)
+            if response is not None or _returns_task(transport, method, path):
+                tasks.check(response, f"{method} {path}")
+                record_task(response)
+                tasks.wait(transport, response, clock=self._clock, timeout_s=timeout_s)
 
-    def _ensure(
+    def _write_and_verify(
         self,
         what: str,
         node: str,
         vmid: int,
         send: Callable[[], object],
-        read: Callable[[str, int], Seen],
-        is_done: Callable[[Seen], bool],
+        read: Callable[[str, int], State],
+        is_done: Callable[[State], bool],
         grace_s: float = 0,
-    ) -> Seen:
-        """Send a write to a VM, read the result back and return it. Raises TaskFailed if it is not done within grace_s.
+    ) -> State:
+        """Send a write to a VM, then read the result back and return it.
 
-        If the answer to the write was lost, the result decides whether it was executed.
+        Raises TaskFailed if the change is not visible within `grace_s`. If the response to the write was lost, the
+        state that is read back determines whether the write was executed.
         """
         what = f"{what} of VM {vmid} on {node}"
         try:
             send()
-        except (Undecided, Misunderstood) as lost:
-            self._wait_for_tasks(node, vmid, lost)
+        except (Undecided, Misunderstood) as write_error:
+            self._wait_for_tasks(node, vmid, write_error)
             try:
-                seen = read(node, vmid)
+                state = read(node, vmid)
             except HomelabError as error:
-                raise lost from error
-            if not is_done(seen):
+                raise write_error from error
+            if not is_done(state):
                 raise
-            return seen
+            return state
         try:
             return wait_for(lambda: read(node, vmid), is_done, Wait(what, grace_s, self._clock))
         except TimedOut as error:
             why = "Proxmox reported it as done, but reading it back shows otherwise"
             raise TaskFailed(what, why, f"qm config {vmid} and qm status {vmid} show it") from error
 
-    def _wait_for_tasks(self, node: str, vmid: int, lost: HomelabError) -> None:
-        """Wait until the VM has no running tasks. Raises `lost`, the error of the write, if that cannot be read."""
+    def _wait_for_tasks(self, node: str, vmid: int, write_error: HomelabError) -> None:
+        """Wait until the VM has no running tasks. Raises `write_error` if that cannot be confirmed."""
         try:
             wait_for(
                 lambda: self.tasks(node, vmid=vmid, is_active=True),
@@ -545,17 +575,17 @@ class Proxmox(Reads):
                 Wait(f"tasks of VM {vmid} on {node}", SETTLE_S, self._clock),
             )
         except HomelabError as error:
-            raise lost from error
+            raise write_error from error
 
 
 def _returns_task(transport: Link | Ssh, method: str, path: str) -> bool:
-    """Must the answer be a UPID? Only over the API: commands over SSH wait for the task themselves."""
-    begins_task = path.startswith("/nodes/") and (method == "POST" or (method == "DELETE" and "/qemu/" in path))
-    return begins_task and isinstance(transport, Link) and not transport.uses_ssh
+    """Return whether the response must be a UPID. Commands over SSH wait for the task instead of returning one."""
+    starts_task = path.startswith("/nodes/") and (method == "POST" or (method == "DELETE" and "/qemu/" in path))
+    return starts_task and isinstance(transport, Link) and not transport.uses_ssh
 
 
 def _as_task_failure(refused: Refused, method: str, path: str) -> HomelabError:
-    """Turn the error of a failed command into TaskFailed, which the same failure is over the API."""
+    """Convert the error of a failed command to TaskFailed where the API would report a failed task."""
     is_task = method != "PUT" or path.endswith("/resize")
     is_about_vmid = "already exists" in refused.why or isinstance(refused, NotThere)
     if not is_task or is_about_vmid or refused.status != SERVER_ERROR:
@@ -565,12 +595,12 @@ def _as_task_failure(refused: Refused, method: str, path: str) -> HomelabError:
 
 
 def grep_command(volume: str) -> list[str]:
-    """Prints the lines of all guest configs that contain the volume's name, and all section headers."""
-    return ["grep", "-rF", "--include=*.conf", "-e", "[", "-e", volume, NODES]
+    """Return a command that prints all section headers of guest configs, and the lines that mention the volume."""
+    return ["grep", "-rF", "--include=*.conf", "-e", "[", "-e", volume, NODES_DIR]
 
 
 def _grep_configs(root: Ssh, volume: str) -> str:
-    """Run grep_command. Tries again on errors, since grep fails if a config is deleted while it runs."""
+    """Return the output of grep_command. Errors are retried, because grep fails if a config is deleted meanwhile."""
     for _ in range(GREP_TRIES - 1):
         with suppress(Refused):
             return output(root, grep_command(volume), good=(0, 1))
@@ -578,7 +608,7 @@ def _grep_configs(root: Ssh, volume: str) -> str:
 
 
 def configs_with(volume: str, printed: str) -> Iterator[str]:
-    """Paths of the VM configs that refer to the volume, from the output of grep_command."""
+    """Yield the paths of the VM configs that refer to the volume, given the output of grep_command."""
     section = ""
     for line in printed.splitlines():
         file, _, text = line.partition(":")
@@ -590,6 +620,6 @@ def configs_with(volume: str, printed: str) -> Iterator[str]:
             yield file
 
 
-def _digest_of(seen: VmConfig) -> dict[str, str]:
-    """The `digest` parameter, with which Proxmox refuses a write if the config has changed since it was read."""
-    return {"digest": seen.digest} if seen.digest else {}
+def _digest_param(config: VmConfig) -> dict[str, str]:
+    """Return the `digest` parameter, which makes Proxmox reject a write if the config changed after it was read."""
+    return {"digest": config.digest} if config.digest else {}

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 # --- one node ---------------------------------------------------------------------------------------------------------
 
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 OnFallback = Callable[[str, str], None]
@@ -32,13 +32,14 @@ OnFallback = Callable[[str, str], None]
 
 
 class Link:
-    """Both transports to one node. Falls back from the API to SSH for good if the API is unreachable.
+    """The API and SSH transports to one node. Switches to SSH permanently if the API is unreachable.
 
-    They have the same methods, and raise the same errors: Unreachable if the request was certainly not executed,
-    Undecided if it may have been, Refused or NotThere if Proxmox rejected it, Misunderstood if the answer cannot be
-    parsed. A request is sent again over SSH only if the API certainly did not execute it. An API that takes
-    too long for a read is left only when that happens again. After a changed certificate or host key, neither transport
-    is used any more.
+    Both transports have the same methods and raise the same errors: Unreachable if the request was certainly not
+    executed, Undecided if it may have been, Refused or NotThere if Proxmox rejected it, and Misunderstood if the
+    response cannot be parsed.
+
+    A request is repeated over SSH only if the API certainly did not execute it. If a read times out, the API is
+    abandoned only on the second occurrence. After a certificate or host key has changed, neither transport is used.
     """
 
     def __init__(self, node: str, api: Api | None, ssh: Ssh | None, via: Via, on_fallback: OnFallback) -> None:
@@ -48,31 +49,31 @@ class Link:
         self._may_fall_back = via is Via.AUTO
         self._on_fallback = on_fallback
         self.uses_ssh = self._api is None
-        """Does the next request go over SSH?"""
+        """Whether the next request goes over SSH."""
         self.trouble: Unreachable | None = None
         """Why SSH is used instead of the API; None if there was no fallback."""
         self.may_use_root_instead = False
-        """May root over SSH do what the API token may not? See find_nodes."""
+        """Whether root over SSH may be used for requests that the API token may not make. See find_nodes."""
         self._was_busy = False
-        self._changed: ChangedIdentity | None = None
+        self._identity_error: ChangedIdentity | None = None
         self._lock = threading.Lock()
 
     @property
     def root(self) -> Ssh:
-        """A root SSH connection, also while requests use the API. Raises Unreachable."""
+        """Return a root SSH connection, even while requests use the API. Raises Unreachable."""
         with self._blocked_after_changed_identity():
             return self._connected_ssh()
 
     @property
     def login(self) -> str:
-        """See Ssh.login."""
+        """Return the command prefix with which a user runs a command as root on the node."""
         return self._ssh.login if self._ssh else f"ssh root@{self.node}"
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
-        """Send one request and return the answer's data.
+        """Send one request and return the response data.
 
-        For a request that starts a task, the API returns the task's UPID at once; SSH waits for the task and returns
-        None.
+        For a request that starts a task, the API returns the task's UPID immediately. SSH waits for the task and
+        returns None.
         """
 
         def request(transport: Api | Ssh) -> Any:
@@ -87,7 +88,7 @@ class Link:
             raise
 
     def switch_to_ssh(self, lacking: Problem) -> bool:
-        """Use SSH from now on if root may stand in for a token that lacks privileges; returns whether it does."""
+        """Switch to SSH if root may replace a token that lacks privileges. Return whether SSH is now in use."""
         if self.may_use_root_instead:
             with suppress(Unreachable):
                 self._fall_back(Unreachable(*lacking))
@@ -97,8 +98,11 @@ class Link:
         """Upload a file, verify its checksum, and return its volume ID."""
         return self._send(lambda transport: transport.put_file(upload), upload.node)
 
-    def _send(self, request: Callable[[Api | Ssh], Answer], target: str) -> Answer:
-        """`target` is the node that the request is about; empty for cluster-wide ones."""
+    def _send(self, request: Callable[[Api | Ssh], Response], target: str) -> Response:
+        """Run a request over the current transport.
+
+        `target` is the node that it refers to, or empty if cluster-wide.
+        """
         with self._blocked_after_changed_identity():
             if self._api is not None and not self.uses_ssh:
                 try:
@@ -115,19 +119,21 @@ class Link:
 
     @contextmanager
     def _blocked_after_changed_identity(self) -> Iterator[None]:
-        """Raise a ChangedIdentity error again for each later use of the node."""
-        if self._changed is not None:
-            raise type(self._changed)(self._changed.what, self._changed.why, self._changed.cure)
+        """Remember a ChangedIdentity error, and raise it again on every later use of the node."""
+        if self._identity_error is not None:
+            raise type(self._identity_error)(
+                self._identity_error.what, self._identity_error.why, self._identity_error.cure
+            )
         try:
             yield
         except ChangedIdentity as changed:
-            self._changed = changed
+            self._identity_error = changed
             raise
 
     def _fall_back(self, failure: Unreachable) -> None:
-        """Use SSH from now on, or for this request alone if the API was merely slow.
+        """Switch to SSH permanently, or only for this request if the API was merely slow.
 
-        Raises Unreachable if that is not allowed or SSH does not work either.
+        Raises Unreachable if falling back is not allowed or SSH does not work either.
         """
         if not self._may_fall_back or self._ssh is None:
             raise failure
@@ -136,9 +142,11 @@ class Link:
                 return
             try:
                 self._ssh.connect()
-            except Unreachable as second:
-                why = f"API: {failure.why}; SSH: {second.why}"
-                raise second.reworded(f"node {self.node}", why, f"{failure.cure}; or {second.cure}") from second
+            except Unreachable as ssh_error:
+                why = f"API: {failure.why}; SSH: {ssh_error.why}"
+                raise ssh_error.reworded(
+                    f"node {self.node}", why, f"{failure.cure}; or {ssh_error.cure}"
+                ) from ssh_error
             if isinstance(failure, Busy) and not self._was_busy:
                 self._was_busy = True
                 return
@@ -158,16 +166,17 @@ class Link:
 
 
 Record = Callable[[str, str, int], AbstractContextManager[Callable[[str], None]]]
-"""Notes a write (what, node, VMID) before the block that sends it, and its result after that; see Journal.write."""
+"""Records a write (description, node, VMID) before the block that sends it, and its result after. See Journal.write."""
 
 
 def unrecorded(_what: str, _node: str, _vmid: int) -> AbstractContextManager[Callable[[str], None]]:
-    """For clients that only read, and for the run marker."""
+    """Record nothing. Used by read-only clients and for the cluster lock."""
     return nullcontext(lambda _upid: None)
 
 
 def vmid_of(path: str, params: Params | None) -> int:
-    """The VMID in an API path, or in the parameters of a creation; 0 if there is none."""
+    """Return the VMID from an API path or from the parameters of a create request, or 0 if there is none."""
     parts = path.split("/")
-    number = parts[4] if parts[3:4] == ["qemu"] and len(parts) > 4 else str((params or {}).get("vmid", ""))
+    is_vm_path = len(parts) > 4 and parts[3] == "qemu"
+    number = parts[4] if is_vm_path else str((params or {}).get("vmid", ""))
     return int(number) if number.isdigit() else 0

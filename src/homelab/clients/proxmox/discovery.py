@@ -1,6 +1,6 @@
 """Finds the configured nodes by trying all their possible addresses in parallel, for up to five seconds.
 
-An API that is silent beside an SSH that answers gets five more.
+If SSH responds on a host but its API does not, the API gets five more seconds.
 """
 
 from __future__ import annotations
@@ -38,67 +38,68 @@ from homelab.runtime.invocation import is_on_macos
 
 
 def find_member(node: NodeConfig, members: Iterable[Member]) -> Member | None:
-    """The cluster member that a configured node refers to, by host name (without domain) or by address."""
-    known = list(members)
+    """Return the Proxmox cluster member that a configured node refers to, by short host name or by address."""
+    all_members = list(members)
     name = short_name(node).lower()
-    by_name = [member for member in known if member.name.lower() == name]
-    by_address = [member for member in known if member.address in (node.name, node.host)]
+    by_name = [member for member in all_members if member.name.lower() == name]
+    by_address = [member for member in all_members if member.address in (node.name, node.host)]
     return next(iter(by_name + by_address), None)
 
 
 def name_of(node: NodeConfig, member: Member | None) -> str:
-    """The node's Proxmox name if it is known, else the configured one."""
+    """Return the node's Proxmox name if it is known, otherwise the configured one."""
     return member.name if member else short_name(node)
 
 
 def env_entry(node: NodeConfig) -> str:
-    """The node's line in `.env`, such as `NODE_1=pve1`."""
+    """Return the node's line in `.env`, such as `NODE_1=pve1`."""
     return f"{node.key('NODE')}={node.name}"
 
 
 def is_in(status: ClusterStatus, member: Member | None) -> bool:
-    """Does the member belong to this cluster? Compares addresses too, since two clusters may use the same names.
+    """Return whether the member belongs to this cluster.
 
-    Proxmox gives none for members that it has not heard since it booted.
+    Addresses are compared too, because two clusters may use the same names. Proxmox reports no address for members that
+    it has not heard from since it booted.
     """
     if member is None:
         return False
-    return any(one.name == member.name and one.address in ("", member.address) for one in status.members)
+    return any(listed.name == member.name and listed.address in ("", member.address) for listed in status.members)
 
 
 def not_in_cluster(node: NodeConfig, member: Member | None, status: ClusterStatus | None) -> Problem | None:
-    """The problem of a reachable node that belongs to another cluster than the one of this run, if it does."""
+    """Return a problem if a reachable node belongs to a different cluster than the one that this run manages."""
     if status is None or is_in(status, member):
         return None
     return Problem(
         f"node {env_entry(node)} is not in the cluster",
-        f"its members are {_names(status)}; one run serves one cluster",
+        f"its members are {_join_member_names(status)}; one run serves one cluster",
         f"give it an .env of its own (--env FILE), or correct {node.key('NODE')} and {node.key('NODE_HOST')}",
     )
 
 
 def not_a_member(node: NodeConfig, member: Member | None, status: ClusterStatus | None) -> Problem | None:
-    """The problem of an unreachable node whose name the cluster does not have. None if it is configured by address."""
+    """Return a problem if the cluster has no node with an unreachable node's name, unless that name is an address."""
     if status is None or member or is_address(node.name):
         return None
     return Problem(
         f"node {env_entry(node)} is not in the cluster",
-        f"there is no node of that name in the cluster: these are its nodes: {_names(status)}",
+        f"there is no node of that name in the cluster: these are its nodes: {_join_member_names(status)}",
         f"correct {node.key('NODE')}; a host that is no member needs an .env of its own (--env FILE)",
     )
 
 
 def with_node_keys(node: NodeConfig, cure: str) -> str:
-    """Replace placeholder keys in a message by those of the node: KEY_n becomes KEY_1."""
+    """Replace the placeholder keys in a message with the node's own keys, so that KEY_n becomes KEY_1."""
     return re.sub(r"\b([A-Z_]+)_n\b", lambda key: node.key(key[1]), cure)
 
 
-def _names(status: ClusterStatus) -> str:
+def _join_member_names(status: ClusterStatus) -> str:
     return ", ".join(sorted(member.name for member in status.members))
 
 
 def configured_twice(node: NodeConfig, name: str, earlier: NodeConfig | None) -> Problem | None:
-    """The problem of a second entry for the same node, which would get two VMs."""
+    """Return a problem if an `earlier` entry refers to the same node, which would otherwise get two VMs."""
     if earlier is None:
         return None
     return Problem(
@@ -109,16 +110,18 @@ def configured_twice(node: NodeConfig, name: str, earlier: NodeConfig | None) ->
 
 
 def configured_hosts(node: NodeConfig, domain: str) -> list[str]:
-    """The hosts to try for a node, in order: only NODE_HOST_n if it is set, else NODE_n with and without the domain."""
+    """Return the hosts to try for a node, in order: NODE_HOST_n if set, otherwise NODE_n with and without the domain."""
     if node.host:
         return [node.host]
     if is_address(node.name) or "." in node.name:
         return [node.name]
-    return [*([f"{node.name}.{domain}"] if domain else []), node.name]
+    if domain:
+        return [f"{node.name}.{domain}", node.name]
+    return [node.name]
 
 
 def short_name(node: NodeConfig) -> str:
-    """NODE_n without its domain."""
+    """Return NODE_n without its domain."""
     return node.name if is_address(node.name) else node.name.partition(".")[0]
 
 
@@ -129,26 +132,28 @@ Endpoints = tuple[Endpoint, ...]
 """The API and SSH ports of one host."""
 
 GRACE_S = 0.25
-"""How long to wait for a preferred address once another one has answered."""
+"""How long to wait for a preferred address once another one has responded."""
 NO_ROUTE = "no route to host"
 LOCAL_NETWORK = "or allow your terminal in System Settings > Privacy & Security > Local Network"
-"""macOS answers NO_ROUTE to programs without this permission."""
+"""macOS reports NO_ROUTE to programs that lack this permission."""
 
 
 class FoundNodes(NamedTuple):
-    """The nodes that were found. `config` has Proxmox' node names, which are the keys of `links` and `problems`.
-
-    Members that have lost the cluster come last in `links`: what concerns all nodes is asked of the first one.
-    All links belong to the cluster of `status`, so that its list of VMs covers all of them. `hidden` is set if SSH is
-    used because the API token may not list the cluster's members. `silent` are the nodes that seem to be off.
-    """
+    """The result of node discovery."""
 
     config: Config
+    """The configuration with the nodes' Proxmox names, which are the keys of `links` and `problems`."""
     links: Mapping[str, Link]
+    """The connections, all within the cluster of `status`, so that its VM list covers every one of them.
+
+    Members that are cut off from the cluster come last, because cluster-wide requests go to the first connection.
+    """
     status: ClusterStatus | None
     problems: Mapping[str, Problem]
     silent: frozenset[str] = frozenset()
+    """The nodes that appear to be powered off."""
     hidden: MembersHidden | None = None
+    """Set if SSH is used because the API token may not list the cluster's members."""
 
 
 class MembersHidden(Refused):
@@ -168,39 +173,42 @@ def find_nodes(
     clock: Clock,
     certificates: KnownCertificates | None = None,
 ) -> FoundNodes:
-    """Connect to every configured node. A node gets a link, or a problem that says why it cannot be used.
+    """Connect to every configured node, and return a connection or a problem for each.
 
-    Addresses are tried in this order: NODE_HOST_n; NODE_n if it is an address or has a dot; NODE_n.NODE_DOMAIN; NODE_n;
-    an entry of PVE_IPS whose server reports the node's name; the address that the cluster has for the node. Nodes of
-    another cluster and duplicates get a problem.
+    Addresses are tried in this order: NODE_HOST_n; NODE_n if it is an address or contains a dot; NODE_n.NODE_DOMAIN;
+    NODE_n; an entry of PVE_IPS whose server reports the node's name; the address that the cluster has for the node.
+    Duplicates and nodes of another cluster get a problem.
 
-    Raises Refused if no server lets us read the members (MembersHidden if the token lacks Sys.Audit on /). With --via
-    auto and neither PROXMOX_CA_BUNDLE nor a fingerprint configured, SSH is used instead, as it is later for what the
-    token may not do: earlier versions did so for such a configuration, whatever its token was good for.
+    Raises Refused if no server allows reading the members (MembersHidden if the token lacks Sys.Audit on /). With --via
+    auto and neither PROXMOX_CA_BUNDLE nor a fingerprint configured, SSH is used instead, both here and for later
+    requests that the token may not make. Earlier versions used SSH for such a configuration regardless of the token's
+    privileges.
     """
     is_strict = config.api.ca_bundle is not None or any(node.fingerprint for node in config.nodes)
-    stands_in = via is Via.AUTO and not is_strict
+    may_use_ssh_instead = via is Via.AUTO and not is_strict
     try:
-        found = _Search(config, via, shells, on_fallback, clock, certificates).run()
-        for link in found.links.values():
-            link.may_use_root_instead = stands_in
-        return found
+        discovered = _Discovery(config, via, shells, on_fallback, clock, certificates).run()
+        for link in discovered.links.values():
+            link.may_use_root_instead = may_use_ssh_instead
+        return discovered
     except Refused as refused:
-        if not stands_in:
+        if not may_use_ssh_instead:
             raise
-        found = _Search(config, Via.SSH, shells, on_fallback, clock, certificates).run()
-        if not found.links:
+        discovered = _Discovery(config, Via.SSH, shells, on_fallback, clock, certificates).run()
+        if not discovered.links:
             raise
-        trouble = Unreachable(refused.what, refused.why, refused.cure)
+        api_error = Unreachable(refused.what, refused.why, refused.cure)
         hidden = refused if isinstance(refused, MembersHidden) else None
-    for node, link in found.links.items():
-        link.trouble = trouble
-        on_fallback(node, str(trouble))
-    return found._replace(hidden=hidden)
+    for node, link in discovered.links.items():
+        link.trouble = api_error
+        on_fallback(node, str(api_error))
+    return discovered._replace(hidden=hidden)
 
 
 @dataclass(slots=True)
-class _Search:
+class _Discovery:
+    """The state of one discovery run."""
+
     config: Config
     via: Via
     shells: Shells
@@ -212,26 +220,29 @@ class _Search:
     status_errors: dict[Endpoints, HomelabError] = field(default_factory=dict)
     api_errors: dict[Endpoint, Unreachable | Misunderstood] = field(default_factory=dict)
     answering_apis: dict[tuple[Endpoint, str | None], Api] = field(default_factory=dict)
-    """Those that gave a status, by address and pinned fingerprint: their connections are used on."""
+    """The APIs that returned a status, by endpoint and pinned fingerprint. Their connections are reused."""
 
     def run(self) -> FoundNodes:
         nodes = self.config.nodes
-        self.probes.start(endpoint for endpoints in self._places_to_ask() for endpoint in endpoints)
+        self.probes.start(endpoint for endpoints in self._status_sources() for endpoint in endpoints)
         self._read_first_status()
         hosts = {node.number: self._candidates(node) for node in nodes}
-        self._try(hosts)
+        self._start_probes(hosts)
         self.probes.wait_until(lambda: all(self._is_settled(node, hosts[node.number]) for node in nodes), GRACE_S)
         members = {node.number: self._identify(node) for node in nodes}
         for node in nodes:
             if not self._has_open_port(node, hosts[node.number]):
                 hosts[node.number] += self._other_addresses(node, name_of(node, members[node.number]))
         self.probes.wait_until(lambda: all(self._is_found_or_failed(node, hosts[node.number]) for node in nodes))
-        self.probes.try_again([api for node in nodes for api in self._silent_apis(node, hosts[node.number])])
-        return self._found(members, hosts)
+        self.probes.try_again([api for node in nodes for api in self._unresponsive_apis(node, hosts[node.number])])
+        return self._build_result(members, hosts)
 
-    def _found(self, members: Mapping[int, Member | None], hosts: Mapping[int, Sequence[str]]) -> FoundNodes:
-        """Build links and problems. A node of another cluster, or a duplicate, is named by its `.env` entry."""
-        status = self._status(members.values())
+    def _build_result(self, members: Mapping[int, Member | None], hosts: Mapping[int, Sequence[str]]) -> FoundNodes:
+        """Build the connections and problems.
+
+        Duplicates and nodes of another cluster are keyed by their `.env` entry.
+        """
+        status = self._choose_cluster(members.values())
         links: dict[str, Link] = {}
         problems: dict[str, Problem] = {}
         silent = set()
@@ -239,19 +250,23 @@ class _Search:
         for node in self.config.nodes:
             member = members[node.number]
             name = name_of(node, member)
-            earlier = renamed.get(name)
+            earlier_entry = renamed.get(name)
             try:
-                link = self._link(node, name, hosts[node.number])
+                link = self._build_connection(node, name, hosts[node.number])
             except Unreachable as error:
-                problem = configured_twice(node, name, earlier) or not_a_member(node, member, status) or error.problem
-                name = env_entry(node) if earlier else name
+                problem = (
+                    configured_twice(node, name, earlier_entry) or not_a_member(node, member, status) or error.problem
+                )
+                name = env_entry(node) if earlier_entry else name
                 problems[name] = problem
                 if isinstance(error, Silent) and problem == error.problem:
                     silent.add(name)
             else:
-                if wrong := not_in_cluster(node, member, status) or configured_twice(node, name, earlier):
+                if config_problem := not_in_cluster(node, member, status) or configured_twice(
+                    node, name, earlier_entry
+                ):
                     name = env_entry(node)
-                    problems[name] = wrong
+                    problems[name] = config_problem
                 else:
                     links[name] = link
             renamed[name] = node._replace(name=name)
@@ -263,25 +278,27 @@ class _Search:
 
     # --- connection attempts ----------------------------------------------------------------------------------------
 
-    def _try(self, hosts: Mapping[int, Sequence[str]]) -> None:
-        """Start connecting to these hosts, given by node number."""
-        tried = [(node, host) for node in self.config.nodes for host in hosts[node.number]]
-        self.probes.start(endpoint for node, host in tried for endpoint in self._endpoints(node, host))
+    def _start_probes(self, hosts: Mapping[int, Sequence[str]]) -> None:
+        """Start connecting to the hosts, which are keyed by node number."""
+        targets = [(node, host) for node in self.config.nodes for host in hosts[node.number]]
+        self.probes.start(endpoint for node, host in targets for endpoint in self._endpoints(node, host))
 
     def _endpoints(self, node: NodeConfig, host: str) -> Endpoints:
-        """The endpoints of a host, preferred one first: API, then SSH, or only SSH with --via ssh."""
-        api = () if self.via is Via.SSH else ((host, node.api_port),)
-        return (*api, (host, node.ssh_port))
+        """Return the endpoints of a host in order of preference: API and then SSH, or only SSH with --via ssh."""
+        ssh_endpoint = (host, node.ssh_port)
+        if self.via is Via.SSH:
+            return (ssh_endpoint,)
+        return ((host, node.api_port), ssh_endpoint)
 
     def _is_settled(self, node: NodeConfig, hosts: Sequence[str]) -> bool:
-        """Is it certain which host to use? The best one is open and all before it are closed, or everything is."""
+        """Return whether the choice of host is final: one is open and all preferred ones are closed, or all failed."""
         for endpoint in (self._endpoints(node, host)[0] for host in hosts):
             if not self.probes.is_done(endpoint) or self.probes.is_open(endpoint):
                 return self.probes.is_open(endpoint)
-        return self._is_all_tried(node, hosts)
+        return self._are_all_probed(node, hosts)
 
-    def _silent_apis(self, node: NodeConfig, hosts: Sequence[str]) -> list[Endpoint]:
-        """Where the API has not answered although SSH has: the node is on, and one connection may just be slow."""
+    def _unresponsive_apis(self, node: NodeConfig, hosts: Sequence[str]) -> list[Endpoint]:
+        """Return the API endpoints that have not responded although SSH has. The node is up, so they may be slow."""
         probes = self.probes
         if self.via is Via.SSH or any(probes.is_open((host, node.api_port)) for host in hosts):
             return []
@@ -289,37 +306,37 @@ class _Search:
         return list(filter(probes.is_silent, apis))
 
     def _is_found_or_failed(self, node: NodeConfig, hosts: Sequence[str]) -> bool:
-        return self._has_open_port(node, hosts) or self._is_all_tried(node, hosts)
+        return self._has_open_port(node, hosts) or self._are_all_probed(node, hosts)
 
     def _has_open_port(self, node: NodeConfig, hosts: Sequence[str]) -> bool:
         return any(self.probes.is_open(endpoint) for host in hosts for endpoint in self._endpoints(node, host))
 
-    def _is_all_tried(self, node: NodeConfig, hosts: Sequence[str]) -> bool:
+    def _are_all_probed(self, node: NodeConfig, hosts: Sequence[str]) -> bool:
         return all(self.probes.is_done(endpoint) for host in hosts for endpoint in self._endpoints(node, host))
 
     # --- reading the cluster status --------------------------------------------------------------------------------
 
     def _read_first_status(self) -> None:
-        """Read the cluster members from the first host that answers, or from the next one if that fails.
+        """Read the cluster members from the first host that responds, or from the next one if that fails.
 
-        An answer without quorum is kept, and the next host asked: it may come from a member that has lost the others.
-        Raises Refused if all fail and one of them refused to answer.
+        A response without quorum may come from a member that is cut off from the others, so it is kept but the next
+        host is queried too. Raises Refused if all hosts fail and one of them refused the request.
         """
         probes = self.probes
         while not any(status.is_quorate for status in self.statuses.values()):
-            probes.wait_until(lambda: self._to_ask(is_api=True) is not None or probes.all_done(), GRACE_S)
-            probes.wait_until(lambda: self._to_ask() is not None or probes.all_done())
-            next_one = self._to_ask(is_api=True) or self._to_ask()
-            if next_one is None:
+            probes.wait_until(lambda: self._next_status_source(is_api=True) is not None or probes.all_done(), GRACE_S)
+            probes.wait_until(lambda: self._next_status_source() is not None or probes.all_done())
+            candidate = self._next_status_source(is_api=True) or self._next_status_source()
+            if candidate is None:
                 break
-            self._status_from(*next_one)
+            self._status_from(*candidate)
         refused = next((error for error in self.status_errors.values() if isinstance(error, Refused)), None)
         if refused is not None and not self.statuses:
             raise refused
 
-    def _places_to_ask(self) -> dict[Endpoints, tuple[NodeConfig, str]]:
-        """Where the status can be read: the hosts of each node, and the entries of PVE_IPS once for the same ports."""
-        places: dict[Endpoints, tuple[NodeConfig, str]] = {}
+    def _status_sources(self) -> dict[Endpoints, tuple[NodeConfig, str]]:
+        """Return where the status can be read: each node's hosts, plus the PVE_IPS entries once per pair of ports."""
+        sources: dict[Endpoints, tuple[NodeConfig, str]] = {}
         ports: set[tuple[int, int]] = set()
         for node in self.config.nodes:
             hosts = configured_hosts(node, self.config.node_domain)
@@ -327,19 +344,19 @@ class _Search:
                 ports.add((node.api_port, node.ssh_port))
                 hosts += self.config.fallback_addresses
             for host in hosts:
-                places.setdefault(self._endpoints(node, host), (node, host))
-        return places
+                sources.setdefault(self._endpoints(node, host), (node, host))
+        return sources
 
-    def _to_ask(self, *, is_api: bool = False) -> tuple[NodeConfig, str] | None:
-        """The next open host to read the status from; with `is_api` only one whose preferred endpoint is open."""
-        for endpoints, place in self._places_to_ask().items():
+    def _next_status_source(self, *, is_api: bool = False) -> tuple[NodeConfig, str] | None:
+        """Return the next open host to read the status from. With `is_api`, its preferred endpoint must be open."""
+        for endpoints, source in self._status_sources().items():
             is_new = endpoints not in self.statuses and endpoints not in self.status_errors
             if is_new and any(map(self.probes.is_open, endpoints[:1] if is_api else endpoints)):
-                return place
+                return source
         return None
 
     def _status_from(self, node: NodeConfig, host: str) -> ClusterStatus | None:
-        """The cluster status according to one host, read only once; None if that failed."""
+        """Return the cluster status according to one host, or None if reading it failed. Both results are cached."""
         endpoints = self._endpoints(node, host)
         if endpoints not in self.statuses and endpoints not in self.status_errors:
             try:
@@ -349,7 +366,7 @@ class _Search:
         return self.statuses.get(endpoints)
 
     def _read_status(self, node: NodeConfig, host: str) -> ClusterStatus:
-        """Read over the API, else over SSH. Raises the last error."""
+        """Read the cluster status over the API, falling back to SSH. Raises the last error."""
         failure: Unreachable | Misunderstood = Unreachable(f"machine at {host}", "there is no way to ask it")
         if self.via is not Via.SSH and self.probes.is_open((host, node.api_port)):
             try:
@@ -357,7 +374,8 @@ class _Search:
             except NotPinned as error:
                 failure = error
             except (Unreachable, Misunderstood) as error:
-                failure = self.api_errors[host, node.api_port] = error
+                self.api_errors[host, node.api_port] = error
+                failure = error
         if isinstance(failure, ChangedIdentity):
             raise failure
         if self.via is not Via.API and self.probes.is_open((host, node.ssh_port)):
@@ -365,14 +383,14 @@ class _Search:
         raise failure
 
     def _read_status_over_api(self, node: NodeConfig, endpoint: Endpoint) -> ClusterStatus:
-        """Accepts the pinned certificate of any node, since an address of PVE_IPS may belong to any of them."""
-        first, *others = dict.fromkeys(other.fingerprint for other in (node, *self.config.nodes))
+        """Read the cluster status, accepting any node's pinned certificate: a PVE_IPS entry may be any of them."""
+        own_pin, *other_pins = dict.fromkeys(other.fingerprint for other in (node, *self.config.nodes))
         ssh_endpoint = (endpoint[0], node.ssh_port)
         is_closed = self.probes.is_done(ssh_endpoint) and not self.probes.is_open(ssh_endpoint)
         ssh = None if is_closed else self._ssh("", ssh_endpoint)
 
         def read(pin: str | None) -> ClusterStatus:
-            api = self._api(endpoint, pin, None, ssh)
+            api = self._build_api(endpoint, pin, None, ssh)
             try:
                 status = read_cluster_status(api)
             except Refused as refusal:
@@ -383,82 +401,84 @@ class _Search:
             return status
 
         try:
-            return read(first)
+            return read(own_pin)
         except Unreachable as failure:
-            for pin in others:
+            for pin in other_pins:
                 with suppress(Unreachable):
                     return read(pin)
             raise failure
 
     def _ssh(self, name: str, endpoint: Endpoint) -> Ssh:
-        """The SSH transport to an endpoint; `name` is the expected node name, empty if unknown."""
+        """Return the SSH transport to an endpoint. `name` is the expected node name, or empty if it is unknown."""
         return Ssh(name, self.shells.node(*endpoint), self.config.ssh.user)
 
-    def _status(self, members: Collection[Member | None]) -> ClusterStatus | None:
-        """The cluster of this run: the one with most of the configured nodes, or in a tie with the lowest NODE_n.
+    def _choose_cluster(self, members: Collection[Member | None]) -> ClusterStatus | None:
+        """Return the status of the cluster that this run manages, preferring a response with quorum.
 
-        Of its members' answers one with quorum is taken. A host without a cluster counts as a cluster with one node.
+        That is the cluster with the most configured nodes. In a tie, the one with the lowest NODE_n wins. A standalone
+        host counts as a cluster with one node.
         """
 
         configured = [(member.name, member.address) if member else None for member in members]
 
         def rank(status: ClusterStatus) -> tuple[int, int, bool]:
-            there = {(member.name, member.address) for member in status.members}
-            own = [position for position, place in enumerate(configured) if place in there]
-            return len(own), -min(own, default=0), status.is_quorate
+            listed = {(member.name, member.address) for member in status.members}
+            positions = [position for position, identity in enumerate(configured) if identity in listed]
+            return len(positions), -min(positions, default=0), status.is_quorate
 
         return max(self.statuses.values(), key=rank, default=None)
 
     def _members(self) -> list[Member]:
-        """The members of all clusters that answered; first as those with quorum know them."""
-        known = sorted(self.statuses.values(), key=lambda status: not status.is_quorate)
-        return [member for status in known for member in status.members]
+        """Return the members of all clusters that responded, with those from responses with quorum first."""
+        statuses = sorted(self.statuses.values(), key=lambda status: not status.is_quorate)
+        return [member for status in statuses for member in status.members]
 
     # --- names and addresses -----------------------------------------------------------------------------------------
 
     def _identify(self, node: NodeConfig) -> Member | None:
-        """The cluster member that a node refers to; None if it is unknown.
+        """Return the cluster member that a node refers to, or None if it is unknown.
 
-        A host of another cluster may have the same name as a member. So a host that answers at another address than
-        the member's is asked for its own name.
+        A host in another cluster may have the same name as a member. A host that responds at a different address than
+        the member's is therefore queried for its own name.
         """
         member = find_member(node, self._members())
         for host in configured_hosts(node, self.config.node_domain):
             if member is None or not self._is_at(node, host, member.address):
                 local = self._local_member(node, host)
-                member = local if local and (member is None or local.name == member.name) else member
+                if local and (member is None or local.name == member.name):
+                    member = local
         return member
 
     def _is_at(self, node: NodeConfig, host: str, address: str) -> bool:
         return any(self.probes.address(endpoint) == address for endpoint in self._endpoints(node, host))
 
     def _local_member(self, node: NodeConfig, host: str) -> Member | None:
-        """The member that answers at this host; None if the host is closed or does not say."""
+        """Return the member that responds at this host, or None if its ports are closed or it does not identify itself."""
         if not any(self.probes.is_open(endpoint) for endpoint in self._endpoints(node, host)):
             return None
         status = self._status_from(node, host)
         return next((member for member in status.members if member.is_local), None) if status else None
 
     def _candidates(self, node: NodeConfig) -> list[str]:
-        """The hosts to try for a node, preferred ones first."""
+        """Return the hosts to try for a node, in order of preference."""
         hosts = configured_hosts(node, self.config.node_domain)
         member = find_member(node, self._members())
         return list(dict.fromkeys([*hosts, member.address])) if member and member.address else hosts
 
     def _other_addresses(self, node: NodeConfig, name: str) -> list[str]:
-        """Entries of PVE_IPS at which this node answers, although the cluster has another address for it."""
+        """Return the PVE_IPS entries at which this node responds, although the cluster has another address for it."""
         local = {host: self._local_member(node, host) for host in self._unclaimed_addresses()}
         return [host for host, member in local.items() if member is not None and member.name == name]
 
     def _unclaimed_addresses(self) -> list[str]:
-        """Entries of PVE_IPS that are not the address of any known cluster member."""
+        """Return the PVE_IPS entries that are not the address of any known cluster member."""
         known = {member.address for member in self._members()}
         return [host for host in self.config.fallback_addresses if host not in known]
 
     # --- links ---------------------------------------------------------------------------------------------------
 
-    def _link(self, node: NodeConfig, name: str, hosts: Sequence[str]) -> Link:
-        """A link with the transports that work. Raises Unreachable if none does that --via allows."""
+    def _build_connection(self, node: NodeConfig, name: str, hosts: Sequence[str]) -> Link:
+        """Return a connection with the transports that work. Raises Unreachable if none that --via allows works."""
         endpoint = self._ssh_endpoint(node, hosts)
         ssh = self._ssh(name, endpoint) if endpoint else None
         if self.via is not Via.SSH:
@@ -466,19 +486,19 @@ class _Search:
                 return Link(name, self._usable_api(node, name, hosts, ssh), ssh, self.via, self.on_fallback)
             except ChangedIdentity:
                 raise
-            except Unreachable as trouble:
+            except Unreachable as api_error:
                 if ssh is None or self.via is Via.API:
-                    raise self._unreachable(node, name, hosts) from trouble
-                self.on_fallback(name, str(trouble))
+                    raise self._unreachable_error(node, name, hosts) from api_error
+                self.on_fallback(name, str(api_error))
                 link = Link(name, None, ssh, self.via, self.on_fallback)
-                link.trouble = trouble
+                link.trouble = api_error
                 return link
         if ssh is None:
-            raise self._unreachable(node, name, hosts)
+            raise self._unreachable_error(node, name, hosts)
         return Link(name, None, ssh, self.via, self.on_fallback)
 
     def _ssh_endpoint(self, node: NodeConfig, hosts: Sequence[str]) -> Endpoint | None:
-        """An open SSH port; else one that has not answered yet on a host whose API is open."""
+        """Return an open SSH endpoint, or otherwise one that is still being probed on a host whose API is open."""
         probes = self.probes
         pending = [
             host
@@ -489,24 +509,25 @@ class _Search:
         return next(((host, node.ssh_port) for host in (*answering, *pending)), None)
 
     def _usable_api(self, node: NodeConfig, name: str, hosts: Sequence[str], ssh: Ssh | None) -> Api:
-        """The node's API transport. Raises Unreachable if its port is closed or an earlier request to it failed."""
-        endpoint = next((endpoint for host in hosts if self.probes.is_open(endpoint := (host, node.api_port))), None)
+        """Return the node's API transport. Raises Unreachable if its port is closed or an earlier request failed."""
+        api_endpoints = [(host, node.api_port) for host in hosts]
+        endpoint = next(filter(self.probes.is_open, api_endpoints), None)
         if endpoint is None:
             tried = "; ".join(f"{host}: {self.probes.trouble((host, node.api_port))}" for host in hosts)
             cure = f"on {name}: systemctl status pveproxy; or correct {node.key('NODE_HOST')} or PROXMOX_PORT"
             raise Unreachable(f"API of {name} on port {node.api_port}", tried, cure)
-        trouble = self.api_errors.get(endpoint)
-        if isinstance(trouble, ChangedIdentity):
-            raise trouble
-        if trouble is not None:
-            raise Unreachable(f"API of {name}", trouble.why, with_node_keys(node, trouble.cure))
+        earlier_error = self.api_errors.get(endpoint)
+        if isinstance(earlier_error, ChangedIdentity):
+            raise earlier_error
+        if earlier_error is not None:
+            raise Unreachable(f"API of {name}", earlier_error.why, with_node_keys(node, earlier_error.cure))
         if api := self.answering_apis.get((endpoint, node.fingerprint)):
             api.identify(node.number)
             return api
-        return self._api(endpoint, node.fingerprint, node.number, ssh)
+        return self._build_api(endpoint, node.fingerprint, node.number, ssh)
 
-    def _api(self, endpoint: Endpoint, pin: str | None, number: int | None, ssh: Ssh | None) -> Api:
-        """Build the API transport. `number` is None while the node is unknown; `ssh` verifies certificates.
+    def _build_api(self, endpoint: Endpoint, pin: str | None, number: int | None, ssh: Ssh | None) -> Api:
+        """Build the API transport. `number` is None while the node is unknown, and `ssh` verifies certificates.
 
         With PROXMOX_CA_BUNDLE, only that CA and certificates confirmed by the user are trusted.
         """
@@ -514,58 +535,72 @@ class _Search:
         ca_bundle = self.config.api.ca_bundle
         if token is None:
             raise Unreachable(f"API at {endpoint[0]}", "there is no API_TOKEN", "set API_TOKEN, or use --via ssh")
-        known = verifier = None
+        stored_fingerprint = None
+        verifier = None
         if self.certificates:
-            known = self.certificates.certificate(*endpoint, is_confirmed=ca_bundle is not None)
+            stored_fingerprint = self.certificates.certificate(*endpoint, is_confirmed=ca_bundle is not None)
         if self.certificates and not ca_bundle:
             verifier = Verifier(self.certificates, ssh if self.via is Via.AUTO else None)
-        return Api(ApiAddress(*endpoint, TlsTrust(ca_bundle, pin, known), number), token, self.clock, verifier)
+        return Api(
+            ApiAddress(*endpoint, TlsTrust(ca_bundle, pin, stored_fingerprint), number), token, self.clock, verifier
+        )
 
-    def _unreachable(self, node: NodeConfig, name: str, hosts: Sequence[str]) -> Unreachable:
-        """The error with all attempts; hosts that answered with an error come first, as the most useful hint."""
+    def _unreachable_error(self, node: NodeConfig, name: str, hosts: Sequence[str]) -> Unreachable:
+        """Build an error that lists all attempts. Hosts that returned an error come first, as the most useful hint."""
         errors = self._status_errors_at(node, hosts)
-        tried = [f"{host}: {error.why}" for host, error in errors.items()]
-        tried += [error for host in hosts for error in self._connection_errors(node, host)]
+        attempts = [f"{host}: {error.why}" for host, error in errors.items()]
+        attempts += [error for host in hosts for error in self._connection_errors(node, host)]
         member = next((member for member in self._members() if member.name == name), None)
         offline = "; the cluster says that it is offline" if member and not member.is_online else ""
-        services, api_port = ("ssh", "") if self.via is Via.SSH else ("pveproxy ssh", ", PROXMOX_PORT")
+        cures = self._cures_for_unreachable(node, name, hosts, errors, member)
+        if is_on_macos() and any(NO_ROUTE in text for text in attempts):
+            cures.append(LOCAL_NETWORK)
+        endpoints = [endpoint for host in hosts for endpoint in self._endpoints(node, host)]
+        seems_down = (
+            not errors
+            and not any(map(self.probes.is_open, endpoints))
+            and (offline != "" or not all(map(self.probes.is_unresolved, endpoints)))
+        )
+        error_class = Silent if seems_down else Unreachable
+        return error_class(f"node {name} is not reached", "; ".join(attempts) + offline, "; ".join(cures))
+
+    def _cures_for_unreachable(
+        self,
+        node: NodeConfig,
+        name: str,
+        hosts: Sequence[str],
+        errors: Mapping[str, HomelabError],
+        member: Member | None,
+    ) -> list[str]:
+        """Return the cures to suggest for an unreachable node. `errors` are the failed status requests, by host."""
+        services = "ssh" if self.via is Via.SSH else "pveproxy ssh"
+        api_port = "" if self.via is Via.SSH else ", PROXMOX_PORT"
         ports = f"{node.key('NODE_HOST')}{api_port} or {node.key('SSH_PORT')}"
         cures = [with_node_keys(node, cure) for cure in cures_of(list(errors.values()))]
         if any(host in errors for host in hosts):
-            cures = [*cures, f"or correct {ports}"]
-        elif cures:
-            cures = [*cures, f"or switch the node on, or correct {ports}"]
-        elif not self.config.fallback_addresses and all(self._is_unresolved(node, host) for host in hosts):
-            cures = [f"set {node.key('NODE_HOST')} to its IP address"]
-        elif member and member.is_online:
-            cures = [f"on {name}: systemctl status {services}; or correct {ports}"]
-        else:
-            cures = [f"switch the node on, or correct {ports}"]
-        if is_on_macos() and any(NO_ROUTE in text for text in tried):
-            cures = [*cures, LOCAL_NETWORK]
-        places = [endpoint for host in hosts for endpoint in self._endpoints(node, host)]
-        is_silent = (
-            not errors
-            and not any(map(self.probes.is_open, places))
-            and (offline != "" or not all(map(self.probes.is_unresolved, places)))
-        )
-        kind = Silent if is_silent else Unreachable
-        return kind(f"node {name} is not reached", "; ".join(tried) + offline, "; ".join(cures))
+            return [*cures, f"or correct {ports}"]
+        if cures:
+            return [*cures, f"or switch the node on, or correct {ports}"]
+        if not self.config.fallback_addresses and all(self._is_unresolved(node, host) for host in hosts):
+            return [f"set {node.key('NODE_HOST')} to its IP address"]
+        if member and member.is_online:
+            return [f"on {name}: systemctl status {services}; or correct {ports}"]
+        return [f"switch the node on, or correct {ports}"]
 
     def _is_unresolved(self, node: NodeConfig, host: str) -> bool:
         return all(map(self.probes.is_unresolved, self._endpoints(node, host)))
 
     def _connection_errors(self, node: NodeConfig, host: str) -> list[str]:
-        """Why the ports of a host are closed; one line if its name cannot be resolved."""
+        """Return one message for each closed port of a host, or a single message if its name cannot be resolved."""
         if self._is_unresolved(node, host):
             return [f"{host}: {self.probes.trouble(self._endpoints(node, host)[0])}"]
         closed = [endpoint for endpoint in self._endpoints(node, host) if not self.probes.is_open(endpoint)]
         return [f"{host} port {endpoint[1]}: {self.probes.trouble(endpoint)}" for endpoint in closed]
 
     def _status_errors_at(self, node: NodeConfig, hosts: Sequence[str]) -> dict[str, HomelabError]:
-        """Failed status requests by host, for the node's hosts and for entries of PVE_IPS that may be the node's."""
+        """Return the failed status requests by host, for the node's hosts and the PVE_IPS entries that may be its own."""
         endpoints = {host: self._endpoints(node, host) for host in (*hosts, *self._unclaimed_addresses())}
-        return {host: self.status_errors[place] for host, place in endpoints.items() if place in self.status_errors}
+        return {host: self.status_errors[key] for host, key in endpoints.items() if key in self.status_errors}
 
 
 def read_cluster_status(transport: Api | Ssh) -> ClusterStatus:

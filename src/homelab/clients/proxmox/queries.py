@@ -52,47 +52,50 @@ FIREWALL_LISTS = {"rules": "rules", "aliases": "aliases", "IP sets": "ipset"}
 """The lists of a VM's firewall configuration: the name to report, and the last part of the API path."""
 LIST_FIREWALL_FILES = ("ls", "/etc/pve/firewall")
 LIST_INTERFACES = ("ip", "-j", "address", "show")
-Answer = TypeVar("Answer")
+Value = TypeVar("Value")
 CACHE_S = 1.0
 """Short, because permissions may change during a run, for example while an image is downloaded."""
 STORAGES_TIMEOUT_S = 120
-"""Proxmox tries each NFS and CIFS share for up to 10 s, one after the other."""
+"""Proxmox tries each NFS and CIFS share in turn, for up to 10 s each."""
 
 
 class Reads:
-    """Reads go to the node itself; if it is unreachable, to any other node, which forwards them."""
+    """The read-only client. Requests go to the node itself or, if it is unreachable, through any other node."""
 
     def __init__(self, links: Mapping[str, Link], clock: Clock, record: Record = unrecorded) -> None:
-        """`links` are keyed by the node's Proxmox name; `record` logs each write, so that a later run can finish it."""
+        """Create a client from `links`, keyed by Proxmox node name. `record` logs writes for a later run to resume."""
         self.links = links
         self._clock = clock
         self._record = record
         self._cache: dict[tuple[str, ...], tuple[float, Any]] = {}
 
     def link(self, node: str) -> Link:
-        """Raises Unreachable for a node without a link."""
+        """Return the connection to a node. Raises Unreachable if there is none."""
         if node not in self.links:
             raise Unreachable(f"node {node}", "it is not reached from here", f"add {node} as NODE_n to .env")
         return self.links[node]
 
     def uses_ssh(self, node: str) -> bool:
-        """Does the next request to the node go over SSH, not to the API?"""
+        """Return whether the next request to the node goes over SSH instead of the API."""
         return self.link(node).uses_ssh
 
     def is_slow(self) -> bool:
-        """Does any node use SSH? A `pvesh` command takes seconds, an API request milliseconds."""
+        """Return whether any node uses SSH.
+
+        A `pvesh` command takes seconds, while an API request takes milliseconds.
+        """
         return any(link.uses_ssh for link in self.links.values())
 
     def root(self, node: str) -> Ssh:
-        """A root SSH connection to the node. Raises Unreachable."""
+        """Return a root SSH connection to the node. Raises Unreachable."""
         return self.link(node).root
 
     def login(self, node: str) -> str:
-        """See Ssh.login; the node need not be in `.env`."""
+        """Return the command prefix with which a user runs a command as root on a node, even one not in `.env`."""
         return self.links[node].login if node in self.links else f"ssh root@{node}"
 
     def has_root(self, node: str) -> bool:
-        """Can we log in to the node as root over SSH?"""
+        """Return whether logging in to the node as root over SSH works."""
         try:
             self.root(node)
         except HomelabError:
@@ -100,36 +103,36 @@ class Reads:
         return True
 
     def cluster_identity(self) -> str:
-        """The fingerprint of the cluster's own CA (pve-root-ca.pem), or an empty string if there is none."""
+        """Return the fingerprint of the cluster's own CA (pve-root-ca.pem), or an empty string if there is none."""
         node = next(iter(self.links), "")
         if node and self.uses_ssh(node):
-            found = output(self.root(node), ["cat", f"/etc/pve/{ROOT_CA}"], good=(0, 1))
-            return next(iter(fingerprints_in(found)), "")
-        listed = rows(self._read(node, f"/nodes/{node}/certificates/info"), "certificates")
-        return next((text(row, "fingerprint") for row in listed if text(row, "filename") == ROOT_CA), "")
+            pem = output(self.root(node), ["cat", f"/etc/pve/{ROOT_CA}"], good=(0, 1))
+            return next(iter(fingerprints_in(pem)), "")
+        certificates = rows(self._read(node, f"/nodes/{node}/certificates/info"), "certificates")
+        return next((text(row, "fingerprint") for row in certificates if text(row, "filename") == ROOT_CA), "")
 
     def members(self) -> tuple[Member, ...]:
-        """All nodes of the cluster, including those that are offline."""
+        """Return all nodes of the cluster, including those that are offline."""
         return parsers.cluster_status(self._read("", "/cluster/status")).members
 
     def member_names(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members())
 
     def resources(self) -> Resources:
-        """VMs, containers and pools in one request."""
+        """Return the VMs, containers and pools, using a single request."""
         data = self._read("", "/cluster/resources")
         return Resources(parsers.cluster_vms(data), parsers.pools(data))
 
     def cluster_vms(self) -> tuple[VmRow, ...]:
-        """VMs and containers that the token may see. A VM that was just created may have no name here yet."""
+        """Return the VMs and containers that the token may see. A newly created VM may not have a name here yet."""
         return parsers.cluster_vms(self._read("", "/cluster/resources", {"type": "vm"}))
 
     def offline_vms(self, node: str) -> tuple[VmRow, ...]:
-        """VMs of an offline node with name and UUID, read from /etc/pve on another node over SSH."""
-        folder = f"/etc/pve/nodes/{node}/qemu-server"
+        """Return the VMs of an offline node with their names and UUIDs, read from /etc/pve on another node over SSH."""
+        config_dir = f"/etc/pve/nodes/{node}/qemu-server"
         root = self._any_root()
-        listed = output(root, ["ls", folder]).split()
-        files = [posixpath.join(folder, name) for name in listed if name.endswith(".conf")]
+        file_names = output(root, ["ls", config_dir]).split()
+        files = [posixpath.join(config_dir, name) for name in file_names if name.endswith(".conf")]
         if not files:
             return ()
         vmids = {file: parsers.vmid({"vmid": posixpath.basename(file).removesuffix(".conf")}) for file in files}
@@ -146,43 +149,47 @@ class Reads:
         return parsers.host_status(self._read(node, f"/nodes/{node}/status"))
 
     def host_time(self, node: str) -> int:
-        """The node's clock, in Unix seconds."""
+        """Return the node's current time in Unix seconds."""
         return number(table(self._read(node, f"/nodes/{node}/time"), "node time"), "time")
 
     def name_servers(self, node: str) -> tuple[str, ...]:
-        """Those that the node asks, and new VMs without CLOUD_NAMESERVER."""
-        shown = table(self._read(node, f"/nodes/{node}/dns"), "node DNS")
-        return tuple(filter(None, (text(shown, f"dns{number}") for number in (1, 2, 3))))
+        """Return the node's DNS servers, which new VMs also use unless CLOUD_NAMESERVER is set."""
+        dns = table(self._read(node, f"/nodes/{node}/dns"), "node DNS")
+        return tuple(filter(None, (text(dns, f"dns{number}") for number in (1, 2, 3))))
 
     def vms(self, node: str) -> tuple[VmRow, ...]:
         return parsers.node_vms(self._read(node, f"/nodes/{node}/qemu"), node)
 
     def vm_status(self, node: str, vmid: int) -> VmStatus:
-        """Raises NotThere if the node has no such VM."""
+        """Return the VM's current status. Raises NotThere if the node has no such VM."""
         return parsers.vm_status(self._read(node, f"/nodes/{node}/qemu/{vmid}/status/current"))
 
     def vm_config(self, node: str, vmid: int, *, is_current: bool = False) -> VmConfig:
-        """The config including pending changes, or without them if `is_current`. Raises NotThere as vm_status does."""
+        """Return the VM's config, including pending changes unless `is_current`.
+
+        Raises NotThere if there is no such VM.
+        """
         params: Params | None = {"current": 1} if is_current else None
         return parsers.vm_config(self._read(node, f"/nodes/{node}/qemu/{vmid}/config", params))
 
     def vm(self, node: str, vmid: int) -> VmFacts:
-        """Its status and config as they are now. Raises NotThere as vm_status does."""
+        """Return the VM's current status and config. Raises NotThere if the node has no such VM."""
         return VmFacts(node, vmid, self.vm_status(node, vmid), self.vm_config(node, vmid))
 
     def memory_from_boot(self, row: VmRow) -> int:
-        """The memory in bytes of a guest that starts when its host boots, else 0. Raises NotThere as vm_status does.
+        """Return the memory in bytes of a guest that starts when its host boots, or 0 for any other guest.
 
-        A template never starts, though it keeps onboot=1 of the VM that it was made from.
+        A template never starts, although it keeps onboot=1 from the VM that it was created from. Raises NotThere if the
+        node has no such guest.
         """
         if not row.is_container:
             config = self.vm_config(row.node, row.vmid)
             return config.memory_bytes if config.starts_on_boot and not config.is_template else 0
-        config_of = table(self._read(row.node, f"/nodes/{row.node}/lxc/{row.vmid}/config"), "container")
-        return row.memory_bytes if flag(config_of, "onboot") and not flag(config_of, "template") else 0
+        container = table(self._read(row.node, f"/nodes/{row.node}/lxc/{row.vmid}/config"), "container")
+        return row.memory_bytes if flag(container, "onboot") and not flag(container, "template") else 0
 
     def network_settings(self, row: VmRow) -> Mapping[str, str]:
-        """Name, template flag and network settings from a guest's config. Raises NotThere as vm_status does."""
+        """Return the name, template flag and network settings of a guest. Raises NotThere if there is no such guest."""
         kind = "lxc" if row.is_container else "qemu"
         config = table(self._read(row.node, f"/nodes/{row.node}/{kind}/{row.vmid}/config"), "config")
         return {
@@ -190,66 +197,69 @@ class Reads:
         }
 
     def has_snapshots(self, node: str, vmid: int) -> bool:
-        found = rows(self._read(node, f"/nodes/{node}/qemu/{vmid}/snapshot"), "snapshots")
-        return any(text(row, "name") != "current" for row in found)
+        snapshots = rows(self._read(node, f"/nodes/{node}/qemu/{vmid}/snapshot"), "snapshots")
+        return any(text(row, "name") != "current" for row in snapshots)
 
     def own_firewall(self, node: str, vmid: int) -> tuple[str, ...]:
-        """What is configured in the VM's firewall: `rules`, `aliases`, `IP sets`, and the names of options."""
+        """Return what the VM's firewall has configured: `rules`, `aliases`, `IP sets`, and the names of options."""
         if self._lacks_firewall_file(node, vmid):
             return ()
         path = f"/nodes/{node}/qemu/{vmid}/firewall"
         with Workers() as pool:
-            asked = {what: pool.submit(self._optional, node, f"{path}/{name}") for what, name in FIREWALL_LISTS.items()}
+            requests = {
+                label: pool.submit(self._read_optional, node, f"{path}/{name}")
+                for label, name in FIREWALL_LISTS.items()
+            }
             options = table(self._read(node, f"{path}/options"), "firewall options")
-        lists = [what for what, found in asked.items() if found.result()]
-        given = sorted(key for key in options if key != "digest" and (key != "enable" or flag(options, key)))
-        return (*lists, *given)
+        lists = [label for label, request in requests.items() if request.result()]
+        option_names = sorted(key for key in options if key != "digest" and (key != "enable" or flag(options, key)))
+        return (*lists, *option_names)
 
     def _lacks_firewall_file(self, node: str, vmid: int) -> bool:
-        """Over SSH, one `ls` saves four starts of `pvesh`. False if it cannot be told."""
+        """Return True if the VM is known to have no firewall file. Over SSH, one `ls` saves four `pvesh` commands."""
         with suppress(HomelabError):
             return self.uses_ssh(node) and f"{vmid}.fw" not in output(self.root(node), LIST_FIREWALL_FILES).split()
         return False
 
     def replication_jobs(self, node: str, vmid: int) -> tuple[str, ...]:
-        """IDs of the VM's replication jobs, such as `100-0`."""
-        jobs = self._optional(node, "/cluster/replication")
+        """Return the IDs of the VM's replication jobs, such as `100-0`."""
+        jobs = self._read_optional(node, "/cluster/replication")
         return tuple(text(job, "id") for job in jobs if text(job, "guest") == str(vmid))
 
     def backup_jobs(self) -> tuple[parsers.BackupJob, ...]:
         return parsers.backup_jobs(self._read("", "/cluster/backup"))
 
     def vm_acl_paths(self, vmid: int) -> tuple[str, ...]:
-        """`/vms/VMID`, once for each ACL entry on exactly that path."""
-        entries = self._optional("", "/access/acl")
+        """Return `/vms/VMID` once for each ACL entry on exactly that path."""
+        entries = self._read_optional("", "/access/acl")
         return tuple(text(entry, "path") for entry in entries if text(entry, "path") == f"/vms/{vmid}")
 
     def storages(self, node: str) -> tuple[StorageState, ...]:
         return parsers.storages(self._read(node, f"/nodes/{node}/storage", timeout_s=STORAGES_TIMEOUT_S), node)
 
     def is_sparse(self, node: str, storage: str) -> bool:
-        """Is a ZFS pool thin-provisioned? Any node knows; it is asked itself, so that no other one can hold it up."""
-        found = rows(self._read(node, "/storage", {"type": "zfspool"}), "GET /storage")
-        return any(flag(row, "sparse") for row in found if text(row, "storage") == storage)
+        """Return whether a ZFS pool is thin-provisioned. Queries `node` itself, so that no other node can delay it."""
+        pools = rows(self._read(node, "/storage", {"type": "zfspool"}), "GET /storage")
+        return any(flag(row, "sparse") for row in pools if text(row, "storage") == storage)
 
     def all_storages(self, node: str) -> tuple[StorageState, ...]:
-        """The node's storages, including those hidden from the API token; read as root over SSH on any node."""
+        """Return the node's storages, including those hidden from the API token. Reads as root over SSH on any node."""
         return parsers.storages(self._any_root().call("GET", f"/nodes/{node}/storage"), node)
 
     def storage_content(
         self, node: str, storage: str, *, content: str = "", vmid: int | None = None
     ) -> tuple[VolumeRow, ...]:
-        """The storage's volumes, optionally only of one content type (`import`, `iso`, `images`) or one VM."""
+        """Return the storage's volumes, optionally filtered by content type (`import`, `iso`, `images`) or by VM."""
         params: Params = {key: value for key, value in (("content", content), ("vmid", vmid)) if value}
         return parsers.volumes(self._read(node, f"/nodes/{node}/storage/{storage}/content", params), storage)
 
     def disk_bytes(self, node: str, volume: str) -> int:
-        """The virtual disk size of an image; 0 if Proxmox reports only the file size."""
+        """Return the virtual disk size of an image, or 0 if Proxmox reports only the file size."""
         storage = volume.partition(":")[0]
         path = f"/nodes/{node}/storage/{storage}/content/{volume}"
-        seen = table(self._read(node, path), "volume")
-        is_disk = ":import/" in volume or text(seen, "format") == "qcow2"
-        return number(seen, "size", 0) if is_disk else 0
+        attributes = table(self._read(node, path), "volume")
+        is_disk = ":import/" in volume or text(attributes, "format") == "qcow2"
+        return number(attributes, "size", 0) if is_disk else 0
 
     def bridges(self, node: str) -> tuple[BridgeState, ...]:
         return parsers.bridges(self._read(node, f"/nodes/{node}/network", {"type": "any_bridge"}), node)
@@ -257,7 +267,7 @@ class Reads:
     def tasks(
         self, node: str, *, vmid: int | None = None, kind: str = "", limit: int = 50, is_active: bool = False
     ) -> tuple[TaskRow, ...]:
-        """Finished tasks, newest first; with `is_active` only running ones, without open consoles."""
+        """Return finished tasks, newest first. With `is_active`, return running tasks instead, except open consoles."""
         params: dict[str, str | int] = {"limit": limit}
         if vmid is not None:
             params["vmid"] = vmid
@@ -265,40 +275,40 @@ class Reads:
             params["typefilter"] = kind
         if is_active:
             params["source"] = "active"
-        found = parsers.tasks(self._read(node, f"/nodes/{node}/tasks", params), node)
+        listed_tasks = parsers.tasks(self._read(node, f"/nodes/{node}/tasks", params), node)
         return tuple(
-            task for task in found if not is_active or (task.end_time is None and task.kind not in CONSOLE_TASKS)
+            task for task in listed_tasks if not is_active or (task.end_time is None and task.kind not in CONSOLE_TASKS)
         )
 
     def is_running(self, node: str, upid: str) -> bool:
-        """Is the task still running? A task that Proxmox no longer knows is not."""
+        """Return whether the task is still running. A task that Proxmox no longer knows counts as finished."""
         try:
-            seen = table(self._read(node, f"/nodes/{node}/tasks/{upid}/status"), "task status")
+            task_status = table(self._read(node, f"/nodes/{node}/tasks/{upid}/status"), "task status")
         except Refused:
             return False
-        return text(seen, "status") == "running"
+        return text(task_status, "status") == "running"
 
     def task_log(self, node: str, upid: str) -> tuple[str, ...]:
-        """The first 500 lines of a task's log."""
-        found = rows(self._read(node, f"/nodes/{node}/tasks/{upid}/log", {"limit": 500}), "task log")
-        return tuple(text(row, "t") for row in found)
+        """Return the first 500 lines of a task's log."""
+        lines = rows(self._read(node, f"/nodes/{node}/tasks/{upid}/log", {"limit": 500}), "task log")
+        return tuple(text(row, "t") for row in lines)
 
     def next_vmid(self) -> int:
-        """The lowest free VMID. It is not reserved."""
+        """Return the lowest free VMID, without reserving it."""
         return parsers.vmid({"nextid": self._read("", "/cluster/nextid")}, "nextid")
 
     def _read(self, node: str, path: str, params: Params | None = None, timeout_s: float = 30) -> Any:
-        """GET from the node itself, else through any other node. An empty `node` means any."""
+        """Send a GET to the node itself, falling back to the other nodes. An empty `node` means any node."""
         links = sorted(self.links.values(), key=lambda link: link.node != node)
         return self._read_through(links, path, params, timeout_s)
 
     def _read_through(
         self, links: Sequence[Link], path: str, params: Params | None = None, timeout_s: float = 30
     ) -> Any:
-        """GET through the first link that works.
+        """Send a GET through the first connection that works, and return the response data.
 
-        If the node that `path` is about shows a changed certificate or host key, the request fails: another node would
-        forward it to the same suspicious machine.
+        If the node that `path` refers to presents a changed certificate or host key, the request fails. Another node
+        would only forward it to the same suspicious machine.
         """
         failure: HomelabError = NoNodeReached(f"GET {path}")
         for link in links:
@@ -320,8 +330,8 @@ class Reads:
                 failure = error
         raise failure
 
-    def _optional(self, node: str, path: str) -> list[parsers.Row]:
-        """A list from an endpoint that some Proxmox versions lack; empty there."""
+    def _read_optional(self, node: str, path: str) -> list[parsers.Row]:
+        """Return the list from an endpoint, or an empty list on Proxmox versions that lack the endpoint."""
         try:
             return list(rows(self._read(node, path), f"GET {path}"))
         except Refused as error:
@@ -330,7 +340,7 @@ class Reads:
             raise
 
     def _any_root(self) -> Ssh:
-        """A root SSH connection to the first node that accepts one."""
+        """Return a root SSH connection to the first node that accepts one."""
         failure: Unreachable = NoNodeReached("SSH to a node")
         for link in self.links.values():
             try:
@@ -339,145 +349,147 @@ class Reads:
                 failure = error
         raise failure
 
-    # --- permissions of the API token, from links that use it: root over SSH is allowed everything ---------
+    # --- permissions of the API token, read only over the API because root over SSH may do everything ------
 
     def release(self, node: str) -> str:
-        """The Proxmox VE release, such as `8.4`. Needs no privileges."""
+        """Return the Proxmox VE release, such as `8.4`. Needs no privileges."""
         return self._cached(lambda: text(table(self._read(node, "/version"), "version"), "release"), "release", node)
 
     def sees_all_vms(self) -> bool:
-        """Does a list of VMs show every VM? True with VM.Audit on /vms, or if all links use root over SSH. Not cached.
+        """Return whether VM lists are complete, which needs VM.Audit on /vms or root over SSH on all connections.
 
-        One link with the API token is enough to need VM.Audit, since any link may deliver the list.
+        A single connection that uses the API token makes VM.Audit necessary, because any connection may serve the list.
+        The result is not cached.
         """
         is_root = bool(self.links) and not self._token_links()
-        return is_root or self._permissions("/vms").get("VM.Audit") == 1
+        return is_root or self._read_permissions("/vms").get("VM.Audit") == 1
 
     def disks_of_vm(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...] | None:
-        """The disks with this VMID on a storage, of a deleted VM too; None if they may be hidden.
+        """Return the disks with this VMID on a storage, even if the VM was deleted. Return None if they may be hidden.
 
-        Proxmox hides them from a token without Datastore.Audit there and VM.Config.Disk on the VM. Then they are read
-        as root over SSH.
+        Proxmox hides the disks from a token that lacks Datastore.Audit on the storage or VM.Config.Disk on the VM. In
+        that case they are read as root over SSH.
         """
-        found = _disks(self.storage_content(node, storage, vmid=vmid), vmid)
-        if found or node not in self.links or self.uses_ssh(node):
-            return found
+        disks = _filter_disks(self.storage_content(node, storage, vmid=vmid), vmid)
+        if disks or node not in self.links or self.uses_ssh(node):
+            return disks
         path = f"/nodes/{node}/storage/{storage}/content"
         try:
             needed = {f"/storage/{storage}": "Datastore.Audit", f"/vms/{vmid}": "VM.Config.Disk"}
-            if all(name in self.granted(where, node=node) for where, name in needed.items()):
-                return found
-            return _disks(parsers.volumes(self.root(node).call("GET", path, {"vmid": vmid}), storage), vmid)
+            if all(privilege in self.granted(acl_path, node=node) for acl_path, privilege in needed.items()):
+                return disks
+            return _filter_disks(parsers.volumes(self.root(node).call("GET", path, {"vmid": vmid}), storage), vmid)
         except HomelabError:
             return None
 
     def missing_disks(self, node: str, vmid: int, volumes: Sequence[str]) -> tuple[str, ...] | None:
-        """Those of a VM's disks that their storage does not list; None if unknown.
+        """Return those of the volumes that their storage does not list, or None if that is unknown.
 
-        It lists them by the VMID in their names, which is another one for a volume of a CSI driver.
+        A storage lists volumes by the VMID in their names. For a CSI driver's volume, that differs from the VM's own
+        ID.
         """
-        places = {(volume.partition(":")[0], _owner(volume) or vmid) for volume in volumes}
-        found = []
-        for place in places:
+        locations = {(volume.partition(":")[0], _owner_vmid(volume) or vmid) for volume in volumes}
+        listings = []
+        for location in locations:
             try:
-                found.append(self.disks_of_vm(node, *place))
+                listings.append(self.disks_of_vm(node, *location))
             except Refused as error:
                 if not is_unknown_storage(error):  # a storage that was removed lists nothing
                     raise
-        if None in found:
+        if None in listings:
             return None
-        there = {_volume_name(row.volume) for rows in found for row in rows or ()}
-        return tuple(volume for volume in volumes if _volume_name(volume) not in there)
+        existing_names = {_volume_name(row.volume) for disks in listings for row in disks or ()}
+        return tuple(volume for volume in volumes if _volume_name(volume) not in existing_names)
 
     def granted(self, path: str, *, node: str = "") -> Mapping[str, int]:
-        """The token's privileges on a path. The value is 1 if the privilege also applies to the paths below.
+        """Return the token's privileges on a path. A value of 1 means that the privilege propagates to the paths below.
 
-        Every node gives the same answer; asking `node` first spreads the load.
+        Every node gives the same response. Querying `node` first spreads the load.
         """
-        return self._cached(lambda: self._permissions(path, node), "permissions", path)
+        return self._cached(lambda: self._read_permissions(path, node), "permissions", path)
 
-    def _permissions(self, path: str, node: str = "") -> Mapping[str, int]:
-        data = table(self._with_token("/access/permissions", {"path": path}, node), "permissions")
-        found = table(data.get(path, {}), "permissions")
-        return {name: number(found, name) for name in found}
+    def _read_permissions(self, path: str, node: str = "") -> Mapping[str, int]:
+        data = table(self._read_with_token("/access/permissions", {"path": path}, node), "permissions")
+        privileges = table(data.get(path, {}), "permissions")
+        return {name: number(privileges, name) for name in privileges}
 
     def tag_rules(self) -> TagRules:
-        """Which tags may be set. Without Sys.Audit on / Proxmox returns only the list of allowed tags."""
-        return self._cached(self._tag_rules, "tag rules")
+        """Return the rules for setting tags. Without Sys.Audit on /, Proxmox returns only the list of allowed tags."""
+        return self._cached(self._read_tag_rules, "tag rules")
 
-    def _tag_rules(self) -> TagRules:
-        data = table(self._with_token("/cluster/options"), "cluster options")
+    def _read_tag_rules(self) -> TagRules:
+        data = table(self._read_with_token("/cluster/options"), "cluster options")
         access = table(data.get("user-tag-access") or {}, "user-tag-access")
         return TagRules(
             text(access, "user-allow") or "free",
-            _names(data, "allowed-tags"),
-            _names(data, "registered-tags"),
+            _parse_tags(data, "allowed-tags"),
+            _parse_tags(data, "registered-tags"),
         )
 
-    def _cached(self, read: Callable[[], Answer], *key: str) -> Answer:
-        """The answer for `key` if it is younger than CACHE_S, else a new one. Errors are not cached."""
+    def _cached(self, read: Callable[[], Value], *key: str) -> Value:
+        """Return the cached value for `key` if it is younger than CACHE_S, otherwise read it. Errors are not cached."""
         now = self._clock.now()
-        read_at, answer = self._cache.get(key, (now - CACHE_S, None))
+        read_at, value = self._cache.get(key, (now - CACHE_S, None))
         if now - read_at >= CACHE_S:
-            answer = read()
-            self._cache[key] = now, answer
-        return cast(Answer, answer)
+            value = read()
+            self._cache[key] = now, value
+        return cast(Value, value)
 
     def _token_links(self) -> list[Link]:
         return [link for link in self.links.values() if not link.uses_ssh]
 
-    def _with_token(self, path: str, params: Params | None = None, node: str = "") -> Any:
+    def _read_with_token(self, path: str, params: Params | None = None, node: str = "") -> Any:
         return self._read_through(sorted(self._token_links(), key=lambda link: link.node != node), path, params)
 
-    # --- the guest agent; all raise Refused while it does not run ------------------------------------------
+    # --- the guest agent; these methods raise Refused if it is not running ---------------------------------
 
     def agent_interfaces(self, node: str, vmid: int) -> tuple[AgentInterface, ...]:
-        """All network interfaces of the guest, including `lo`."""
+        """Return all network interfaces of the guest, including `lo`."""
         path = f"/nodes/{node}/qemu/{vmid}/agent/network-get-interfaces"
         return parsers.agent_interfaces(self._read(node, path))
 
     def agent_file_systems(self, node: str, vmid: int) -> tuple[AgentFileSystem, ...]:
-        """Those of the guest that are on a disk."""
+        """Return the guest's disk-backed file systems."""
         return parsers.agent_file_systems(self._read(node, f"/nodes/{node}/qemu/{vmid}/agent/get-fsinfo"))
 
     def agent_file_read(self, node: str, vmid: int, path: str) -> str:
-        """The content of a text file in the guest, cut off at 16 MiB."""
+        """Return the content of a text file in the guest, truncated at 16 MiB."""
         data = self._read(node, f"/nodes/{node}/qemu/{vmid}/agent/file-read", {"file": path})
         return text(table(data, "guest agent, file-read"), "content")
 
     def agent_exec(self, node: str, vmid: int, command: Sequence[str], *, timeout_s: float = 30) -> Result:
-        """Run a program in the guest as root and wait for it. A non-zero exit code does not raise.
+        """Run a program in the guest as root and return its result. A non-zero exit code does not raise.
 
-        The call is not recorded, so a caller that changes something must check the result itself. Raises TimedOut if
-        the program still runs, Misunderstood if the agent truncated its output.
+        The call is not recorded in the journal, so a caller that changes something must verify the result itself.
+        Raises TimedOut if the program is still running, and Misunderstood if the agent truncated its output.
         """
         what = f"the guest agent of VM {vmid} on {node}, running {command[0]}"
         path = f"/nodes/{node}/qemu/{vmid}/agent/exec"
         pid = number(table(self.link(node).call("POST", path, {"command": list(command)}), what), "pid")
-        ended = wait_for(
+        exit_status = wait_for(
             lambda: table(self._read(node, f"{path}-status", {"pid": pid}), what),
-            lambda seen: flag(seen, "exited"),
+            lambda status: flag(status, "exited"),
             Wait(what, timeout_s, self._clock, f"on {node}: qm guest exec-status {vmid} {pid}"),
             describe=lambda _: "it still runs",
         )
-        if flag(ended, "out-truncated"):
+        if flag(exit_status, "out-truncated"):
             raise Misunderstood(what, "its output is longer than the guest agent keeps")
-        output = text(ended, "out-data")
-        return Result(number(ended, "exitcode", -1), output, text(ended, "err-data"), output.encode())
+        stdout = text(exit_status, "out-data")
+        return Result(number(exit_status, "exitcode", -1), stdout, text(exit_status, "err-data"), stdout.encode())
 
     def jump_host(self, node: str, bridge: str) -> Shell:
-        """The SSH connection to a node, to be used as jump host to guests on `bridge`.
+        """Return the SSH connection to a node, for use as a jump host to the guests on `bridge`.
 
         Raises HomelabError if SSH fails, sshd forbids forwarding, or the bridge has no IPv6 link-local address.
         """
         root = self.root(node)
-        listed = interfaces_in(output(root, LIST_INTERFACES))
-        # a bridge without ports has no address before its first guest
+        interfaces = interfaces_in(output(root, LIST_INTERFACES))
+        # A bridge without ports has no address until its first guest starts, so the sysctl is checked too.
         setting = f"/proc/sys/net/ipv6/conf/{bridge}/disable_ipv6"
-        if (
-            not any(one.name == bridge and any(map(is_link_local, one.addresses)) for one in listed)
-            and output(root, ["cat", setting], good=(0, 1)).strip() != "0"
-        ):
+        has_link_local = any(
+            interface.name == bridge and any(map(is_link_local, interface.addresses)) for interface in interfaces
+        )
+        if not has_link_local and output(root, ["cat", setting], good=(0, 1)).strip() != "0":
             cure = f"on {node}: sysctl -w net.ipv6.conf.{bridge}.disable_ipv6=0"
             raise NodeFailed(f"{node} has no IPv6 on {bridge}", "which it needs to reach guests there", cure)
         return root.jump()
@@ -485,13 +497,13 @@ class Reads:
 
 GONE = "(gone)"
 OfflineVms = dict[str, tuple[VmRow, ...] | HomelabError]
-"""The VMs of nodes that are off, by node, or why they cannot be read."""
+"""The VMs of each offline node, or the error that occurred while reading them."""
 
 
 def identified(pve: Reads, row: VmRow, offline: OfflineVms) -> VmRow | None:
-    """The row with the VM's name and system UUID, also if its node is off; None if the VM is gone.
+    """Return the row with the VM's name and SMBIOS UUID, even if its node is offline. Return None if the VM is gone.
 
-    `offline` keeps what was read of such nodes, for the next call.
+    What is read about offline nodes is cached in `offline` for the next call.
     """
     if row.node not in offline:
         try:
@@ -504,72 +516,73 @@ def identified(pve: Reads, row: VmRow, offline: OfflineVms) -> VmRow | None:
                 offline[row.node] = pve.offline_vms(row.node)
             except HomelabError as error:
                 offline[row.node] = error
-    found = offline[row.node]
-    if isinstance(found, HomelabError):
-        raise found
-    return next((one for one in found if one.vmid == row.vmid), None)
+    vms = offline[row.node]
+    if isinstance(vms, HomelabError):
+        raise vms
+    return next((vm for vm in vms if vm.vmid == row.vmid), None)
 
 
 def with_name(pve: Reads, row: VmRow, offline: OfflineVms) -> VmRow:
-    """The row with the VM's name, which the cluster's list lacks at first, and for VMs whose node is off.
+    """Return the row with the VM's name, which the cluster's list omits for new VMs and VMs on offline nodes.
 
-    It is still empty while the VM is being made, and GONE if there is no such VM any more.
+    The name stays empty while the VM is being created, and is GONE if the VM no longer exists.
     """
     if row.name or row.is_container:
         return row
-    found = identified(pve, row, offline)
-    return row._replace(name=found.name if found else GONE)
+    vm = identified(pve, row, offline)
+    return row._replace(name=vm.name if vm else GONE)
 
 
 def creation_task(pve: Reads, node: str, guests: Iterable[VmRow] = ()) -> tuple[str, TaskRow] | None:
-    """A VM that is being made, with its node: on `node`, or where one of the guests has no name yet.
+    """Return the node and task of a VM creation that is in progress, or None.
 
-    Until that task ends, it may turn out to be any VM, such as one that is restored on another node than before.
+    Checks `node`, and every node on which one of the `guests` has no name yet. Until the task ends, the new VM could be
+    any VM, for example one that is being restored on a different node than before.
     """
-    places = {row.node for row in guests if not (row.name or row.is_container)} - {node}
-    online = {member.name for member in pve.members() if member.is_online} if places else set()
-    for place in (node, *sorted(places & online)):
-        for task in pve.tasks(place, is_active=True):
+    other_nodes = {row.node for row in guests if not (row.name or row.is_container)} - {node}
+    online = {member.name for member in pve.members() if member.is_online} if other_nodes else set()
+    for candidate in (node, *sorted(other_nodes & online)):
+        for task in pve.tasks(candidate, is_active=True):
             if task.kind in CREATE_TASKS:
-                return place, task
+                return candidate, task
     return None
 
 
-def _disks(rows: Sequence[VolumeRow], vmid: int) -> tuple[VolumeRow, ...]:
-    """Only the VM's disks: no backups, and no files that belong to no VM."""
+def _filter_disks(rows: Sequence[VolumeRow], vmid: int) -> tuple[VolumeRow, ...]:
+    """Return only the VM's disks, without backups or files that belong to no VM."""
     return tuple(row for row in rows if row.vmid == vmid and row.content == "images")
 
 
 def _volume_name(volume: str) -> str:
-    """`vm-100-disk-0.raw` of `local:100/vm-100-disk-0.raw`, also behind a linked clone's parent."""
+    """Return `vm-100-disk-0.raw` for `local:100/vm-100-disk-0.raw`. A linked clone's parent is removed too."""
     return re.split("[:/]", volume)[-1]
 
 
-def _owner(volume: str) -> int:
-    """100 for `local:100/vm-100-disk-0.raw`; 0 if the name does not say."""
-    found = re.match(r"(?:vm|base)-(\d+)-", _volume_name(volume))
-    return int(found[1]) if found else 0
+def _owner_vmid(volume: str) -> int:
+    """Return 100 for `local:100/vm-100-disk-0.raw`, or 0 if the name contains no VMID."""
+    match = re.match(r"(?:vm|base)-(\d+)-", _volume_name(volume))
+    return int(match[1]) if match else 0
 
 
-def _names(row: Mapping[str, Any], key: str) -> frozenset[str]:
-    found = row.get(key) or []
-    return frozenset(map(str, found)) if isinstance(found, list) else frozenset(text(row, key).split(";"))
+def _parse_tags(row: Mapping[str, Any], key: str) -> frozenset[str]:
+    value = row.get(key) or []
+    return frozenset(map(str, value)) if isinstance(value, list) else frozenset(text(row, key).split(";"))
 
 
 def is_link_local(address: str) -> bool:
-    """Is it an IPv6 link-local address (fe80::/10)?"""
+    """Return whether the address is an IPv6 link-local address (fe80::/10)."""
     return address.lower().startswith(("fe8", "fe9", "fea", "feb"))
 
 
 def interfaces_in(printed: str) -> tuple[AgentInterface, ...]:
-    """Parse the output of LIST_INTERFACES; empty if it is not valid. Format: ip-address(8)."""
+    """Parse the output of LIST_INTERFACES, as documented in ip-address(8). Return nothing if it is invalid."""
     try:
         rows: Any = safe_json.read(printed)
         return tuple(
             AgentInterface(
                 str(row["ifname"]),
                 str(row.get("address", "")).upper(),
-                tuple(str(one["local"]) for one in row["addr_info"] if "local" in one),
+                tuple(str(address["local"]) for address in row["addr_info"] if "local" in address),
             )
             for row in rows
         )

@@ -20,14 +20,15 @@ class TargetUnreachable(Unreachable):
 
 
 class Busy(TargetUnreachable):
-    """The API took the request to read something of a node, and did not answer in time."""
+    """The API accepted a read request about a node, but did not respond in time."""
 
 
 class Place(NamedTuple):
-    """Where a file is on a storage. `content` is `import` or `iso`."""
+    """The location of a file on a Proxmox storage."""
 
     storage: str
     content: str
+    """The content type, `import` or `iso`."""
     filename: str
     is_shared: bool = False
 
@@ -37,24 +38,25 @@ class Place(NamedTuple):
 
 
 class Upload(NamedTuple):
-    """A local file to upload. `on_progress` is called with sent and total bytes."""
+    """A local file to upload to a node."""
 
     source: Path
     node: str
     place: Place
     sha256: str
     on_progress: Callable[[int, int], None] = lambda _sent, _total: None
+    """Called with the bytes sent so far and the total size."""
 
 
 class Transport(Protocol):
     """Sends requests to a Proxmox node: the API, SSH, or a Link that chooses between them."""
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
-        """Send one request and return the data of the answer."""
+        """Send one request and return the response data."""
         ...
 
 
 def node_of(path: str) -> str:
-    """The node in an API path; empty for cluster-wide paths."""
+    """Return the node in an API path, or an empty string for cluster-wide paths."""
     parts = path.split("/")
     return parts[2] if parts[1] == "nodes" else ""
