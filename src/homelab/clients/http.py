@@ -42,20 +42,20 @@ SLOW_START_S = 60.0
 """MIN_BYTES_PER_S is not enforced during this time."""
 ABANDONED_AFTER_S = 86_400.0
 STALLED_AFTER_S = 60.0
-"""How long another process that downloads the same file may make no progress."""
+"""How long to wait for another process that is downloading the same file without making progress."""
 POLL_S = 1.0
 PARTIAL = 206
 RANGE_NOT_SATISFIABLE = 416
 TEMPORARY_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
-HTML_STARTS = (b"<!doctype html", b"<html")
+HTML_PREFIXES = (b"<!doctype html", b"<html")
 
 
 class NotFetched(HomelabError):
-    """The download failed, or returned something else than the expected file."""
+    """The download failed, or returned something other than the expected file."""
 
 
 class TemporaryFailure(NotFetched):
-    """A failure that may go away, so that the download is tried again."""
+    """A failure that may be transient, so the download is retried."""
 
 
 class Source(NamedTuple):
@@ -67,11 +67,11 @@ class Source(NamedTuple):
     def failed(self, why: str) -> NotFetched:
         return NotFetched(f"download of {self.url}", why, f"set {self.setting} to an address that has the file")
 
-    def wrong_checksum(self, found: str, wanted: str) -> NotFetched:
+    def wrong_checksum(self, actual: str, expected: str) -> NotFetched:
         cure = f"set {self.setting} to a mirror that has it whole"
         if self.setting == "ISO_URL":
             cure = "compare IMAGE_SHA256 with the SHA256SUMS beside it, or remove it; else set ISO_URL to a mirror"
-        return NotFetched(f"download of {self.url}", f"its sha256 is {found}, wanted {wanted}", cure)
+        return NotFetched(f"download of {self.url}", f"its sha256 is {actual}, wanted {expected}", cure)
 
     def interrupted(self, why: str) -> TemporaryFailure:
         cure = f"run again; if it stays so, set {self.setting} to another mirror or check HTTPS_PROXY"
@@ -79,7 +79,7 @@ class Source(NamedTuple):
 
 
 class Beginning(NamedTuple):
-    """The first bytes of a file, and its full size; 0 if the server does not say."""
+    """The first bytes of a file, and its full size, which is 0 if the server does not report it."""
 
     content: bytes
     total_bytes: int
@@ -93,9 +93,9 @@ class Small(NamedTuple):
 
 
 class _PartialFile(NamedTuple):
-    """An unfinished download: a hidden file beside the target, and a note of its version on the server.
+    """An unfinished download: a hidden file next to the target, and a record of the server's version of it.
 
-    `suffix` tells the file of one process from the one that all processes share.
+    `suffix` distinguishes a single process's file from the one that all processes share.
     """
 
     target: Path
@@ -109,16 +109,18 @@ class _PartialFile(NamedTuple):
     def version_path(self) -> Path:
         return self.target.with_name(f".{self.target.name}{self.suffix}.version")
 
-    def version_of(self, url: str) -> str:
-        """The ETag or date of the version that was being downloaded from this URL; empty if it cannot be resumed."""
+    def read_version(self, url: str) -> str:
+        """Return the ETag or date of the version being downloaded, or an empty string if resuming is not possible."""
         try:
-            noted = json.loads(self.version_path.read_text(encoding="utf-8"))
+            record = json.loads(self.version_path.read_text(encoding="utf-8"))
         except (OSError, ValueError):
             return ""
-        return str(noted.get("version", "")) if isinstance(noted, dict) and noted.get("url") == url else ""
+        if isinstance(record, dict) and record.get("url") == url:
+            return str(record.get("version", ""))
+        return ""
 
-    def note_version(self, url: str, response: Response) -> None:
-        """Note the version that is being downloaded. A weak ETag is ignored, since it does not identify the bytes."""
+    def record_version(self, url: str, response: Response) -> None:
+        """Record the version being downloaded. A weak ETag is ignored, because it does not identify the bytes."""
         tag = response.headers.get("ETag", "")
         date = response.headers.get("Last-Modified", "")
         version = tag if tag.startswith('"') else date
@@ -139,34 +141,37 @@ def fetch(
     on_progress: Callable[[int, int], None] | None = None,
     say: Callable[[str], None] = lambda _: None,
 ) -> int:
-    """Download to `target`, which is created only once the file is complete and verified. Returns its size in bytes.
+    """Download to `target`, which is created only once the file is complete and verified. Return its size in bytes.
 
-    Resumes an interrupted download, also of an earlier run, if the server still has that version. `on_progress` gets
-    the bytes so far and in total (0 if unknown); `say` gets a message if another process is downloading the same file.
-    Raises NotFetched after ATTEMPTS tries.
+    An interrupted download, even from an earlier run, is resumed if the server still has that version. `on_progress`
+    receives the bytes so far and the total (0 if unknown). `say` receives a message if another process is downloading
+    the same file. Raises NotFetched after ATTEMPTS attempts.
     """
     partial = _PartialFile(target)
 
-    def once() -> int:
+    def attempt() -> int:
         nonlocal partial
         try:
             private_files.make_folder(target.parent)
-            with _locked(partial, f"download of {source.url}", clock, say) as (partial, file):
+            with _open_locked(partial, f"download of {source.url}", clock, say) as (partial, file):
                 if sha256 is not None and is_whole(target, sha256):
                     partial.remove()
                     return target.stat().st_size
-                return _complete(source, partial, file, sha256, on_progress)
+                return _finish_download(source, partial, file, sha256, on_progress)
         except OSError as error:
             with suppress(OSError):
                 partial.remove()
             cure = f"free some space there, or make {target.parent} writable"
             raise NotFetched(f"file {target}", error.strerror or str(error), cure) from error
 
-    return _retry(once, clock)
+    return _retry(attempt, clock)
 
 
 def fetch_text(url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: str = "ISO_URL") -> str:
-    """Download a small text, such as an install script. Raises NotFetched, also if it is too large, HTML or binary."""
+    """Download a small text file, such as an install script.
+
+    Raises NotFetched, even for HTML, binary or oversized data.
+    """
     try:
         return fetch_small(url, max_bytes=max_bytes, clock=clock, setting=setting).content.decode()
     except UnicodeDecodeError as error:
@@ -176,32 +181,32 @@ def fetch_text(url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: s
 def fetch_small(
     url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: str = "ISO_URL", attempts: int = ATTEMPTS
 ) -> Small:
-    """Download a small file, such as SHA256SUMS. Raises NotFetched, also if it is too large or HTML."""
+    """Download a small file, such as SHA256SUMS. Raises NotFetched on failure, or if it is too large or is HTML."""
     source = Source(url, setting)
 
-    def once() -> Small:
+    def attempt() -> Small:
         data = bytearray()
-        with _opened(source) as response:
-            for chunk in _chunks(source, response):
+        with _get(source) as response:
+            for chunk in _read_chunks(source, response):
                 data += chunk
                 if len(data) > max_bytes:
                     raise source.failed(f"it is larger than {max_bytes} bytes, so it is something else")
             return Small(bytes(data), _modified_at(response))
 
-    return _retry(once, clock, attempts)
+    return _retry(attempt, clock, attempts)
 
 
 def first_bytes(url: str, count: int) -> Beginning:
     """Download the first bytes of a file: at least `count`, unless it is shorter. Not retried. Raises NotFetched."""
     source = Source(url)
     data = bytearray()
-    with _opened(source, {"Range": f"bytes=0-{count - 1}"}, (PARTIAL,)) as response:
-        for chunk in _chunks(source, response):
+    with _get(source, {"Range": f"bytes=0-{count - 1}"}, (PARTIAL,)) as response:
+        for chunk in _read_chunks(source, response):
             data += chunk
             if len(data) >= count:
                 break
         total = re.fullmatch(r"bytes \d+-\d+/(\d+)", response.headers.get("Content-Range", ""))
-        return Beginning(bytes(data), int(total[1]) if total else _length(response))
+        return Beginning(bytes(data), int(total[1]) if total else _content_length(response))
 
 
 def send(method: str, url: str, **content: Any) -> str:
@@ -215,20 +220,22 @@ def send(method: str, url: str, **content: Any) -> str:
     try:
         with requests.Session() as session:
             session.mount(url.partition("//")[0], HTTPAdapter(max_retries=SEND_RETRIES))
-            answer = session.request(method, url, timeout=SEND_TIMEOUT_S, allow_redirects=False, stream=True, **content)
+            response = session.request(
+                method, url, timeout=SEND_TIMEOUT_S, allow_redirects=False, stream=True, **content
+            )
     except (requests.RequestException, OSError, ValueError) as error:
         return short_reason(error)
-    return "" if answer.status_code < 300 else f"it answered {answer.status_code} {answer.reason}"
+    return "" if response.status_code < 300 else f"it answered {response.status_code} {response.reason}"
 
 
 def sha256_of(path: Path) -> str:
-    """The file's SHA-256 in hex. Raises OSError."""
+    """Return the file's SHA-256 in hex. Raises OSError."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def is_whole(path: Path, sha256: str) -> bool:
-    """Does the file exist, and have this SHA-256?"""
+    """Return whether the file exists and has this SHA-256."""
     try:
         return sha256_of(path) == sha256.lower()
     except OSError:
@@ -236,36 +243,36 @@ def is_whole(path: Path, sha256: str) -> bool:
 
 
 @contextmanager
-def _locked(
-    partial: _PartialFile, what: str, clock: Clock, say: Callable[[str], None]
+def _open_locked(
+    partial: _PartialFile, what: str, clock: Clock, on_wait: Callable[[str], None]
 ) -> Iterator[tuple[_PartialFile, BufferedRandom]]:
     """Open the partial file for appending, and lock it.
 
-    Waits while another process is downloading to it. If that one makes no progress, uses a separate partial file.
+    Waits while another process is downloading to it. If that process stalls, a separate partial file is used.
     """
     size = -1
-    grown_at = 0.0
+    last_growth_at = 0.0
     while True:
         with open(partial.path, "a+b", opener=private_files.opener) as file:
             status = os.fstat(file.fileno())
-            if _lock(file):
+            if _try_lock(file):
                 if partial.path.exists() and partial.path.stat().st_ino == status.st_ino:
                     yield partial, file
                     return
                 continue  # the other process has moved or removed the file meanwhile
         if size < 0:
-            say(f"{what}: waiting for another process that does the same")
+            on_wait(f"{what}: waiting for another process that does the same")
         if status.st_size != size:
             size = status.st_size
-            grown_at = clock.now()
-        elif clock.now() - grown_at >= STALLED_AFTER_S:
-            say(f"{what}: that process makes no progress, so it is downloaded a second time")
+            last_growth_at = clock.now()
+        elif clock.now() - last_growth_at >= STALLED_AFTER_S:
+            on_wait(f"{what}: that process makes no progress, so it is downloaded a second time")
             partial = _PartialFile(partial.target, f".{os.getpid()}")
         clock.sleep(POLL_S)
 
 
-def _lock(file: BufferedRandom) -> bool:
-    """Lock the file if no other process has locked it; returns whether that worked."""
+def _try_lock(file: BufferedRandom) -> bool:
+    """Lock the file unless another process has locked it, and return whether that succeeded."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -275,7 +282,7 @@ def _lock(file: BufferedRandom) -> bool:
     return True
 
 
-def _complete(
+def _finish_download(
     source: Source,
     partial: _PartialFile,
     file: BufferedRandom,
@@ -287,12 +294,12 @@ def _complete(
     Removes the partial file if its checksum is wrong or it is empty.
     """
     try:
-        resumed_at, found = _save(source, partial, file, on_progress)
-        if sha256 is not None and found != sha256.lower():
+        resumed_at, actual_sha256 = _download_remainder(source, partial, file, on_progress)
+        if sha256 is not None and actual_sha256 != sha256.lower():
             partial.remove()
             if resumed_at:
                 raise source.interrupted("the part from an earlier run does not fit the rest")
-            raise source.wrong_checksum(found, sha256)
+            raise source.wrong_checksum(actual_sha256, sha256)
         size = file.tell()
         partial.path.replace(partial.target)
         partial.version_path.unlink(missing_ok=True)
@@ -303,75 +310,81 @@ def _complete(
 
 
 def remove_others(target: Path, pattern: str, clock: Clock) -> None:
-    """Remove other files beside `target` that match `pattern`, and their partial files if unchanged for a day."""
-    folder = target.parent
-    since = clock.now() - ABANDONED_AFTER_S
+    """Remove the other files next to `target` that match `pattern`, and partial files unchanged for a day."""
+    directory = target.parent
+    cutoff = clock.now() - ABANDONED_AFTER_S
     with suppress(OSError):
-        partial_files = [*folder.glob(f".{pattern}*.part"), *folder.glob(f".{pattern}*.version")]
-        abandoned = [path for path in partial_files if path.stat().st_mtime < since]
-        for path in (*(path for path in folder.glob(pattern) if path != target), *abandoned):
+        partial_files = [*directory.glob(f".{pattern}*.part"), *directory.glob(f".{pattern}*.version")]
+        abandoned = [path for path in partial_files if path.stat().st_mtime < cutoff]
+        other_files = [path for path in directory.glob(pattern) if path != target]
+        for path in other_files + abandoned:
             path.unlink()
 
 
-def _save(
+def _download_remainder(
     source: Source, partial: _PartialFile, file: BufferedRandom, on_progress: Callable[[int, int], None] | None
 ) -> tuple[int, str]:
     """Download to the end of the file and flush it to disk.
 
     Returns the position at which the download was resumed (0 if it started over), and the SHA-256 of the whole file.
     """
-    existing = file.seek(0, os.SEEK_END)
-    version = partial.version_of(source.url) if existing else ""
-    headers = {"Range": f"bytes={existing}-", "If-Range": version} if version else {}
-    with _opened(source, headers, (PARTIAL, RANGE_NOT_SATISFIABLE) if version else ()) as response:
-        position = _position(source, partial, response, existing)
+    existing_bytes = file.seek(0, os.SEEK_END)
+    version = partial.read_version(source.url) if existing_bytes else ""
+    headers = {"Range": f"bytes={existing_bytes}-", "If-Range": version} if version else {}
+    with _get(source, headers, (PARTIAL, RANGE_NOT_SATISFIABLE) if version else ()) as response:
+        position = _resume_offset(source, partial, response, existing_bytes)
         digest = hashlib.sha256()
         if position:
             file.seek(0)
             digest = hashlib.file_digest(file, "sha256")
         else:
             file.truncate(0)
-            partial.note_version(source.url, response)
-        done = position
-        total = _length(response) and position + _length(response)
-        for chunk in _chunks(source, response) if response.status_code != RANGE_NOT_SATISFIABLE else ():
+            partial.record_version(source.url, response)
+        done_bytes = position
+        remaining_bytes = _content_length(response)
+        total = position + remaining_bytes if remaining_bytes else 0
+        is_already_complete = response.status_code == RANGE_NOT_SATISFIABLE
+        chunks = () if is_already_complete else _read_chunks(source, response)
+        for chunk in chunks:
             file.write(chunk)
             digest.update(chunk)
-            done += len(chunk)
+            done_bytes += len(chunk)
             if on_progress is not None:
-                on_progress(done, total)
+                on_progress(done_bytes, total)
         file.flush()
         os.fsync(file.fileno())
     return position, digest.hexdigest()
 
 
-def _position(source: Source, partial: _PartialFile, response: Response, existing: int) -> int:
-    """The position in the file where the response starts: after the `existing` bytes, or 0 if it is the whole file."""
-    where = response.headers.get("Content-Range", "")
+def _resume_offset(source: Source, partial: _PartialFile, response: Response, existing_bytes: int) -> int:
+    """Return the file offset at which the response starts: `existing_bytes`, or 0 if it is the whole file."""
+    content_range = response.headers.get("Content-Range", "")
     if response.status_code == 200:
         return 0
-    if where == f"bytes */{existing}" or (response.status_code == PARTIAL and where.startswith(f"bytes {existing}-")):
-        return existing
+    if content_range == f"bytes */{existing_bytes}" or (
+        response.status_code == PARTIAL and content_range.startswith(f"bytes {existing_bytes}-")
+    ):
+        return existing_bytes
     partial.remove()
-    raise source.interrupted(f"the server resumed it at another position: {response.status_code} {where}")
+    raise source.interrupted(f"the server resumed it at another position: {response.status_code} {content_range}")
 
 
 @contextmanager
-def _opened(
-    source: Source, headers: Mapping[str, str] | None = None, accepted: Sequence[int] = ()
-) -> Iterator[Response]:
+def _get(source: Source, headers: Mapping[str, str] | None = None, accepted: Sequence[int] = ()) -> Iterator[Response]:
     """Send a GET through the proxies of the environment. Raises NotFetched unless the status is 200 or `accepted`."""
     import requests
 
     try:
         # without compression, so that Content-Length is the length of the file
-        sent = {"Accept-Encoding": "identity", **(headers or {})}
-        response = requests.get(source.url, stream=True, timeout=(CONNECT_TIMEOUT_S, READ_TIMEOUT_S), headers=sent)
+        request_headers = {"Accept-Encoding": "identity", **(headers or {})}
+        response = requests.get(
+            source.url, stream=True, timeout=(CONNECT_TIMEOUT_S, READ_TIMEOUT_S), headers=request_headers
+        )
     except (
         requests.exceptions.InvalidURL,
         requests.exceptions.InvalidSchema,
         requests.exceptions.MissingSchema,
-    ):  # which may quote the password of a proxy
+    ):  # their messages may contain a proxy's password, so they are not shown
         why = (
             "that is no usable address, or HTTP_PROXY or HTTPS_PROXY has none (in a password write / as %2F, # as %23)"
         )
@@ -390,28 +403,29 @@ def _opened(
         yield response
 
 
-def _chunks(source: Source, response: Response) -> Iterator[bytes]:
-    """The body in chunks. Raises NotFetched if it is HTML, too slow, or shorter than Content-Length (urllib3 checks).
+def _read_chunks(source: Source, response: Response) -> Iterator[bytes]:
+    """Yield the body in chunks.
 
-    Measures real time instead of the run's clock, since the network does.
+    Raises NotFetched if the body is HTML, arrives too slowly, or is shorter than Content-Length (which urllib3 checks).
+    The speed is measured in real time instead of by the run's clock, because the network runs in real time.
     """
     from urllib3.exceptions import HTTPError
 
-    done = 0
-    began_at = time.monotonic()
+    done_bytes = 0
+    started_at = time.monotonic()
     try:
         while chunk := response.raw.read1(CHUNK_BYTES, decode_content=True):
-            if done == 0 and chunk[:64].lstrip().lower().startswith(HTML_STARTS):
+            if done_bytes == 0 and chunk[:64].lstrip().lower().startswith(HTML_PREFIXES):
                 raise source.failed("a web page came instead of the file")
-            done += len(chunk)
+            done_bytes += len(chunk)
             yield chunk
-            if time.monotonic() - began_at > SLOW_START_S + done / MIN_BYTES_PER_S:
-                raise source.interrupted(f"slower than {MIN_BYTES_PER_S // 1000} kB/s: {done} bytes so far")
+            if time.monotonic() - started_at > SLOW_START_S + done_bytes / MIN_BYTES_PER_S:
+                raise source.interrupted(f"slower than {MIN_BYTES_PER_S // 1000} kB/s: {done_bytes} bytes so far")
     except HTTPError as error:
-        raise source.interrupted(f"cut off after {done} bytes: {short_reason(error)}") from error
+        raise source.interrupted(f"cut off after {done_bytes} bytes: {short_reason(error)}") from error
 
 
-def _length(response: Response) -> int:
+def _content_length(response: Response) -> int:
     text = response.headers.get("Content-Length", "")
     return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
 
@@ -423,8 +437,8 @@ def _modified_at(response: Response) -> float | None:
         return None
 
 
-def _retry(once: Callable[[], Result], clock: Clock, attempts: int = ATTEMPTS) -> Result:
-    """Call `once` until it succeeds, with growing pauses after temporary failures."""
+def _retry(attempt: Callable[[], Result], clock: Clock, attempts: int = ATTEMPTS) -> Result:
+    """Call `attempt` until it succeeds, with growing pauses after temporary failures."""
     import tenacity
 
     retrying = tenacity.Retrying(
@@ -434,42 +448,44 @@ def _retry(once: Callable[[], Result], clock: Clock, attempts: int = ATTEMPTS) -
         sleep=clock.sleep,
         reraise=True,
     )
-    return retrying(once)
+    return retrying(attempt)
 
 
 def short_reason(error: Exception) -> str:
-    """The text of the innermost error that an exception of requests wraps: there is the actual reason."""
+    """Return the message of the innermost error in a requests exception, which holds the actual reason."""
     inner: BaseException = error
-    while isinstance(getattr(inner, "reason", None) or (inner.args[0] if inner.args else None), BaseException):
-        inner = getattr(inner, "reason", None) or inner.args[0]
+    while True:
+        cause = getattr(inner, "reason", None) or (inner.args[0] if inner.args else None)
+        if not isinstance(cause, BaseException):
+            break
+        inner = cause
     return str(inner).rpartition(": ")[2] or type(inner).__name__
 
 
 class DownloadCache(NamedTuple):
-    """A cache folder. `bring` downloads the file at a URL to a path, if no file with this SHA-256 is there.
-
-    With `is_read_only`, as in a dry run, no text is stored.
-    """
+    """A cache directory for downloaded files and texts."""
 
     folder: Path
     bring: Callable[[str, Path, str], object]
+    """Downloads a URL to a path, unless the file there already has the given SHA-256."""
     is_read_only: bool = False
+    """If set, as in a dry run, texts are not stored."""
 
     def downloaded(self, url: str, name: str, sha256: str) -> BinaryIO:
-        """The file at a URL, open for reading. Raises NotFetched."""
+        """Return the file at a URL, open for reading, downloading it if needed. Raises NotFetched."""
         path = self.folder / name
         self.bring(url, path, sha256)
         return path.open("rb")
 
     def text(self, name: str) -> str:
-        """The text that `keep_text` stored; empty if it cannot be read."""
+        """Return the text that `keep_text` stored, or an empty string if it cannot be read."""
         try:
             return (self.folder / name).read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError):
             return ""
 
     def keep_text(self, name: str, text: str) -> None:
-        """Store a text for later runs. It is no error if that fails."""
+        """Store a text for later runs. Failures are ignored."""
         if self.is_read_only:
             return
         with suppress(OSError):

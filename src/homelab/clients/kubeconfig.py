@@ -32,7 +32,7 @@ class Access(NamedTuple):
     token: Secret | None = None
 
 
-class _Entry(NamedTuple):
+class _NamedEntry(NamedTuple):
     """A named cluster, context or user, and the file that defines it. Paths in it are relative to that file."""
 
     file: Path
@@ -42,7 +42,7 @@ class _Entry(NamedTuple):
         return str(self.values.get(key) or "")
 
     def content(self, key: str) -> str:
-        """The decoded value of `KEY-data`, else the content of the file that KEY names; empty if there is neither."""
+        """Return the decoded `KEY-data`, otherwise the content of the file that KEY names, or an empty string."""
         data = self.text(f"{key}-data")
         name = self.text(key)
         try:
@@ -50,48 +50,57 @@ class _Entry(NamedTuple):
                 return base64.b64decode(data, validate=True).decode("ascii")
             return (self.file.parent / name).read_text(encoding="ascii") if name else ""
         except (binascii.Error, UnicodeDecodeError) as error:
-            raise _unusable(self.file, f"its {key} is not understood") from error
+            raise _unusable_error(self.file, f"its {key} is not understood") from error
         except OSError as error:
-            raise _unusable(self.file, f"its {key} cannot be read: {error.strerror}") from error
+            raise _unusable_error(self.file, f"its {key} cannot be read: {error.strerror}") from error
 
 
 def read_access(
     files: Sequence[Path], hosts: Sequence[str], is_known: Callable[[str], bool] = lambda _: False
 ) -> Access | None:
-    """The credentials of the context whose server is one of `hosts`, else of the current one; None if no file exists.
+    """Return the credentials of the context whose server is one of `hosts`, or otherwise of the current context.
 
-    Files are merged as by kubectl: the first definition of a name or of the current context counts. If several contexts
-    have such a server, as after a cluster was rebuilt, those with a CA that `is_known` come first, and of them
-    CONTEXT, which `kubeconfig` renews. Raises HomelabError if the context cannot be used.
+    Return None if no file exists. Files are merged as kubectl merges them: the first definition of a name or of the
+    current context wins. Several contexts may have such a server, for example after a cluster was rebuilt. Those whose
+    CA `is_known` are then preferred, and among them CONTEXT, which the `kubeconfig` command renews. Raises HomelabError
+    if the context cannot be used.
     """
-    documents = {file: document for file in files if (document := _document(file)) is not None}
+    documents = {file: document for file in files if (document := _load_file(file)) is not None}
     if not documents:
         return None
-    entries = {kind: _merged(documents, kind) for kind in KINDS}
-    context = _choose_context(entries, hosts, _current_name(documents), is_known)
+    entries = {kind: _merge_entries(documents, kind) for kind in KINDS}
+    context = _choose_context(entries, hosts, _current_context_name(documents), is_known)
     if context is None:
-        raise _unusable(next(iter(documents)), "it has no current context")
+        raise _unusable_error(next(iter(documents)), "it has no current context")
     cluster = entries["clusters"].get(context.text("cluster"))
     user = entries["users"].get(context.text("user"))
     if cluster is None or user is None:
-        raise _unusable(context.file, "its context names a cluster or user that is not there")
-    return _access(cluster, user)
+        raise _unusable_error(context.file, "its context names a cluster or user that is not there")
+    return _read_credentials(cluster, user)
 
 
-def _current_name(documents: Mapping[Path, Mapping[str, Any]]) -> str:
-    return next((name for one in documents.values() if (name := str(one.get("current-context") or ""))), "")
+def _current_context_name(documents: Mapping[Path, Mapping[str, Any]]) -> str:
+    for document in documents.values():
+        if name := document.get("current-context"):
+            return str(name)
+    return ""
 
 
 def _choose_context(
-    entries: Mapping[str, Mapping[str, _Entry]], hosts: Sequence[str], current: str, is_known: Callable[[str], bool]
-) -> _Entry | None:
-    def host_of(context: _Entry) -> str:
+    entries: Mapping[str, Mapping[str, _NamedEntry]],
+    hosts: Sequence[str],
+    current: str,
+    is_known: Callable[[str], bool],
+) -> _NamedEntry | None:
+    def host_of(context: _NamedEntry) -> str:
         cluster = entries["clusters"].get(context.text("cluster"))
-        with suppress(ValueError):  # a mistake in the entry of another cluster
-            return urlsplit(cluster.text("server")).hostname or "" if cluster else ""
+        if cluster is None:
+            return ""
+        with suppress(ValueError):  # an invalid URL in another cluster's entry
+            return urlsplit(cluster.text("server")).hostname or ""
         return ""
 
-    def has_known_authority(context: _Entry) -> bool:
+    def has_known_ca(context: _NamedEntry) -> bool:
         with suppress(HomelabError):
             return is_known(entries["clusters"][context.text("cluster")].content("certificate-authority"))
         return False
@@ -99,66 +108,68 @@ def _choose_context(
     contexts = entries["contexts"]
     current_context = contexts.get(current)
     matching = [context for context in contexts.values() if host_of(context) in hosts]
-    of_known = list(filter(has_known_authority, matching))
-    if contexts.get(CONTEXT) in of_known:
+    with_known_ca = list(filter(has_known_ca, matching))
+    if contexts.get(CONTEXT) in with_known_ca:
         return contexts[CONTEXT]
-    matching = of_known or matching
-    return current_context if current_context in matching or not matching else matching[0]
+    matching = with_known_ca or matching
+    if not matching or current_context in matching:
+        return current_context
+    return matching[0]
 
 
-def _access(cluster: _Entry, user: _Entry) -> Access:
+def _read_credentials(cluster: _NamedEntry, user: _NamedEntry) -> Access:
     for program in PROGRAMS:
         if user.values.get(program):
-            raise _unusable(user.file, f"its user logs in by a program ({program}), and homelab runs none")
-    authority = cluster.content("certificate-authority")
-    if not authority or cluster.values.get("insecure-skip-tls-verify"):
-        raise _unusable(cluster.file, "it has no CA for the cluster (certificate-authority-data)")
+            raise _unusable_error(user.file, f"its user logs in by a program ({program}), and homelab runs none")
+    ca_pem = cluster.content("certificate-authority")
+    if not ca_pem or cluster.values.get("insecure-skip-tls-verify"):
+        raise _unusable_error(cluster.file, "it has no CA for the cluster (certificate-authority-data)")
     certificate = user.content("client-certificate")
     key = user.content("client-key")
     token = user.text("token")
     if not (certificate and key) and not token:
-        raise _unusable(user.file, "its user has neither a client certificate nor a token")
-    return Access(user.file, authority, certificate, Secret(key) if key else None, Secret(token) if token else None)
+        raise _unusable_error(user.file, "its user has neither a client certificate nor a token")
+    return Access(user.file, ca_pem, certificate, Secret(key) if key else None, Secret(token) if token else None)
 
 
-def _document(file: Path) -> Mapping[str, Any] | None:
-    """The parsed file; None if it does not exist, or is empty."""
+def _load_file(file: Path) -> Mapping[str, Any] | None:
+    """Return the parsed file, or None if it does not exist or is empty."""
     try:
         text = file.read_text(encoding="utf-8")
-        return _parsed(text, file) if text.strip() else None
+        return _parse(text, file) if text.strip() else None
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise _unusable(file, f"it cannot be read: {error.strerror}") from error
+        raise _unusable_error(file, f"it cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise _unusable(file, "it is not YAML") from error
+        raise _unusable_error(file, "it is not YAML") from error
 
 
-def _parsed(text: str, file: Path) -> Mapping[str, Any]:
+def _parse(text: str, file: Path) -> Mapping[str, Any]:
     import yaml
 
     try:
         document: Any = yaml.load(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     except yaml.YAMLError as error:
-        raise _unusable(file, "it is not YAML") from error
+        raise _unusable_error(file, "it is not YAML") from error
     if not isinstance(document, dict):
-        raise _unusable(file, "it holds no keys")
+        raise _unusable_error(file, "it holds no keys")
     return document
 
 
-def _merged(documents: Mapping[Path, Mapping[str, Any]], kind: str) -> dict[str, _Entry]:
-    """All entries of a kind by name. If several files define a name, the first counts."""
-    found: dict[str, _Entry] = {}
+def _merge_entries(documents: Mapping[Path, Mapping[str, Any]], kind: str) -> dict[str, _NamedEntry]:
+    """Return all entries of a kind by name. If several files define a name, the first one wins."""
+    entries: dict[str, _NamedEntry] = {}
     for file, document in documents.items():
         try:
             for entry in document.get(kind) or []:
-                found.setdefault(str(entry["name"]), _Entry(file, dict(entry[kind.removesuffix("s")] or {})))
+                entries.setdefault(str(entry["name"]), _NamedEntry(file, dict(entry[kind.removesuffix("s")] or {})))
         except (KeyError, TypeError, ValueError) as error:
-            raise _unusable(file, f"its {kind} are not understood") from error
-    return found
+            raise _unusable_error(file, f"its {kind} are not understood") from error
+    return entries
 
 
-def _unusable(file: Path, why: str) -> HomelabError:
+def _unusable_error(file: Path, why: str) -> HomelabError:
     return HomelabError(
         f"the kubeconfig {file} is not used", why, "set KUBECONFIG (for `kubeconfig`: --output) to another file"
     )
@@ -168,7 +179,7 @@ def _unusable(file: Path, why: str) -> HomelabError:
 
 
 CONTEXT = "homelab"
-"""The name of the cluster, its user and its context in the user's kubeconfig; CONTEXT-2 and so on where it is taken."""
+"""The name of the cluster, user and context in the user's kubeconfig. If it is taken, CONTEXT-2 and so on are used."""
 
 
 class NewContext(NamedTuple):
@@ -183,12 +194,12 @@ class NewContext(NamedTuple):
 
 
 def access_in(text: str, source: Path) -> Access:
-    """The credentials in the kubeconfig that k3s writes for its administrator. `source` is its name in messages."""
-    document = _parsed(text, source)
-    entries = {kind: _merged({source: document}, kind) for kind in KINDS}
+    """Return the credentials in the admin kubeconfig that k3s writes. `source` is its name in messages."""
+    document = _parse(text, source)
+    entries = {kind: _merge_entries({source: document}, kind) for kind in KINDS}
     if not entries["clusters"] or not entries["users"]:
-        raise _unusable(source, "it names no cluster and user")
-    return _access(next(iter(entries["clusters"].values())), next(iter(entries["users"].values())))
+        raise _unusable_error(source, "it names no cluster and user")
+    return _read_credentials(next(iter(entries["clusters"].values())), next(iter(entries["users"].values())))
 
 
 def add_context(path: Path, text: str, url: str, merged: Sequence[Path] = ()) -> NewContext:
@@ -199,8 +210,8 @@ def add_context(path: Path, text: str, url: str, merged: Sequence[Path] = ()) ->
     """
     import yaml
 
-    before = _document(path) or {"apiVersion": "v1", "kind": "Config"}
-    new = with_context(dict(before), _parsed(text, Path("k3s.yaml")), url, path, _read_beside(path, merged))
+    existing = _load_file(path) or {"apiVersion": "v1", "kind": "Config"}
+    new = with_context(dict(existing), _parse(text, Path("k3s.yaml")), url, path, _read_other_files(path, merged))
     try:
         private_files.make_folder(path.resolve().parent)
         private_files.write_whole(path.resolve(), yaml.safe_dump(new.document, sort_keys=False))
@@ -211,35 +222,39 @@ def add_context(path: Path, text: str, url: str, merged: Sequence[Path] = ()) ->
 
 
 def with_cluster_alone(text: str, url: str) -> str:
-    """A kubeconfig with nothing but the cluster at `url`, with the credentials in the kubeconfig `text` of k3s."""
+    """Return a kubeconfig for only the cluster at `url`, with the credentials from the k3s kubeconfig `text`."""
     import yaml
 
     source = Path("k3s.yaml")
-    new = with_context({"apiVersion": "v1", "kind": "Config"}, _parsed(text, source), url, source)
+    new = with_context({"apiVersion": "v1", "kind": "Config"}, _parse(text, source), url, source)
     return yaml.safe_dump(new.document, sort_keys=False)
 
 
 def is_current(files: Sequence[Path], text: str, url: str) -> bool:
-    """Does kubectl, with these files, use the cluster at `url` whose kubeconfig is `text`? False if that is unclear."""
+    """Return whether kubectl, reading these files, uses the cluster at `url` whose kubeconfig is `text`.
+
+    Return False if that cannot be determined.
+    """
     with suppress(HomelabError):
-        documents = {file: document for file in files if (document := _document(file))}
-        context = _merged(documents, "contexts").get(_current_name(documents))
-        cluster = _merged(documents, "clusters").get(context.text("cluster")) if context else None
+        documents = {file: document for file in files if (document := _load_file(file))}
+        context = _merge_entries(documents, "contexts").get(_current_context_name(documents))
+        cluster = _merge_entries(documents, "clusters").get(context.text("cluster")) if context else None
         if cluster and cluster.text("server") == url:
             return cluster.content("certificate-authority") == access_in(text, Path("k3s.yaml")).authority_pem
     return False
 
 
-def _read_beside(path: Path, merged: Sequence[Path]) -> list[Mapping[str, Any]]:
-    """The other files of `merged`, if `path` is one of them. Leaves out those that cannot be read."""
+def _read_other_files(path: Path, merged: Sequence[Path]) -> list[Mapping[str, Any]]:
+    """Read the other files in `merged` if `path` is one of them, skipping those that cannot be read."""
     files = {file.resolve() for file in merged}
     if path.resolve() not in files:
         return []
-    found: list[Mapping[str, Any]] = []
+    documents: list[Mapping[str, Any]] = []
     for file in files - {path.resolve()}:
         with suppress(HomelabError):
-            found += [document] if (document := _document(file)) else []
-    return found
+            if document := _load_file(file):
+                documents.append(document)
+    return documents
 
 
 def with_context(
@@ -249,56 +264,61 @@ def with_context(
     path: Path,
     beside: Sequence[Mapping[str, Any]] = (),
 ) -> NewContext:
-    """Add the cluster and user of the kubeconfig `new`, or renew them if an earlier run has added them.
+    """Add the cluster and user from the kubeconfig `new`, or renew them if an earlier run added them.
 
-    Whatever else is there keeps its name and content, and kubectl goes on using the context that it used. `beside` are
-    the kubeconfigs that kubectl reads together with this one; `path` is for messages.
+    All other entries keep their names and content, and kubectl keeps its current context. `beside` are the kubeconfigs
+    that kubectl reads together with this one. `path` is used in messages.
     """
     for kind in KINDS:
-        _merged({path: document}, kind)  # raises if kubectl could not read the file either
-    entries = {kind: [dict(one) for one in document.get(kind) or []] for kind in KINDS}
+        _merge_entries({path: document}, kind)  # raises if kubectl could not read the file either
+    entries = {kind: [dict(entry) for entry in document.get(kind) or []] for kind in KINDS}
     values = {
         "clusters": {**new["clusters"][0]["cluster"], "server": url},
         "users": dict(new["users"][0]["user"]),
     }
-    taken = {str(one.get("name")) for other in (document, *beside) for kind in KINDS for one in other.get(kind) or []}
-    names = [CONTEXT, *(f"{CONTEXT}-{number}" for number in range(2, len(taken) + 3))]
-    name = next((one for one in names if _is_same_access(entries, one, values)), "")
-    name = name or next(one for one in names if one not in taken)
-    before = _values_of(entries, "contexts", name)
-    values["contexts"] = {**before, "cluster": name, "user": name}  # with the namespace that a person chose
-    is_first = not any(one.get("contexts") or one.get("current-context") for one in (document, *beside))
+    all_documents = (document, *beside)
+    taken = {str(entry.get("name")) for other in all_documents for kind in KINDS for entry in other.get(kind) or []}
+    candidates = [CONTEXT, *(f"{CONTEXT}-{number}" for number in range(2, len(taken) + 3))]
+    name = next((candidate for candidate in candidates if _is_same_access(entries, candidate, values)), "")
+    if not name:
+        name = next(candidate for candidate in candidates if candidate not in taken)
+    old_context = _values_of(entries, "contexts", name)
+    values["contexts"] = {**old_context, "cluster": name, "user": name}  # keeps a namespace that the user chose
+    is_first_context = not any(other.get("contexts") or other.get("current-context") for other in all_documents)
     for kind in KINDS:
-        others = [one for one in entries[kind] if one["name"] != name]
-        entries[kind] = [*others, {"name": name, kind.removesuffix("s"): values[kind]}]
-    return NewContext({**document, **entries, **({"current-context": name} if is_first else {})}, name)
+        other_entries = [entry for entry in entries[kind] if entry["name"] != name]
+        entries[kind] = [*other_entries, {"name": name, kind.removesuffix("s"): values[kind]}]
+    updated = {**document, **entries}
+    if is_first_context:
+        updated["current-context"] = name
+    return NewContext(updated, name)
 
 
 def _is_same_access(
     entries: Mapping[str, Sequence[Mapping[str, Any]]], name: str, new: Mapping[str, Mapping[str, Any]]
 ) -> bool:
-    """Does the context of this name lead to the same cluster, with credentials of the same kind under the same name?"""
+    """Return whether the named context points to the same cluster, with a same-named user of the same credential type."""
     cluster, user, context = (_values_of(entries, kind, name) for kind in ("clusters", "users", "contexts"))
-    authority = "certificate-authority-data"
-    is_same_cluster = cluster.get(authority) == new["clusters"].get(authority) is not None
+    new_ca = new["clusters"].get("certificate-authority-data")
+    is_same_cluster = new_ca is not None and cluster.get("certificate-authority-data") == new_ca
     is_own_user = (context.get("cluster"), context.get("user")) == (name, name) and user.keys() == new["users"].keys()
     return is_same_cluster and is_own_user
 
 
 def _values_of(entries: Mapping[str, Sequence[Mapping[str, Any]]], kind: str, name: str) -> Mapping[str, Any]:
-    """The content of a named cluster, user or context; empty if there is none."""
-    found = next((one.get(kind.removesuffix("s")) for one in entries[kind] if one["name"] == name), None)
-    return found if isinstance(found, Mapping) else {}
+    """Return the content of a named cluster, user or context, or an empty mapping if there is none."""
+    values = next((entry.get(kind.removesuffix("s")) for entry in entries[kind] if entry["name"] == name), None)
+    return values if isinstance(values, Mapping) else {}
 
 
-# --- the file that kubectl reads by itself ----------------------------------------------------------------------------
+# --- the file that kubectl reads by default ---------------------------------------------------------------------------
 
 
 class DefaultFile(NamedTuple):
-    """~/.kube/config. homelab writes it only where there is none, and may replace or delete only what it wrote.
+    """~/.kube/config. homelab creates it only if it is missing, and replaces or deletes only a file that it wrote.
 
-    Its first line has a checksum of the rest and of `env_id`. So any change makes it the user's file, and the cluster
-    of another `.env` never takes its place.
+    The first line holds a checksum of the rest of the file and of `env_id`. Any edit therefore makes it the user's
+    file, and the cluster of another `.env` never replaces it.
     """
 
     path: Path
@@ -309,15 +329,15 @@ class DefaultFile(NamedTuple):
             text = self.path.read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError):
             return False
-        return not self.path.is_symlink() and text == self._marked(text.partition("\n")[2])
+        return not self.path.is_symlink() and text == self._add_checksum_line(text.partition("\n")[2])
 
     def write(self, kubeconfig: str, *, may_create: bool) -> bool:
-        """Replace our file, or create one; returns whether it did. Raises HomelabError if it cannot be written."""
+        """Replace the managed file or create one, and return whether it was written. Raises HomelabError on failure."""
         try:
             if self.is_ours():
-                private_files.write_whole(self.path, self._marked(kubeconfig))
+                private_files.write_whole(self.path, self._add_checksum_line(kubeconfig))
             elif may_create and not (self.path.exists() or self.path.is_symlink()):
-                private_files.write_new(self.path, self._marked(kubeconfig))
+                private_files.write_new(self.path, self._add_checksum_line(kubeconfig))
             else:
                 return False
         except OSError as error:
@@ -325,13 +345,13 @@ class DefaultFile(NamedTuple):
         return True
 
     def remove(self) -> bool:
-        """Delete our file; returns whether it did."""
+        """Delete the file if homelab wrote it, and return whether it was deleted."""
         with suppress(OSError):
             if self.is_ours():
                 self.path.unlink()
                 return True
         return False
 
-    def _marked(self, kubeconfig: str) -> str:
+    def _add_checksum_line(self, kubeconfig: str) -> str:
         checksum = hashlib.sha256(f"{self.env_id}\n{kubeconfig}".encode(errors="replace")).hexdigest()[:16]
         return f"# Written by homelab, which renews or deletes it until you change it ({checksum}).\n{kubeconfig}"

@@ -22,7 +22,7 @@ class UntrustedServer(Unreachable):
 
 
 def url_at(address: str) -> str:
-    """The API URL of the server at an address."""
+    """Return the API URL of the server at an address."""
     return f"https://{with_port(address, 6443)}"
 
 
@@ -30,21 +30,21 @@ class KubernetesApi:
     """Sends requests to any server of the kubeconfig's cluster. Credentials are sent only after the TLS check."""
 
     def __init__(self, access: Access) -> None:
-        """Raises HomelabError if the certificates or the key in the kubeconfig are invalid."""
+        """Create a client. Raises HomelabError if the certificates or the key in the kubeconfig are invalid."""
         self._source = access.source
         self._headers = {"Authorization": f"Bearer {access.token.reveal()}"} if access.token else {}
-        self._connections = urllib3.PoolManager(ssl_context=_context(access), retries=False)
+        self._connections = urllib3.PoolManager(ssl_context=_create_tls_context(access), retries=False)
 
     def get(self, base_url: str, path: str) -> str:
-        """The body of the response. `base_url` is https://HOST:PORT.
+        """Send a GET and return the response body. `base_url` is https://HOST:PORT.
 
-        Raises Unreachable if there is no connection, UntrustedServer, Undecided on a timeout, and Refused on any status
-        other than 200.
+        Raises Unreachable if there is no connection, UntrustedServer if the certificate does not match, Undecided on a
+        timeout, and Refused on any status other than 200.
         """
         what = f"Kubernetes API {base_url}"
         timeout = urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
         try:
-            answer = self._connections.request(
+            response = self._connections.request(
                 "GET", base_url + path, headers=self._headers, timeout=timeout, redirect=False
             )
         except SSLError as error:
@@ -52,18 +52,19 @@ class KubernetesApi:
             raise UntrustedServer(what, why, "is that kubeconfig of this cluster?") from error
         except ReadTimeoutError as error:
             raise Undecided(what, "connected, but no answer in time", "kubectl get nodes") from error
-        except (HTTPError, ValueError) as error:  # ValueError: a token that no header can hold
+        except (HTTPError, ValueError) as error:  # ValueError: the token is not a valid header value
             raise Unreachable(what, "it does not answer", "is the server on, and the address right?") from error
-        if answer.status != OK:
-            why = f"it answered {answer.status} to the user of the kubeconfig {self._source}"
-            raise Refused(what, why, "kubectl get nodes; copy the file anew", status=answer.status)
-        return answer.data.decode(errors="replace")
+        if response.status != OK:
+            why = f"it answered {response.status} to the user of the kubeconfig {self._source}"
+            raise Refused(what, why, "kubectl get nodes; copy the file anew", status=response.status)
+        return response.data.decode(errors="replace")
 
 
-def _context(access: Access) -> ssl.SSLContext:
-    """Raises HomelabError if the certificates or the key in the kubeconfig are invalid.
+def _create_tls_context(access: Access) -> ssl.SSLContext:
+    """Create the TLS context. Raises HomelabError if the certificates or the key in the kubeconfig are invalid.
 
-    Turns off VERIFY_X509_STRICT, the default since Python 3.13: CAs of older k3s releases lack a key identifier.
+    VERIFY_X509_STRICT, the default since Python 3.13, is disabled because the CAs of older k3s releases lack a key
+    identifier.
     """
     try:
         context = ssl.create_default_context(cadata=access.authority_pem)

@@ -1,4 +1,4 @@
-"""Finds when Proxmox last saved a VM, and whether a job will. Read-only; what cannot be read is no error."""
+"""Finds a VM's latest Proxmox backup and the jobs that cover it. Read-only; unreadable data is reported, not raised."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ CONTENT = "backup"
 
 
 class LastBackup(NamedTuple):
-    """The newest backup of a VM that can be seen; `volume` is empty if there is none. `saved_at` is in Unix seconds.
-
-    `doubt` says why there may be a newer one, or one at all. `places` are the storages that take backups now.
-    """
+    """The newest visible backup of a VM."""
 
     volume: str = ""
+    """The backup's volume ID, or empty if no backup was found."""
     saved_at: int | None = None
+    """The time of the backup in Unix seconds."""
     doubt: str = ""
+    """Why a backup, or a newer one, may exist without being visible. Empty if the result is certain."""
     places: tuple[StorageState, ...] = ()
+    """The storages that currently accept backups."""
 
     @property
     def storage(self) -> str:
@@ -31,34 +32,35 @@ class LastBackup(NamedTuple):
 
 
 def last_backup(pve: Reads, vm: VmFacts, before: float = inf) -> LastBackup:
-    """From all storages of the VM's node. Backups that are older than the VM are of an earlier one with its VMID.
+    """Return the VM's newest backup across all storages of its node.
 
-    `before` is when a later VM got that VMID, in Unix seconds.
+    Backups that are older than the VM belong to an earlier VM with the same VMID and are ignored. `before` is the time,
+    in Unix seconds, at which a later VM took over the VMID.
     """
-    found: list[tuple[int, str]] = []
+    backups: list[tuple[int, str]] = []
     doubts = []
-    places = []
+    storages = []
     try:
         for storage in pve.storages(vm.node):
             if CONTENT not in storage.content or not storage.is_enabled:
                 continue
-            if (saved := _backups_on(pve, vm, storage)) is None:
+            if (stored := _list_backups(pve, vm, storage)) is None:
                 doubts.append(f"the storage {storage.name} cannot be read")
             else:
-                places.append(storage)
-                found += [one for one in saved if vm.config.created_at <= one[0] < before]
-        if not found and not _sees_all(pve, vm):
+                storages.append(storage)
+                backups += [(time, name) for time, name in stored if vm.config.created_at <= time < before]
+        if not backups and not _can_see_all_backups(pve, vm):
             doubts.append("the API token may not see all backups, which --via ssh does")
     except Interrupted:
         raise
     except HomelabError as error:
         doubts.append(str(error))
-    saved_at, volume = max(found) if found else (None, "")
-    return LastBackup(volume, saved_at, "; ".join(doubts), tuple(places))
+    saved_at, volume = max(backups) if backups else (None, "")
+    return LastBackup(volume, saved_at, "; ".join(doubts), tuple(storages))
 
 
-def _backups_on(pve: Reads, vm: VmFacts, storage: StorageState) -> list[tuple[int, str]] | None:
-    """Time and volume of each; None if the storage is away."""
+def _list_backups(pve: Reads, vm: VmFacts, storage: StorageState) -> list[tuple[int, str]] | None:
+    """Return the time and volume ID of each backup of the VM, or None if the storage is unavailable."""
     if not storage.is_active:
         return None
     try:
@@ -70,10 +72,10 @@ def _backups_on(pve: Reads, vm: VmFacts, storage: StorageState) -> list[tuple[in
     return [(row.changed_at, row.volume) for row in rows if row.changed_at and row.vmid == vm.vmid]
 
 
-def _sees_all(pve: Reads, vm: VmFacts) -> bool:
-    """Proxmox leaves storages and backups out of its lists without a word if a token may not use them.
+def _can_see_all_backups(pve: Reads, vm: VmFacts) -> bool:
+    """Return whether the token can see all backups of the VM.
 
-    Source: PVE::Storage::check_volume_access.
+    Proxmox silently omits the storages and backups that a token may not use. Source: PVE::Storage::check_volume_access.
     """
     if pve.uses_ssh(vm.node):
         return True
@@ -84,7 +86,7 @@ def _sees_all(pve: Reads, vm: VmFacts) -> bool:
 
 
 def jobs_of(pve: Reads, vms: Sequence[VmFacts]) -> dict[int, tuple[str, ...]] | None:
-    """By VMID the IDs of the jobs that save the VM; None if they cannot be read."""
+    """Return the IDs of the jobs that back up each VM, by VMID. Return None if the jobs cannot be read."""
     try:
         jobs = pve.backup_jobs()
         pools = {row.vmid: row.pool for row in pve.cluster_vms()} if any(job.pool for job in jobs) else {}
@@ -98,9 +100,11 @@ def jobs_of(pve: Reads, vms: Sequence[VmFacts]) -> dict[int, tuple[str, ...]] | 
 
 
 def saves(job: BackupJob, node: str, vmid: int, pool: str) -> bool:
-    """Does the job save this VM? Source: PVE::VZDump::get_included_guests."""
+    """Return whether the job backs up this VM. Source: PVE::VZDump::get_included_guests."""
     if not job.is_enabled or job.node not in ("", node):
         return False
     if job.pool:
         return job.pool == pool
-    return str(vmid) in job.vmids if job.vmids else job.is_of_all and str(vmid) not in job.excluded
+    if job.vmids:
+        return str(vmid) in job.vmids
+    return job.is_of_all and str(vmid) not in job.excluded

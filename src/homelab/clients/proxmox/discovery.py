@@ -110,7 +110,7 @@ def configured_twice(node: NodeConfig, name: str, earlier: NodeConfig | None) ->
 
 
 def configured_hosts(node: NodeConfig, domain: str) -> list[str]:
-    """Return the hosts to try for a node, in order: NODE_HOST_n if set, otherwise NODE_n with and without the domain."""
+    """Return the hosts to try for a node: only NODE_HOST_n if set, otherwise NODE_n with and without the domain."""
     if node.host:
         return [node.host]
     if is_address(node.name) or "." in node.name:
@@ -453,7 +453,7 @@ class _Discovery:
         return any(self.probes.address(endpoint) == address for endpoint in self._endpoints(node, host))
 
     def _local_member(self, node: NodeConfig, host: str) -> Member | None:
-        """Return the member that responds at this host, or None if its ports are closed or it does not identify itself."""
+        """Return the member that responds at this host, or None if the host is closed or does not identify itself."""
         if not any(self.probes.is_open(endpoint) for endpoint in self._endpoints(node, host)):
             return None
         status = self._status_from(node, host)
@@ -598,7 +598,7 @@ class _Discovery:
         return [f"{host} port {endpoint[1]}: {self.probes.trouble(endpoint)}" for endpoint in closed]
 
     def _status_errors_at(self, node: NodeConfig, hosts: Sequence[str]) -> dict[str, HomelabError]:
-        """Return the failed status requests by host, for the node's hosts and the PVE_IPS entries that may be its own."""
+        """Return the failed status requests by host, for the node's hosts and the unclaimed PVE_IPS entries."""
         endpoints = {host: self._endpoints(node, host) for host in (*hosts, *self._unclaimed_addresses())}
         return {host: self.status_errors[key] for host, key in endpoints.items() if key in self.status_errors}
 

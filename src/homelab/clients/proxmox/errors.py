@@ -1,4 +1,4 @@
-"""Turns error messages of Proxmox into errors that say what to do; the same for API and SSH."""
+"""Converts Proxmox error messages, from the API or SSH, into errors that say what to do."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NOT_THERE = re.compile(
 PERMISSION = re.compile(r"Permission check failed(?: \((?P<path>/[^,)]*), (?P<privileges>[\w.|]+)[^)]*\))?")
 
 SECRET = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""The secret of an API token, as Proxmox makes it."""
+"""The format of the API token secrets that Proxmox generates."""
 EXAMPLE_SECRET = "01234567-89ab-cdef-0123-456789abcdef"
 
 RECIPE = "A token with few rights"
@@ -27,7 +27,7 @@ LOCK_TIMEOUT = re.compile(
     r"^(?!unable to create).*can't lock file '/var/lock/qemu-server/[^']+' - got timeout", re.DOTALL
 )
 QEMU_FAILED = "QEMU exited with code"
-QEMU_SAYS = re.compile(r"(?:kvm|qemu[\w-]*): ")
+QEMU_MESSAGE = re.compile(r"(?:kvm|qemu[\w-]*): ")
 NO_CLUSTER_FILES = r"ipcc_send_rec|Connection refused.*pve-cluster|[Uu]nable to load access control"
 UNKNOWN_STORAGE = r"storage '([^']+)' does not exist"
 CURES: tuple[tuple[str, str], ...] = (
@@ -88,7 +88,7 @@ CURES: tuple[tuple[str, str], ...] = (
 )
 
 
-IMPATIENT = r"got timeout|timeout waiting on systemd|no zvol device link"
+TIMED_OUT = r"got timeout|timeout waiting on systemd|no zvol device link"
 OUTSIDE_VM = (
     r"storage '[^']+' (?:does not exist|is (?:not online|not available|disabled))|expected to be a mount point",
     r"volume '[^']+' does not exist|no such (?:logical )?volume|No such file or directory|Input/output error",
@@ -100,95 +100,102 @@ OUTSIDE_VM = (
     rf"{NO_CLUSTER_FILES}|no quorum|can't lock file|VM is locked|already running",
     r"received interrupt|interrupted by signal|unexpected status|unable to read tail",
 )
-"""Why a VM that is well may not start: a storage, bridge or service of its host is away, memory is short, or somebody
-else works on the VM."""
+"""Reasons why a healthy VM may fail to start.
+
+A storage, bridge or service of its host is unavailable, memory is short, or someone else is working on the VM.
+"""
 
 
 LOOK_THERE = "the node's own log may say more: journalctl -n 50 on the node"
 
 
 def cure_for(text: str, token: str = "") -> str:
-    """What to do about an error message of Proxmox; empty if nothing is known. `token` is USER!ID of who asked."""
+    """Return the cure for a Proxmox error message, or an empty string. `token` is the USER!ID that made the request."""
     if denied := PERMISSION.search(text):
-        return _grant(denied, token)
+        return _cure_for_missing_privilege(denied, token)
     for pattern, cure in CURES:
-        found = re.search(pattern, text)
-        if found:
-            return cure.format(*found.groups())
+        match = re.search(pattern, text)
+        if match:
+            return cure.format(*match.groups())
     return ""
 
 
-def reason(failure: str, printed: Sequence[str]) -> str:
-    """Why a task failed: QEMU's own messages if Proxmox only reports QEMU's exit code, else Proxmox' message."""
-    own = [line.strip() for line in printed if QEMU_SAYS.match(line)]
-    return "; ".join(own) if own and QEMU_FAILED in failure else failure
+def reason(failure: str, log_lines: Sequence[str]) -> str:
+    """Return why a task failed: QEMU's messages if Proxmox only reports QEMU's exit code, otherwise `failure`."""
+    qemu_messages = [line.strip() for line in log_lines if QEMU_MESSAGE.match(line)]
+    return "; ".join(qemu_messages) if qemu_messages and QEMU_FAILED in failure else failure
 
 
 def is_stale(error: HomelabError) -> bool:
-    """Was the write refused because the VM's config has changed since it was read (digest mismatch)?"""
+    """Return whether a write was refused because the VM's config changed after it was read (digest mismatch)."""
     return re.search(STALE, error.why) is not None
 
 
 def is_denied(error: HomelabError) -> bool:
-    """Did the token lack a privilege? Proxmox checks those for disks only in the task."""
+    """Return whether the token lacked a privilege. Proxmox checks disk privileges only inside the task."""
     return PERMISSION.search(error.why) is not None
 
 
 def is_locked(error: HomelabError) -> bool:
-    """Was the write refused because the VM has a lock, such as that of a backup?"""
+    """Return whether a write was refused because the VM is locked, for example by a backup."""
     return re.search(LOCKED, error.why) is not None
 
 
 def is_lock_timeout(error: HomelabError) -> bool:
-    """Did the change fail before it began, because another task held the VM's lock? A creation may have begun."""
+    """Return whether a change failed before it started, because another task held the VM's lock.
+
+    This is never true for a VM creation, which may already have started.
+    """
     return LOCK_TIMEOUT.search(error.why) is not None
 
 
 def is_unknown_storage(error: HomelabError) -> bool:
-    """Has Proxmox no storage of the name that was asked for?"""
+    """Return whether Proxmox has no storage with the requested name."""
     return re.search(UNKNOWN_STORAGE, error.why) is not None
 
 
 def is_impatient(error: HomelabError) -> bool:
-    """Did Proxmox give up waiting for kvm, qemu-img or a ZFS disk? On a busy host that was merely slow."""
-    return re.search(IMPATIENT, error.why) is not None
+    """Return whether Proxmox timed out waiting for kvm, qemu-img or a ZFS disk, which may be slow on a busy host."""
+    return re.search(TIMED_OUT, error.why) is not None
 
 
 def is_outside_vm(failure: str) -> bool:
-    """May a VM that did not start for this reason be well?"""
-    return re.search("|".join((IMPATIENT, *OUTSIDE_VM)), failure) is not None
+    """Return whether a start failure may have a cause outside the VM, so that the VM itself may be healthy."""
+    return re.search("|".join((TIMED_OUT, *OUTSIDE_VM)), failure) is not None
 
 
 def lacks_cluster_files(error: HomelabError) -> bool:
-    """Did a node refuse because its /etc/pve is not mounted? Another node can answer then."""
+    """Return whether a node refused because its /etc/pve is not mounted. Another node can then serve the request."""
     return re.search(NO_CLUSTER_FILES, error.why) is not None
 
 
 def refusal(what: str, text: str, status: int, *, errors: Mapping[str, str] | None = None, token: str = "") -> Refused:
-    """The error for a request that Proxmox refused. `status` is the HTTP status; `token` is USER!ID, for the cure."""
-    by_name = {name: words.strip() for name, words in (errors or {}).items()}
-    details = "; ".join(f"{name}: {words}" for name, words in by_name.items())
+    """Build the error for a request that Proxmox refused. `status` is the HTTP status, and `token` is USER!ID."""
+    by_name = {name: message.strip() for name, message in (errors or {}).items()}
+    details = "; ".join(f"{name}: {message}" for name, message in by_name.items())
     why = f"{text.strip()} {details}".strip()
-    if any(NOT_THERE.search(words) for words in (text.strip(), *by_name.values())):
+    if any(NOT_THERE.search(message) for message in (text.strip(), *by_name.values())):
         return NotThere(what, why, "look where it is now: qm list on each node", status=status)
     return Refused(what, why, cure_for(why, token) or LOOK_THERE, status=status)
 
 
 def cure_for_token(user: str, token_id: str) -> str:
-    """How to give a token missing privileges. A token of root@pam only needs Privilege Separation switched off."""
+    """Return how to grant a token its missing privileges. A root@pam token only needs Privilege Separation disabled."""
     recipe = f'see RUNBOOK.md, "{RECIPE}"'
-    is_of_root = user == "root@pam"
-    return f"on a node: pveum user token modify {user} {token_id} --privsep 0; or {recipe}" if is_of_root else recipe
+    is_root_token = user == "root@pam"
+    return f"on a node: pveum user token modify {user} {token_id} --privsep 0; or {recipe}" if is_root_token else recipe
 
 
 def cure_for_refused_token(token: ApiToken, *, is_known_node: bool) -> str:
-    """What to do if Proxmox does not accept a token: most often there is a slip in API_TOKEN.
+    """Return the cure for a token that Proxmox does not accept. The most common cause is a typo in API_TOKEN.
 
-    `is_known_node`: other nodes may have accepted it in this run.
+    `is_known_node` means that other nodes may have accepted the token during this run.
     """
     user = token.user
     token_id = token.token_id
-    elsewhere = "if other nodes accept it: `pvecm status` on this one shows whether it is still in their cluster; else "
+    membership_hint = (
+        "if other nodes accept it: `pvecm status` on this one shows whether it is still in their cluster; else "
+    )
     if SECRET.fullmatch(token.secret.reveal()):
         check = (
             f"copy API_TOKEN once more from where you keep it; `pveum user token list {user}` on a node shows whether "
@@ -200,13 +207,13 @@ def cure_for_refused_token(token: ApiToken, *, is_known_node: bool) -> str:
             f"{EXAMPLE_SECRET}"
         )
     return (
-        f"{elsewhere if is_known_node else ''}{check}; if the secret is lost, make another token on a node: "
+        f"{membership_hint if is_known_node else ''}{check}; if the secret is lost, make another token on a node: "
         f"pveum user token add {user} {token_id}-new --privsep 0; then set API_TOKEN={user}!{token_id}-new= and the "
         "value that it prints"
     )
 
 
-def _grant(denied: re.Match[str], token: str) -> str:
+def _cure_for_missing_privilege(denied: re.Match[str], token: str) -> str:
     path = denied["path"] or "/vms"
     privileges = denied["privileges"] or "VM.Allocate"
     user, _, token_id = token.partition("!")

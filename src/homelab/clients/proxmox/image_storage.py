@@ -1,4 +1,4 @@
-"""Chooses the place of the image on a node: storage, content type, and a file name with the checksum."""
+"""Chooses where a node stores the image: the storage, the content type, and a file name that includes the checksum."""
 
 from __future__ import annotations
 
@@ -15,21 +15,23 @@ from homelab.runtime.invocation import command
 
 EXTENSION = {"import": ".qcow2", "iso": ".img"}
 RAW = ".raw"
-SHOWN_DIGITS = 12
+CHECKSUM_DIGITS = 12
 
 
 def choose(pve: Proxmox, node: NodeConfig, node_storages: Sequence[StorageState], name: str, sha256: str) -> Place:
-    """The place for the image. Raises NodeFailed if there is none, Unreachable if it needs SSH and that does not work.
+    """Return the location for the image.
 
-    From `iso` content only root can import, over SSH.
+    Raises NodeFailed if no storage accepts it. Only root can import from `iso` content, so choosing that type raises
+    Unreachable if SSH does not work.
     """
-    found = best(node, node_storages, ("iso", "import") if pve.uses_ssh(node.name) else ("import", "iso"))
-    if found is None:
+    preferred_contents = ("iso", "import") if pve.uses_ssh(node.name) else ("import", "iso")
+    choice = best(node, node_storages, preferred_contents)
+    if choice is None:
         cure = f"{command('doctor')} names the storage and the command"
         raise NodeFailed(f"{node.name}: no storage takes the image", "none has content import or iso", cure)
-    storage, content = found
+    storage, content = choice
     stem = re.sub(r"[^\w.-]", "_", PurePosixPath(name).stem, flags=re.ASCII)  # as Proxmox names an upload
-    filename = f"{stem}-{sha256[:SHOWN_DIGITS]}{_extension(name, content)}"
+    filename = f"{stem}-{sha256[:CHECKSUM_DIGITS]}{_extension(name, content)}"
     if content == "iso":
         pve.root(node.name)
     return Place(storage.name, content, filename, storage.is_shared)
@@ -38,19 +40,20 @@ def choose(pve: Proxmox, node: NodeConfig, node_storages: Sequence[StorageState]
 def best(
     node: NodeConfig, node_storages: Sequence[StorageState], contents: Sequence[str]
 ) -> tuple[StorageState, str] | None:
-    """The storage for the image and the content type there; `contents` are the types in the order of preference."""
+    """Return the best storage and content type for the image. `contents` lists the types in order of preference."""
     storages = [storage for storage in _candidates(node, node_storages) if can_take_files(storage)]
-    fit = ((storage, content) for content in contents for storage in storages if content in storage.content)
-    return next(fit, None)
+    suitable = ((storage, content) for content in contents for storage in storages if content in storage.content)
+    return next(suitable, None)
 
 
 def can_take_files(storage: StorageState) -> bool:
-    """Is it there, and not a window on the disks of an ESXi host, which has the content `import` too?"""
+    """Return whether the storage is available and is not an ESXi import source, which also has `import` content."""
     return storage.is_active and storage.is_enabled and storage.kind != "esxi"
 
 
 def check_room(node: NodeConfig, node_storages: Sequence[StorageState], place: Place, size_bytes: int) -> None:
-    free_bytes = next(one.free_bytes for one in node_storages if one.name == place.storage)
+    """Raise NodeFailed if the chosen storage has less than `size_bytes` free."""
+    free_bytes = next(storage.free_bytes for storage in node_storages if storage.name == place.storage)
     if free_bytes >= size_bytes:
         return
     raise NodeFailed(
@@ -61,19 +64,19 @@ def check_room(node: NodeConfig, node_storages: Sequence[StorageState], place: P
 
 
 def checksum_in(volume: str, place: Place) -> str:
-    """The checksum digits in the file name, if `volume` is another version of the image at `place`; else empty."""
+    """Return the checksum digits in the name of `volume` if it is another version of the image, or an empty string."""
     stem, extension = place.volume.rsplit(".", 1)
-    found = re.fullmatch(rf"{re.escape(stem[:-SHOWN_DIGITS])}([0-9a-f]{{{SHOWN_DIGITS}}})\.{extension}", volume)
-    return found[1] if found and volume != place.volume else ""
+    match = re.fullmatch(rf"{re.escape(stem[:-CHECKSUM_DIGITS])}([0-9a-f]{{{CHECKSUM_DIGITS}}})\.{extension}", volume)
+    return match[1] if match and volume != place.volume else ""
 
 
 def _extension(name: str, content: str) -> str:
-    """Proxmox derives the format of `import` content from the extension."""
+    """Return the file extension to use. Proxmox derives the format of `import` content from it."""
     return RAW if content == "import" and name.endswith(RAW) else EXTENSION[content]
 
 
 def _candidates(node: NodeConfig, storages: Sequence[StorageState]) -> list[StorageState]:
-    """ISO_STORAGE_n alone if set; else STORAGE_n before all others."""
+    """Return only ISO_STORAGE_n if it is set, otherwise all storages with STORAGE_n first and `local` second."""
     if node.image_storage:
         return [storage for storage in storages if storage.name == node.image_storage]
     return sorted(storages, key=lambda storage: (storage.name != node.storage, storage.name != "local", storage.name))

@@ -1,4 +1,4 @@
-"""Whether this machine has no network at all, as a laptop that has just woken up. Then no node is to blame."""
+"""Detects that this machine has no network at all, like a laptop that just woke up, so that no node is blamed."""
 
 from __future__ import annotations
 
@@ -12,14 +12,17 @@ from homelab.model.settings import Config, is_address
 from homelab.runtime.clock import Clock, Wait, wait_for
 
 WAIT_S = 60
-OUTSIDE = "203.0.113.1"
-"""Reserved for documentation: only a default route leads there."""
+EXTERNAL_ADDRESS = "203.0.113.1"
+"""An address reserved for documentation, which only a default route covers."""
 NO_NETWORK = (errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
-"""Not EHOSTUNREACH ("No route to host"): macOS says that to programs that may not use the local network."""
+"""Excludes EHOSTUNREACH ("No route to host"), which macOS reports to programs without Local Network permission."""
 
 
 def stays_offline(config: Config, clock: Clock) -> bool:
-    """Wait until there is a route to a node or to the world; True if none comes. Sends nothing while there is one."""
+    """Wait for a route to a node or to the internet, and return True if none appears.
+
+    No packets are sent while a route exists.
+    """
     hosts = [host for node in config.nodes for host in configured_hosts(node, config.node_domain)]
     hosts += config.fallback_addresses
     try:
@@ -36,19 +39,22 @@ def error() -> Unreachable:
 def _has_network(hosts: list[str]) -> bool:
     names = [host for host in hosts if not is_address(host)]
     addresses = [host for host in hosts if is_address(host)]
-    if any(map(_has_route, [*addresses, OUTSIDE])):
+    if any(map(_has_route, [*addresses, EXTERNAL_ADDRESS])):
         return True
-    return any(_has_route(address) for name in names for address in _addresses_of(name))
+    return any(_has_route(address) for name in names for address in _resolve(name))
 
 
-def _addresses_of(name: str) -> list[str]:
+def _resolve(name: str) -> list[str]:
     with suppress(OSError, UnicodeError):
         return [str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)]
     return []
 
 
 def _has_route(address: str) -> bool:
-    """True also if that cannot be told. Connecting a UDP socket only looks the route up."""
+    """Return False only if there is certainly no route.
+
+    Connecting a UDP socket looks up the route but sends nothing.
+    """
     try:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect((address, 9))

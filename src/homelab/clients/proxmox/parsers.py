@@ -1,4 +1,4 @@
-"""Converts Proxmox' JSON answers to typed data. All functions raise Misunderstood for unexpected data."""
+"""Converts Proxmox JSON responses to typed data. All functions raise Misunderstood for unexpected data."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from homelab.model.proxmox import NOT_PROXMOX
 
 Row = Mapping[str, Any]
 
-LARGEST = 2**63 - 1
+MAX_INTEGER = 2**63 - 1
 VMIDS = range(100, 1_000_000_000)
 FLAGS = {"1": True, "True": True, "0": False, "False": False, "": False}
-GUESTS = ("qemu", "lxc")
-LONGEST_SHOWN = 80
+GUEST_TYPES = ("qemu", "lxc")
+MAX_EXCERPT_CHARS = 80
 DNS_NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9.-]{0,251}[A-Za-z0-9])?")
 """The names that Proxmox accepts for guests."""
 
@@ -42,11 +42,12 @@ class AgentInterface(NamedTuple):
 
 
 class AgentFileSystem(NamedTuple):
-    """A file system as reported by the guest agent. `total_bytes` is without root's reserve; 0 if it is not told."""
+    """A file system as reported by the guest agent."""
 
     mount_point: str
     used_bytes: int
     total_bytes: int
+    """The size without the blocks reserved for root, or 0 if the agent does not report it."""
 
 
 def misunderstood(what: str, why: str) -> Misunderstood:
@@ -66,38 +67,38 @@ def rows(data: Any, what: str) -> Sequence[Row]:
 
 
 def text(row: Row, key: str, default: str = "") -> str:
-    """A field as text; Proxmox returns some fields as a number or as a string."""
+    """Return a field as text. Proxmox returns some fields as either a number or a string."""
     value = row.get(key)
     if isinstance(value, list | Mapping):
-        raise misunderstood(f"the field {key!r}", f"{_shown(value)} is no text")
+        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is no text")
     return default if value is None else str(value)
 
 
 def number(row: Row, key: str, default: int | None = None) -> int:
-    """An integer field, given as number or string. Required if there is no default."""
+    """Return an integer field, which may be a number or a string. The field is required if there is no default."""
     value: Any = row.get(key, default)
     try:
-        found = int(value)
+        parsed = int(value)
     except (TypeError, ValueError) as error:
-        raise misunderstood(f"the field {key!r}", f"{_shown(value)} is not a number") from error
-    if abs(found) > LARGEST:
-        raise misunderstood(f"the field {key!r}", f"{_shown(value)} is too large a number")
-    return found
+        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is not a number") from error
+    if abs(parsed) > MAX_INTEGER:
+        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is too large a number")
+    return parsed
 
 
 def vmid(row: Row, key: str = "vmid") -> int:
-    """A field with a valid VMID."""
-    found = number(row, key)
-    if found not in VMIDS:
-        raise misunderstood(f"the field {key!r}", f"{found} is no VMID")
-    return found
+    """Return a field that must contain a valid VMID."""
+    value = number(row, key)
+    if value not in VMIDS:
+        raise misunderstood(f"the field {key!r}", f"{value} is no VMID")
+    return value
 
 
 def flag(row: Row, key: str) -> bool:
-    """A boolean field; False if it is missing or empty."""
+    """Return a boolean field, or False if it is missing or empty."""
     value = text(row, key)
     if value not in FLAGS:
-        raise misunderstood(f"the field {key!r}", f"{_shown(value)} is neither 0 nor 1")
+        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is neither 0 nor 1")
     return FLAGS[value]
 
 
@@ -105,44 +106,45 @@ _ADDRESS = re.compile(r"[0-9A-Fa-f.:]+(%[\w.-]+)?", re.ASCII)
 
 
 def address(row: Row, key: str) -> str:
-    """An IP address field; empty if it is missing."""
-    found = text(row, key)
+    """Return an IP address field, or an empty string if it is missing."""
+    value = text(row, key)
     try:
-        if found and not _ADDRESS.fullmatch(found):  # ipaddress takes any text behind a %
-            raise ValueError(found)
-        if found:
-            ipaddress.ip_address(found)
+        if value and not _ADDRESS.fullmatch(value):  # ipaddress accepts any text after a %
+            raise ValueError(value)
+        if value:
+            ipaddress.ip_address(value)
     except ValueError as error:
-        raise misunderstood(f"the field {key!r}", f"{_shown(found)} is no address") from error
-    return found
+        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is no address") from error
+    return value
 
 
-def _is_one_of(row: Row, kinds: Sequence[str], own_field: str) -> bool:
-    """Is the row of one of these types?
+def _is_one_of(row: Row, kinds: Sequence[str], marker_field: str) -> bool:
+    """Return whether the row has one of these types.
 
-    Unknown types of newer releases are skipped, but not if the row has `own_field`, which only the given types have.
+    Unknown types from newer releases are skipped. If such a row has `marker_field`, which only the given types have, it
+    is invalid instead.
     """
-    found = text(row, "type")
-    if found in kinds:
+    row_type = text(row, "type")
+    if row_type in kinds:
         return True
-    if not found or own_field in row:
-        raise misunderstood("the field 'type'", f"{_shown(found)} is none of {', '.join(kinds)}")
+    if not row_type or marker_field in row:
+        raise misunderstood("the field 'type'", f"{_excerpt(row_type)} is none of {', '.join(kinds)}")
     return False
 
 
-def _name(row: Row) -> str:
-    """A VM's name; empty if it is not a valid one, as shortly after the creation."""
+def _vm_name(row: Row) -> str:
+    """Return a VM's name, or an empty string if it is not valid, as happens shortly after the VM is created."""
     name = text(row, "name")
     return name if DNS_NAME.fullmatch(name) else ""
 
 
-def _shown(value: object) -> str:
-    shown = repr(value)
-    return shown if len(shown) <= LONGEST_SHOWN else f"{shown[:LONGEST_SHOWN]}..."
+def _excerpt(value: object) -> str:
+    quoted = repr(value)
+    return quoted if len(quoted) <= MAX_EXCERPT_CHARS else f"{quoted[:MAX_EXCERPT_CHARS]}..."
 
 
 def plain_text(data: Any, what: str) -> str:
-    """An answer that is a single string, such as a UPID."""
+    """Return a response that must be a single string, such as a UPID."""
     if not isinstance(data, str):
         raise misunderstood(what, f"expected text, got {type(data).__name__}")
     return data
@@ -161,29 +163,29 @@ def cluster_status(data: Any) -> ClusterStatus:
 
 
 def cluster_vms(data: Any) -> tuple[VmRow, ...]:
-    found = [row for row in rows(data, "GET /cluster/resources") if _is_one_of(row, GUESTS, "vmid")]
+    guests = [row for row in rows(data, "GET /cluster/resources") if _is_one_of(row, GUEST_TYPES, "vmid")]
     return tuple(
         VmRow(
             vmid(row),
             text(row, "node"),
-            _name(row),
+            _vm_name(row),
             is_container=row["type"] == "lxc",
             pool=text(row, "pool"),
             memory_bytes=number(row, "maxmem", 0),
             is_running=text(row, "status") == "running",
         )
-        for row in found
+        for row in guests
     )
 
 
 def pools(data: Any) -> frozenset[str]:
-    found = [row for row in rows(data, "GET /cluster/resources") if row.get("type") == "pool"]
-    return frozenset(text(row, "pool") for row in found)
+    pool_rows = [row for row in rows(data, "GET /cluster/resources") if row.get("type") == "pool"]
+    return frozenset(text(row, "pool") for row in pool_rows)
 
 
 def node_vms(data: Any, node: str) -> tuple[VmRow, ...]:
-    found = rows(data, f"GET /nodes/{node}/qemu")
-    return tuple(VmRow(vmid(row), node, _name(row)) for row in found)
+    vm_rows = rows(data, f"GET /nodes/{node}/qemu")
+    return tuple(VmRow(vmid(row), node, _vm_name(row)) for row in vm_rows)
 
 
 def host_status(data: Any) -> HostStatus:
@@ -204,7 +206,7 @@ def host_status(data: Any) -> HostStatus:
 
 
 def _pve_version(manager: str) -> str:
-    """The version in `pve-manager/9.2.11/14a22df3`."""
+    """Return the version from a string such as `pve-manager/9.2.11/14a22df3`."""
     return manager.split("/")[1] if manager.count("/") else manager
 
 
@@ -259,7 +261,11 @@ def volumes(data: Any, storage: str) -> tuple[VolumeRow, ...]:
 
 
 class BackupJob(NamedTuple):
-    """It saves the VMs of `pool`, else `vmids`, else all but `excluded`; with a `node` only those that are there."""
+    """A Proxmox backup job.
+
+    It covers the VMs in `pool` if that is set, otherwise `vmids`, otherwise all VMs except `excluded`. If `node` is
+    set, only the VMs on that node are covered.
+    """
 
     id: str
     is_enabled: bool
@@ -286,7 +292,7 @@ def backup_jobs(data: Any) -> tuple[BackupJob, ...]:
 
 
 def bridges(data: Any, node: str) -> tuple[BridgeState, ...]:
-    found = rows(data, f"GET /nodes/{node}/network")
+    interfaces = rows(data, f"GET /nodes/{node}/network")
     return tuple(
         BridgeState(
             name=text(row, "iface"),
@@ -295,13 +301,13 @@ def bridges(data: Any, node: str) -> tuple[BridgeState, ...]:
             cidr=text(row, "cidr"),
             gateway=text(row, "gateway"),
         )
-        for row in found
+        for row in interfaces
     )
 
 
 def tasks(data: Any, node: str) -> tuple[TaskRow, ...]:
-    """Newest first."""
-    found = (
+    """Parse a task list, and return it with the newest task first."""
+    task_rows = (
         TaskRow(
             upid=text(row, "upid"),
             kind=text(row, "type"),
@@ -314,27 +320,27 @@ def tasks(data: Any, node: str) -> tuple[TaskRow, ...]:
         )
         for row in rows(data, f"GET /nodes/{node}/tasks")
     )
-    return tuple(sorted(found, key=lambda task: task.start_time, reverse=True))
+    return tuple(sorted(task_rows, key=lambda task: task.start_time, reverse=True))
 
 
 def agent_interfaces(data: Any) -> tuple[AgentInterface, ...]:
-    found = rows(table(data, "guest agent").get("result"), "guest agent, interfaces")
+    interfaces = rows(table(data, "guest agent").get("result"), "guest agent, interfaces")
     return tuple(
         AgentInterface(
             name=text(row, "name"),
             mac=text(row, "hardware-address").upper(),
             addresses=tuple(
-                address(one, "ip-address") for one in rows(row.get("ip-addresses", []), "guest agent, addresses")
+                address(entry, "ip-address") for entry in rows(row.get("ip-addresses", []), "guest agent, addresses")
             ),
         )
-        for row in found
+        for row in interfaces
     )
 
 
 def agent_file_systems(data: Any) -> tuple[AgentFileSystem, ...]:
-    """Source: QEMU, qga/qapi-schema.json, GuestFilesystemInfo."""
-    found = rows(table(data, "guest agent").get("result"), "guest agent, file systems")
+    """Parse the guest agent's file system list. Source: QEMU, qga/qapi-schema.json, GuestFilesystemInfo."""
+    file_systems = rows(table(data, "guest agent").get("result"), "guest agent, file systems")
     return tuple(
         AgentFileSystem(text(row, "mountpoint"), number(row, "used-bytes", 0), number(row, "total-bytes", 0))
-        for row in found
+        for row in file_systems
     )

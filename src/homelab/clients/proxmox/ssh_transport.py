@@ -1,4 +1,4 @@
-"""The SSH transport: API requests translated to Proxmox' commands, which run as root on the node."""
+"""The SSH transport, which translates API requests to Proxmox commands and runs them as root on the node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from homelab.runtime import safe_json
 
 MIN_UPLOAD_BYTES_PER_S = 500_000
 KEYS = "/run/homelab-sshkeys"
-"""If this file is left behind, the next creation on the node or a reboot removes it. Only root can write to /run."""
+"""If this file is left behind, the next VM creation on the node or a reboot removes it. Only root can write to /run."""
 
 
 class _ProgressReader:
@@ -106,7 +106,7 @@ TABLE = {
 
 
 class Command(NamedTuple):
-    """A command to run on `node`, or on any node if that is empty. With `prints_json`, its output is the answer."""
+    """A command to run on `node`, or on any node if that is empty. With `prints_json`, its output is the response."""
 
     argv: tuple[str, ...]
     node: str = ""
@@ -114,44 +114,45 @@ class Command(NamedTuple):
 
     @property
     def fails_silently(self) -> bool:
-        """`qm resize` exits with 0 even if it fails; only its standard error shows the failure."""
+        """Return whether only stderr shows a failure: `qm resize` exits with 0 even if it fails."""
         return self.argv[:2] == ("qm", "resize")
 
 
 def command_for(method: str, path: str, params: Values) -> Command:
-    """The command for an API call. Raises Refused if TABLE has none."""
+    """Return the command for an API call. Raises Refused if TABLE has none."""
     if method == "GET":
         return Command(("pvesh", "get", path, *_options(params), "--output-format", "json"), prints_json=True)
-    for call, words in TABLE.items():
+    for call, template in TABLE.items():
         known_method, pattern = call.split()
-        found = re.fullmatch(_expression(pattern), path)
-        if known_method == method and found:
-            return _filled(words, found.groupdict(), path, params)
+        match = re.fullmatch(_path_regex(pattern), path)
+        if known_method == method and match:
+            return _build_command(template, match.groupdict(), path, params)
     raise Refused(f"{method} {path}", "there is no command for it", "use the API: --via auto or api", status=501)
 
 
-def _expression(pattern: str) -> str:
-    """The regular expression for a path pattern of TABLE. Only volume names may contain slashes."""
+def _path_regex(pattern: str) -> str:
+    """Return the regular expression for a path pattern in TABLE. Only volume names may contain slashes."""
     return re.sub(r"\{(\w+)\}", lambda name: f"(?P<{name[1]}>{'.+' if name[1] == 'volume' else '[^/]+'})", pattern)
 
 
-def _filled(words: str, parts: Mapping[str, str], path: str, params: Values) -> Command:
-    values = {**params, **parts, "path": path}
-    argv = [word.format_map(values) for word in words.split()]
-    used = set(re.findall(r"\{(\w+)\}", words))
-    if words.endswith(" --"):
-        return Command((*argv, *params["command"]), parts["node"], prints_json=True)
-    rest = {key: value for key, value in params.items() if key not in used}
-    is_pvesh = words.startswith("pvesh")
+def _build_command(template: str, path_params: Mapping[str, str], path: str, params: Values) -> Command:
+    """Build a command from a template in TABLE, appending the parameters that the template does not use."""
+    values = {**params, **path_params, "path": path}
+    argv = [word.format_map(values) for word in template.split()]
+    used = set(re.findall(r"\{(\w+)\}", template))
+    if template.endswith(" --"):
+        return Command((*argv, *params["command"]), path_params["node"], prints_json=True)
+    remaining = {key: value for key, value in params.items() if key not in used}
+    is_pvesh = template.startswith("pvesh")
     json_options = ("--output-format", "json") if is_pvesh else ()
-    return Command((*argv, *_options(rest), *json_options), parts.get("node", ""), prints_json=is_pvesh)
+    return Command((*argv, *_options(remaining), *json_options), path_params.get("node", ""), prints_json=is_pvesh)
 
 
 def _options(params: Values) -> list[str]:
-    return [word for key, value in params.items() for word in (f"--{key}", _text(value))]
+    return [word for key, value in params.items() for word in (f"--{key}", _format_value(value))]
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return str(int(value)) if isinstance(value, bool) else str(value)
 
 
@@ -159,21 +160,24 @@ def _text(value: Any) -> str:
 
 
 NOT_FOUND = 127
-ABSOLUTE = re.compile(r"/[\x20-\x7e]+")
+ABSOLUTE_PATH = re.compile(r"/[\x20-\x7e]+")
 READS_AT_ONCE = 3
-"""Each `pvesh` takes a second of CPU and 150 MB to start. More at once starve a small node's VMs, and time out."""
+"""Starting `pvesh` takes a second of CPU time and 150 MB.
+
+More parallel reads starve a small node's VMs and time out.
+"""
 
 
 class Ssh:
     """The SSH transport of one node. If `user` is not root, commands run with `sudo -n`. Thread-safe."""
 
     def __init__(self, node: str, shell: Shell, user: str) -> None:
-        """`node` is the expected host name; empty if it is not known yet."""
+        """Create the transport. `node` is the expected host name, or empty if it is not known yet."""
         self._node = node
         self._shell = shell
         self._user = user
-        self._is_known = False
-        self._reading = threading.BoundedSemaphore(READS_AT_ONCE)
+        self._is_verified = False
+        self._read_slots = threading.BoundedSemaphore(READS_AT_ONCE)
 
     @property
     def where(self) -> str:
@@ -181,32 +185,33 @@ class Ssh:
 
     @property
     def login(self) -> str:
-        """The beginning of a command line that runs a command as root there, to be typed by hand."""
+        """Return the command prefix with which a user runs a command as root on the node."""
         return self._shell.login if self._user == "root" else f"{self._shell.login} sudo"
 
     def connect(self) -> None:
         """Log in and, if the user is not root, check that sudo works. Raises Unreachable."""
         self._shell.connect()
         if self._user != "root":
-            self._check()
+            self._verify_host()
 
     def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
-        """Run one command as root; arguments need no quoting.
+        """Run one command as root and return its result. Arguments need no quoting.
 
-        Raises as Shell.run does, and Unreachable if sudo does not work or the machine has another host name: `qm` acts
-        on the local node, so at a wrong address it would change another node's VMs.
+        Raises the same errors as Shell.run, and Unreachable if sudo does not work or the machine has a different host
+        name. `qm` acts on the local node, so at a wrong address it would change another node's VMs.
         """
-        self._check()
+        self._verify_host()
         return self._shell.run(self._as_root(command), stdin=stdin, timeout_s=timeout_s)
 
     def jump(self) -> Shell:
-        self._check()
+        """Return the connection for use as a jump host, after checking that sshd allows forwarding."""
+        self._verify_host()
         self._shell.check_forwarding()
         return self._shell
 
-    def _check(self) -> None:
+    def _verify_host(self) -> None:
         """Check once that commands run as root and that the host name is the expected one."""
-        if self._is_known:
+        if self._is_verified:
             return
         result = self._shell.run(self._as_root(["hostname"]), timeout_s=10)
         if result.exit_code != 0 and self._user == "root":
@@ -229,13 +234,13 @@ class Ssh:
         if self._node and name != self._node:
             why = f"the machine at {self._shell.where} is {name}"
             raise Unreachable(f"SSH to node {self._node}", why, "set NODE_HOST_n to the node's own address")
-        self._is_known = True
+        self._is_verified = True
 
     def _as_root(self, command: Sequence[str]) -> list[str]:
         return list(command) if self._user == "root" else ["sudo", "-n", *command]
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
-        """See Link.call. A GET is sent once more if the connection breaks.
+        """Send one request, as described in Link.call. If the connection breaks, a GET is retried once.
 
         Most commands wait for their task. `pvesh` does too, but its exit code does not show whether the task succeeded,
         so its UPID is returned.
@@ -243,17 +248,22 @@ class Ssh:
         values = dict(params or {})
         what = f"{method} {path} at {self._shell.where}"
         if method == "GET":
-            with self._reading:
+            with self._read_slots:
                 return self._read(what, command_for(method, path, values), timeout_s)
         password = values.pop("cipassword", None)
         is_password_only = password is not None and not values.keys() - {"digest"}
-        answer = None if is_password_only else self._write_with_keys(what, method, path, values, timeout_s)
+        response = None if is_password_only else self._write_with_keys(what, method, path, values, timeout_s)
         if password is not None:
             vmid = str(values.get("vmid") or path.split("/")[4])
-            seen = ("--digest", str(values["digest"])) if is_password_only and values else ()
-            typed = f"{password}\n{password}\n".encode()
-            self._write(what, Command(("qm", "set", vmid, *seen, "--cipassword"), self._node), typed, timeout_s)
-        return answer
+            digest_option = ("--digest", str(values["digest"])) if is_password_only and values else ()
+            password_input = f"{password}\n{password}\n".encode()
+            self._write(
+                what,
+                Command(("qm", "set", vmid, *digest_option, "--cipassword"), self._node),
+                password_input,
+                timeout_s,
+            )
+        return response
 
     def put_file(self, upload: Upload) -> str:
         """Stream a file to the storage's directory under a temporary name, verify its sha256, then rename it."""
@@ -270,59 +280,65 @@ class Ssh:
     def path_of(self, volume: str) -> str:
         result = self.run(["pvesm", "path", volume])
         if result.exit_code != 0:
-            raise _refused(f"pvesm path {volume} at {self._shell.where}", result)
+            raise _refusal_error(f"pvesm path {volume} at {self._shell.where}", result)
         path = result.stdout.strip()
-        if not ABSOLUTE.fullmatch(path):
+        if not ABSOLUTE_PATH.fullmatch(path):
             raise misunderstood(f"pvesm path {volume} at {self._shell.where}", f"it printed no path but {path[:80]!r}")
         return path
 
     def _read(self, what: str, command: Command, timeout_s: float) -> Any:
-        """Does not check the host name, since any cluster member can answer a read."""
+        """Run a read command and parse its JSON.
+
+        The host name is not checked, because any cluster member can respond.
+        """
         self.connect()
-        words = self._as_root(command.argv)
+        argv = self._as_root(command.argv)
         try:
             try:
-                result = self._shell.run(words, timeout_s=timeout_s)
+                result = self._shell.run(argv, timeout_s=timeout_s)
             except Undecided:
-                result = self._shell.run(words, timeout_s=timeout_s)
+                result = self._shell.run(argv, timeout_s=timeout_s)
         except (Undecided, TimedOut) as error:
             raise Unreachable(what, error.why, error.cure) from error
         if result.exit_code != 0:
-            raise _refused(what, result)
-        return _json(what, result.raw_stdout)
+            raise _refusal_error(what, result)
+        return _parse_json(what, result.raw_stdout)
 
     def _write_with_keys(self, what: str, method: str, path: str, values: dict[str, Any], timeout_s: float) -> Any:
-        """Run a write that may have `sshkeys`: the API takes their URL-encoded text, the command a file name."""
+        """Run a write that may include `sshkeys`.
+
+        The API takes the URL-encoded keys, but the command takes a file name.
+        """
         if "sshkeys" not in values:
             return self._write(what, command_for(method, path, values), None, timeout_s)
         with temporary_key_file(self, unquote(str(values["sshkeys"])).encode()) as file:
             return self._write(what, command_for(method, path, {**values, "sshkeys": file}), None, timeout_s)
 
-    def _write(self, what: str, command: Command, typed: bytes | None, timeout_s: float) -> Any:
+    def _write(self, what: str, command: Command, stdin: bytes | None, timeout_s: float) -> Any:
         """Run a command that changes something. Raises Undecided if its result is unknown."""
         if command.node not in ("", self._node):
             why = f"only {command.node} itself can do that, and it is not reached"
             raise Unreachable(what, why, f"set NODE_HOST_n of {command.node} to its IP address")
         try:
-            result = self.run(command.argv, stdin=typed, timeout_s=timeout_s)
+            result = self.run(command.argv, stdin=stdin, timeout_s=timeout_s)
         except TimedOut as error:
             raise Undecided(what, error.why, error.cure) from error
-        if result.exit_code != 0 and (result.is_inconclusive or not _messages(result)):
+        if result.exit_code != 0 and (result.is_inconclusive or not _error_lines(result)):
             raise undecided(what, result)
-        if result.exit_code != 0 or (command.fails_silently and not result.stdout.strip() and _messages(result)):
-            raise _refused(what, result)
-        return _json(what, result.raw_stdout) if command.prints_json else None
+        if result.exit_code != 0 or (command.fails_silently and not result.stdout.strip() and _error_lines(result)):
+            raise _refusal_error(what, result)
+        return _parse_json(what, result.raw_stdout) if command.prints_json else None
 
 
-def _json(what: str, printed: bytes) -> Any:
-    """The JSON in a command's output: all of it, or the last line after a task's log."""
-    if not printed.strip():
+def _parse_json(what: str, stdout: bytes) -> Any:
+    """Parse the JSON in a command's output, which is either all of it or the last line after a task's log."""
+    if not stdout.strip():
         return None
-    last = printed.strip().splitlines()[-1]
-    for candidate in (printed, last):
+    last_line = stdout.strip().splitlines()[-1]
+    for candidate in (stdout, last_line):
         with suppress(ValueError):
             return safe_json.read(candidate)
-    raise misunderstood(what, f"it printed no JSON but {last[:80].decode(errors='replace')!r}")
+    raise misunderstood(what, f"it printed no JSON but {last_line[:80].decode(errors='replace')!r}")
 
 
 USAGE = re.compile(r"^(?:qm|pvesh|pvesm) [a-z]")
@@ -330,19 +346,19 @@ PERL_LOCALE = re.compile(r"^(?:perl: warning: |\t|    )")
 STATUS = re.compile(r"^(?P<status>4\d\d|5\d\d) (?P<text>.*)")
 
 
-def _messages(result: Result) -> list[str]:
-    """The lines of standard error without Perl's locale warnings and the usage text."""
+def _error_lines(result: Result) -> list[str]:
+    """Return the lines of standard error, without Perl's locale warnings and the usage text."""
     lines = [line for line in result.stderr.splitlines() if line.strip() and not PERL_LOCALE.match(line)]
     return [line for line in dict.fromkeys(lines) if not USAGE.match(line)]
 
 
-def _refused(what: str, result: Result) -> Refused:
-    """The error for a failed command, with the same status and text as from the API."""
-    messages = _messages(result)
+def _refusal_error(what: str, result: Result) -> Refused:
+    """Build the error for a failed command, with the same status and text as the API would return."""
+    messages = _error_lines(result)
     if result.exit_code == NOT_FOUND or not messages:
         why = f"exit code {result.exit_code}: {'; '.join(messages) or 'no error message'}"
         return Refused(what, why, "is this a Proxmox node? set NODE_HOST_n", status=result.exit_code)
-    status_line = next((found for found in map(STATUS.match, messages) if found), None)
+    status_line = next((match for match in map(STATUS.match, messages) if match), None)
     if status_line is None:
         is_unknown = any("handler defined for" in line for line in messages)
         return refusal(what, reason("; ".join(messages), result.stdout.splitlines()), 501 if is_unknown else 500)

@@ -15,83 +15,86 @@ from homelab.runtime.clock import Clock, Wait, wait_for
 logger = logging.getLogger(__name__)
 
 LOG_LINES = 5
-SILENCE_S = 900
-"""For so long a task's state may be unreadable in a row, as while its node restarts."""
+MAX_UNREADABLE_S = 900
+"""How long a task's state may stay unreadable, for example while its node restarts."""
 UPID = re.compile(r"UPID:[\w.-]+(?::[^\s:/]*){6,}")
 
 
 class TaskState(NamedTuple):
-    """The state of a task; `trouble` says why it could not be read."""
+    """The state of a task, or the reason why it could not be read."""
 
     status: str = ""
     exit_status: str = ""
-    trouble: str = ""
+    read_error: str = ""
 
     def __str__(self) -> str:
-        return self.trouble or self.status
+        return self.read_error or self.status
 
 
 def wait(transport: Transport, upid: str, *, clock: Clock, timeout_s: float) -> str:
-    """Wait until a task has succeeded; returns its exit status (`OK` or `WARNINGS: n`).
+    """Wait until a task has succeeded, and return its exit status (`OK` or `WARNINGS: n`).
 
-    Raises TaskFailed with the last log lines, or TimedOut if the task still runs after timeout_s or its state could not
-    be read for SILENCE_S. Polls every 0.05 s at first, later every 2 s.
+    Raises TaskFailed with the last log lines. Raises TimedOut if the task is still running after `timeout_s`, or if its
+    state could not be read for MAX_UNREADABLE_S. Polls every 0.05 s at first, and later every 2 s.
     """
-    node, kind, subject = _parts(upid)
+    node, kind, subject = _parse_upid(upid)
     what = f"task {kind} {subject}on {node}"
     path = f"/nodes/{node}/tasks/{upid}"
     cure = f"it may go on by itself; look at it on {node}: pvenode task status '{upid}'"
-    silent_since: float | None = None
+    unreadable_since: float | None = None
 
-    def is_over(seen: TaskState) -> bool:
-        nonlocal silent_since
-        if not seen.trouble:
-            silent_since = None
-            return seen.status == "stopped"
-        silent_since = clock.now() if silent_since is None else silent_since
-        return clock.now() - silent_since >= SILENCE_S
+    def is_finished(current: TaskState) -> bool:
+        nonlocal unreadable_since
+        if not current.read_error:
+            unreadable_since = None
+            return current.status == "stopped"
+        if unreadable_since is None:
+            unreadable_since = clock.now()
+        return clock.now() - unreadable_since >= MAX_UNREADABLE_S
 
-    state = wait_for(lambda: _look(transport, path, what), is_over, Wait(what, timeout_s, clock, cure))
-    if state.trouble:
-        raise TimedOut(what, f"its state could not be read for {SILENCE_S // 60} minutes: {state.trouble}", cure)
+    state = wait_for(lambda: _read_state(transport, path, what), is_finished, Wait(what, timeout_s, clock, cure))
+    if state.read_error:
+        raise TimedOut(
+            what, f"its state could not be read for {MAX_UNREADABLE_S // 60} minutes: {state.read_error}", cure
+        )
     if state.exit_status == "OK":
         return state.exit_status
-    log = _log(transport, path)
+    log = _read_log_tail(transport, path)
     if state.exit_status.startswith("WARNINGS"):
         logger.warning("%s ended with %s: %s", what, state.exit_status, "; ".join(log))
         return state.exit_status
     if NOT_THERE.search(state.exit_status):
         raise NotThere(what, state.exit_status, "look where the VM is: GET /cluster/resources", status=500)
-    remedy = cure_for("\n".join([state.exit_status, *log]), token=upid.split(":")[7]) or _see(path)
-    raise TaskFailed(f"{what} failed", _reason(state.exit_status, log), remedy)
+    failure_cure = cure_for("\n".join([state.exit_status, *log]), token=upid.split(":")[7]) or _show_log_cure(path)
+    raise TaskFailed(f"{what} failed", _describe_failure(state.exit_status, log), failure_cure)
 
 
 def check(answer: Any, what: str) -> None:
-    """Raise Misunderstood if an answer is not a task's UPID."""
+    """Raise Misunderstood if a response is not a task's UPID."""
     if not isinstance(answer, str) or not UPID.fullmatch(answer):
-        shown = repr(answer)[:80]
-        raise Misunderstood(what, f"{shown} is no task id", "report this with the Proxmox version")
+        excerpt = repr(answer)[:80]
+        raise Misunderstood(what, f"{excerpt} is no task id", "report this with the Proxmox version")
 
 
-def _parts(upid: str) -> tuple[str, str, str]:
-    """Node, type and subject (for messages) of `UPID:node:pid:pstart:starttime:type:id:user:`."""
+def _parse_upid(upid: str) -> tuple[str, str, str]:
+    """Return the node, type and subject (for messages) from `UPID:node:pid:pstart:starttime:type:id:user:`."""
     check(upid, "a task of Proxmox'")
     parts = upid.split(":")
     subject = f"VM {parts[6]}" if parts[6].isdigit() else parts[6]
     return parts[1], parts[5], f"of {subject} " if subject else ""
 
 
-def _look(transport: Transport, path: str, what: str) -> TaskState:
+def _read_state(transport: Transport, path: str, what: str) -> TaskState:
     """Read the task's state. Connection errors are returned as a state, so that the caller keeps waiting."""
     try:
-        seen = table(transport.call("GET", f"{path}/status"), what)
+        response = table(transport.call("GET", f"{path}/status"), what)
     except (Unreachable, Undecided, Misunderstood) as error:
-        return TaskState(trouble=str(error))
-    return TaskState(text(seen, "status"), text(seen, "exitstatus"))
+        return TaskState(read_error=str(error))
+    return TaskState(text(response, "status"), text(response, "exitstatus"))
 
 
-def _log(transport: Transport, path: str) -> list[str]:
-    """The last lines of the task's log, or the error if it cannot be read."""
+def _read_log_tail(transport: Transport, path: str) -> list[str]:
+    """Return the last lines of the task's log, or the error message if the log cannot be read."""
     try:
         lines = rows(transport.call("GET", f"{path}/log", {"limit": 500}), path)
     except (Unreachable, Undecided, Misunderstood) as error:
@@ -99,15 +102,15 @@ def _log(transport: Transport, path: str) -> list[str]:
     return [text(line, "t") for line in lines][-LOG_LINES:]
 
 
-def _reason(exit_status: str, log: list[str]) -> str:
-    """QEMU's own messages if there are any, else the exit status and the last log lines."""
-    if (own := reason(exit_status, log)) != exit_status:
-        return own
-    more = [line for line in log if line.strip() and exit_status not in line]
-    return "; ".join([exit_status, *more])
+def _describe_failure(exit_status: str, log: list[str]) -> str:
+    """Return QEMU's own messages if there are any, otherwise the exit status and the last log lines."""
+    if (qemu_reason := reason(exit_status, log)) != exit_status:
+        return qemu_reason
+    details = [line for line in log if line.strip() and exit_status not in line]
+    return "; ".join([exit_status, *details])
 
 
-def _see(path: str) -> str:
-    """In quotes, since a shell would take the ! of an API token for a command of its own."""
+def _show_log_cure(path: str) -> str:
+    """Return a cure that shows the task's log. The UPID is quoted because a shell would expand the ! of a token."""
     _, _, node, _, upid = path.split("/")
     return f"see its log on {node}: pvenode task log '{upid}'"

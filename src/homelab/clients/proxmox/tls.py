@@ -22,11 +22,11 @@ from homelab.errors import ChangedIdentity, HomelabError, Misunderstood
 
 PEM_CERTIFICATE = re.compile(f"{ssl.PEM_HEADER}.+?{ssl.PEM_FOOTER}", re.DOTALL)
 NODE_CERTIFICATES = ("/etc/pve/local/pveproxy-ssl.pem", "/etc/pve/local/pve-ssl.pem")
-"""pveproxy uses the first one if it exists (a custom or Let's Encrypt certificate), else the cluster's."""
+"""pveproxy uses the first if it exists (a custom or Let's Encrypt certificate), otherwise the cluster's."""
 
 
 def is_node_certificate(fingerprint: str, root: Root) -> bool | None:
-    """Does the node use this certificate for its API? Read over SSH; None if that fails. Raises ChangedIdentity."""
+    """Return whether the node's API uses this certificate, or None if SSH cannot tell. Raises ChangedIdentity."""
     try:
         installed = fingerprints_in(root.run(["cat", *NODE_CERTIFICATES]).stdout)
     except ChangedIdentity:
@@ -37,14 +37,14 @@ def is_node_certificate(fingerprint: str, root: Root) -> bool | None:
 
 
 def fingerprint_of(certificate: bytes) -> str:
-    """SHA-256 of a DER certificate in Proxmox' format: upper-case hex pairs with colons."""
+    """Return the SHA-256 of a DER certificate in the Proxmox format: upper-case hex pairs separated by colons."""
     return hashlib.sha256(certificate).digest().hex(":").upper()
 
 
 def fingerprints_in(pem: str) -> frozenset[str]:
-    """Fingerprints of all certificates in a PEM text. Raises Misunderstood if one is damaged."""
+    """Return the fingerprints of all certificates in a PEM text. Raises Misunderstood if one is damaged."""
     try:
-        return frozenset(fingerprint_of(ssl.PEM_cert_to_DER_cert(found)) for found in PEM_CERTIFICATE.findall(pem))
+        return frozenset(fingerprint_of(ssl.PEM_cert_to_DER_cert(block)) for block in PEM_CERTIFICATE.findall(pem))
     except ValueError as error:
         raise Misunderstood("a certificate of the node", f"it is damaged: {error}", "pvecm updatecerts -f") from error
 
@@ -60,23 +60,23 @@ class KnownCertificates(Protocol):
 
 
 class Verifier(NamedTuple):
-    """Verifies an unknown certificate: over SSH on the node itself, or if that fails by asking the user."""
+    """Verifies an unknown certificate over SSH on the node itself or, if that fails, by prompting the user."""
 
     known: KnownCertificates
     root: Root | None
 
     def is_trusted(self, host: str, port: int, shown: str, *, is_changed: bool) -> bool | None:
-        """Should the presented certificate be trusted from now on? None if that cannot be decided.
+        """Return whether to trust the presented certificate, or None if that cannot be decided.
 
-        The user is not asked about a changed certificate here: the `trust` command shows old and new. Raises
-        ChangedIdentity.
+        A trusted certificate is stored. The user is not prompted about a changed certificate here, because the `trust`
+        command shows both the old and the new one. Raises ChangedIdentity.
         """
-        is_nodes = is_node_certificate(shown, self.root) if self.root else None
-        if is_nodes:
+        is_installed = is_node_certificate(shown, self.root) if self.root else None
+        if is_installed:
             self.known.learn_certificate(host, port, shown)
-        if is_nodes is None and not is_changed:
+        if is_installed is None and not is_changed:
             return self.known.confirm_certificate(host, port, shown) or None
-        return is_nodes
+        return is_installed
 
 
 # --- connections ------------------------------------------------------------------------------------------------------
@@ -84,20 +84,24 @@ class Verifier(NamedTuple):
 
 UPLOAD_BLOCK_BYTES = 1 << 18
 HANDSHAKE_TIMEOUT_S = 30.0
-"""A busy node accepts a connection at once, and may take long for all that follows."""
+"""A busy node accepts a connection immediately, but may be slow with everything that follows."""
 
 
 def ca_context(ca_bundle: Path | None) -> ssl.SSLContext:
-    """A context that trusts only the given CA bundle, or without one the public CAs.
+    """Return a context that trusts only the given CA bundle, or the public CAs if there is none.
 
-    Cached until the bundle's content changes, because loading the CAs takes longer than a request. Raises OSError.
+    The context is cached until the bundle's content changes, because loading the CAs takes longer than a request.
+    Raises OSError.
     """
     return _public_ca_context() if ca_bundle is None else _bundle_context(ca_bundle, ca_bundle.read_bytes())
 
 
 @cache
 def _bundle_context(ca_bundle: Path, _content: bytes) -> ssl.SSLContext:
-    """Without VERIFY_X509_STRICT, the default since Python 3.13: Proxmox' CA lacks extensions that it requires."""
+    """Create a context without VERIFY_X509_STRICT (the default since Python 3.13), which the Proxmox CA would fail.
+
+    That CA lacks extensions that strict verification requires.
+    """
     context = ssl.create_default_context(cafile=str(ca_bundle))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
@@ -114,7 +118,7 @@ def _public_ca_context() -> ssl.SSLContext:
 
 @cache
 def _unverified_context() -> ssl.SSLContext:
-    """For connections where the caller compares the certificate's fingerprint."""
+    """Return a context without verification, for callers that compare the certificate's fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -124,8 +128,9 @@ def _unverified_context() -> ssl.SSLContext:
 class TlsTrust(NamedTuple):
     """Which certificate to accept at one address.
 
-    If `fingerprint` (PROXMOX_FINGERPRINT_n) is set, only that one. Otherwise the `known` one, stored by an earlier run,
-    or one signed by `ca_bundle` (PROXMOX_CA_BUNDLE), or without a bundle by a public CA.
+    If `fingerprint` (PROXMOX_FINGERPRINT_n) is set, only that certificate is accepted. Otherwise the `known`
+    certificate that an earlier run stored is accepted, and so is one signed by `ca_bundle` (PROXMOX_CA_BUNDLE) or,
+    without a bundle, by a public CA.
     """
 
     ca_bundle: Path | None = None
@@ -134,12 +139,12 @@ class TlsTrust(NamedTuple):
 
     @property
     def expected(self) -> str | None:
-        """The certificate to expect, which is accepted without loading the CAs."""
+        """Return the fingerprint of the expected certificate, which is accepted without loading the CAs."""
         return self.fingerprint or self.known
 
 
 class HandshakeFailed(SSLError):
-    """No secure connection came about, so that no request was sent.
+    """The TLS handshake failed, so no request was sent.
 
     `shown` is the fingerprint of a certificate that is neither pinned, stored nor signed by a trusted CA.
     """
@@ -168,26 +173,26 @@ class _Connection(HTTPSConnection):
             raise HandshakeFailed(str(error)) from error
 
     def _connect(self) -> None:
-        shown = ""
+        presented = ""
         if self._trust.expected:
-            shown = self._fetch_fingerprint()
-            if shown == self._trust.expected:
+            presented = self._fetch_fingerprint()
+            if presented == self._trust.expected:
                 self.is_verified = True
                 return
             self.close()
             if self._trust.fingerprint:
-                raise HandshakeFailed("certificate verify failed: not the pinned fingerprint", shown)
+                raise HandshakeFailed("certificate verify failed: not the pinned fingerprint", presented)
         try:
-            authorities = ca_context(self._trust.ca_bundle)
+            context = ca_context(self._trust.ca_bundle)
         except OSError as error:
             raise HandshakeFailed(f"the CA bundle cannot be read: {error}") from error
         try:
-            self._connect_with(authorities)
+            self._connect_with(context)
         except ssl.SSLCertVerificationError as error:
             self.close()
-            shown = shown or self._fetch_fingerprint()
+            presented = presented or self._fetch_fingerprint()
             self.close()
-            raise HandshakeFailed(f"certificate verify failed: {error.verify_message}", shown) from error
+            raise HandshakeFailed(f"certificate verify failed: {error.verify_message}", presented) from error
 
     def _connect_with(self, context: ssl.SSLContext) -> None:
         self.ssl_context = context
@@ -211,13 +216,13 @@ class Connections(HTTPSConnectionPool):
 
 
 def fetch_fingerprint(host: str, port: int) -> str:
-    """The fingerprint of the certificate presented at an address. Sends no request. Raises OSError."""
+    """Return the fingerprint of the certificate presented at an address. Sends no request. Raises OSError."""
     certificate = ssl.get_server_certificate((host, port), timeout=HANDSHAKE_TIMEOUT_S)
     return fingerprint_of(ssl.PEM_cert_to_DER_cert(certificate))
 
 
 def ca_error(host: str, port: int, ca_bundle: Path | None) -> str:
-    """Why the certificate presented at an address fails CA verification; empty if it passes. Raises OSError."""
+    """Return why the certificate at an address fails CA verification, or an empty string. Raises OSError."""
     try:
         with (
             socket.create_connection((host, port), HANDSHAKE_TIMEOUT_S) as plain,

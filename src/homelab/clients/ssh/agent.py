@@ -1,4 +1,4 @@
-"""The keys in SSH agents. paramiko asks only the one in SSH_AUTH_SOCK, for all its keys."""
+"""Reads the keys in SSH agents. paramiko itself only supports the agent in SSH_AUTH_SOCK, and offers all its keys."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ if TYPE_CHECKING:
     import paramiko
 
 
-ANSWERS_WITHIN_S = 30
+TIMEOUT_S = 30
 
 
 def open_agent(path: str, wanted: Container[str | None] | None = None) -> paramiko.Agent | None:
-    """The agent at this socket; with only the `wanted` public keys (base64) if they are given. None if none answers."""
+    """Connect to the agent at this socket, or return None if it does not respond.
+
+    If `wanted` is given, the agent offers only those public keys (base64).
+    """
     import paramiko
 
     class Agent(paramiko.Agent):
@@ -29,10 +32,10 @@ def open_agent(path: str, wanted: Container[str | None] | None = None) -> parami
         return None
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.settimeout(ANSWERS_WITHIN_S)
+        connection.settimeout(TIMEOUT_S)
         connection.connect(path)
         agent = Agent(connection)
-        connection.settimeout(None)  # a person may have to confirm that a key is used
+        connection.settimeout(None)  # the user may have to confirm each use of a key
         return agent
     except (OSError, ValueError, paramiko.SSHException):
         connection.close()
@@ -40,7 +43,7 @@ def open_agent(path: str, wanted: Container[str | None] | None = None) -> parami
 
 
 def public_keys_in(path: str) -> frozenset[str]:
-    """The public keys (base64) in the agent at this socket. Also empty if it is locked or does not answer."""
+    """Return the public keys (base64) in the agent at this socket. The set is empty if it is locked or unresponsive."""
     agent = open_agent(path)
     if agent is None:
         return frozenset()

@@ -36,33 +36,33 @@ GUEST_KEYS = EnvKeys("CLOUD_USER", "VM_SSH_PORT")
 
 
 class Machine(NamedTuple):
-    """The address of a machine. Without `user`, ssh_config decides; `jump` is the jump host, if one is needed.
-
-    `key_path` is SSH_KEY_PATH.
-    """
+    """The address of a machine and how to log in to it."""
 
     host: str
     port: int = SSH_PORT
     user: str | None = None
+    """The login user. If it is None, ssh_config decides."""
     keys: EnvKeys = NODE_KEYS
     jump: Machine | None = None
+    """The jump host, if one is needed."""
     key_path: Path | None = None
+    """SSH_KEY_PATH."""
 
     @property
     def where(self) -> str:
-        """The machine in messages: `user@host`, with `:port` if that is not 22."""
-        return self._at_host if self.port == SSH_PORT else f"{self._at_host}:{self.port}"
+        """Return the machine's name for messages: `user@host`, with `:port` if that is not 22."""
+        return self._user_at_host if self.port == SSH_PORT else f"{self._user_at_host}:{self.port}"
 
     @property
     def login(self) -> str:
-        """The command to log in by hand, such as `ssh -p PORT user@host`."""
-        key = f"-i {shlex.quote(str(self.key_path))} " if self.key_path else ""
-        through = f"-J {self.jump.where} " if self.jump else ""
-        at_port = "" if self.port == SSH_PORT else f"-p {self.port} "
-        return f"ssh {key}{through}{at_port}{self._at_host}"
+        """Return the command for logging in manually, such as `ssh -p PORT user@host`."""
+        key_option = f"-i {shlex.quote(str(self.key_path))} " if self.key_path else ""
+        jump_option = f"-J {self.jump.where} " if self.jump else ""
+        port_option = "" if self.port == SSH_PORT else f"-p {self.port} "
+        return f"ssh {key_option}{jump_option}{port_option}{self._user_at_host}"
 
     @property
-    def _at_host(self) -> str:
+    def _user_at_host(self) -> str:
         return f"{self.user}@{self.host}" if self.user else self.host
 
 
@@ -73,16 +73,16 @@ CONNECT_TIMEOUT_S = 5.0
 HANDSHAKE_TIMEOUT_S = 10.0
 KEEPALIVE_S = 15
 DEAD_AFTER_MS = 20_000
-"""TCP_USER_TIMEOUT, to detect a dead connection. Linux only; elsewhere the command's timeout has to do."""
+"""TCP_USER_TIMEOUT, to detect a dead connection. Linux only; other systems rely on the command's timeout."""
 CIPHERS = ("aes256-gcm@openssh.com", "aes128-gcm@openssh.com", "aes256-ctr", "aes192-ctr", "aes128-ctr")
 """GCM first: uploads need half the CPU time that they need with paramiko's default. OpenSSH supports it since 6.2."""
-IS_IT_ON = "is the machine on, the address right, and is there a way to its network from here?"
-NEW_KEY = "ssh-keygen -t ed25519"
+NO_ANSWER_CURE = "is the machine on, the address right, and is there a way to its network from here?"
+KEYGEN_COMMAND = "ssh-keygen -t ed25519"
 LOOK_AT_SSHD = "on that machine: journalctl -u ssh -n 20"
 
 
 class NoAnswer(Unreachable):
-    """Nothing answers at the address, not even with a refusal."""
+    """Nothing responds at the address, not even by refusing the connection."""
 
 
 def log_in(
@@ -94,13 +94,13 @@ def log_in(
     logging.getLogger("paramiko").setLevel(logging.CRITICAL)
     verifier = trust or options.known_hosts
     proxy = ProxyCommand(options.proxy) if options.proxy and tunnel is None else None
-    connection = tunnel or (proxy.socket if proxy else _socket(options, machine))
+    connection = tunnel or (proxy.socket if proxy else _open_socket(options, machine))
     client = paramiko.SSHClient()
-    client.set_missing_host_key_policy(_policy(verifier, options))
-    named = None if options.asks_agent else public_keys_of(options.key_files)
-    agent = open_agent(options.agent, named)
+    client.set_missing_host_key_policy(_host_key_policy(verifier, options))
+    allowed_agent_keys = None if options.asks_agent else public_keys_of(options.key_files)
+    agent = open_agent(options.agent, allowed_agent_keys)
     agent_keys = agent.get_keys() if agent else None
-    client._agent = agent  # type: ignore[attr-defined] # there is no other way to choose it
+    client._agent = agent  # type: ignore[attr-defined] # paramiko has no other way to choose the agent
     try:
         client.connect(
             options.host,
@@ -120,23 +120,21 @@ def log_in(
         client.close()
         raise
     except (paramiko.SSHException, EOFError, OSError, ValueError) as error:
-        met = client.get_transport()
-        is_waiting = met is not None and met.initial_kex_done and met.is_active()
+        failed_transport = client.get_transport()
+        is_waiting = failed_transport is not None and failed_transport.initial_kex_done and failed_transport.is_active()
         client.close()
         connection.close()
-        if proxy and not (met and met.initial_kex_done):
-            why = (
-                f"no connection through the ProxyCommand or ProxyJump of ssh_config: {proxy.complaint() or _why(error)}"
-            )
+        if proxy and not (failed_transport and failed_transport.initial_kex_done):
+            why = f"no connection through the ProxyCommand or ProxyJump of ssh_config: {proxy.complaint() or _describe_error(error)}"
             cure = f"see whether ssh itself gets through: {machine.login} true"
             raise Unreachable(f"SSH to {machine.where}", why, cure) from error
-        raise _failure(error, options, machine, agent_keys, is_waiting=is_waiting) from error
+        raise _login_error(error, options, machine, agent_keys, is_waiting=is_waiting) from error
     transport = cast("paramiko.Transport", client.get_transport())
     transport.set_keepalive(KEEPALIVE_S)
     return client, transport
 
 
-def _socket(options: HostOptions, machine: Machine) -> socket.socket:
+def _open_socket(options: HostOptions, machine: Machine) -> socket.socket:
     """Open the TCP connection ourselves, because paramiko does not set TCP_NODELAY, which costs 40 ms per command."""
     where = machine.where
     try:
@@ -146,20 +144,20 @@ def _socket(options: HostOptions, machine: Machine) -> socket.socket:
         raise Unreachable(f"SSH to {where}", why, "give its address instead") from error
     except TimeoutError as error:
         why = f"no answer within {CONNECT_TIMEOUT_S:.0f} s"
-        raise NoAnswer(f"SSH to {where}", why, IS_IT_ON) from error
+        raise NoAnswer(f"SSH to {where}", why, NO_ANSWER_CURE) from error
     except OSError as error:
         if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
-            raise NoAnswer(f"SSH to {where}", str(error.strerror).lower(), IS_IT_ON) from error
+            raise NoAnswer(f"SSH to {where}", str(error.strerror).lower(), NO_ANSWER_CURE) from error
         raise Unreachable(
-            f"SSH to {where}", (error.strerror or str(error)).lower(), _look_or_set_port(machine)
+            f"SSH to {where}", (error.strerror or str(error)).lower(), _sshd_or_port_cure(machine)
         ) from error
     connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", socket.TCP_NODELAY), DEAD_AFTER_MS)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
 
 
-def _policy(verifier: Trust, options: HostOptions) -> paramiko.MissingHostKeyPolicy:
-    """Let `verifier` check every host key: we load none into paramiko, so that each one counts as missing."""
+def _host_key_policy(verifier: Trust, options: HostOptions) -> paramiko.MissingHostKeyPolicy:
+    """Return a policy that lets `verifier` check every host key. paramiko loads none, so each counts as missing."""
     import paramiko
 
     class Policy(paramiko.MissingHostKeyPolicy):
@@ -170,29 +168,29 @@ def _policy(verifier: Trust, options: HostOptions) -> paramiko.MissingHostKeyPol
 
 
 def _transport_factory(kinds: Sequence[str]) -> Callable[..., paramiko.Transport]:
-    """Makes transports that prefer the known host key types, as OpenSSH does."""
+    """Return a factory for transports that prefer the known host key types, as OpenSSH does."""
     import paramiko
 
-    def make(*args: object, **kwargs: object) -> paramiko.Transport:
+    def create_transport(*args: object, **kwargs: object) -> paramiko.Transport:
         transport = paramiko.Transport(*args, **kwargs)  # type: ignore[arg-type]
         security = transport.get_security_options()
         names = ["rsa-sha2-512" if kind == "ssh-rsa" else kind for kind in kinds]
-        first = [name for name in names if name in security.key_types]
-        security.key_types = (*first, *(kind for kind in security.key_types if kind not in first))
+        preferred = [name for name in names if name in security.key_types]
+        security.key_types = (*preferred, *(kind for kind in security.key_types if kind not in preferred))
         security.ciphers = CIPHERS
         return transport
 
-    return make
+    return create_transport
 
 
-def _failure(
+def _login_error(
     error: Exception, options: HostOptions, machine: Machine, agent_keys: Sequence[object] | None, *, is_waiting: bool
 ) -> Unreachable:
-    """The error for a login that failed after the TCP connection was established.
+    """Build the error for a login that failed after the TCP connection was established.
 
-    `agent_keys` is None if no SSH agent answers.
-    `is_waiting`: the machine's host key was right, and it still waits for a key that it knows. paramiko's error is then
-    that of reading the last file as a kind of key that it is not.
+    `agent_keys` is None if no SSH agent responds. `is_waiting` means that the host key was accepted and the server is
+    still waiting for an authorized key. In that case, paramiko's error only comes from trying to parse the last key
+    file as the wrong key type.
     """
     import paramiko
 
@@ -206,59 +204,59 @@ def _failure(
     if isinstance(error, FileNotFoundError | PermissionError):
         cure = "correct SSH_KEY_PATH"
         if isinstance(error, PermissionError):
-            cure = f'if the key is yours: sudo chown "$USER" {_first(options.key_files)}; else {cure}'
+            cure = f'if the key is yours: sudo chown "$USER" {_quote_first(options.key_files)}; else {cure}'
         why = f"the private key {error.filename} cannot be read ({error.strerror})"
         return LoginRefused(f"SSH to {where}", why, cure)
     is_refused = isinstance(error, paramiko.AuthenticationException) or "authentication" in str(error).lower()
     if is_refused or (is_waiting and any(map(public_key_of, options.key_files))):
-        return _key_refused(options, machine, agent_keys)
+        return _key_refused_error(options, machine, agent_keys)
     if is_waiting and options.key_files:
-        key = _first(options.key_files)
+        key = _quote_first(options.key_files)
         cure = f"if it has a passphrase: ssh-add {key}; else have OpenSSH write it anew: ssh-keygen -p -f {key}"
         return LoginRefused(f"SSH to {where}", f"the private key is not understood: {error}", cure)
-    why = f"no SSH connection: {_why(error)}"
-    return Unreachable(f"SSH to {where}", why, _look_or_set_port(machine))
+    why = f"no SSH connection: {_describe_error(error)}"
+    return Unreachable(f"SSH to {where}", why, _sshd_or_port_cure(machine))
 
 
-def _why(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return str(error) or "it was closed before the login"
 
 
-def _key_refused(options: HostOptions, machine: Machine, agent_keys: Sequence[object] | None) -> KeyRefused:
-    """The error for a machine that takes none of the keys offered, or to which none could be offered."""
+def _key_refused_error(options: HostOptions, machine: Machine, agent_keys: Sequence[object] | None) -> KeyRefused:
+    """Build the error for a machine that accepts none of the offered keys, or for having no key to offer."""
     offered = [str(path) for path in options.key_files if path.suffix != PUBLIC]
     offered += ["the SSH agent's keys"] if agent_keys else []
-    key = f"-i {_first(options.key_files)} " if options.key_files else ""
-    copy = f"ssh-copy-id {key}-p {options.port} {options.user}@{machine.host}"
+    key_option = f"-i {_quote_first(options.key_files)} " if options.key_files else ""
+    copy_command = f"ssh-copy-id {key_option}-p {options.port} {options.user}@{machine.host}"
     if offered:
         why = f"authentication failed (offered: {', '.join(offered)})"
-        cure = f"{copy}; or set SSH_KEY_PATH or {machine.keys.user}"
+        cure = f"{copy_command}; or set SSH_KEY_PATH or {machine.keys.user}"
     elif options.unreadable:
         why = f"there is no SSH key to log in with: {options.unreadable[0]} cannot be read"
-        cure = f'if the key is yours: sudo chown "$USER" {_first(options.unreadable)}; else set SSH_KEY_PATH'
+        cure = f'if the key is yours: sudo chown "$USER" {_quote_first(options.unreadable)}; else set SSH_KEY_PATH'
     elif options.agent:
-        agent = "does not answer" if agent_keys is None else "shows none that may be used"
-        why = f"there is no SSH key to log in with: no private key file, and the SSH agent {agent}"
+        agent_problem = "does not answer" if agent_keys is None else "shows none that may be used"
+        why = f"there is no SSH key to log in with: no private key file, and the SSH agent {agent_problem}"
         cure = "start or unlock the SSH agent, or set SSH_KEY_PATH; if you have no key yet: "
-        cure += f"{NEW_KEY}; then {copy}"
+        cure += f"{KEYGEN_COMMAND}; then {copy_command}"
     else:
         why = "there is no SSH key to log in with: no private key file, and no SSH agent"
-        cure = f"{NEW_KEY}; then {copy}; if you have a key elsewhere, set SSH_KEY_PATH"
-    public_key = _public_half(options.key_files)
-    commands = [copy] if offered else [NEW_KEY, copy]
+        cure = f"{KEYGEN_COMMAND}; then {copy_command}; if you have a key elsewhere, set SSH_KEY_PATH"
+    public_key = _public_key_path(options.key_files)
+    commands = [copy_command] if offered else [KEYGEN_COMMAND, copy_command]
     return KeyRefused(f"SSH to {machine.where}", why, cure, user=options.user, public_key=public_key, commands=commands)
 
 
-def _look_or_set_port(machine: Machine) -> str:
+def _sshd_or_port_cure(machine: Machine) -> str:
     return f"{LOOK_AT_SSHD}; or set {machine.keys.port}, if SSH listens elsewhere there"
 
 
-def _first(paths: Sequence[Path]) -> str:
+def _quote_first(paths: Sequence[Path]) -> str:
     return shlex.quote(str(paths[0])) if paths else "KEY"
 
 
-def _public_half(key_files: Sequence[Path]) -> str:
-    """The public key's file beside the first of these, quoted for a shell; empty if there is none."""
+def _public_key_path(key_files: Sequence[Path]) -> str:
+    """Return the path of the first key file's public key, quoted for a shell. It is empty if there is no key file."""
     if not key_files:
         return ""
     return shlex.quote(f"{str(key_files[0]).removesuffix(PUBLIC)}{PUBLIC}")

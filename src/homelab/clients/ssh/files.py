@@ -20,15 +20,15 @@ logger = logging.getLogger(__name__)
 SHA256 = re.compile(r"\\?([0-9a-f]{64})\s")
 """The output of sha256sum. It starts with a backslash if the file name contains one."""
 PRIVATE = "0600"
-"""The mode that mktemp gives."""
+"""The mode with which mktemp creates files."""
 
 
 class Root(Protocol):
-    """Runs commands as root on a machine, such as a Sudo or a proxmox.over_ssh.Ssh."""
+    """Runs commands as root on a machine, such as Sudo or the Proxmox SSH transport."""
 
     @property
     def where(self) -> str:
-        """The machine in messages."""
+        """Return the machine's name for messages."""
         ...
 
     def run(
@@ -50,16 +50,16 @@ class Sudo(NamedTuple):
 
 
 class Login(Protocol):
-    """A machine where the user may run commands by sudo, such as a Shell."""
+    """A machine on which the user may run commands with sudo, such as a Shell."""
 
     @property
     def where(self) -> str:
-        """The machine in messages."""
+        """Return the machine's name for messages."""
         ...
 
     @property
     def login(self) -> str:
-        """The command to log in by hand."""
+        """Return the command for logging in manually."""
         ...
 
     def run(self, command: Sequence[str]) -> Result: ...
@@ -75,7 +75,7 @@ class Target(NamedTuple):
 
 
 def get_text(machine: Login, path: str) -> str | None:
-    """The text of a file; None if there is none. Raises Refused if it cannot be read."""
+    """Return the text of a file, or None if it does not exist. Raises Refused if it cannot be read."""
     result = machine.run(["sudo", "-n", "cat", path])
     if result.exit_code == 0:
         return result.stdout
@@ -87,55 +87,55 @@ def get_text(machine: Login, path: str) -> str | None:
 
 
 def put_private_file(root: Root, path: str, content: bytes) -> None:
-    """Write a short file that only root can read. Raises as put_file does."""
+    """Write a short file that only root can read. Raises the same errors as put_file."""
     put_file(root, Target(path, hashlib.sha256(content).hexdigest(), PRIVATE, 60), content)
 
 
 def put_file(root: Root, target: Target, content: bytes | Readable) -> None:
-    """Write to a temporary file in the same folder, verify it, then move it to its place.
+    """Write a file atomically: write a temporary file in the same directory, verify it, then rename it.
 
-    Raises Refused if the file cannot be written or its checksum is wrong, Undecided or Misunderstood if that is
-    unknown, and whatever `root.run` raises. Deletes temporary files of earlier, interrupted attempts.
+    Raises Refused if the file cannot be written or its checksum is wrong, Undecided or Misunderstood if the outcome is
+    unknown, and whatever `root.run` raises. Also deletes the temporary files of earlier, interrupted attempts.
     """
     what = f"{root.where}: {target.path} cannot be written"
     _output(root, mkdir(target), what)
     remove_parts(root, target.path)
-    part = _new_part(root, target.path, what)
+    temporary_path = _create_temporary_file(root, target.path, what)
     try:
-        _output(root, dd(part), what, stdin=content, timeout_s=target.timeout_s)
-        arrived = sha256_of(root, part, target.timeout_s)
-        if arrived != target.sha256:
-            why = f"it did not arrive whole: sha256 {arrived}, wanted {target.sha256}"
+        _output(root, dd(temporary_path), what, stdin=content, timeout_s=target.timeout_s)
+        actual_sha256 = sha256_of(root, temporary_path, target.timeout_s)
+        if actual_sha256 != target.sha256:
+            why = f"it did not arrive whole: sha256 {actual_sha256}, wanted {target.sha256}"
             raise Refused(what, why, "run again", status=1)
         if target.mode != PRIVATE:
-            _output(root, ["chmod", target.mode, part], what)
-        _output(root, ["mv", "-f", part, target.path], what)
+            _output(root, ["chmod", target.mode, temporary_path], what)
+        _output(root, ["mv", "-f", temporary_path, target.path], what)
     except HomelabError:
-        discard(root, part)
+        discard(root, temporary_path)
         raise
 
 
 def put_short_files(root: Root, files: Mapping[str, str]) -> None:
-    """Write texts that everybody may read, by path, all in one command; put_file runs seven for each file.
+    """Write world-readable text files, keyed by path, with one command. put_file runs seven for each file.
 
-    Not for files that have to be whole after a power failure. Raises as put_file does.
+    Do not use this for files that must be complete after a power failure. Raises the same errors as put_file.
     """
     import tarfile
 
     archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w") as packed:
+    with tarfile.open(fileobj=archive, mode="w") as tar:
         for path, text in files.items():
             content = text.encode(errors="surrogateescape")  # it may hold file names that are not UTF-8
             file = tarfile.TarInfo(path)
             file.size = len(content)
             file.mode = 0o644
-            packed.addfile(file, io.BytesIO(content))
+            tar.addfile(file, io.BytesIO(content))
     what = f"{root.where}: {', '.join(files)} cannot be written"
     _output(root, ["tar", "-xPf", "-"], what, stdin=archive.getvalue())
 
 
 def remove_parts(root: Root, path: str) -> None:
-    """Delete the temporary files that interrupted calls of put_file left. Raises as put_file does."""
+    """Delete the temporary files left by interrupted calls of put_file. Raises the same errors as put_file."""
     try:
         _output(root, find_and_delete_parts(path), f"{root.where}: parts of {path} cannot be removed")
     except Refused as error:
@@ -144,13 +144,13 @@ def remove_parts(root: Root, path: str) -> None:
 
 
 def sha256_of(root: Root, path: str, timeout_s: float) -> str:
-    """The checksum of a file on the machine. Raises as put_file does."""
+    """Return the checksum of a file on the machine. Raises the same errors as put_file."""
     what = f"{root.where}: {path} cannot be checked"
-    printed = _output(root, ["sha256sum", path], what, timeout_s=timeout_s)
-    found = SHA256.match(printed)
-    if found is None:
-        raise Misunderstood(what, f"sha256sum prints no hash but {printed[:80]!r}", "see what it prints there by hand")
-    return found[1]
+    stdout = _output(root, ["sha256sum", path], what, timeout_s=timeout_s)
+    match = SHA256.match(stdout)
+    if match is None:
+        raise Misunderstood(what, f"sha256sum prints no hash but {stdout[:80]!r}", "see what it prints there by hand")
+    return match[1]
 
 
 def discard(root: Root, path: str) -> None:
@@ -161,13 +161,15 @@ def discard(root: Root, path: str) -> None:
         logger.warning("%s: %s may be left: %s", root.where, path, error)
 
 
-def _new_part(root: Root, path: str, what: str) -> str:
-    """Create an empty temporary file in the same folder, readable only by root; returns its path."""
+def _create_temporary_file(root: Root, path: str, what: str) -> str:
+    """Create an empty temporary file next to `path`, readable only by root, and return its path."""
     command = mktemp(path)
-    printed = _output(root, command, what).rstrip("\n")
-    if not re.fullmatch(re.escape(command[-1]).replace("X" * 8, r"\w{8}"), printed):
-        raise Misunderstood(what, f"mktemp prints no name but {printed[:80]!r}", "see what it prints there by hand")
-    return printed
+    temporary_path = _output(root, command, what).rstrip("\n")
+    if not re.fullmatch(re.escape(command[-1]).replace("X" * 8, r"\w{8}"), temporary_path):
+        raise Misunderstood(
+            what, f"mktemp prints no name but {temporary_path[:80]!r}", "see what it prints there by hand"
+        )
+    return temporary_path
 
 
 def _output(
@@ -193,23 +195,29 @@ def _output(
 
 
 def mkdir(target: Target) -> list[str]:
-    """Creates the folder; for a private file with mode 0700. The mode of an existing folder is not changed."""
+    """Return the command that creates the target's directory, with mode 0700 for a private file.
+
+    The mode of an existing directory is not changed.
+    """
     mode = ["-m", "0700"] if target.mode == PRIVATE else []
     return ["mkdir", "-p", *mode, posixpath.dirname(target.path)]
 
 
 def mktemp(path: str) -> list[str]:
-    """Creates the temporary file and prints its path."""
-    folder, name = posixpath.split(path)
-    return ["mktemp", posixpath.join(folder, f".{name}.{'X' * 8}.part")]
+    """Return the command that creates the temporary file and prints its path."""
+    directory, name = posixpath.split(path)
+    return ["mktemp", posixpath.join(directory, f".{name}.{'X' * 8}.part")]
 
 
 def dd(path: str) -> list[str]:
-    """Writes standard input to a file. Without fsync, the file could be empty after a power failure."""
+    """Return the command that writes stdin to a file. Without fsync, the file could be empty after a power failure."""
     return ["dd", f"of={path}", "bs=1M", "conv=fsync", "status=none"]
 
 
 def find_and_delete_parts(path: str) -> list[str]:
-    """Deletes the temporary files for `path`. Their names stay, so that those of any killed run are found."""
-    folder, name = posixpath.split(path)
-    return ["find", folder, "-maxdepth", "1", "-name", f".{escape(name)}.{'?' * 8}.part", "-delete"]
+    """Return the command that deletes the temporary files for `path`.
+
+    The name pattern must never change, so that the files left by any killed run are found.
+    """
+    directory, name = posixpath.split(path)
+    return ["find", directory, "-maxdepth", "1", "-name", f".{escape(name)}.{'?' * 8}.part", "-delete"]

@@ -1,4 +1,4 @@
-"""Verifies SSH host keys, by known_hosts files as OpenSSH does, or by pinned keys."""
+"""Verifies SSH host keys against known_hosts files, as OpenSSH does, or against pinned keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from homelab.runtime.invocation import command
 
 
 class UnknownHostKey(Unreachable):
-    """The host key is not known yet. `shown` is set if the user may be asked to trust it."""
+    """The host key is not known yet. `shown` is set if the user may be prompted to trust it."""
 
     def __init__(self, what: str, why: str = "", cure: str = "", *, shown: ShownKey | None = None) -> None:
         super().__init__(what, why, cure)
@@ -41,9 +41,9 @@ class LoginRefused(Unreachable):
 
 
 class KeyRefused(LoginRefused):
-    """The machine accepts none of the keys offered for `user`; after these `commands` it accepts one.
+    """The machine accepts none of the keys offered for `user`. Running `commands` would authorize one.
 
-    `public_key` is the file of the first, quoted for a shell; empty if there is no key file.
+    `public_key` is the path of the first public key, quoted for a shell. It is empty if there is no key file.
     """
 
     def __init__(self, what: str, why: str, cure: str, *, user: str, public_key: str, commands: Sequence[str]) -> None:
@@ -54,7 +54,7 @@ class KeyRefused(LoginRefused):
 
 
 class ForwardingRefused(Unreachable):
-    """The machine's sshd forbids port forwarding, so that it cannot be a jump host."""
+    """The machine's sshd forbids port forwarding, so it cannot be a jump host."""
 
 
 FILE_KINDS = {"ssh-ed25519": "ed25519", "ssh-rsa": "rsa"}
@@ -77,13 +77,13 @@ class HostKey(NamedTuple):
 
     @property
     def fingerprint(self) -> str:
-        """The fingerprint as `ssh-keygen -lf` prints it: `SHA256:...`."""
+        """Return the fingerprint as `ssh-keygen -lf` prints it: `SHA256:...`."""
         digest = hashlib.sha256(base64.b64decode(self.text)).digest()
         return "SHA256:" + base64.b64encode(digest).decode().rstrip("=")
 
     @property
     def file(self) -> str:
-        """Where the machine itself has this public key."""
+        """Return the path of this public key on the machine itself."""
         return f"/etc/ssh/ssh_host_{FILE_KINDS.get(self.kind, 'ecdsa')}_key.pub"
 
     def __str__(self) -> str:
@@ -104,7 +104,7 @@ class Trust(Protocol):
     """Verifies host keys."""
 
     def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
-        """The types of the machine's known keys. They are preferred, so that it presents one that can be compared."""
+        """Return the types of the machine's known keys. Preferring them makes it present a key that can be compared."""
         ...
 
     def check(self, host: str, port: int, key: HostKey) -> None:
@@ -161,7 +161,7 @@ class Entry(NamedTuple):
     is_revoked: bool
 
     def is_for(self, name: str) -> bool:
-        """Does the line match this name (`host` or `[host]:port`)? A matching negated pattern excludes it."""
+        """Return whether the line matches this name (`host` or `[host]:port`). A negated pattern excludes the name."""
         matches = False
         for pattern in self.patterns:
             if pattern.startswith("|1|"):
@@ -180,16 +180,16 @@ def _glob(pattern: str) -> str:
 
 
 def _is_hash_of(pattern: str, name: str) -> bool:
-    salt, _, wanted = pattern.removeprefix("|1|").partition("|")
+    salt, _, expected_hash = pattern.removeprefix("|1|").partition("|")
     try:
         digest = hmac.new(base64.b64decode(salt), name.encode(), hashlib.sha1).digest()
-        return hmac.compare_digest(digest, base64.b64decode(wanted))
+        return hmac.compare_digest(digest, base64.b64decode(expected_hash))
     except ValueError:
         return False
 
 
 def read_entries(path: Path) -> Iterator[Entry]:
-    """The host keys in a known_hosts file; none if it cannot be read. Skips @cert-authority lines."""
+    """Yield the host keys in a known_hosts file, or nothing if it cannot be read. Skips @cert-authority lines."""
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -202,15 +202,15 @@ def read_entries(path: Path) -> Iterator[Entry]:
 
 
 def host_name(host: str, port: int) -> str:
-    """The machine's name in known_hosts: `host`, or `[host]:port` if the port is not 22."""
+    """Return the machine's name in known_hosts: `host`, or `[host]:port` if the port is not 22."""
     return host.lower() if port == SSH_PORT else f"[{host.lower()}]:{port}"
 
 
 @dataclass(frozen=True, slots=True)
 class KnownHosts:
-    """Verifies host keys by the user's known_hosts files and the one that the `trust` command writes.
+    """Verifies host keys against the user's known_hosts files and the one that the `trust` command writes.
 
-    `alias` is HostKeyAlias. With `accepts_new`, keys of unknown machines are added to `writable`.
+    `alias` is HostKeyAlias. With `accepts_new`, the keys of unknown machines are added to `writable`.
     """
 
     files: tuple[Path, ...]
@@ -223,11 +223,11 @@ class KnownHosts:
         return tuple(dict.fromkeys(entry.key.kind for entry in self._entries(host, port) if not entry.is_revoked))
 
     def known(self, host: str, port: int) -> tuple[HostKey, ...]:
-        """The machine's known keys, without revoked ones."""
+        """Return the machine's known keys, except revoked ones."""
         return tuple(dict.fromkeys(entry.key for entry in self._entries(host, port) if not entry.is_revoked))
 
     def shown(self, host: str, port: int, key: HostKey) -> ShownKey:
-        return ShownKey(host, port, self._names(host, port)[0], key, self.known(host, port))
+        return ShownKey(host, port, self._lookup_names(host, port)[0], key, self.known(host, port))
 
     def check(self, host: str, port: int, key: HostKey) -> None:
         entries = self._entries(host, port)
@@ -241,71 +241,75 @@ class KnownHosts:
         if key in known:
             return
         if any(other.kind == key.kind for other in known):
-            raise self._changed(host, port, key)  # with StrictHostKeyChecking=no too: the API's certificate rests on it
+            # This applies even with StrictHostKeyChecking=no, because the API certificate is verified over SSH.
+            raise self._changed_key_error(host, port, key)
         if self.accepts_new:
             self._add(host, port, key)
             return
-        raise self._unknown(host, port, key, known)
+        raise self._unknown_key_error(host, port, key, known)
 
-    def _names(self, host: str, port: int) -> tuple[str, ...]:
-        """The names to look up in turn, as OpenSSH does: only the alias, or `[host]:port` and then `host`."""
+    def _lookup_names(self, host: str, port: int) -> tuple[str, ...]:
+        """Return the names to look up in order, as OpenSSH does: only the alias, or `[host]:port` and then `host`."""
         if self.alias:
             return (self.alias.lower(),)
         return tuple(dict.fromkeys((host_name(host, port), host.lower())))
 
     def _entries(self, host: str, port: int) -> list[Entry]:
-        everything = [entry for path in self.files for entry in read_entries(path)]
-        for name in self._names(host, port):
-            found = [entry for entry in everything if entry.is_for(name)]
-            if found:
-                return found
+        all_entries = [entry for path in self.files for entry in read_entries(path)]
+        for name in self._lookup_names(host, port):
+            matching = [entry for entry in all_entries if entry.is_for(name)]
+            if matching:
+                return matching
         return []
 
     def _add(self, host: str, port: int, key: HostKey) -> None:
-        line = f"{self._names(host, port)[0]} {key}\n"
+        line = f"{self._lookup_names(host, port)[0]} {key}\n"
         try:
             with self._lock:
                 self.writable.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                last = self.writable.read_bytes()[-1:] if self.writable.is_file() else b""
+                last_byte = self.writable.read_bytes()[-1:] if self.writable.is_file() else b""
                 with self.writable.open("a", encoding="utf-8") as file:
-                    file.write(line if last in (b"", b"\n") else f"\n{line}")
+                    file.write(line if last_byte in (b"", b"\n") else f"\n{line}")
         except OSError as error:
             logger.warning("the host key of %s could not be added to %s: %s", host, self.writable, error)
 
-    def _changed(self, host: str, port: int, key: HostKey) -> ChangedHostKey:
-        name = self._names(host, port)[0]
-        old = quote(str(self._holder(name)))
+    def _changed_key_error(self, host: str, port: int, key: HostKey) -> ChangedHostKey:
+        name = self._lookup_names(host, port)[0]
+        old_key_file = quote(str(self._file_containing(name)))
         return ChangedHostKey(
             f"SSH to {host} port {port}",
             f"its host key has changed: it shows {key.fingerprint}",
             f"compare with `ssh-keygen -lf {key.file}` on that machine's own console; if it was reinstalled: "
-            f"{command('trust')} shows old and new and asks; or ssh-keygen -R '{name}' -f {old}; "
-            f"{_scan(host, port)} >> {quote(str(self.writable))}",
+            f"{command('trust')} shows old and new and asks; or ssh-keygen -R '{name}' -f {old_key_file}; "
+            f"{_keyscan_command(host, port)} >> {quote(str(self.writable))}",
         )
 
-    def _holder(self, name: str) -> Path:
-        """The file with the machine's old key."""
-        holders = [path for path in self.files if any(entry.is_for(name) for entry in read_entries(path))]
-        return next(iter(holders), self.writable)
+    def _file_containing(self, name: str) -> Path:
+        """Return the known_hosts file that contains the machine's old key."""
+        files = [path for path in self.files if any(entry.is_for(name) for entry in read_entries(path))]
+        return next(iter(files), self.writable)
 
-    def _unknown(self, host: str, port: int, key: HostKey, known: Sequence[HostKey]) -> UnknownHostKey:
-        but = f" (known: {', '.join(other.kind for other in known)})" if known else ""
+    def _unknown_key_error(self, host: str, port: int, key: HostKey, known: Sequence[HostKey]) -> UnknownHostKey:
+        known_types = f" (known: {', '.join(other.kind for other in known)})" if known else ""
         return UnknownHostKey(
             f"SSH to {host} port {port}",
-            f"its {key.kind} host key {key.fingerprint} is not in known_hosts{but}",
+            f"its {key.kind} host key {key.fingerprint} is not in known_hosts{known_types}",
             f"{command('trust')} asks; or compare that with `ssh-keygen -lf {key.file}` on the machine's own console, "
-            f"and if it is the same: {_scan(host, port)} >> {quote(str(self.writable))}",
+            f"and if it is the same: {_keyscan_command(host, port)} >> {quote(str(self.writable))}",
             shown=self.shown(host, port, key),
         )
 
 
-def _scan(host: str, port: int) -> str:
+def _keyscan_command(host: str, port: int) -> str:
     return f"ssh-keyscan -p {port} {host}"
 
 
 def cures_of(errors: Sequence[HomelabError]) -> list[str]:
-    """The cures without duplicates; several unknown host keys get one common cure."""
+    """Return the errors' cures without duplicates. Several unknown host keys share one cure."""
     unknown = [error for error in errors if isinstance(error, UnknownHostKey)]
-    others = [error for error in errors if len(unknown) == 1 or error not in unknown]
-    trust = [f"{command('trust')} shows these host keys and asks"] if len(unknown) > 1 else []
-    return list(dict.fromkeys([*trust, *(error.cure for error in others if error.cure)]))
+    if len(unknown) > 1:
+        cures = [f"{command('trust')} shows these host keys and asks"]
+        cures += [error.cure for error in errors if error not in unknown]
+    else:
+        cures = [error.cure for error in errors]
+    return list(dict.fromkeys(cure for cure in cures if cure))

@@ -1,4 +1,4 @@
-"""Hands the user's terminal to the program ssh."""
+"""Runs the OpenSSH client on the user's terminal."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ KILLED_BY_SIGNAL = 128
 
 
 def run(machine: Machine, key: HostKey, command: Sequence[str], home: Path) -> int:
-    """Run the command on a machine with this host key, or without one a shell; returns the exit code of ssh.
+    """Run the command, or a shell if it is empty, on a machine with this host key. Return the exit code of ssh.
 
-    `home` holds .ssh. Raises Unreachable if ssh cannot be started.
+    `home` is the directory that contains .ssh. Raises Unreachable if ssh cannot be started.
     """
     with tempfile.NamedTemporaryFile("w", prefix="homelab-known-hosts-") as known_hosts:
         known_hosts.write(f"{ALIAS} {key}\n")
         known_hosts.flush()
         options = _options(machine, known_hosts.name, is_terminal=os.isatty(0) and os.isatty(1))
         try:
-            ssh = ["ssh", *config_options(home), *options, "--", machine.host, *command]
-            with _ctrl_c_left_to_ssh():
-                code = subprocess.run(ssh, check=False).returncode
+            argv = ["ssh", *config_options(home), *options, "--", machine.host, *command]
+            with _leave_ctrl_c_to_ssh():
+                code = subprocess.run(argv, check=False).returncode
         except (OSError, KeyError) as error:
             why = f"ssh cannot be started ({getattr(error, 'strerror', 'this user is not in /etc/passwd')})"
             raise Unreachable(f"SSH to {machine.where}", why, "install OpenSSH's client") from error
@@ -40,27 +40,36 @@ def run(machine: Machine, key: HostKey, command: Sequence[str], home: Path) -> i
 
 
 @contextmanager
-def _ctrl_c_left_to_ssh() -> Iterator[None]:
-    """The terminal sends it to ssh too, whose end is waited for. Main thread only; SIG_IGN would be inherited."""
-    before = signal.getsignal(signal.SIGINT)
-    if before is not signal.SIG_IGN:
+def _leave_ctrl_c_to_ssh() -> Iterator[None]:
+    """Ignore Ctrl-C in this process, because the terminal also sends it to ssh and we wait for ssh to exit.
+
+    Works only in the main thread. A handler is used instead of SIG_IGN, which ssh would inherit.
+    """
+    previous_handler = signal.getsignal(signal.SIGINT)
+    if previous_handler is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, lambda *_: None)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 def _options(machine: Machine, known_hosts: str, *, is_terminal: bool) -> list[str]:
-    """On a terminal a command gets one too, as `top` and `less` need it."""
+    """Return the ssh options. On a terminal, the remote command gets one too, because `top` and `less` need it."""
     settings = [
         f"HostKeyAlias={ALIAS}",
         f'UserKnownHostsFile="{known_hosts}"',
         "StrictHostKeyChecking=yes",
         "CheckHostIP=no",
         "LogLevel=ERROR",
-        *([f"User={machine.user}"] if machine.user else []),
-        *([f"Port={machine.port}"] if machine.port != SSH_PORT else []),
     ]
-    key = ["-i", str(machine.key_path), "-oIdentitiesOnly=yes"] if machine.key_path else []
-    return [*(f"-o{setting}" for setting in settings), *key, *(["-t"] if is_terminal else [])]
+    if machine.user:
+        settings.append(f"User={machine.user}")
+    if machine.port != SSH_PORT:
+        settings.append(f"Port={machine.port}")
+    options = [f"-o{setting}" for setting in settings]
+    if machine.key_path:
+        options += ["-i", str(machine.key_path), "-oIdentitiesOnly=yes"]
+    if is_terminal:
+        options.append("-t")
+    return options

@@ -1,4 +1,4 @@
-"""Asks the program ssh which options of ssh_config it would use for a machine."""
+"""Queries the OpenSSH client for the ssh_config options that apply to a machine."""
 
 from __future__ import annotations
 
@@ -18,61 +18,68 @@ from homelab.errors import Unreachable
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-ANSWERS_WITHIN_S = 30
-"""ssh runs the commands of `Match exec`, and looks names up for CanonicalizeHostname."""
+TIMEOUT_S = 30
+"""Allows for ssh running `Match exec` commands and resolving names for CanonicalizeHostname."""
 NO_KEY = "/dev/null/none"
-"""A key that cannot exist. If any key is named, ssh leaves out its default keys; paramiko cannot use all of those."""
+"""A key that cannot exist. Naming any key makes ssh omit its default keys, some of which paramiko cannot use."""
 PATHS_BELOW_HOME = ("userknownhostsfile", "identityagent")
-"""Options in which ssh has replaced ~ already."""
+"""The options in which ssh has already expanded ~."""
 BAD_OWNER = re.compile(r"Bad owner or permissions on (.+)")
 
 logger = logging.getLogger(__name__)
 
 
 def has_config(home: Path) -> bool:
-    return os.path.isfile(home / ".ssh" / "config")  # noqa: PTH113 # Path.is_file raises if a folder may not be entered
+    return os.path.isfile(home / ".ssh" / "config")  # noqa: PTH113 # Path.is_file raises if a directory is not accessible
 
 
 def config_options(home: Path) -> list[str]:
-    """What makes ssh read the configuration in this home. Raises KeyError if the user is not in /etc/passwd."""
-    if _home_of_ssh().resolve() == home.resolve():
+    """Return the options that make ssh use the config under `home`.
+
+    Raises KeyError if the user is not in /etc/passwd.
+    """
+    if _passwd_home().resolve() == home.resolve():
         return []
     return ["-F", str(home / ".ssh" / "config") if has_config(home) else "none"]
 
 
-def _home_of_ssh() -> Path:
-    """Where ssh looks for .ssh, whatever HOME says."""
+def _passwd_home() -> Path:
+    """Return the directory in which ssh looks for .ssh, regardless of HOME."""
     return Path(pwd.getpwuid(os.getuid()).pw_dir)
 
 
 def ssh_options(host: str, port: int, user: str | None, home: Path) -> Mapping[str, str]:
-    """What `ssh -G` prints for a machine, by the options' names in lower case. `identityfile` has one path per line.
+    """Return the output of `ssh -G` for a machine, keyed by lower-case option name.
 
-    `home` holds .ssh. Empty if ssh cannot run here. Raises Unreachable if ssh does not accept its configuration.
+    `identityfile` has one path per line. `home` is the directory that contains .ssh. The result is empty if ssh cannot
+    run on this machine. Raises Unreachable if ssh rejects its configuration.
     """
     config = home / ".ssh" / "config"
-    is_there = has_config(home)
+    config_exists = has_config(home)
     try:
-        home_of_ssh = _home_of_ssh()
-        files = config_options(home)
-        ours = ["-l", user] if user else []
-        ours += ["-p", str(port)] if port != SSH_PORT else []
-        said = _run(["ssh", "-G", "-T", *files, *ours, "-o", f"IdentityFile={NO_KEY}", "--", host], host)
+        passwd_home = _passwd_home()
+        config_args = config_options(home)
+        overrides = ["-l", user] if user else []
+        if port != SSH_PORT:
+            overrides += ["-p", str(port)]
+        result = _run(["ssh", "-G", "-T", *config_args, *overrides, "-o", f"IdentityFile={NO_KEY}", "--", host], host)
     except (OSError, KeyError) as error:
-        if is_there:
+        if config_exists:
             why = "this user is not in /etc/passwd"
             if isinstance(error, OSError):
                 why = f"ssh cannot be started ({error.strerror})"
             _warn_once(f"{config} is not used: {why}")
         return {}
-    if said.returncode:
-        raise _refusal(host, said.stderr, shlex.join(["ssh", *files, "-G", host]))
-    found: dict[str, str] = {}
-    for line in said.stdout.splitlines():
+    if result.returncode:
+        raise _config_error(host, result.stderr, shlex.join(["ssh", *config_args, "-G", host]))
+    options: dict[str, str] = {}
+    for line in result.stdout.splitlines():
         name, _, value = line.partition(" ")
-        found[name] = f"{found[name]}\n{value}" if name in found else value
-    moved = {name: _below(home, home_of_ssh, found[name]) for name in PATHS_BELOW_HOME if name in found}
-    return found | moved
+        options[name] = f"{options[name]}\n{value}" if name in options else value
+    relocated = {
+        name: _relocate_paths(home, passwd_home, options[name]) for name in PATHS_BELOW_HOME if name in options
+    }
+    return options | relocated
 
 
 def _run(command: Sequence[str], host: str) -> subprocess.CompletedProcess[str]:
@@ -83,27 +90,29 @@ def _run(command: Sequence[str], host: str) -> subprocess.CompletedProcess[str]:
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=ANSWERS_WITHIN_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        why = f"ssh has not read its configuration within {ANSWERS_WITHIN_S} s"
+        why = f"ssh has not read its configuration within {TIMEOUT_S} s"
         raise Unreachable(f"SSH to {host}", why, "does a command after `Match exec` in ssh_config hang?") from error
 
 
-def _refusal(host: str, stderr: str, check: str) -> Unreachable:
-    """`check` is the command that repeats what ssh says."""
+def _config_error(host: str, stderr: str, check_command: str) -> Unreachable:
+    """Build the error for a configuration that ssh rejects. `check_command` reproduces the message."""
     lines = [line for line in stderr.splitlines() if "terminating, " not in line]
-    cure = f"correct that; to check it: {check}"
-    if found := BAD_OWNER.search(stderr):
-        cure = f"chmod go-w {shlex.quote(found[1])}; if that does not help: it has to belong to you or to root"
+    cure = f"correct that; to check it: {check_command}"
+    if match := BAD_OWNER.search(stderr):
+        cure = f"chmod go-w {shlex.quote(match[1])}; if that does not help: it has to belong to you or to root"
     return Unreachable(f"SSH to {host}", f"ssh does not accept its configuration: {'; '.join(lines)}", cure)
 
 
-def _below(home: Path, home_of_ssh: Path, paths: str) -> str:
-    """The same paths, with those below the home folder that ssh took for ~ moved to `home`."""
-    below = ".ssh" if home_of_ssh == Path("/") else ""
-    return re.sub(rf"(?<!\S){re.escape(str(home_of_ssh / below))}(?=/)", lambda _: str(home / below), paths)
+def _relocate_paths(home: Path, passwd_home: Path, paths: str) -> str:
+    """Return the paths with `home` substituted for the directory that ssh used to expand ~."""
+    subdirectory = ".ssh" if passwd_home == Path("/") else ""
+    return re.sub(
+        rf"(?<!\S){re.escape(str(passwd_home / subdirectory))}(?=/)", lambda _: str(home / subdirectory), paths
+    )
 
 
 @cache

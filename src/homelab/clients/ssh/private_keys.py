@@ -16,23 +16,26 @@ _OPENSSH = "-----BEGIN OPENSSH PRIVATE KEY-----"
 _MAGIC = b"openssh-key-v1\0"
 PUBLIC = ".pub"
 ANY_ADDRESS = "192.0.2.1"
-"""It is reserved for documentation, so that no machine has it."""
+"""An address reserved for documentation, which no machine has."""
 
 
 class LoginKeys(NamedTuple):
-    """The public keys (base64, as in authorized_keys) that a login would offer, and the files that were asked for.
-
-    `is_complete` is False if there may be more: a file could not be read, the agent did not answer, or ssh_config may
-    name others for the address that the machine will have.
-    """
+    """The keys that a login would offer."""
 
     public: frozenset[str]
+    """The public keys in base64, as in authorized_keys."""
     files: tuple[Path, ...]
+    """The key files that were consulted."""
     is_complete: bool
+    """False if there may be more keys.
+
+    That is the case if a file could not be read, the agent did not respond, or ssh_config may name other keys for the
+    address that the machine will get.
+    """
 
 
 def login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKeys:
-    """The keys for a machine; its address is None if it is not known yet. Raises Unreachable as host_options does."""
+    """Return the keys for a machine, whose address is None if not yet known. Raises Unreachable like host_options."""
     try:
         home = Path.home()
     except RuntimeError:
@@ -50,9 +53,9 @@ def login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKe
 
 
 def public_key_of(path: Path) -> str | None:
-    """The public key of a key file, in base64; None if it cannot be read.
+    """Return the public key of a key file in base64, or None if it cannot be read.
 
-    OpenSSH's own format of private keys contains it unencrypted, even if the key has a passphrase.
+    The OpenSSH private key format contains the public key unencrypted, even if the key has a passphrase.
     """
     import paramiko
 
@@ -67,12 +70,12 @@ def public_key_of(path: Path) -> str | None:
             content.get_string()
         content.get_int()
         return b64encode(content.get_string()).decode() or None
-    except Exception:  # noqa: BLE001 # paramiko passes on whatever its cryptography raises
+    except Exception:  # noqa: BLE001 # paramiko propagates any exception from cryptography
         return None
 
 
 def opens_without_passphrase(path: Path) -> bool:
-    """Is it a private key that can be used without an SSH agent?"""
+    """Return whether the file is a private key that can be used without an SSH agent."""
     import paramiko
 
     try:
@@ -83,5 +86,8 @@ def opens_without_passphrase(path: Path) -> bool:
 
 
 def public_keys_of(files: Iterable[Path]) -> frozenset[str | None]:
-    """By these files, and by the .pub beside each: an old private key with a passphrase tells nothing."""
-    return frozenset(public_key_of(one) for path in files for one in (path, Path(f"{path}{PUBLIC}")))
+    """Return the public keys of these files and of the .pub file next to each.
+
+    The .pub file is needed for old-format private keys with a passphrase, which do not reveal their public key.
+    """
+    return frozenset(public_key_of(file) for path in files for file in (path, Path(f"{path}{PUBLIC}")))

@@ -34,30 +34,33 @@ if TYPE_CHECKING:
 
 
 class CheckedKey(NamedTuple):
-    """The host key that a machine presents, and why it is not trusted; `trouble` is None if it is."""
+    """The host key that a machine presents, and the result of verifying it."""
 
     shown: ShownKey
     trouble: Unreachable | None
+    """Why the key is not trusted, or None if it is."""
 
 
 class _KeyCollector(NamedTuple):
     """Stores the presented host key, then rejects it to end the connection."""
 
     known_hosts: KnownHosts
-    seen: list[CheckedKey]
+    collected: list[CheckedKey]
 
     def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
         return self.known_hosts.key_kinds(host, port)
 
     def check(self, host: str, port: int, key: HostKey) -> None:
-        self.seen.append(CheckedKey(self.known_hosts.shown(host, port, key), self._trouble(host, port, key)))
+        self.collected.append(
+            CheckedKey(self.known_hosts.shown(host, port, key), self._verification_error(host, port, key))
+        )
         raise UnknownHostKey(host)
 
-    def _trouble(self, host: str, port: int, key: HostKey) -> Unreachable | None:
+    def _verification_error(self, host: str, port: int, key: HostKey) -> Unreachable | None:
         try:
             self.known_hosts.check(host, port, key)
-        except Unreachable as trouble:
-            return trouble
+        except Unreachable as error:
+            return error
         return None
 
 
@@ -74,7 +77,7 @@ PROHIBITED = 1
 KILLED = range(129, 193)
 """Exit codes of commands that were killed by a signal: 128 plus its number."""
 IN_ENGLISH = "LANG=C.UTF-8 LC_MESSAGES=C"
-"""Precedes every command, because some messages are recognized by their English wording. sudo passes both on.
+"""Precedes every command, because some messages are recognized by their English wording. sudo preserves both.
 
 The Rust coreutils read only LANG, and sshd lets /etc/default/locale override a LANG that is sent with the session.
 """
@@ -96,7 +99,7 @@ class Result(NamedTuple):
 
     @property
     def is_inconclusive(self) -> bool:
-        """Was the command killed, or did it fail without a message? Then it may have been executed in part."""
+        """Return whether the command was killed or failed without a message, and so may have run only in part."""
         return self.exit_code in KILLED or (self.exit_code != 0 and not self.stderr.strip())
 
 
@@ -106,9 +109,9 @@ def undecided(what: str, result: Result) -> Undecided:
 
 
 Sink = Callable[[bytes], object]
-"""Takes output piece by piece."""
+"""Receives output in chunks."""
 ConfirmKey = Callable[[ShownKey], bool]
-"""Asks whether to trust an unknown host key from now on."""
+"""Prompts the user to decide whether to trust an unknown host key from now on."""
 
 
 class Shell:
@@ -122,9 +125,9 @@ class Shell:
         confirm_key: ConfirmKey = lambda _: False,
         jump: Shell | None = None,
     ) -> None:
-        """`options` is called for each login. `jump` is the connection to the jump host, if one is needed.
+        """Prepare the connection. `options` is called for each login, and `jump` is the jump host's connection, if any.
 
-        Host keys are verified by `trust`, or if that is None by known_hosts and then `confirm_key`.
+        Host keys are verified by `trust`. If that is None, they are verified by known_hosts and then by `confirm_key`.
         """
         self.machine = machine
         self.where = machine.where
@@ -154,13 +157,13 @@ class Shell:
     def stream(
         self, command: Sequence[str], take: Sink, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
     ) -> Result:
-        """As `run`, but standard output goes to `take` as it arrives, and is not in the result."""
+        """Run a program like `run`, but pass standard output to `take` as it arrives instead of returning it."""
         line = shlex.join(command)
         logger.debug("%s: %s", self.where, line)
         with self._sessions:
-            channel = self._open()  # which may ask about the host key
+            channel = self._open_session()  # this may prompt the user about the host key
             try:
-                return _Run(channel, self.where, time.monotonic() + timeout_s, take).execute(line, stdin)
+                return _Execution(channel, self.where, time.monotonic() + timeout_s, take).execute(line, stdin)
             finally:
                 close(channel)
 
@@ -169,9 +172,9 @@ class Shell:
         self._transport()
 
     def tunnel(self, host: str, port: int) -> paramiko.Channel:
-        """A TCP connection to another host through this machine, like `ssh -W`.
+        """Open a TCP connection to another host through this machine, like `ssh -W`.
 
-        Raises ForwardingRefused if sshd forbids forwarding, Unreachable if the other host does not answer.
+        Raises ForwardingRefused if sshd forbids forwarding, and Unreachable if the other host does not respond.
         """
         import paramiko
 
@@ -201,7 +204,7 @@ class Shell:
             logger.debug("%s", error)
 
     def close(self) -> None:
-        """Close the connection. Does not wait for a login in progress, as after Ctrl-C; it ends with the program."""
+        """Close the connection. A login in progress, as after Ctrl-C, is not waited for and ends with the program."""
         if not self._lock.acquire(blocking=False):
             return
         try:
@@ -211,7 +214,7 @@ class Shell:
         finally:
             self._lock.release()
 
-    def _open(self) -> paramiko.Channel:
+    def _open_session(self) -> paramiko.Channel:
         """Open a session. If an existing connection turns out to be dead, reconnect and try once more."""
         import paramiko
 
@@ -221,11 +224,11 @@ class Shell:
         except (paramiko.SSHException, EOFError, OSError) as error:
             if is_reused and not isinstance(error, paramiko.ChannelException):
                 transport.close()
-                return self._open()
+                return self._open_session()
             raise Unreachable(f"SSH to {self.where}", f"no session could be opened: {error}", LOOK_AT_SSHD) from error
 
     def _transport(self) -> tuple[paramiko.Transport, bool]:
-        """The connection, opened if necessary, and whether it existed before."""
+        """Return the connection, opening it if necessary, and whether it already existed."""
         with self._lock:
             if self._connection is not None:
                 client, transport = self._connection
@@ -237,7 +240,7 @@ class Shell:
             return self._connection[1], False
 
     def _log_in(self) -> tuple[paramiko.SSHClient, paramiko.Transport]:
-        """Log in. If the host key is unknown, ask the user first and then connect again."""
+        """Log in. If the host key is unknown, prompt the user and then connect again."""
         if self._jump:
             host = self.machine.host
             port = self.machine.port
@@ -253,23 +256,23 @@ class Shell:
         return log_in(self._options(), self.machine, self._trust)
 
     def _check_last_unknown_key(self) -> None:
-        """Raise without connecting while the key that the machine has shown is not trusted.
+        """Raise without connecting if the key that the machine last presented is still not trusted.
 
-        OpenSSH 9.8 and later (Proxmox VE 9) shuts an address out after some 15 connections without a login.
+        OpenSSH 9.8 and later (Proxmox VE 9) blocks an address after about 15 connections without a login.
         """
-        if shown := self._unknown_key:
-            (self._trust or self._options().known_hosts).check(shown.host, shown.port, shown.key)
+        if presented := self._unknown_key:
+            (self._trust or self._options().known_hosts).check(presented.host, presented.port, presented.key)
 
     def host_key(self) -> CheckedKey:
-        """The machine's host key; connects only until it is known. Raises Unreachable."""
+        """Return the machine's host key, disconnecting as soon as it has been presented. Raises Unreachable."""
         options = self._options()
         collector = _KeyCollector(options.known_hosts, [])
         try:
             log_in(options, self.machine, collector)
         except Unreachable:
-            if not collector.seen:
+            if not collector.collected:
                 raise
-        return collector.seen[0]
+        return collector.collected[0]
 
 
 def close(channel: paramiko.Channel) -> None:
@@ -285,12 +288,12 @@ class Runner(Protocol):
 
 
 def run_all(machine: Runner, commands: Sequence[Sequence[str]]) -> list[Result]:
-    """Run independent commands in parallel; returns their results in the same order."""
+    """Run independent commands in parallel, and return their results in the same order."""
     with Workers(SESSIONS_AT_ONCE) as pool:
         return list(pool.map(machine.run, commands))
 
 
-class _EventBefore(threading.Event):
+class _DeadlineEvent(threading.Event):
     """An event whose `wait` raises TimeoutError at a deadline (in time.monotonic)."""
 
     def __init__(self, deadline: float) -> None:
@@ -304,7 +307,7 @@ class _EventBefore(threading.Event):
 
 
 class _Input:
-    """Lends the caller's file to the thread that sends it, which may outlive the command."""
+    """Gives the sending thread, which may outlive the command, revocable access to the caller's file."""
 
     def __init__(self, source: bytes | Readable) -> None:
         self._source: Readable | None = BytesIO(source) if isinstance(source, bytes) else source
@@ -323,12 +326,12 @@ class _Input:
             self._source = None
 
 
-class _Run:
+class _Execution:
     """Runs one command on a channel."""
 
-    def __init__(self, channel: paramiko.Channel, where: str, deadline: float, take: Sink) -> None:
+    def __init__(self, channel: paramiko.Channel, where: str, deadline: float, on_stdout: Sink) -> None:
         self._channel = channel
-        self._take = take
+        self._on_stdout = on_stdout
         self._where = where
         self._deadline = deadline
         self._stderr = bytearray()
@@ -342,29 +345,29 @@ class _Run:
             if source is None:
                 self._end_input()
             else:
-                threading.Thread(target=self._feed, args=(source,), daemon=True).start()
+                threading.Thread(target=self._send_input, args=(source,), daemon=True).start()
             self._drain()
-            return self._ended()
+            return self._wait_for_exit()
         except (paramiko.SSHException, EOFError, OSError) as error:
             if time.monotonic() < self._deadline:
-                raise self._dropped(str(error) or type(error).__name__) from error
-            words = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
-            what = f"{self._where}: {' '.join(words[:2])} ..."
+                raise self._connection_lost_error(str(error) or type(error).__name__) from error
+            argv = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
+            what = f"{self._where}: {' '.join(argv[:2])} ..."
             raise TimedOut(what, "no end within its time", "see what it is doing on that machine") from error
         finally:
             if source is not None:
                 source.release()
 
     def _start(self, line: str) -> None:
-        """Paramiko waits for the server's word that the command has begun without any limit; its event gets one."""
-        self._channel.event = _EventBefore(self._deadline)
+        """Start the command. paramiko would wait forever for the server's confirmation, so its event gets a deadline."""
+        self._channel.event = _DeadlineEvent(self._deadline)
         self._channel.exec_command(f"{IN_ENGLISH} {line}")
 
     def _end_input(self) -> None:
         """Send end-of-file for standard input.
 
-        Not with paramiko's shutdown_write, which sends outside the channel's lock: if the command ends at that moment,
-        the message follows our close, and the server drops the whole connection.
+        paramiko's shutdown_write is avoided because it sends outside the channel's lock. If the command ends at that
+        moment, the message follows our close, and the server drops the whole connection.
         """
         channel: Any = self._channel
         with channel.lock:
@@ -372,43 +375,43 @@ class _Run:
             if message is not None:
                 channel.transport._send_user_message(message)
 
-    def _ended(self) -> Result:
-        if not self._channel.status_event.wait(self._left_s()):
+    def _wait_for_exit(self) -> Result:
+        if not self._channel.status_event.wait(self._remaining_s()):
             raise TimeoutError
         code = self._channel.exit_status
         if code < 0:
-            raise self._dropped("it ended without an exit code")
+            raise self._connection_lost_error("it ended without an exit code")
         return Result(code, "", self._stderr.decode(errors="replace"))
 
-    def _dropped(self, why: str) -> Undecided:
+    def _connection_lost_error(self, why: str) -> Undecided:
         return Undecided(f"SSH to {self._where}", f"the connection ended before the command did: {why}", LOOK_AT_SSHD)
 
-    def _left_s(self) -> float:
-        left_s = self._deadline - time.monotonic()
-        if left_s <= 0:
+    def _remaining_s(self) -> float:
+        remaining_s = self._deadline - time.monotonic()
+        if remaining_s <= 0:
             raise TimeoutError
-        return left_s
+        return remaining_s
 
     def _drain(self) -> None:
-        """Read stdout and stderr together; if one were not read, its full window would block the command."""
+        """Read stdout and stderr together. If one were left unread, its full window would block the command."""
         channel = self._channel
         arrived = threading.Event()
         channel.in_buffer.set_event(arrived)
         channel.in_stderr_buffer.set_event(arrived)
         while True:
-            left_s = self._left_s()
+            remaining_s = self._remaining_s()
             is_last = channel.eof_received or channel.closed
             if channel.recv_ready():
-                self._take(channel.recv(CHUNK_BYTES))
+                self._on_stdout(channel.recv(CHUNK_BYTES))
             elif channel.recv_stderr_ready():
                 self._stderr += channel.recv_stderr(CHUNK_BYTES)
             elif is_last:
                 return
             else:
-                arrived.wait(left_s)
+                arrived.wait(remaining_s)
 
-    def _feed(self, source: Readable) -> None:
-        """Send standard input, in a thread. It is no error if the command exits without reading all of it."""
+    def _send_input(self, source: Readable) -> None:
+        """Send standard input, in a thread. A command that exits without reading all of it is not an error."""
         import paramiko
 
         try:
@@ -424,9 +427,10 @@ class _Run:
 
 
 class Shells:
-    """All SSH connections of a run: a shared one for each node and existing k3s server, a new one for each guest.
+    """All SSH connections of a run.
 
-    Thread-safe. The end of the `with` block closes them.
+    Each Proxmox node and existing k3s server has one shared connection, while each call for a guest creates a new one.
+    Thread-safe. The connections are closed at the end of the `with` block.
     """
 
     def __init__(self, settings: SshSettings, confirm_key: ConfirmKey = lambda _: False) -> None:
@@ -437,18 +441,21 @@ class Shells:
         self._lock = threading.Lock()
 
     def node(self, host: str, port: int) -> Shell:
-        """A Proxmox node, as SSH_USER. Its host key is verified by known_hosts."""
-        return self._shared(Machine(host, port, self._settings.user, key_path=self._settings.key_path))
+        """Return the connection to a Proxmox node, as SSH_USER. Its host key is verified by known_hosts."""
+        return self._shared_shell(Machine(host, port, self._settings.user, key_path=self._settings.key_path))
 
     def server(self, host: str, port: int, user: str) -> Shell:
-        """An existing k3s server. Its host key is verified by known_hosts."""
-        return self._shared(Machine(host, port, user, GUEST_KEYS, key_path=self._settings.key_path))
+        """Return the connection to an existing k3s server. Its host key is verified by known_hosts."""
+        return self._shared_shell(Machine(host, port, user, GUEST_KEYS, key_path=self._settings.key_path))
 
     def guest(self, host: str, port: int, user: str, trust: Trust, jump: Shell | None = None) -> Shell:
-        """A VM of ours. Its host key is verified by `trust`; `jump` is its node, if only that can reach it."""
-        through = jump.machine if jump else None
-        machine = Machine(host, port, user, GUEST_KEYS, through, self._settings.key_path)
-        guest = self._opened(machine, trust, jump)
+        """Return a new connection to a managed VM, verified by `trust`.
+
+        `jump` is its node, if only that can reach it.
+        """
+        jump_machine = jump.machine if jump else None
+        machine = Machine(host, port, user, GUEST_KEYS, jump_machine, self._settings.key_path)
+        guest = self._create_shell(machine, trust, jump)
         with self._lock:
             self._guests.append(guest)
         return guest
@@ -467,13 +474,13 @@ class Shells:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.close()
 
-    def _shared(self, machine: Machine) -> Shell:
+    def _shared_shell(self, machine: Machine) -> Shell:
         with self._lock:
             if machine not in self._shells:
-                self._shells[machine] = self._opened(machine)
+                self._shells[machine] = self._create_shell(machine)
             return self._shells[machine]
 
-    def _opened(self, machine: Machine, trust: Trust | None = None, jump: Shell | None = None) -> Shell:
+    def _create_shell(self, machine: Machine, trust: Trust | None = None, jump: Shell | None = None) -> Shell:
         settings = self._settings._replace(user=machine.user)
         options = partial(host_options, machine.host, machine.port, settings)
         return Shell(options, machine, trust, self._confirm_key, jump)
