@@ -262,12 +262,12 @@ def with_context(
     new: Mapping[str, Any],
     url: str,
     path: Path,
-    beside: Sequence[Mapping[str, Any]] = (),
+    other_documents: Sequence[Mapping[str, Any]] = (),
 ) -> NewContext:
     """Add the cluster and user from the kubeconfig `new`, or renew them if an earlier run added them.
 
-    All other entries keep their names and content, and kubectl keeps its current context. `beside` are the kubeconfigs
-    that kubectl reads together with this one. `path` is used in messages.
+    All other entries keep their names and content, and kubectl keeps its current context. `other_documents` are the
+    kubeconfigs that kubectl reads together with this one. `path` is used in messages.
     """
     for kind in KINDS:
         _merge_entries({path: document}, kind)  # raises if kubectl could not read the file either
@@ -276,7 +276,7 @@ def with_context(
         "clusters": {**new["clusters"][0]["cluster"], "server": url},
         "users": dict(new["users"][0]["user"]),
     }
-    all_documents = (document, *beside)
+    all_documents = (document, *other_documents)
     taken = {str(entry.get("name")) for other in all_documents for kind in KINDS for entry in other.get(kind) or []}
     candidates = [CONTEXT, *(f"{CONTEXT}-{number}" for number in range(2, len(taken) + 3))]
     name = next((candidate for candidate in candidates if _is_same_access(entries, candidate, values)), "")
@@ -297,7 +297,7 @@ def with_context(
 def _is_same_access(
     entries: Mapping[str, Sequence[Mapping[str, Any]]], name: str, new: Mapping[str, Mapping[str, Any]]
 ) -> bool:
-    """Return whether the named context points to the same cluster, with a same-named user of the same credential type."""
+    """Return whether the named context has the same cluster and a same-named user with the same credential type."""
     cluster, user, context = (_values_of(entries, kind, name) for kind in ("clusters", "users", "contexts"))
     new_ca = new["clusters"].get("certificate-authority-data")
     is_same_cluster = new_ca is not None and cluster.get("certificate-authority-data") == new_ca

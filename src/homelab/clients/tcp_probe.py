@@ -56,13 +56,13 @@ class Probes:
             if not is_address(host):
                 _start_thread(self._resolve_and_connect, host, host_ports)
 
-    def wait_until(self, is_enough: Callable[[], bool], limit_s: float | None = None) -> bool:
-        """Wait until `is_enough` returns True, but at most `limit_s`, and at most `timeout_s` after the last `start`."""
+    def wait_until(self, predicate: Callable[[], bool], limit_s: float | None = None) -> bool:
+        """Wait until `predicate` returns True, for at most `limit_s` and at most `timeout_s` after the last `start`."""
         deadline = self._started_at + self.timeout_s
         if limit_s is not None:
             deadline = min(deadline, time.monotonic() + limit_s)
         with self._changed:
-            return self._changed.wait_for(is_enough, max(deadline - time.monotonic(), 0))
+            return self._changed.wait_for(predicate, max(deadline - time.monotonic(), 0))
 
     def try_again(self, endpoints: Collection[Endpoint]) -> None:
         """Retry these endpoints in parallel, and wait for the results."""

@@ -607,10 +607,10 @@ def _grep_configs(root: Ssh, volume: str) -> str:
     return output(root, grep_command(volume), good=(0, 1))
 
 
-def configs_with(volume: str, printed: str) -> Iterator[str]:
+def configs_with(volume: str, grep_output: str) -> Iterator[str]:
     """Yield the paths of the VM configs that refer to the volume, given the output of grep_command."""
     section = ""
-    for line in printed.splitlines():
+    for line in grep_output.splitlines():
         file, _, text = line.partition(":")
         if "/qemu-server/" not in file:
             continue

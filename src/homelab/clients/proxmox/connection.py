@@ -87,11 +87,11 @@ class Link:
                 return self._send(request, node_of(path))
             raise
 
-    def switch_to_ssh(self, lacking: Problem) -> bool:
+    def switch_to_ssh(self, missing_privilege: Problem) -> bool:
         """Switch to SSH if root may replace a token that lacks privileges. Return whether SSH is now in use."""
         if self.may_use_root_instead:
             with suppress(Unreachable):
-                self._fall_back(Unreachable(*lacking))
+                self._fall_back(Unreachable(*missing_privilege))
         return self.uses_ssh
 
     def put_file(self, upload: Upload) -> str:

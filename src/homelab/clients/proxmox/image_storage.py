@@ -15,7 +15,7 @@ from homelab.runtime.invocation import command
 
 EXTENSION = {"import": ".qcow2", "iso": ".img"}
 RAW = ".raw"
-CHECKSUM_DIGITS = 12
+SHOWN_DIGITS = 12
 
 
 def choose(pve: Proxmox, node: NodeConfig, node_storages: Sequence[StorageState], name: str, sha256: str) -> Place:
@@ -31,7 +31,7 @@ def choose(pve: Proxmox, node: NodeConfig, node_storages: Sequence[StorageState]
         raise NodeFailed(f"{node.name}: no storage takes the image", "none has content import or iso", cure)
     storage, content = choice
     stem = re.sub(r"[^\w.-]", "_", PurePosixPath(name).stem, flags=re.ASCII)  # as Proxmox names an upload
-    filename = f"{stem}-{sha256[:CHECKSUM_DIGITS]}{_extension(name, content)}"
+    filename = f"{stem}-{sha256[:SHOWN_DIGITS]}{_extension(name, content)}"
     if content == "iso":
         pve.root(node.name)
     return Place(storage.name, content, filename, storage.is_shared)
@@ -66,7 +66,7 @@ def check_room(node: NodeConfig, node_storages: Sequence[StorageState], place: P
 def checksum_in(volume: str, place: Place) -> str:
     """Return the checksum digits in the name of `volume` if it is another version of the image, or an empty string."""
     stem, extension = place.volume.rsplit(".", 1)
-    match = re.fullmatch(rf"{re.escape(stem[:-CHECKSUM_DIGITS])}([0-9a-f]{{{CHECKSUM_DIGITS}}})\.{extension}", volume)
+    match = re.fullmatch(rf"{re.escape(stem[:-SHOWN_DIGITS])}([0-9a-f]{{{SHOWN_DIGITS}}})\.{extension}", volume)
     return match[1] if match and volume != place.volume else ""
 
 

@@ -574,10 +574,10 @@ def is_link_local(address: str) -> bool:
     return address.lower().startswith(("fe8", "fe9", "fea", "feb"))
 
 
-def interfaces_in(printed: str) -> tuple[AgentInterface, ...]:
+def interfaces_in(stdout: str) -> tuple[AgentInterface, ...]:
     """Parse the output of LIST_INTERFACES, as documented in ip-address(8). Return nothing if it is invalid."""
     try:
-        rows: Any = safe_json.read(printed)
+        rows: Any = safe_json.read(stdout)
         return tuple(
             AgentInterface(
                 str(row["ifname"]),

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 TIMEOUT_S = 30
 
 
-def open_agent(path: str, wanted: Container[str | None] | None = None) -> paramiko.Agent | None:
+def open_agent(path: str, allowed_keys: Container[str | None] | None = None) -> paramiko.Agent | None:
     """Connect to the agent at this socket, or return None if it does not respond.
 
-    If `wanted` is given, the agent offers only those public keys (base64).
+    If `allowed_keys` is given, the agent offers only those public keys (base64).
     """
     import paramiko
 
@@ -26,7 +26,7 @@ def open_agent(path: str, wanted: Container[str | None] | None = None) -> parami
             self._connect(connection)  # type: ignore[attr-defined]
 
         def get_keys(self) -> tuple[paramiko.AgentKey, ...]:
-            return tuple(key for key in super().get_keys() if wanted is None or key.get_base64() in wanted)
+            return tuple(key for key in super().get_keys() if allowed_keys is None or key.get_base64() in allowed_keys)
 
     if not path:
         return None

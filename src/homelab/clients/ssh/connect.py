@@ -100,7 +100,7 @@ def log_in(
     allowed_agent_keys = None if options.asks_agent else public_keys_of(options.key_files)
     agent = open_agent(options.agent, allowed_agent_keys)
     agent_keys = agent.get_keys() if agent else None
-    client._agent = agent  # type: ignore[attr-defined] # paramiko has no other way to choose the agent
+    client._agent = agent  # type: ignore[attr-defined] # there is no other way to choose the agent
     try:
         client.connect(
             options.host,
@@ -125,7 +125,8 @@ def log_in(
         client.close()
         connection.close()
         if proxy and not (failed_transport and failed_transport.initial_kex_done):
-            why = f"no connection through the ProxyCommand or ProxyJump of ssh_config: {proxy.complaint() or _describe_error(error)}"
+            proxy_error = proxy.complaint() or _describe_error(error)
+            why = f"no connection through the ProxyCommand or ProxyJump of ssh_config: {proxy_error}"
             cure = f"see whether ssh itself gets through: {machine.login} true"
             raise Unreachable(f"SSH to {machine.where}", why, cure) from error
         raise _login_error(error, options, machine, agent_keys, is_waiting=is_waiting) from error

@@ -155,15 +155,15 @@ class Shell:
         return result._replace(stdout=stdout.decode(errors="replace"), raw_stdout=bytes(stdout))
 
     def stream(
-        self, command: Sequence[str], take: Sink, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+        self, command: Sequence[str], on_stdout: Sink, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
     ) -> Result:
-        """Run a program like `run`, but pass standard output to `take` as it arrives instead of returning it."""
+        """Run a program like `run`, but pass standard output to `on_stdout` as it arrives instead of returning it."""
         line = shlex.join(command)
         logger.debug("%s: %s", self.where, line)
         with self._sessions:
             channel = self._open_session()  # this may prompt the user about the host key
             try:
-                return _Execution(channel, self.where, time.monotonic() + timeout_s, take).execute(line, stdin)
+                return _Execution(channel, self.where, time.monotonic() + timeout_s, on_stdout).execute(line, stdin)
             finally:
                 close(channel)
 
@@ -359,7 +359,7 @@ class _Execution:
                 source.release()
 
     def _start(self, line: str) -> None:
-        """Start the command. paramiko would wait forever for the server's confirmation, so its event gets a deadline."""
+        """Start the command. paramiko would wait forever for the server to confirm it, so its event gets a deadline."""
         self._channel.event = _DeadlineEvent(self._deadline)
         self._channel.exec_command(f"{IN_ENGLISH} {line}")
 
