@@ -7,7 +7,7 @@ if __name__ == "__main__":  # before the imports below, so that --help and an ea
 
     app.start()
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -20,7 +20,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Completion
 from homelab.k3s_manager.preflight import note_obstacles
-from homelab.model import K3sFacts, NodeFacts, NodePlan, Plan, VmFacts
+from homelab.model import K3sFacts, NodePlan, Plan, VmFacts
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, recovery
 from homelab.vm_manager.preflight.runner import Preflight
@@ -49,11 +49,11 @@ class Managers:
         return cls(health, images, preflight, vms, k3s, Completion(context, k3s))
 
 
-def reconcile(context: Context, decide: Callable[[NodeFacts], NodePlan] | None = None) -> dict[str, VmFacts]:
+def reconcile(context: Context) -> dict[str, VmFacts]:
     """Run one pass, and return the running VMs by node. A dry run stops after showing the plan."""
     recovery.settle_earlier_runs(context)
     managers = Managers.create(context)
-    plan = make_plan(context, managers, decide)
+    plan = make_plan(context, managers)
     plan = managers.images.note_age(plan)
     plan = note_obstacles(context, managers.k3s, plan)
     plan = disk_retention.with_expired(context, plan)
@@ -63,12 +63,10 @@ def reconcile(context: Context, decide: Callable[[NodeFacts], NodePlan] | None =
     return {} if context.is_dry_run else apply_plan(context, managers, plan)
 
 
-def make_plan(context: Context, managers: Managers, decide: Callable[[NodeFacts], NodePlan] | None = None) -> Plan:
-    """Decide what a run would do. Read-only. A command with its own work for a VM passes `decide` to plan that."""
+def make_plan(context: Context, managers: Managers) -> Plan:
+    """Decide what a run would do. Read-only."""
     facts = managers.health.observe()
     plan = vm_manager.plan(context.config, facts)
-    if decide:
-        plan = plan._replace(nodes=tuple(decide(node.facts) for node in plan.nodes))
     if any(node.is_write for node in plan.nodes):
         plan = managers.preflight.check(plan)  # privileges, storage, memory, bridges, addresses and the image
     return check_roles(plan)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from types import MappingProxyType
 
 from homelab.errors import ConfigError, Problem
-from homelab.model.settings import Config, Request, RequestByName
+from homelab.model.settings import Config, Operation, Request, RequestByName, VmRequest
 
 NO_VMIDS: Mapping[int, int] = MappingProxyType({})
 
@@ -65,14 +65,22 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     ]
     if problems:
         raise ConfigError(problems)
+    operations = {
+        **dict.fromkeys(numbers((*by_name.replaced, *by_name.renewed)) | forced, Operation.REBUILD),
+        **dict.fromkeys(moved, Operation.ADD_DATA_DISK),
+        **dict.fromkeys(undone, Operation.UNDO),
+    }
+    data_loss = numbers(by_name.data_loss) | undone  # after an undo, the volumes stay on the disk that is detached
+    vms = {
+        number: VmRequest(
+            operations.get(number, Operation.RECONCILE), force=number in forced, allow_data_loss=number in data_loss
+        )
+        for number in {*operations, *data_loss}
+    }
     request = Request(
         is_unattended=by_name.is_unattended,
         only=only,
-        replaced=numbers((*by_name.replaced, *by_name.renewed)) | forced | undone | moved,
-        forced=forced,
-        data_loss=numbers(by_name.data_loss) | undone,  # After undo, volumes stay on the detached disk.
-        undone=undone,
-        moved=moved,
+        vms=vms,
         data_storage=by_name.data_storage,
         skips_setup_script=by_name.skips_setup_script,
     )

@@ -23,7 +23,7 @@ from homelab.context.privileges import all_missing
 from homelab.context.trust import Identities, Questions
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable
 from homelab.model import ClusterStatus
-from homelab.model.settings import Config, Request, Secret, Via
+from homelab.model.settings import Config, Request, Secret, Via, VmRequest
 from homelab.report import Report
 from homelab.report.report import News
 from homelab.runtime.clock import Clock, InterruptibleClock, start_thread
@@ -72,11 +72,11 @@ class Context:
     def is_dry_run(self) -> bool:
         return self.journal.is_read_only
 
-    def asking(self, request: Request) -> Context:
-        """The same for a run that does what `request` asks with the VMs in its `replaced`, and leaves others alone."""
+    def asking(self, vms: Mapping[int, VmRequest]) -> Context:
+        """Return a copy for a pass that carries out these requests and leaves all other VMs alone."""
         own = self.config.request
-        request = request._replace(
-            is_unattended=own.is_unattended, skips_setup_script=own.skips_setup_script, only=request.replaced
+        request = Request(
+            is_unattended=own.is_unattended, only=frozenset(vms), vms=vms, skips_setup_script=own.skips_setup_script
         )
         return replace(self, config=replace(self.config, request=request))
 

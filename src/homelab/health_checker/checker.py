@@ -251,7 +251,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def _is_replacement_requested(self, node: NodeConfig) -> bool:
         """Is the node named by --replace or --force-replace?"""
-        return node.number in self._config.request.replaced
+        return self._config.request.for_vm(node.number).has_operation
 
     def _is_quorate(self) -> bool:
         return self._cluster is not None and self._cluster.is_quorate
@@ -365,7 +365,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         is_shared = k3s.is_shared_by(node.found)
         is_named = self._is_replacement_requested(node.config) and data_disk.is_restored(vm.config)
         is_resumed = node.verdict is Verdict.UNFINISHED and (node.past.rebuild or not node.has_stale_etcd_data)
-        if is_resumed or is_named or node.config.number in self._config.request.forced:
+        if is_resumed or is_named or self._config.request.for_vm(node.config.number).force:
             return None
         is_well = vm.is_running and not why_not_member(vm, k3s) and not is_shared
         has_trouble = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None

@@ -18,13 +18,14 @@ from homelab.model import (
     TAG_SERVER,
     TAG_UNFINISHED,
     Attachments,
+    DataMigration,
     Guard,
     K3sFacts,
     NodeFacts,
     Stakes,
     VmFacts,
 )
-from homelab.model.settings import NodeConfig, Role
+from homelab.model.settings import NodeConfig, Operation, Role
 from homelab.planning import guards
 from homelab.planning.data_disk import is_in_use, is_restored
 from homelab.planning.vm_spec import own_address, static_address
@@ -48,7 +49,7 @@ class StakesReader:
             return node._replace(stakes=self._of_deleting(node.found, node.config.vm_name, cluster))
         moves_data = self._may_move_data(node, cluster)
         stakes = self._of_new_system(node.found, node.config, cluster, moves_data=moves_data)
-        return node._replace(stakes=stakes, moves_data=moves_data)
+        return node._replace(stakes=stakes, data_migration=DataMigration.LIVE if moves_data else DataMigration.NONE)
 
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, cluster: K3sFacts) -> tuple[Guard, ...]:
         """The guards of Proxmox and k3s that no command-line option overrides."""
@@ -56,15 +57,16 @@ class StakesReader:
         stakes = self._of_deleting(vm, expected_name, cluster)
         number = next((one.number for one in self._context.config.nodes if one.vm_name == expected_name), None)
         found = guards.against_deleting(vm, expected_name, cluster, stakes, consent)
-        return guards.not_overridden(found, self._request, number)
+        return guards.not_overridden(found, self._request.for_vm(number))
 
     def reasons_against_rebuilding(
         self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool = False
     ) -> tuple[Guard, ...]:
         """Likewise; see NodeFacts for `moves_data`."""
         stakes = self._of_new_system(vm, node, cluster, moves_data=moves_data)
-        found = guards.against_new_system(vm, node, cluster, stakes, self._request)
-        return guards.not_overridden(found, self._request, node.number)
+        request = self._request.for_vm(node.number)
+        found = guards.against_new_system(vm, node, cluster, stakes, request)
+        return guards.not_overridden(found, request)
 
     # --- the VM ----------------------------------------------------------------------------------------------
 
@@ -101,7 +103,7 @@ class StakesReader:
     def _may_read_old_disk(self, vm: VmFacts, node: NodeConfig) -> bool:
         config = vm.config
         may_plug = config.takes_disks_while_running and not (config.is_protected or config.has_unusual_hardware)
-        return may_plug and is_in_use(config) and node.number not in self._request.undone
+        return may_plug and is_in_use(config) and self._request.for_vm(node.number).operation is not Operation.UNDO
 
     def _attached(self, vm: VmFacts, *, is_begun: bool) -> Attachments:
         """The VM's disks and its config without pending changes."""
@@ -145,11 +147,11 @@ class StakesReader:
         vm = node.found
         number = node.config.number
         is_begun = node.past.rebuild is not None or node.is_being_replaced
-        if is_in_use(vm.config) or number in self._request.undone or is_begun:
+        if is_in_use(vm.config) or self._request.for_vm(number).operation is Operation.UNDO or is_begun:
             return False
         if not (cluster.has_member(vm) or self._may_be_silent_server(node, cluster)):
             return False
-        if number in self._request.forced and not self._has_data_to_save(node, cluster):
+        if self._request.for_vm(number).force and not self._has_data_to_save(node, cluster):
             return False
         may_be_shared = cluster.is_shared_by(vm) or not (cluster.is_known or cluster.known_servers)
         has_old_data = may_be_shared and (node.power.has_old_disks or self._may_have_gone_back(vm, cluster))
@@ -166,11 +168,12 @@ class StakesReader:
         if node.is_down or node.past.is_due:
             return cluster.knows_as_server(vm) or (node.past.is_due and not cluster.known_servers)
         may_be_one = cluster.knows_as_server(vm) or not (cluster.known_servers or cluster.role_tag(vm) == TAG_AGENT)
-        return may_be_one and node.config.number in self._request.replaced and not does_agent_answer(self._pve, vm)
+        is_requested = self._request.for_vm(node.config.number).has_operation
+        return may_be_one and is_requested and not does_agent_answer(self._pve, vm)
 
     def _has_data_to_save(self, node: NodeFacts, cluster: K3sFacts) -> bool:
         """Have pods data on the VM's disk that nobody has given up, and may the VM be started to fetch it?"""
-        if node.is_kept_off or node.config.number in self._request.data_loss:
+        if node.is_kept_off or self._request.for_vm(node.config.number).allow_data_loss:
             return False
         has_data = self._k3s.risks.of_deleting(node.found, cluster).data != ()
         return has_data and not self._attached(node.found, is_begun=False).missing_disks

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 from typing import NamedTuple
 
 from homelab.errors import Problem
@@ -145,6 +145,19 @@ class Stakes(NamedTuple):
     unread_names: Problem | None = None
 
 
+class DataMigration(Enum):
+    """How the k3s data of a single-disk VM survives a rebuild."""
+
+    NONE = auto()
+    """Nothing is migrated: the VM has a data disk, or it joins as a new k3s node."""
+    LIVE = auto()
+    """The data is moved to a data disk while the old OS runs."""
+    FROM_OLD_DISK = auto()
+    """The old OS turned out to be unusable, so the new one copies the data from the old disk."""
+    DISCARD = auto()
+    """The data could not be moved, and --force-replace gave it up."""
+
+
 class NodeFacts(NamedTuple):
     """One configured node and its VM as observed.
 
@@ -152,9 +165,6 @@ class NodeFacts(NamedTuple):
     may be started or deleted, as are the `stakes`. The plan makes `guards` of those, and `overridden` of what an option
     overrides. `test_vms` are the VMIDs of start tests that a killed run left behind. `may_be_off`: the node is off, and
     that is no failure.
-    `moves_data`: the VM has one disk, and would get a data disk before a new system, to go on as the same member.
-    `copies_data`: its old system has turned out to be of no use for that, so that the new one reads its disk.
-    `leaves_data`: nor can that be done, and --force-replace has given the data up.
     `has_stale_etcd_data`: the VM is one of several etcd members, and came back from a backup or snapshot. Its OS must
     not be started, because k3s would undo writes that the cluster has confirmed.
     """
@@ -171,15 +181,18 @@ class NodeFacts(NamedTuple):
     is_changeable: bool = False
     test_vms: tuple[int, ...] = ()
     may_be_off: bool = False
-    moves_data: bool = False
-    copies_data: bool = False
-    leaves_data: bool = False
+    data_migration: DataMigration = DataMigration.NONE
     stakes: Stakes | None = None
     has_stale_etcd_data: bool = False
 
     @property
     def name(self) -> str:
         return self.config.name
+
+    @property
+    def moves_data(self) -> bool:
+        """Return True if a rebuild first tries to migrate the VM's k3s data to a data disk."""
+        return self.data_migration is not DataMigration.NONE
 
     @property
     def is_being_replaced(self) -> bool:

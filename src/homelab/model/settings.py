@@ -5,8 +5,9 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 from homelab.errors import Problem
@@ -282,27 +283,59 @@ class RequestByName(NamedTuple):
     skips_setup_script: bool = False
 
 
-class Request(NamedTuple):
-    """The options of the command line, with nodes by number, since Proxmox may use other names than NODE_n.
+class Operation(Enum):
+    """What is to be done with one VM."""
 
-    `only`: the nodes of this run; None: all. `replaced`: --replace and --force-replace; `forced`: only the latter.
-    `data_loss`: --allow-data-loss. `undone`: the VMs whose old system is to come back. `moved`: those whose k3s data is
-    to be on a disk of its own, on `data_storage` if that is not that of the VM. `unnamed`: those of `replaced` that
-    `renew` has chosen, not a person. `is_restore`:
-    the run is a part of `restore`.
-    """
+    RECONCILE = auto()
+    """Whatever its state calls for."""
+    REBUILD = auto()
+    """Install a fresh OS, because the user named the VM."""
+    RENEW = auto()
+    """Install a fresh OS, because `renew` chose the VM. More guards apply than for REBUILD."""
+    UPDATE_OS = auto()
+    """Update its packages, because `renew` chose the VM and cannot rebuild it."""
+    UNDO = auto()
+    """Boot from its previous OS disk."""
+    ADD_DATA_DISK = auto()
+    """Move its k3s data to a disk of its own."""
+
+
+class VmRequest(NamedTuple):
+    """What is requested for one VM."""
+
+    operation: Operation = Operation.RECONCILE
+    force: bool = False
+    """--force-replace"""
+    allow_data_loss: bool = False
+    """--allow-data-loss"""
+
+    @property
+    def has_operation(self) -> bool:
+        """Return True if an operation is requested, whatever the state of the VM."""
+        return self.operation is not Operation.RECONCILE
+
+    @property
+    def is_named(self) -> bool:
+        """Return True if the user chose this VM for the operation, rather than `renew`."""
+        return self.operation in (Operation.REBUILD, Operation.UNDO, Operation.ADD_DATA_DISK)
+
+
+class Request(NamedTuple):
+    """What the command line asks of a run. Each VM is identified by the number of its block in `.env`."""
 
     is_unattended: bool = False
     only: frozenset[int] | None = None
-    replaced: frozenset[int] = frozenset()
-    forced: frozenset[int] = frozenset()
-    data_loss: frozenset[int] = frozenset()
-    undone: frozenset[int] = frozenset()
-    moved: frozenset[int] = frozenset()
-    unnamed: frozenset[int] = frozenset()
+    """The VMs that the run is limited to, or None for all."""
+    vms: Mapping[int, VmRequest] = MappingProxyType({})
+    """The VMs for which something particular is requested."""
     data_storage: str = ""
+    """The storage for new data disks, if it is not that of the VM."""
     is_restore: bool = False
     skips_setup_script: bool = False
+
+    def for_vm(self, number: int | None) -> VmRequest:
+        """Return the request for one VM. `number` is None for a VM that `.env` does not describe."""
+        return VmRequest() if number is None else self.vms.get(number, VmRequest())
 
     def is_worked_on(self, number: int) -> bool:
         return self.only is None or number in self.only

@@ -26,11 +26,12 @@ from homelab.model import (
     TaskRow,
     Verdict,
 )
-from homelab.model.settings import ApiToken, Config, Request, StoppedVm
+from homelab.model.settings import ApiToken, Config, Operation, Request, StoppedVm
 from homelab.model.sizes import show_size
 from homelab.planning import guards
 from homelab.planning.data_disk import drive_of, is_in_use, shared
 from homelab.planning.guards import combined, starting, was_member
+from homelab.planning.renew import plan_updates
 from homelab.planning.vm_spec import changed_settings
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -285,7 +286,11 @@ def plan(config: Config, facts: Facts) -> Plan:
     k3s = facts.k3s
     if is_k3s_started and k3s.problem:
         k3s = k3s._replace(problem=k3s.problem._replace(cure=f"start its server: {command()}"))
-    return Plan(_told_if_none_runs(limited, others), k3s, config.warnings, others, is_k3s_started=is_k3s_started)
+    decided = tuple(
+        plan_updates(node.facts) if request.for_vm(node.config.number).operation is Operation.UPDATE_OS else node
+        for node in _told_if_none_runs(limited, others)
+    )
+    return Plan(decided, k3s, config.warnings, others, is_k3s_started=is_k3s_started)
 
 
 def _server_role(node: NodePlan, facts: Facts) -> str:
@@ -357,25 +362,24 @@ def _within_limit(nodes: Sequence[NodePlan], limit: int) -> tuple[NodePlan, ...]
 
 
 def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
-    request = config.request
-    number = node.config.number
+    request = config.request.for_vm(node.config.number)
     if not node.config.is_enabled:
-        return _plan_disabled(node, is_named=number in request.replaced)
+        return _plan_disabled(node, is_named=request.has_operation)
     if node.verdict is Verdict.UNFINISHED and node.past.claimed_by:
         return _plan_claimed(node)
     begun = node.past.rebuild if node.verdict is Verdict.UNFINISHED else None
-    if number in request.undone and node.vm and (begun is None or begun.is_new):
+    if request.operation is Operation.UNDO and node.vm and (begun is None or begun.is_new):
         return _plan_undo(node)
-    if number in request.moved and node.vm and not begun:
+    if request.operation is Operation.ADD_DATA_DISK and node.vm and not begun:
         return _plan_move(node)
-    if (number not in request.replaced and _is_still_due(node)) or (begun and _is_copying(node, begun, k3s)):
+    if (not request.has_operation and _is_still_due(node)) or (begun and _is_copying(node, begun, k3s)):
         return NodePlan(node, Action.REPLACE, "an earlier run had begun to rebuild it")
     if begun:
         what = "rebuild it" if begun.is_new else "bring its earlier system back"
         return NodePlan(node, Action.FINISH, f"an earlier run had begun to {what}")
-    if number in request.replaced and node.vm:
-        asked = "there is a newer image" if number in request.unnamed else "replacement requested"
-        return plan_requested_replacement(node, asked, is_forced=number in request.forced)
+    if request.has_operation and node.vm:
+        asked = "replacement requested" if request.is_named else "there is a newer image"
+        return plan_requested_replacement(node, asked, is_forced=request.force)
     match node.verdict:
         case Verdict.UNREACHABLE if node.may_be_off:
             return NodePlan(node, Action.NOTHING, node.reason)

@@ -24,7 +24,7 @@ def replace_in_turn(
     A VM that was named waits until the cluster is well again, unless it was not well before: the run may be its repair.
     """
     k3s = vms.k3s
-    named = context.config.request.replaced
+    request = context.config.request
     before = _workloads_if_well(k3s, nodes[0]) if len(nodes) > 1 and context.config.k3s.is_join_wanted else None
 
     def replace(node: NodePlan) -> bool:
@@ -32,7 +32,7 @@ def replace_in_turn(
         return not (node.name in vms.replacer.rebuilder.begun and context.report.has_failed(node.name))
 
     def turn(node: NodePlan) -> Turn:
-        if before is None or node is nodes[0] or node.config.number not in named:
+        if before is None or node is nodes[0] or not request.for_vm(node.config.number).has_operation:
             return Turn(node.name, partial(replace, node))
         reasons_to_wait = partial(disruption.reasons_to_wait, k3s.servers, node.config.vm_name, before)
         return Turn(node.name, partial(replace, node), reasons_to_wait)

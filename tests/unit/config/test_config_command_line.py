@@ -6,7 +6,7 @@ import pytest
 
 from homelab.config import with_request
 from homelab.errors import ConfigError, Problem
-from homelab.model.settings import DroppedNode, Request, RequestByName
+from homelab.model.settings import DroppedNode, Operation, Request, RequestByName, VmRequest
 from support.changes import replace
 from unit.builders import config, node_config
 
@@ -50,12 +50,27 @@ def test_a_node_goes_by_its_name_or_address_even_if_its_keys_are_wrong(name: str
 def test_what_is_to_be_replaced_goes_by_its_own_name_too_and_force_is_replacing() -> None:
     named = request(replaced=("pve1", "k3s-vm-pve1"), forced=("worker",))
 
-    assert named == Request(replaced=frozenset({1, 3}), forced=frozenset({3}))
+    assert named == Request(vms={1: VmRequest(Operation.REBUILD), 3: VmRequest(Operation.REBUILD, force=True)})
+
+
+@pytest.mark.parametrize(
+    ("by_name", "expected"),
+    [
+        (RequestByName(undone=("worker",)), VmRequest(Operation.UNDO, allow_data_loss=True)),
+        (RequestByName(moved=("worker",)), VmRequest(Operation.ADD_DATA_DISK)),
+        (RequestByName(renewed=("worker",)), VmRequest(Operation.REBUILD)),
+        (RequestByName(forced=("worker",), data_loss=("worker",)), VmRequest(Operation.REBUILD, True, True)),
+    ],
+)
+def test_request_applies_only_to_the_vm_that_it_names(by_name: RequestByName, expected: VmRequest) -> None:
+    resolved = with_request(THREE, by_name).request
+
+    assert [resolved.for_vm(number) for number in (3, 1, None)] == [expected, VmRequest(), VmRequest()]
 
 
 def test_data_that_is_given_up_is_named_like_a_replacement_and_is_none() -> None:
     named = with_request(THREE, RequestByName(data_loss=("worker", "pve1"))).request
-    assert named == Request(data_loss=frozenset({1, 3}))
+    assert named == Request(vms={1: VmRequest(allow_data_loss=True), 3: VmRequest(allow_data_loss=True)})
 
     with pytest.raises(ConfigError) as error:
         with_request(THREE, RequestByName(("pve1",), data_loss=("worker",)))

@@ -4,7 +4,7 @@ import pytest
 
 from homelab.config.parsers import BadValue, window
 from homelab.errors import Problem
-from homelab.model import DAY_S, Action, Guard, KnownImage, Verdict
+from homelab.model import DAY_S, Action, DataMigration, Guard, KnownImage, Verdict
 from homelab.planning.renew import Work, in_order, is_due, plan_updates, step_for, with_customizations
 from unit.builders import agent_node, k3s_cluster, k3s_node, node_facts, node_plan, past, vm
 
@@ -66,7 +66,7 @@ def test_vm_gets_what_its_state_allows(node, wanted, when_named):
 
 
 def test_vm_with_one_disk_gets_a_data_disk_first_which_keeps_its_volumes():
-    node = planned(facts={"moves_data": True}, values={"scsi20": "none"})
+    node = planned(facts={"data_migration": DataMigration.LIVE}, values={"scsi20": "none"})
     without_member = planned(**KEPT, facts={"guards": (VOLUMES,)}, values={"scsi20": "none"})
 
     assert work(node)[1] is Work.FRESH and work(node).moves_data

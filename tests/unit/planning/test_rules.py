@@ -21,7 +21,7 @@ from homelab.model import (
     TaskRow,
     Verdict,
 )
-from homelab.model.settings import ApiToken, Request, Secret, StoppedVm
+from homelab.model.settings import ApiToken, Operation, Request, Secret, StoppedVm, VmRequest
 from homelab.vm_manager import plan
 from support.changes import replace
 from unit.builders import (
@@ -40,8 +40,8 @@ from unit.builders import (
 )
 
 CRON = Request(is_unattended=True)
-NAMED = Request(replaced=frozenset({1}))
-FORCED = Request(replaced=frozenset({1}), forced=frozenset({1}))
+NAMED = Request(vms={1: VmRequest(Operation.REBUILD)})
+FORCED = Request(vms={1: VmRequest(Operation.REBUILD, force=True)})
 POWER_CUT = replace(LONG_UP, host_boot_time=2_000_000)
 JUST_BOOTED = replace(POWER_CUT, host_uptime_s=480)
 SNAPSHOT = Guard("it has snapshots", "qm delsnapshot 107 NAME")

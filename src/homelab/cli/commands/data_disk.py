@@ -33,7 +33,7 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 def _move(context: Context) -> int:
     found = Managers.create(context).health.observe().nodes
-    named = [node.vm for node in found if node.vm and node.config.number in context.config.request.moved]
+    named = [node.vm for node in found if node.vm and node.config.number in context.config.request.vms]
     if vms := [vm for vm in named if vm.is_running and not is_in_use(vm.config)]:
         away = "The apps in this VM are away for about a minute, after the copy"
         backup_status.announce(context, vms, away, "if the copy fails, k3s goes on with its data on the system disk")

@@ -18,14 +18,13 @@ from homelab.k3s_manager.cluster import disruption
 from homelab.k3s_manager.cluster.rolling import Turn, take_turns
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome, Plan, Status, without_name
-from homelab.model.settings import Request, RequestByName
+from homelab.model.settings import Operation, RequestByName, VmRequest
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.renew import (
     Step,
     Work,
     in_order,
     is_due,
-    plan_updates,
     step_for,
     with_customizations,
     without_fresh_system,
@@ -143,7 +142,7 @@ def renew_one_that_is_due(context: Context) -> None:
 
 def _find(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
     """What the VMs that were named get, or all of them, in order, and the plan that this is from."""
-    named = context.config.request.replaced
+    named = frozenset(context.config.request.vms)
     looking = _renewing(context, named or frozenset(node.number for node in context.config.nodes_in_run))
     managers = Managers.create(looking, k3s)
     plan = make_plan(looking, managers)
@@ -153,7 +152,8 @@ def _find(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
 
 def _renewing(context: Context, numbers: frozenset[int]) -> Context:
     """For a run that replaces the systems of these nodes' VMs, and leaves the others alone."""
-    return context.asking(Request(replaced=numbers, unnamed=numbers - context.config.request.replaced))
+    named = context.config.request.vms
+    return context.asking({number: named.get(number, VmRequest(Operation.RENEW)) for number in numbers})
 
 
 def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
@@ -232,9 +232,12 @@ def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
 
 def _renew_one(context: Context, step: Step) -> None:
     """Look at the VM once more, and give it what it is to get. What an earlier run had begun is settled first."""
-    alone = _renewing(context, frozenset({step.node.config.number}))
+    number = step.node.config.number
+    alone = _renewing(context, frozenset({number}))
     if step.is_begun and (begun := step.node.facts.past.rebuild):
         now = reconcile(alone).get(step.node.name)
         if now is None or now.config.volume(begun.drive) != begun.volume or context.report.has_failed(step.node.name):
             return
-    reconcile(alone, plan_updates if step.work is Work.UPDATES else None)
+    if step.work is Work.UPDATES:
+        alone = context.asking({number: VmRequest(Operation.UPDATE_OS)})
+    reconcile(alone)

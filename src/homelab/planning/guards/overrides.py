@@ -5,13 +5,13 @@ from __future__ import annotations
 from homelab.model import (
     Guard,
 )
-from homelab.model.settings import Request
+from homelab.model.settings import VmRequest
 
 
-def not_overridden(found: tuple[Guard, ...], request: Request, number: int | None) -> tuple[Guard, ...]:
-    """The guards that hold whatever the command line says about the node with this number."""
-    left = respected_by_allow_data_loss(found) if number in request.data_loss else found
-    return respected_by_force_replace(left) if number in request.forced else left
+def not_overridden(found: tuple[Guard, ...], request: VmRequest) -> tuple[Guard, ...]:
+    """Return the guards that still apply after the request's overrides."""
+    left = respected_by_allow_data_loss(found) if request.allow_data_loss else found
+    return respected_by_force_replace(left) if request.force else left
 
 
 def respected_by_leaving(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:

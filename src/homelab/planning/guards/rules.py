@@ -9,7 +9,7 @@ from homelab.model import (
     Stakes,
     VmFacts,
 )
-from homelab.model.settings import NodeConfig, Request, Role
+from homelab.model.settings import NodeConfig, Operation, Request, Role, VmRequest
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards.k3s import k3s_guards, moving_guard, new_cluster_guard, same_member_guards
 from homelab.planning.guards.overrides import not_overridden, respected_by_leaving
@@ -23,13 +23,14 @@ def of_node(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
     name = node.config.vm_name
     if stakes is None:
         return node
+    vm_request = request.for_vm(node.config.number)
     if node.is_half_made:
         found = against_deleting(node.found, name, k3s, stakes, consent_to_replace(name))
     else:
-        found = against_new_system(node.found, node.config, k3s, stakes, request)
+        found = against_new_system(node.found, node.config, k3s, stakes, vm_request)
     if unread := stakes.unread_names:
         found += (Guard("the names of some VMs cannot be read, so another VM may have the same name", unread.cure),)
-    left = not_overridden(found, request, node.config.number)
+    left = not_overridden(found, vm_request)
     return node._replace(guards=left, overridden=tuple(guard for guard in found if guard not in left))
 
 
@@ -39,13 +40,13 @@ def against_deleting(vm: VmFacts, name: str, k3s: K3sFacts, stakes: Stakes, cons
 
 
 def against_new_system(
-    vm: VmFacts, node: NodeConfig, k3s: K3sFacts, stakes: Stakes, request: Request
+    vm: VmFacts, node: NodeConfig, k3s: K3sFacts, stakes: Stakes, request: VmRequest
 ) -> tuple[Guard, ...]:
     """Fewer than against deleting, since the VM and all its disks stay."""
     name = node.vm_name
-    is_undone = node.number in request.undone
+    is_undone = request.operation is Operation.UNDO
     consent = "" if is_undone else consent_to_replace(name)
-    found = rebuild_guards(vm, name, stakes.attached, is_named=node.number in request.replaced - request.unnamed)
+    found = rebuild_guards(vm, name, stakes.attached, is_named=request.is_named)
     if stakes.keeps_member and not stakes.has_new_cluster:
         return (*found, *same_member_guards(vm, k3s, stakes.risks, consent))
     of_k3s = _against_leaving(vm, k3s, stakes, consent)

@@ -15,6 +15,7 @@ from homelab.model import (
     CLAIMED_S,
     TAG_UNFINISHED,
     Claim,
+    DataMigration,
     ImageOnNode,
     KnownImage,
     NodePlan,
@@ -110,7 +111,7 @@ class Rebuilder:
         config = record.config
         self._k3s.guests.keep_for_disk(config)
         rebuild = record.rebuild or self._seen(vm, config, disk, boot_id)._replace(
-            copies_data=node.facts.copies_data, copies_folders=copies_folders
+            copies_data=node.facts.data_migration is DataMigration.FROM_OLD_DISK, copies_folders=copies_folders
         )
         now = {key: config.values.get(key) for key in disk.settings}
         rebuild = rebuild._replace(settings={**now, **rebuild.settings})

@@ -88,7 +88,7 @@ def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error:
     """Raise NodeFailed for folders of pods that cannot come along, unless their loss is allowed."""
     why = f"pods have files in {', '.join(folders)}: {error}"
     name = plan.config.vm_name
-    if plan.config.number not in context.config.request.data_loss:
+    if not context.config.request.for_vm(plan.config.number).allow_data_loss:
         consent = f"to accept the loss: {consent_to_replace(name)}"
         raise NodeFailed(plan.facts.vm_title, why, f"{error.cure or 'run again'}; or, {consent}") from error
     context.report.warn(f"{name} loses data, as allowed: {why}")
@@ -98,7 +98,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
     """Raise NodeFailed if pods would start on empty folders in a new system, unless that is allowed."""
     rebuild = vm_notes.read(vm.config).rebuild
     name = plan.config.vm_name
-    if not (rebuild and rebuild.is_new) or plan.config.number in context.config.request.data_loss:
+    if not (rebuild and rebuild.is_new) or context.config.request.for_vm(plan.config.number).allow_data_loss:
         return
     shell = k3s.data_disks.ensure_mounted(plan.config, vm)
     if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.mounted_paths(vm))):

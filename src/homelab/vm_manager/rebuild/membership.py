@@ -17,7 +17,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.data_disk.mount import leave_k3s, start_k3s
 from homelab.k3s_manager.service.first_start import start_failure
 from homelab.k3s_manager.service.install import time_in
-from homelab.model import NodePlan, Rebuild, VmFacts
+from homelab.model import DataMigration, NodePlan, Rebuild, VmFacts
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import consent_to_replace, must_leave_etcd_before_stop
 from homelab.runtime.invocation import command
@@ -82,7 +82,8 @@ class SystemChanges:
         vm = node.facts.found
         begun = node.facts.past.rebuild
         if begun is None and is_new:
-            return node.facts.copies_data or StakesReader(self._context, self._k3s).stays_member(node.config, vm)
+            reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
+            return reads_old_disk or StakesReader(self._context, self._k3s).stays_member(node.config, vm)
         return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
 
     def _hand_over(self, node: NodePlan, disk: SystemDisk) -> bool:
@@ -105,7 +106,7 @@ class SystemChanges:
         shell = self._k3s.data_disks.ensure_mounted(node.config, vm)
         name = node.config.vm_name
         can_roll_back = rebuild.is_new and not (rebuild.is_lost or rebuild.copies_data)
-        if not can_roll_back or node.config.number in self._context.config.request.data_loss:
+        if not can_roll_back or self._context.config.request.for_vm(node.config.number).allow_data_loss:
             start_k3s(shell, vm.title)
             return
         since = time_in(shell)

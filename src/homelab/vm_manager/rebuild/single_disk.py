@@ -10,7 +10,8 @@ from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMe
 from homelab.health_checker.risks import StakesReader
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.membership.leave import check_quorum_meanwhile
-from homelab.model import GIB, Due, Guard, K3sFacts, NodePlan, VmFacts
+from homelab.model import GIB, DataMigration, Due, Guard, K3sFacts, NodePlan, VmFacts
+from homelab.model.settings import Operation
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import combined, respected_by_allow_data_loss
 from homelab.runtime.clock import Pace, Wait, wait_for
@@ -101,12 +102,14 @@ class Preparation:
         node = self._as_it_is(node)
         if obstacle is None:
             return node, cluster
-        node = node._replace(facts=node.facts._replace(leaves_data=node.config.number in self._request.forced))
+        request = self._request.for_vm(node.config.number)
+        if request.force:
+            node = node._replace(facts=node.facts._replace(data_migration=DataMigration.DISCARD))
         now = self._k3s.observe()
         guards = self._stakes.reasons_against_rebuilding(node.facts.found, node.config, now)
-        guards = respected_by_allow_data_loss(guards) if node.facts.leaves_data else guards
+        guards = respected_by_allow_data_loss(guards) if request.force else guards
         why = f"its k3s data cannot come along: {obstacle}"
-        if node.config.number in self._request.unnamed:  # it is well, and only has an older image
+        if request.operation is Operation.RENEW:  # it is well, and only has an older image
             raise _kept(node, why, obstacle.cure, guards) from obstacle
         if self._may_join_anew(node) and not guards:
             left = ", ".join(self._k3s.risks.of_deleting(node.facts.found, now).data or ())
@@ -118,7 +121,8 @@ class Preparation:
 
     def _may_join_anew(self, node: NodePlan) -> bool:
         """Has its owner given its data up? Or has it hardware with which the copy was never tried?"""
-        is_given_up = node.config.number in self._request.forced | self._request.data_loss
+        request = self._request.for_vm(node.config.number)
+        is_given_up = request.force or request.allow_data_loss
         return is_given_up or node.facts.found.config.has_unusual_hardware
 
     def _as_it_is(self, node: NodePlan) -> NodePlan:
@@ -163,7 +167,7 @@ class Preparation:
         """Have the new system copy the k3s data from the old disk. Raises NodeFailed if it could not."""
         check_may_plug(node.facts.found)
         self._report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {trouble}")
-        return node._replace(facts=node.facts._replace(copies_data=True, leaves_data=False))
+        return node._replace(facts=node.facts._replace(data_migration=DataMigration.FROM_OLD_DISK))
 
     def _moved(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
         """Have the k3s data of a VM that runs on a data disk; returns why it is not. Raises if the VM has to stay."""

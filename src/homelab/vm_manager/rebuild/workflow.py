@@ -21,6 +21,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.preflight import check_replaceable, check_same_member
 from homelab.model import (
     Action,
+    DataMigration,
     ImageOnNode,
     NodePlan,
     Outcome,
@@ -168,8 +169,11 @@ class Replacer:
         """Check the guards again; raises NodeFailed."""
         vm = node.facts.found
         cluster = self.k3s.observe()
-        found = self.stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=node.facts.copies_data)
-        refuse_if_guarded(vm, respected_by_allow_data_loss(found) if node.facts.leaves_data else found, "rebuilt")
+        reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
+        found = self.stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=reads_old_disk)
+        if node.facts.data_migration is DataMigration.DISCARD:
+            found = respected_by_allow_data_loss(found)
+        refuse_if_guarded(vm, found, "rebuilt")
 
     def _rebuilt(self, node: NodePlan, now: VmFacts, what: str = "") -> Result:
         """Report the change of a VM's system, with the way back if the old disk is not lost."""
@@ -202,7 +206,8 @@ class Replacer:
         is_told = isinstance(error, TakenBack | StillMember)
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
         problem = error.problem if is_told else Problem(f"{title} {result}", why, error.cure)
-        if node.facts.copies_data and not isinstance(error.__cause__, single_disk.TooLong):
+        reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
+        if reads_old_disk and not isinstance(error.__cause__, single_disk.TooLong):
             left = self.stakes.reasons_against_rebuilding(now, node.config, self.k3s.observe())
             if not respected_by_allow_data_loss(left):  # else etcd may need this server
                 problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {single_disk.as_new_member(node)}")

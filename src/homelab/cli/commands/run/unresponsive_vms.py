@@ -8,7 +8,7 @@ from homelab.context.trust import Questions
 from homelab.errors import Problem
 from homelab.main import Managers
 from homelab.model import Action, NodePlan, Outcome
-from homelab.model.settings import Request
+from homelab.model.settings import Operation, VmRequest
 
 
 def offer_rebuilds(context: Context) -> None:
@@ -18,7 +18,7 @@ def offer_rebuilds(context: Context) -> None:
     for node in context.config.nodes if questions.can_be_asked else ():
         if node.name not in report.hanging or context.journal.interruption.is_requested:
             continue
-        asking = context.asking(Request(replaced=frozenset({node.number})))
+        asking = context.asking({node.number: VmRequest(Operation.REBUILD)})
         (plan,) = main.make_plan(asking, Managers.create(asking)).nodes
         if plan.action is not Action.REPLACE:
             report.add(Outcome.failed(node.name, problem) for problem in plan.problems)
