@@ -11,14 +11,14 @@ from homelab.model.settings import NodeConfig, is_address
 
 
 def log_in_to_member(
-    context: Context, connect: Callable[[NodeConfig, VmFacts], Shell], node: K3sNode, own: NodeFacts | None
+    context: Context, connect: Callable[[NodeConfig, VmFacts], Shell], node: K3sNode, managed: NodeFacts | None
 ) -> Shell:
     """Return a connected shell on the Node's machine. Raises HomelabError.
 
-    `own` holds the facts of the Proxmox node in `.env` that hosts this VM, if there is one.
+    `managed` holds the facts of the Proxmox node in `.env` that hosts this VM, if there is one.
     """
-    if own:
-        return connect(own.config, own.found)
+    if managed:
+        return connect(managed.config, managed.found)
     config = context.config
     listed = [address for address in node.addresses if address in config.k3s.existing_servers]
     address = next(iter([*listed, *filter(is_address, node.addresses)]), node.name)
