@@ -17,7 +17,7 @@ KILLED_BY_SIGNAL = 128
 
 def add_arguments(parser: CommandParser) -> None:
     """Pass all arguments on unparsed, including --help, because pvelab has its own parser."""
-    parser.read_words = lambda words: argparse.Namespace(**vars(parser.parse_args([])), prog=parser.prog, words=words)
+    parser.read_words = lambda words: parser.parse_args([], argparse.Namespace(prog=parser.prog, words=words))
 
 
 def run(args: argparse.Namespace, app: App) -> int:  # noqa: ARG001
