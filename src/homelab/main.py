@@ -20,7 +20,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Completion
 from homelab.k3s_manager.preflight import note_obstacles
-from homelab.model import K3sFacts, NodePlan, Plan, VmFacts
+from homelab.model import K3sFacts, NodePlan, Plan, RunResult, VmFacts
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, recovery
 from homelab.vm_manager.preflight.runner import Preflight
@@ -49,8 +49,8 @@ class Managers:
         return cls(health, images, preflight, vms, k3s, Completion(context, k3s))
 
 
-def reconcile(context: Context) -> dict[str, VmFacts]:
-    """Run one pass, and return the running VMs by node. A dry run stops after showing the plan."""
+def reconcile(context: Context) -> RunResult:
+    """Run one pass, and return the command's result so far. A dry run stops after showing the plan."""
     recovery.settle_earlier_runs(context)
     managers = Managers.create(context)
     plan = make_plan(context, managers)
@@ -60,7 +60,8 @@ def reconcile(context: Context) -> dict[str, VmFacts]:
     if context.is_dry_run:
         plan = os_changes.with_previews(context, managers.k3s, plan)
     context.report.show_plan(plan)
-    return {} if context.is_dry_run else apply_plan(context, managers, plan)
+    context.result.usable_vms = {} if context.is_dry_run else apply_plan(context, managers, plan)
+    return context.result
 
 
 def make_plan(context: Context, managers: Managers) -> Plan:
@@ -72,13 +73,13 @@ def make_plan(context: Context, managers: Managers) -> Plan:
     return check_roles(plan)
 
 
-def apply_plan(context: Context, managers: Managers, plan: Plan) -> dict[str, VmFacts]:
-    """Work on all nodes in parallel, and return the running VMs by node. A failed node does not stop the others."""
-    running: dict[str, VmFacts] = {}
+def apply_plan(context: Context, managers: Managers, plan: Plan) -> dict[int, VmFacts]:
+    """Work on all nodes in parallel, and return the usable VMs by number. A failed node does not stop the others."""
+    running: dict[int, VmFacts] = {}
 
     def work(node: NodePlan) -> None:
         if vm := apply_node(context, managers, node, plan.k3s):
-            running[node.name] = vm
+            running[node.config.number] = vm
 
     if plan.writes:
         context.marker.acquire()  # locks out runs from other machines
@@ -105,7 +106,7 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
     if vm is None:
         k3s.roles.exclude(node)
         return None
-    report.add_running(node.name, vm.vmid)
+    context.result.running[node.config.number] = vm.vmid
     cluster = result.cluster or before
     try:
         report.add(managers.vms.provision(node, vm))

@@ -22,7 +22,7 @@ from homelab.context.cluster_lock import RunMarker
 from homelab.context.privileges import all_missing
 from homelab.context.trust import Identities, Questions
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable
-from homelab.model import ClusterStatus
+from homelab.model import ClusterStatus, RunResult
 from homelab.model.settings import Config, Request, Secret, Via, VmRequest
 from homelab.report import Report
 from homelab.report.report import News
@@ -71,6 +71,11 @@ class Context:
     @property
     def is_dry_run(self) -> bool:
         return self.journal.is_read_only
+
+    @property
+    def result(self) -> RunResult:
+        """Return what the command has planned and achieved so far."""
+        return self.report.result
 
     def asking(self, vms: Mapping[int, VmRequest]) -> Context:
         """Return a copy for a pass that carries out these requests and leaves all other VMs alone."""

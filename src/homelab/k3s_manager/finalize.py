@@ -50,7 +50,7 @@ class Completion:
         if hanging and facts.problem:  # k3s may not answer because this is its server
             error = hanging
         if error is hanging and (plan.was_running or plan.action is Action.START):  # else it has a new system already
-            self._context.report.hanging[plan.name] = error.problem
+            self._context.result.unresponsive[plan.config.number] = error.problem
         what = error.what
         name = plan.config.vm_name
         if vm.config.uuid not in self._members_seen:

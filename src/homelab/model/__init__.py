@@ -76,6 +76,7 @@ from homelab.model.proxmox import (
     property_string,
 )
 from homelab.model.results import Finding, Notice, Outcome, Severity, Status, without_name
+from homelab.model.run_result import RunResult
 from homelab.model.vm_record import CLAIMED_S, Claim, Due, NotedKey, VmRecord
 
 __all__ = [
@@ -149,6 +150,7 @@ __all__ = [
     "Rebuild",
     "Resources",
     "Rule",
+    "RunResult",
     "Severity",
     "Size",
     "Stakes",

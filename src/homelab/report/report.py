@@ -15,7 +15,7 @@ from shutil import get_terminal_size
 from textwrap import wrap
 
 from homelab.errors import GO_ON, ConfigError, ExitCode, HomelabError, Problem
-from homelab.model import Action, NodePlan, Notice, Outcome, Plan, Size, Status, without_name
+from homelab.model import Notice, Outcome, Plan, RunResult, Size, Status, without_name
 from homelab.model.settings import Config, Secret
 from homelab.report import cron_filter, plan_messages, redact
 from homelab.report.progress import Steps
@@ -72,7 +72,7 @@ MIN_LAST_CELL_COLUMNS = 20
 
 @dataclass(slots=True)
 class Report:
-    """Prints progress, and collects the outcomes of all nodes for the report at the end of the run.
+    """Prints progress while a command runs, and its result at the end.
 
     With `is_cron` it prints only changes and what `news` returns as new.
     """
@@ -86,14 +86,10 @@ class Report:
     news: News | None = None
     resumed_by: str = ""
     """The command that goes on with this work if it is interrupted; empty: the same run."""
-    hanging: dict[str, Problem] = field(default_factory=dict)
-    """By node, the VMs that seem to hang, and that a new system may cure."""
-    _plan: Plan | None = None
-    _outcomes: list[Outcome] = field(default_factory=list)
+    result: RunResult = field(default_factory=RunResult)
+    """What `finish` prints."""
     _warnings: list[str] = field(default_factory=list)
-    _running: dict[str, int | None] = field(default_factory=dict)
     _left_out: set[str] = field(default_factory=set)
-    _is_interrupted: bool = False
     _broken_off_by: tuple[Problem, ...] = ()
     _printed: list[str] = field(default_factory=list)
     _output: Output = field(default_factory=Output)
@@ -121,10 +117,10 @@ class Report:
 
         Without a node, `text` describes work for all nodes; without a terminal it is printed only if that takes long.
         """
-        vm_names = [one.config.vm_name for one in self._planned if one.name == node]
+        vm_names = [one.config.vm_name for one in self.result.planned if one.name == node]
         with self._steps.started(node, vm_names, text) as step:
             yield
-            step.text = step.text and ("failed" if self.has_failed(node) else "done")
+            step.text = step.text and ("failed" if self.result.has_failed(node) else "done")
 
     def progress(self, text: str) -> None:
         """Say what is being done now, on a terminal in the node's own line. Silent with --quiet and --cron."""
@@ -256,8 +252,8 @@ class Report:
 
     def abort(self, error: HomelabError) -> int:
         """Report the error that ended the run, with the results so far if there are any; returns the exit code."""
-        code = ExitCode.INTERRUPTED if self._is_interrupted else error.exit_code
-        if self._has_results and code is ExitCode.FAILED:
+        code = ExitCode.INTERRUPTED if self.result.is_interrupted else error.exit_code
+        if self.result.has_progress and code is ExitCode.FAILED:
             self.add([Outcome.failed(ALL_NODES, error.problem)])
             self._broken_off_by = (error.problem,)
             return self.finish()
@@ -268,7 +264,7 @@ class Report:
 
     def on_interrupt(self) -> None:
         """Handle the first Ctrl-C or SIGTERM while nodes are worked on."""
-        self._is_interrupted = True
+        self.result.is_interrupted = True
         self.warn("interrupted: what is being written is finished, nothing else; press Ctrl-C again to end at once")
 
     def interrupted(self) -> int:
@@ -278,7 +274,7 @@ class Report:
         """
         problem = Problem("interrupted", "", f"to go on: {self.resumed_by}" if self.resumed_by else GO_ON)
         try:
-            if self._is_interrupted and self._plan:
+            if self.result.is_interrupted and self.result.plan:
                 self._broken_off_by = (problem,)
                 return self.finish()
             self._error_line(f"warning: {problem}; {problem.cure}")
@@ -296,9 +292,8 @@ class Report:
     # --- results ---------------------------------------------------------------------------------------------
 
     def add(self, outcomes: Iterable[Outcome]) -> None:
-        with self._lock:
-            new = [self._with_vmid(outcome._replace(cure=self._with_command(outcome.cure))) for outcome in outcomes]
-            self._outcomes += new
+        new = [self._with_vmid(outcome._replace(cure=self._with_command(outcome.cure))) for outcome in outcomes]
+        self.result.add(new)
         for outcome in new:
             if outcome.status is Status.CHANGED and not self.is_dry_run:
                 self.progress(f"{outcome.node}: {outcome.what}")
@@ -309,64 +304,16 @@ class Report:
 
     def _with_vmid(self, outcome: Outcome) -> Outcome:
         """Fill in VMID: the cures of Proxmox' and k3s's errors have it, since those errors do not name the VM."""
-        vmid = next((self._vmid(node) for node in self._planned if node.name == outcome.node), None)
+        vmid = next((self.result.vmid_of(node) for node in self.result.planned if node.name == outcome.node), None)
         return outcome._replace(cure=re.sub(r"\bVMID\b", str(vmid), outcome.cure)) if vmid else outcome
-
-    @property
-    def outcomes(self) -> tuple[Outcome, ...]:
-        """Those that were added so far."""
-        with self._lock:
-            return tuple(self._outcomes)
 
     @property
     def warnings(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(self._warnings))
 
-    @property
-    def plan(self) -> Plan | None:
-        return self._plan
-
-    @property
-    def _planned(self) -> tuple[NodePlan, ...]:
-        return self._plan.nodes if self._plan else ()
-
-    def _vmid(self, node: NodePlan) -> int | None:
-        """Of the VM that runs now, else of the one that was there before."""
-        return self._running.get(node.name) or (node.facts.vm.vmid if node.facts.vm else None)
-
-    def keep_only_changes(self) -> None:
-        """Drop all outcomes but changes, since all nodes are examined again."""
-        with self._lock:
-            self._outcomes = [outcome for outcome in self._outcomes if outcome.status is Status.CHANGED]
-
-    def drop_failures(self, node: str) -> None:
-        """For a node that is worked on again."""
-        with self._lock:
-            self._outcomes = [one for one in self._outcomes if one.node != node or one.status is not Status.FAILED]
-
-    @property
-    def _has_results(self) -> bool:
-        return self._plan is not None and any(outcome.status is not Status.FAILED for outcome in self._outcomes)
-
     def add_defect(self, node: str, error: Exception) -> None:
         """Add an unexpected exception as the node's failure."""
         self.add([Outcome.failed(node, unexpected(error))])
-
-    def has_failed(self, node: str) -> bool:
-        """Has anything failed on the node?"""
-        with self._lock:
-            return any(outcome.node == node and outcome.status is Status.FAILED for outcome in self._outcomes)
-
-    @property
-    def is_all_well(self) -> bool:
-        """Is everything as wanted, without anything having been changed?"""
-        with self._lock:
-            return not any(outcome.status in (Status.FAILED, Status.CHANGED) for outcome in self._outcomes)
-
-    def add_running(self, node: str, vmid: int | None = None) -> None:
-        """Count the node's VM as running."""
-        with self._lock:
-            self._running[node] = vmid
 
     def dropped(self, config: Config) -> None:
         """Add the failures of nodes that are left out because of wrong keys in `.env`."""
@@ -375,53 +322,31 @@ class Report:
                 self._left_out.add(node.name)
                 self.add(Outcome.failed(node.name, problem) for problem in node.problems)
 
-    def note_plan(self, plan: Plan) -> None:
-        """Take note of the nodes that the report is about."""
-        self._plan = self._plan.followed_by(plan) if self._plan else plan
-
     def show_plan(self, plan: Plan) -> None:
         """Announce the changes; in a dry run they become the outcomes of the report."""
-        self.note_plan(plan)
+        self.result.add_plan(plan)
         for warning in plan.warnings:
             if warning not in self._warnings:
                 self.warn(warning)
         if self.is_dry_run:
             self.add(plan_messages.dry_run_outcomes(plan))
-            self._running |= {node.name: None for node in plan.nodes if node.facts.vm and node.facts.vm.is_running}
+            self.result.is_dry_run = True
+            for node in plan.nodes:
+                if node.facts.vm and node.facts.vm.is_running:
+                    self.result.running[node.config.number] = None
         else:
             for node in plan.nodes:
                 if node.is_write:
                     self.progress(plan_messages.announcement(node))
 
-    @property
-    def exit_code(self) -> ExitCode:
-        if self._is_interrupted:
-            return ExitCode.INTERRUPTED
-        if not any(outcome.status is Status.FAILED for outcome in self._outcomes):
-            return ExitCode.OK
-        untouched = self._plan.untouched if self._plan else ()
-        planned = self._planned if self.is_dry_run else ()
-        is_any_running = (
-            self._running
-            or any(node.vm and node.vm.is_running for node in untouched)
-            or any(node.ends_running for node in planned)
-        )
-        return ExitCode.PARTLY if is_any_running else ExitCode.FAILED
-
     def finish(self) -> int:
         """Print the report: a table, then each problem with its cure. Returns the exit code."""
         self._steps.stop()
-        order = [node.name for node in self._planned]
-        with self._lock:
-            why = "the run was ended while it was worked on"
-            cure = self._with_command(GO_ON)
-            cut_off = [
-                Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in self._steps.unfinished()
-            ]
-            self._outcomes = sorted(
-                (*self._outcomes, *cut_off),
-                key=lambda outcome: order.index(outcome.node) if outcome.node in order else len(order),
-            )
+        why = "the run was ended while it was worked on"
+        cure = self._with_command(GO_ON)
+        unfinished = self._steps.unfinished()
+        self.result.add(Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in unfinished)
+        self.result.sort_outcomes()
         shown = self._outcomes_to_show()
         failed = [outcome for outcome in shown if outcome.status is Status.FAILED]
         warned = [outcome for outcome in shown if outcome.cure and outcome not in failed]
@@ -437,7 +362,7 @@ class Report:
         for kind, problem, outcomes in problems:
             if outcomes[0] not in told:
                 self.problem(problem, kind)
-        return self.exit_code
+        return self.result.exit_code
 
     def _problems_in(self, outcomes: Sequence[Outcome]) -> list[tuple[Problem, list[Outcome]]]:
         """The problems, each with its outcomes. One that several nodes share is listed once, with their names."""
@@ -454,7 +379,7 @@ class Report:
 
     def _what_without_names(self, outcome: Outcome) -> str:
         """The outcome's text without the names of its node and VM, to compare it with those of other nodes."""
-        node = next((node for node in self._planned if node.name == outcome.node), None)
+        node = next((node for node in self.result.planned if node.name == outcome.node), None)
         what = without_name(outcome.what, outcome.node)
         for name in (node.facts.vm_title, f"VM {node.config.vm_name}", node.config.vm_name) if node else ():
             what = what.replace(name, "VM")
@@ -462,20 +387,21 @@ class Report:
 
     # --- with --cron: only what is new -----------------------------------------------------------------------
 
-    def _outcomes_to_show(self) -> list[Outcome]:
+    def _outcomes_to_show(self) -> Sequence[Outcome]:
         """All outcomes; with --cron only changes and what was not reported before. Also prints new warnings then."""
-        if self.is_dry_run or self._is_interrupted:
-            return self._outcomes
-        notices = cron_filter.lasting_notices(self._outcomes, self._planned)
+        if self.is_dry_run or self.result.is_interrupted:
+            return self.result.outcomes
+        notices = cron_filter.lasting_notices(self.result.outcomes, self.result.planned)
         warnings = {Notice("", text, is_trouble=False): text for text in self._warnings} if self.is_cron else {}
-        examined = {"", "k3s", *(node.name for node in self._planned), *(outcome.node for outcome in self._outcomes)}
+        examined = {"", "k3s", *(node.name for node in self.result.planned)}
+        examined.update(outcome.node for outcome in self.result.outcomes)
         new = self._unreported([*warnings, *notices.values()], examined)
         if not self.is_cron:
-            return self._outcomes
+            return self.result.outcomes
         for notice in new:
             if notice in warnings:
                 self._error_line(f"warning: {notice.text}")
-        return cron_filter.changes_and_news(self._outcomes, notices, new)
+        return cron_filter.changes_and_news(self.result.outcomes, notices, new)
 
     def _unreported(self, notices: Sequence[Notice], examined: Collection[str]) -> Sequence[Notice]:
         """The notices that were not reported before; all of them if that is not recorded or cannot be read."""
@@ -491,8 +417,8 @@ class Report:
 
     def in_full(self) -> str:
         """The whole result as text, also what was not printed since it is not new."""
-        rows = ["".join(text for text, _ in row).rstrip() for row in self._rows(self._outcomes, str)]
-        lines = [*rows, *([self._summary()] if self._plan else []), *map(str, self._broken_off_by)]
+        rows = ["".join(text for text, _ in row).rstrip() for row in self._rows(self.result.outcomes, str)]
+        lines = [*rows, *([self._summary()] if self.result.plan else []), *map(str, self._broken_off_by)]
         return "\n".join(map(self._redacted, lines))
 
     def _rows(self, shown: Sequence[Outcome], text_of: Callable[[Outcome], str]) -> Iterator[Row]:
@@ -518,23 +444,17 @@ class Report:
             self.say("next: the same command without plan (or --dry-run) carries this out")
 
     def _summary(self) -> str:
-        failed = sum(outcome.status is Status.FAILED for outcome in self._outcomes)
-        changed = sum(outcome.status is Status.CHANGED for outcome in self._outcomes)
-        count = len(self._left_out) + len(self._planned)
+        failed = self.result.count(Status.FAILED)
+        changed = self.result.count(Status.CHANGED)
+        count = len(self._left_out) + len(self.result.planned)
         nodes = f"{count} node{'s' * (count != 1)}"
         if self.is_dry_run:
             return f"{nodes}; {changed} to change, {failed} with a problem; nothing was changed"
-        return f"{nodes}, {len(self._running_now)} with their VM running; {changed} changed, {failed} failed"
-
-    @property
-    def _running_now(self) -> set[str]:
-        """Nodes whose VM is running, including those that this run leaves alone."""
-        untouched = (node.facts for node in self._planned if node.action is Action.NOTHING)
-        return {*self._running, *(facts.name for facts in untouched if facts.vm and facts.vm.is_running)}
+        return f"{nodes}, {len(self.result.running_now)} with their VM running; {changed} changed, {failed} failed"
 
     def _as_json(self) -> dict[str, object]:
         return {
-            "exit_code": int(self.exit_code),
+            "exit_code": int(self.result.exit_code),
             "dry_run": self.is_dry_run,
             "nodes": [
                 {
@@ -544,12 +464,12 @@ class Report:
                     "reason": node.reason,
                     "rule": node.rule.value if node.rule else None,
                     "size": size_to_json(node.size) if node.size else None,
-                    "vmid": self._vmid(node),
-                    "running": node.name in self._running_now,
+                    "vmid": self.result.vmid_of(node),
+                    "running": node.config.number in self.result.running_now,
                 }
-                for node in self._planned
+                for node in self.result.planned
             ],
-            "outcomes": [outcome_to_json(outcome) for outcome in self._outcomes],
+            "outcomes": [outcome_to_json(outcome) for outcome in self.result.outcomes],
             "warnings": list(self.warnings),
             **(_broken_off(self._broken_off_by) if self._broken_off_by else {}),
         }

@@ -29,7 +29,7 @@ def replace_in_turn(
 
     def replace(node: NodePlan) -> bool:
         work(node)
-        return not (node.name in vms.replacer.rebuilder.begun and context.report.has_failed(node.name))
+        return not (node.name in vms.replacer.rebuilder.begun and context.result.has_failed(node.name))
 
     def turn(node: NodePlan) -> Turn:
         if before is None or node is nodes[0] or not request.for_vm(node.config.number).has_operation:

@@ -264,10 +264,9 @@ def test_a_run_that_cannot_go_on_ends_in_1(capsys: Captured) -> None:
 def test_the_exit_code_tells_wanted_partly_and_failed(outcomes: list[Outcome], running: list[str], code: int) -> None:
     report = Report()
     report.add(outcomes)
-    for node in running:
-        report.add_running(node)
+    report.result.running = dict.fromkeys(int(node.removeprefix("pve")) for node in running)
 
-    assert report.exit_code == code
+    assert report.result.exit_code == code
 
 
 def test_vms_on_nodes_that_the_run_is_not_about_count_for_the_exit_code() -> None:
@@ -277,7 +276,7 @@ def test_vms_on_nodes_that_the_run_is_not_about_count_for_the_exit_code() -> Non
     for report in (running, down):
         report.add([FAILED])
 
-    assert (running.exit_code, down.exit_code) == (3, 1)
+    assert (running.result.exit_code, down.result.exit_code) == (3, 1)
 
 
 def test_a_node_dropped_for_its_own_keys_fails_while_the_others_go_on(capsys: Captured) -> None:
@@ -285,7 +284,7 @@ def test_a_node_dropped_for_its_own_keys_fails_while_the_others_go_on(capsys: Ca
     problem = Problem("CPU_RATIO_2=3", "more than 1", "set CPU_RATIO_2 to 1 or less")
     report.dropped(replace(config(), dropped=(DroppedNode(2, "pve2", (problem,)),)))
     report.add([OK])
-    report.add_running("pve1")
+    report.result.running[1] = None
 
     assert report.finish() == 3
     assert "error: CPU_RATIO_2=3: more than 1" in capsys.readouterr().err
@@ -299,7 +298,7 @@ def test_a_pipe_gets_plain_lines_in_the_order_of_n_with_errors_apart(capsys: Cap
     report.show_plan(plan(HEALTHY, ABSENT, UNREACHABLE))
     report.add([Outcome("k3s", Status.SKIPPED, "K3S_EXISTING_NODE_IP not set, skipping k3s join")])
     report.add([FAILED, CHANGED, OK, FAILED])
-    report.add_running("pve1")
+    report.result.running[1] = None
     capsys.readouterr()
 
     assert report.finish() == 3

@@ -48,7 +48,7 @@ def run(told: Told | None, *outcomes: Outcome, plan: Sequence[NodePlan] = (HEALT
     report.fallback("pve1", "connection refused")
     report.show_plan(Plan(tuple(plan), facts().k3s, ("NODE_3 is missing",)))
     report.add(outcomes)
-    report.add_running("pve1")
+    report.result.running[1] = None
     report.finish()
     return report
 
@@ -85,12 +85,12 @@ def test_what_changed_is_said_with_all_of_its_node_and_nothing_of_the_others(cap
 def test_a_trouble_is_said_with_its_cure_and_while_it_stands_not_again(capsys: Captured) -> None:
     told = Told()
 
-    assert run(told, OK, FAILED).exit_code == 3
+    assert run(told, OK, FAILED).result.exit_code == 3
     out, err = capsys.readouterr()
     assert out.splitlines()[0] == "pve2  FAILED   storage tank is full: 1 GiB is free"
     assert err.splitlines()[-2:] == ["error: storage tank is full: 1 GiB is free", "  try: free some space on tank"]
 
-    assert run(told, OK, FAILED).exit_code == 3
+    assert run(told, OK, FAILED).result.exit_code == 3
     assert capsys.readouterr() == ("", "")
 
 
@@ -109,7 +109,7 @@ def test_a_trouble_beside_one_that_stands_is_said_alone(capsys: Captured) -> Non
 def test_a_vm_that_is_left_down_is_named_and_is_no_trouble(capsys: Captured) -> None:
     told = Told()
 
-    assert run(told, LEFT).exit_code == 0
+    assert run(told, LEFT).result.exit_code == 0
     assert "pve2  skipped  VM k3s-vm-pve2 (vmid=108) is left as it is: parked" in capsys.readouterr().out
     assert Notice("pve2", LEFT.what, is_trouble=False) in told.known
 

@@ -92,7 +92,7 @@ def test_a_dry_run_with_a_problem_ends_as_the_run_would(nodes: tuple[NodePlan, .
     report = Report(is_dry_run=True)
     report.show_plan(plan(*nodes))
 
-    assert report.exit_code == exit_code
+    assert report.result.exit_code == exit_code
 
 
 # --- JSON --------------------------------------------------------------------------------------------------------
@@ -102,7 +102,7 @@ def test_json_is_the_whole_answer_on_stdout(capsys: Captured) -> None:
     report = Report(is_json=True)
     report.show_plan(plan(HEALTHY, ABSENT, warnings=("NODE_3 is missing",)))
     report.add([OK, FAILED])
-    report.add_running("pve1")
+    report.result.running[1] = None
     code = report.finish()
 
     assert json.loads(capsys.readouterr().out) == {

@@ -173,7 +173,7 @@ def make_one_if_due(context: Context) -> None:
     """At the end of an unattended run. Raises nothing but for a second Ctrl-C: a failure is one more outcome."""
     report = context.report
     interruption = context.journal.interruption
-    if interruption.is_requested or not (report.plan and _can_be_saved(report.plan.k3s)):
+    if interruption.is_requested or not (context.result.plan and _can_be_saved(context.result.plan.k3s)):
         return  # the run itself tells of a cluster that does not answer
     of_all_nodes = replace(context, config=replace(context.config, request=Request(is_unattended=True)))
     try:

@@ -69,11 +69,11 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
         cluster = creation.known()
         if cluster is None:
             creation.check_release()
-            vms = main.reconcile(opened)
+            vms = main.reconcile(opened).usable_vms
             cluster = _create(opened, creation, vms)
             if cluster is None:
                 return report.finish()
-            report.keep_only_changes()
+            opened.result.keep_only_changes()
         joined = replace(opened, config=_with_servers(opened.config, cluster))
         main.reconcile(joined)
         if opened.journal.interruption.is_requested:
@@ -117,7 +117,7 @@ def _first_server_node(config: Config) -> NodeConfig:
     )
 
 
-def _create(context: Context, creation: ClusterCreation, vms: Mapping[str, VmFacts]) -> KnownCluster | None:
+def _create(context: Context, creation: ClusterCreation, vms: Mapping[int, VmFacts]) -> KnownCluster | None:
     """Create the cluster on the first server's VM. Returns None if that failed, which is added to the report."""
     report = context.report
     interruption = context.journal.interruption
@@ -125,13 +125,13 @@ def _create(context: Context, creation: ClusterCreation, vms: Mapping[str, VmFac
     try:
         interruption.check()
         node = _first_server_node(context.config)
-        if node.name not in vms:
+        if node.number not in vms:
             why = f"it begins on the VM of {node.name}, which does not run"
             cure = f"fix {node.name}, or leave it out ({node.key('NODE_ENABLED')}=0); then the same command again"
             raise NodeFailed("no k3s cluster is created", why, cure)
         with report.at_work(node.name):
             interruption.run_to_its_end(
-                lambda: clusters.append(creation.create_cluster(node, vms[node.name])), report.on_interrupt
+                lambda: clusters.append(creation.create_cluster(node, vms[node.number])), report.on_interrupt
             )
         report.add([Outcome(node.name, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
     except Interrupted:

@@ -130,7 +130,7 @@ SEVERITY_STYLES = {OK: "green", "error": "bold red", "warning": "yellow", "unkno
 
 def show(report: Report, nodes: Sequence[str], findings: Sequence[Finding]) -> int:
     """Print the findings on these nodes; returns the exit code, 0 if there are no findings."""
-    left_out = [Finding(one.node, Problem(one.what, one.why, one.cure)) for one in report.outcomes]
+    left_out = [Finding(one.node, Problem(one.what, one.why, one.cure)) for one in report.result.outcomes]
     shared = grouped([*left_out, *findings])
     code = ExitCode.FAILED if shared else ExitCode.OK
     if report.is_json:

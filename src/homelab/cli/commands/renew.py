@@ -78,10 +78,10 @@ def _renew(context: Context, names: Sequence[str]) -> int:
         _announce(context, wanted)
     if context.is_dry_run:
         return ExitCode.OK
-    report.note_plan(plan)
+    context.result.add_plan(plan)
     for step in steps:
         if step.node.facts.vm and step.node.facts.vm.is_running:
-            report.add_running(step.node.name, step.node.facts.vm.vmid)
+            context.result.running[step.node.config.number] = step.node.facts.vm.vmid
         if step.work is Work.NOTHING:
             status = Status.FAILED if step.is_named else Status.SKIPPED if step.cure else Status.OK
             report.add([Outcome(step.node.name, status, f"{step.name} is not renewed", step.why, step.cure)])
@@ -107,7 +107,7 @@ def renew_one_that_is_due(context: Context) -> None:
     policy = context.config.policy
     now = context.clock.now()
     is_time = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
-    if not (policy.renew_after_days and is_time and context.report.is_all_well):
+    if not (policy.renew_after_days and is_time and context.result.is_all_well):
         return
     k3s = K3sManager(context)
     try:
@@ -206,7 +206,7 @@ def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
 
     def renew(step: Step) -> bool:
         _renew_one(context, step)
-        if report.has_failed(step.node.name):
+        if context.result.has_failed(step.node.name):
             return False
         if step.is_named and (left := steps[steps.index(step) + 1 :]):  # what is named again gets one more fresh system
             report.resumed_by = command("renew", *(one.name for one in left))
@@ -235,8 +235,9 @@ def _renew_one(context: Context, step: Step) -> None:
     number = step.node.config.number
     alone = _renewing(context, frozenset({number}))
     if step.is_begun and (begun := step.node.facts.past.rebuild):
-        now = reconcile(alone).get(step.node.name)
-        if now is None or now.config.volume(begun.drive) != begun.volume or context.report.has_failed(step.node.name):
+        result = reconcile(alone)
+        now = result.usable_vms.get(number)
+        if now is None or now.config.volume(begun.drive) != begun.volume or result.has_failed(step.node.name):
             return
     if step.work is Work.UPDATES:
         alone = context.asking({number: VmRequest(Operation.UPDATE_OS)})

@@ -115,7 +115,7 @@ def run(args: argparse.Namespace, app: App) -> int:
             with suppress(ConfigError):  # doctor reports it
                 begin_anew(config.load(path, Via.AUTO))
             if_interrupted = "interrupted"
-            if report.exit_code == ExitCode.INTERRUPTED:
+            if report.result.is_interrupted:
                 return ExitCode.INTERRUPTED
             with reading(None if config.is_found_by_itself(path) else path):
                 run_doctor(path, report, clock)

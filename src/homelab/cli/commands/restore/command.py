@@ -183,7 +183,7 @@ def _start_cluster(context: Context, survey: Survey, given: argparse.Namespace, 
         cure = error.cure.replace("run again", "the same command again")  # a plain run would do nothing
         report.add([Outcome.failed("k3s", error.problem._replace(cure=cure))])
         return False
-    report.keep_only_changes()
+    context.result.keep_only_changes()
     return True
 
 

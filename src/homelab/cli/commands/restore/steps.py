@@ -74,27 +74,28 @@ class Procedure:
         self._data_disks = DataDisks(context, self._guests)
         self._releases = releases_for(context)
 
-    def make_vms(self) -> dict[str, VmFacts]:
-        """Have an ordinary run make the VMs that are gone. Returns all VMs by node; raises NodeFailed if one lacks."""
+    def make_vms(self) -> dict[int, VmFacts]:
+        """Create the missing VMs, and return all VMs by number. Raises NodeFailed if one is still missing."""
         context = self._context
         places = self._survey.places
         kept = tuple(NodePlan(place.facts, Action.KEEP, place.facts.reason) for place in places)
-        context.report.note_plan(Plan(kept, K3sFacts(is_wanted=False)))
+        context.result.add_plan(Plan(kept, K3sFacts(is_wanted=False)))
         for place in (one for one in places if one.facts.vm is None):
             self._progress.note(Step.MAKING, place.name)
             if place.member and (carried := _as_it_was(place.member)):
                 self._guests.keys.keep(carried.uuid, "")  # the new system has other host keys
                 note_deleting(context.journal, place.name, place.config.name, carried)
-        vms = {place.config.name: place.facts.found for place in places if not place.is_to_be_made}
-        vms |= main.reconcile(with_vms_to_make(context, self._survey)) if len(vms) < len(places) else {}
+        vms = {place.config.number: place.facts.found for place in places if not place.is_to_be_made}
+        if len(vms) < len(places):
+            vms |= main.reconcile(with_vms_to_make(context, self._survey)).usable_vms
         context.journal.interruption.check()
-        if lacking := [place.config for place in places if place.config.name not in vms]:
+        if lacking := [place.config for place in places if place.config.number not in vms]:
             without = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in lacking)
             why = f"there is no VM on {', '.join(node.name for node in lacking)}"
             raise NodeFailed("the cluster is not restored yet", why, f"fix that, or set {without}; {AGAIN}")
         return vms
 
-    def start_cluster(self, vms: dict[str, VmFacts]) -> None:
+    def start_cluster(self, vms: dict[int, VmFacts]) -> None:
         """Prepare all VMs, and have the first server run the cluster alone. Raises HomelabError.
 
         Old VMs start k3s when they boot. So the next one is started only when that of the one before is disabled: two
@@ -105,15 +106,15 @@ class Procedure:
         for place in sorted(self._survey.places, key=lambda one: one is not first):
             context.journal.interruption.check()
             with context.report.at_work(place.config.name):
-                vm = vms[place.config.name] = self._start(place, vms[place.config.name])
-                context.report.add_running(place.config.name, vm.vmid)
+                vm = vms[place.config.number] = self._start(place, vms[place.config.number])
+                context.result.running[place.config.number] = vm.vmid
                 is_prepared = place.step is Step.PREPARED or (place.step is Step.LOADED and place is first)
                 if not is_prepared:
                     self._prepare(place, vm)
                 if place is first and self._manifest.has_etcd:
                     _check_address(place, vm, self._data_disks.ensure_mounted(place.config, vm))
         context.journal.interruption.check()
-        vm = vms[first.config.name]
+        vm = vms[first.config.number]
         with context.report.at_work(first.config.name):
             shell = self._data_disks.ensure_mounted(first.config, vm)
             if first.step is not Step.LOADED:
@@ -210,9 +211,9 @@ class Procedure:
         start()
         return server
 
-    def _take_out_others(self, server: K3sServer, first: Place, vms: dict[str, VmFacts]) -> None:
+    def _take_out_others(self, server: K3sServer, first: Place, vms: dict[int, VmFacts]) -> None:
         """Delete the Nodes that join anew or will not come back. With that of `first`, etcd would lose its member."""
-        uuids = {place.name: vms[place.config.name].config.uuid for place in self._survey.places}
+        uuids = {place.name: vms[place.config.number].config.uuid for place in self._survey.places}
         for node in (one for one in server.nodes() if one.name != first.name):
             if node.name in uuids:
                 note_leaving(self._context.journal, uuids[node.name], roles.as_former(node))

@@ -59,11 +59,11 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 def run_workflow(context: Context) -> int:
     """Bring every node to its wanted state and say what came of it; returns the exit code."""
-    reconcile(context)
-    if context.report.hanging:
-        unresponsive_vms.offer_rebuilds(context)
-    if context.report.plan and context.report.plan.k3s.problem:
-        backup.name_last_if_servers_are_lost(context, context.report.plan)
+    result = reconcile(context)
+    if result.unresponsive:
+        unresponsive_vms.offer_rebuilds(context, result)
+    if result.plan and result.plan.k3s.problem:
+        backup.name_last_if_servers_are_lost(context, result.plan)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
         renew.renew_one_that_is_due(context)
     if context.config.backup.is_scheduled and context.report.is_cron:

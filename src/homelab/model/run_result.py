@@ -1,0 +1,111 @@
+"""The result of a command's work on the VMs, and the exit code that follows from it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from homelab.errors import ExitCode, Problem
+from homelab.model.plan import Action, NodePlan, Plan
+from homelab.model.proxmox import VmFacts
+from homelab.model.results import Outcome, Status
+
+
+@dataclass(slots=True)
+class RunResult:
+    """What a command has planned and achieved so far, over all its passes.
+
+    Threads add to it as they go, so that a second Ctrl-C can still print what is known. The dictionaries are keyed by
+    the number of the VM's block in `.env`.
+    """
+
+    plan: Plan | None = None
+    is_dry_run: bool = False
+    is_interrupted: bool = False
+    running: dict[int, int | None] = field(default_factory=dict)
+    """The VMID of each VM that was seen running, or None in a dry run."""
+    usable_vms: dict[int, VmFacts] = field(default_factory=dict)
+    """The VMs that the latest pass left running and provisioned."""
+    unresponsive: dict[int, Problem] = field(default_factory=dict)
+    """The VMs that run but do not respond, and that a rebuild may repair."""
+    _outcomes: list[Outcome] = field(default_factory=list)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def add_plan(self, plan: Plan) -> None:
+        """Record the plan of a pass. For each VM, the latest plan counts."""
+        self.plan = self.plan.followed_by(plan) if self.plan else plan
+
+    def add(self, outcomes: Iterable[Outcome]) -> None:
+        with self._lock:
+            self._outcomes += outcomes
+
+    def keep_only_changes(self) -> None:
+        """Drop all outcomes except changes, before a pass that examines every VM again."""
+        with self._lock:
+            self._outcomes = [outcome for outcome in self._outcomes if outcome.status is Status.CHANGED]
+
+    def drop_failures(self, node: str) -> None:
+        """Drop the failures of a node, before it is worked on again."""
+        with self._lock:
+            self._outcomes = [
+                outcome for outcome in self._outcomes if outcome.node != node or outcome.status is not Status.FAILED
+            ]
+
+    def sort_outcomes(self) -> None:
+        """Put the outcomes in the order of the plan. Those of no planned node come last."""
+        positions = {node.name: position for position, node in enumerate(self.planned)}
+        with self._lock:
+            self._outcomes.sort(key=lambda outcome: positions.get(outcome.node, len(positions)))
+
+    @property
+    def outcomes(self) -> tuple[Outcome, ...]:
+        with self._lock:
+            return tuple(self._outcomes)
+
+    @property
+    def planned(self) -> tuple[NodePlan, ...]:
+        return self.plan.nodes if self.plan else ()
+
+    def count(self, status: Status) -> int:
+        """Return the number of outcomes with this status."""
+        return sum(outcome.status is status for outcome in self.outcomes)
+
+    def has_failed(self, node: str) -> bool:
+        """Return True if anything has failed on the node."""
+        return any(outcome.node == node and outcome.status is Status.FAILED for outcome in self.outcomes)
+
+    @property
+    def has_progress(self) -> bool:
+        """Return True if there is a plan and at least one outcome that is not a failure."""
+        return self.plan is not None and any(outcome.status is not Status.FAILED for outcome in self.outcomes)
+
+    @property
+    def is_all_well(self) -> bool:
+        """Return True if nothing has failed and nothing had to be changed."""
+        return not self.count(Status.FAILED) and not self.count(Status.CHANGED)
+
+    def vmid_of(self, node: NodePlan) -> int | None:
+        """Return the VMID of the VM that runs now, or otherwise of the one that existed before."""
+        return self.running.get(node.config.number) or (node.facts.vm.vmid if node.facts.vm else None)
+
+    @property
+    def running_now(self) -> set[int]:
+        """Return the numbers of the VMs that run, including those that the plan leaves alone."""
+        untouched = (node.facts for node in self.planned if node.action is Action.NOTHING)
+        return {*self.running, *(facts.config.number for facts in untouched if facts.vm and facts.vm.is_running)}
+
+    @property
+    def exit_code(self) -> ExitCode:
+        """Return the exit code. After a failure it is PARTLY if any VM runs, or would run after a dry run's plan."""
+        if self.is_interrupted:
+            return ExitCode.INTERRUPTED
+        if not self.count(Status.FAILED):
+            return ExitCode.OK
+        untouched = self.plan.untouched if self.plan else ()
+        is_any_running = (
+            self.running
+            or any(node.vm and node.vm.is_running for node in untouched)
+            or (self.is_dry_run and any(node.ends_running for node in self.planned))
+        )
+        return ExitCode.PARTLY if is_any_running else ExitCode.FAILED
