@@ -145,7 +145,7 @@ def fetch(
 
     An interrupted download, even from an earlier run, is resumed if the server still has that version. `on_progress`
     receives the bytes so far and the total (0 if unknown). `say` receives a message if another process is downloading
-    the same file. Raises NotFetched after ATTEMPTS attempts.
+    the same file. Raises DownloadFailed after ATTEMPTS attempts.
     """
     partial = _PartialFile(target)
 
@@ -170,7 +170,7 @@ def fetch(
 def fetch_text(url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: str = "ISO_URL") -> str:
     """Download a small text file, such as an install script.
 
-    Raises NotFetched, even for HTML, binary or oversized data.
+    Raises DownloadFailed, even for HTML, binary or oversized data.
     """
     try:
         return fetch_small(url, max_bytes=max_bytes, clock=clock, setting=setting).content.decode()
@@ -181,7 +181,7 @@ def fetch_text(url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: s
 def fetch_small(
     url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: str = "ISO_URL", attempts: int = ATTEMPTS
 ) -> Small:
-    """Download a small file, such as SHA256SUMS. Raises NotFetched on failure, or if it is too large or is HTML."""
+    """Download a small file, such as SHA256SUMS. Raises DownloadFailed on failure, or if it is too large or is HTML."""
     source = Source(url, setting)
 
     def attempt() -> Small:
@@ -197,7 +197,10 @@ def fetch_small(
 
 
 def first_bytes(url: str, count: int) -> Beginning:
-    """Download the first bytes of a file: at least `count`, unless it is shorter. Not retried. Raises NotFetched."""
+    """Download the first bytes of a file: at least `count`, unless it is shorter.
+
+    Not retried. Raises DownloadFailed.
+    """
     source = Source(url)
     data = bytearray()
     with _get(source, {"Range": f"bytes=0-{count - 1}"}, (PARTIAL,)) as response:
@@ -371,7 +374,10 @@ def _resume_offset(source: Source, partial: _PartialFile, response: Response, ex
 
 @contextmanager
 def _get(source: Source, headers: Mapping[str, str] | None = None, accepted: Sequence[int] = ()) -> Iterator[Response]:
-    """Send a GET through the proxies of the environment. Raises NotFetched unless the status is 200 or `accepted`."""
+    """Send a GET through the proxies of the environment.
+
+    Raises DownloadFailed unless the status is 200 or `accepted`.
+    """
     import requests
 
     try:
@@ -406,8 +412,8 @@ def _get(source: Source, headers: Mapping[str, str] | None = None, accepted: Seq
 def _read_chunks(source: Source, response: Response) -> Iterator[bytes]:
     """Yield the body in chunks.
 
-    Raises NotFetched if the body is HTML, arrives too slowly, or is shorter than Content-Length (which urllib3 checks).
-    The speed is measured in real time instead of by the run's clock, because the network runs in real time.
+    Raises DownloadFailed if the body is HTML, arrives too slowly, or is shorter than Content-Length (which urllib3
+    checks). The speed is measured in real time instead of by the run's clock, because the network runs in real time.
     """
     from urllib3.exceptions import HTTPError
 
@@ -472,7 +478,7 @@ class DownloadCache(NamedTuple):
     """If set, as in a dry run, texts are not stored."""
 
     def downloaded(self, url: str, name: str, sha256: str) -> BinaryIO:
-        """Return the file at a URL, open for reading, downloading it if needed. Raises NotFetched."""
+        """Return the file at a URL, open for reading, downloading it if needed. Raises DownloadFailed."""
         path = self.folder / name
         self.bring(url, path, sha256)
         return path.open("rb")

@@ -62,8 +62,8 @@ def read_access(
 
     Return None if no file exists. Files are merged as kubectl merges them: the first definition of a name or of the
     current context wins. Several contexts may have such a server, for example after a cluster was rebuilt. Those whose
-    CA `is_known` are then preferred, and among them CONTEXT, which the `kubeconfig` command renews. Raises HomelabError
-    if the context cannot be used.
+    CA `is_known` are then preferred, and among them CONTEXT_NAME, which the `kubeconfig` command renews. Raises
+    HomelabError if the context cannot be used.
     """
     documents = {file: document for file in files if (document := _load_file(file)) is not None}
     if not documents:
@@ -179,7 +179,10 @@ def _unusable_error(file: Path, why: str) -> HomelabError:
 
 
 CONTEXT = "homelab"
-"""The name of the cluster, user and context in the user's kubeconfig. If it is taken, CONTEXT-2 and so on are used."""
+"""The name of the cluster, user and context in the user's kubeconfig.
+
+If it is taken, `homelab-2` and so on are used.
+"""
 
 
 class NewContext(NamedTuple):

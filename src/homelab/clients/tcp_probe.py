@@ -136,19 +136,15 @@ class Probes:
                 finished_fds = {key.fd for key, _ in selector.select(POLL_INTERVAL_S)}
                 for key in list(selector.get_map().values()):
                     endpoint, address, deadline = key.data
-                    if key.fd not in finished_fds and now < deadline:
+                    is_finished = key.fd in finished_fds
+                    if not is_finished and now < deadline:
                         continue
                     attempt = cast(socket.socket, key.fileobj)
-                    error_number = (
-                        attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) if key.fd in finished_fds else None
-                    )
+                    failure = _connect_error(attempt) if is_finished else self._timeout_message
                     selector.unregister(attempt)
                     attempt.close()
-                    if error_number != 0:
-                        record_failure(
-                            endpoint,
-                            self._timeout_message if error_number is None else os.strerror(error_number).lower(),
-                        )
+                    if failure:
+                        record_failure(endpoint, failure)
                     elif not self.is_done(endpoint):
                         self._addresses[endpoint] = address
                         self._record_result(endpoint, "")
@@ -174,6 +170,12 @@ def begin_connecting(address: str, port: int) -> socket.socket:
         attempt.close()
         raise OSError(error_number, os.strerror(error_number))
     return attempt
+
+
+def _connect_error(attempt: socket.socket) -> str:
+    """Return why a finished connection attempt failed, or an empty string if it succeeded."""
+    error_number = attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    return os.strerror(error_number).lower() if error_number else ""
 
 
 def first_resolvable(names: Sequence[str], limit_s: float) -> str:

@@ -31,7 +31,7 @@ def free_name(root: Root) -> str:
 
 
 def is_of_init(name: str) -> bool:
-    """Return whether a token name has the form that free_name generates."""
+    """Return whether a token name has the form that find_unused_name generates."""
     return re.fullmatch(rf"{NAME}(?:-\d+)?", name) is not None
 
 

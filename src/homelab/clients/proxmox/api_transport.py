@@ -167,7 +167,7 @@ class Session:
     def _untrusted_error(self, presented: str, why: str) -> Unreachable:
         """Return the error for an untrusted certificate.
 
-        While the node is unidentified, a pin mismatch is NotPinned instead of ChangedCertificate, because another
+        While the node is unidentified, a pin mismatch is PinMismatch instead of ChangedCertificate, because another
         node's pin may match.
         """
         pinned = self.address.trust.fingerprint
@@ -225,7 +225,7 @@ class Api:
     """The API transport of one node. Thread-safe."""
 
     def __init__(self, address: ApiAddress, token: ApiToken, clock: Clock, verifier: Verifier | None = None) -> None:
-        """Create the transport. See Session for `verifier`."""
+        """Create the transport. See ApiSession for `verifier`."""
         self._token = token
         self._clock = clock
         self._session = Session(address, token, verifier)
@@ -235,7 +235,9 @@ class Api:
         self._session.address = self._session.address._replace(number=number)
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
-        """Send one request, as described in Link.call. If the connection breaks, a GET is retried once, a write never.
+        """Send one request, as described in NodeConnection.call.
+
+        If the connection breaks, a GET is retried once, a write never.
 
         `timeout_s` is capped at MAX_READ_S, because the API returns a UPID immediately instead of waiting for the task.
         """

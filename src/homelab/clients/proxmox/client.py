@@ -302,7 +302,7 @@ class Proxmox(Reads):
         vm_locks.wait_for_backup(self, node, vmid, self._patience)
 
     def status_when_free(self, node: str, vmid: int) -> VmStatus:
-        """Return the VM's status once no backup or snapshot locks it. See vm_locks.status_when_free."""
+        """Return the VM's status once no backup or snapshot locks it. See vm_locks.status_when_unlocked."""
         return vm_locks.status_when_free(self, node, vmid, self._patience)
 
     def _configure(self, node: str, vmid: int, params: Mapping[str, str]) -> None:
@@ -381,23 +381,25 @@ class Proxmox(Reads):
         transport = self.root(node) if self.has_root(node) else self.link(node)
         transport.call("GET", f"/nodes/{node}/query-url-metadata", {"url": url}, timeout_s=URL_CHECK_TIMEOUT_S)
 
-    def download_url(self, node: str, place: Place, url: str, sha256: str) -> str:
+    def download_url(self, node: str, location: Place, url: str, sha256: str) -> str:
         """Make the node download a file and verify its sha256, and return the volume ID. The file may already exist."""
         params: Params = {
             "url": url,
-            "content": place.content,
-            "filename": place.filename,
+            "content": location.content,
+            "filename": location.filename,
             "checksum": sha256,
             "checksum-algorithm": "sha256",
         }
         try:
-            self._write(node, "POST", f"/nodes/{node}/storage/{place.storage}/download-url", params, DOWNLOAD_TIMEOUT_S)
+            self._write(
+                node, "POST", f"/nodes/{node}/storage/{location.storage}/download-url", params, DOWNLOAD_TIMEOUT_S
+            )
         except (Undecided, Misunderstood) as write_error:
-            if self._volume_size(node, place.volume) is None:
+            if self._volume_size(node, location.volume) is None:
                 raise write_error from write_error.__cause__
-        if self._volume_size(node, place.volume) is None:
-            raise TaskFailed(f"download of {url} by {node}", f"{place.volume} is not there", "run again")
-        return place.volume
+        if self._volume_size(node, location.volume) is None:
+            raise TaskFailed(f"download of {url} by {node}", f"{location.volume} is not there", "run again")
+        return location.volume
 
     def free_volume(self, node: str, volume: str, timeout_s: float = 120, *, as_root: bool = False) -> None:
         """Delete a volume. A volume that does not exist is not an error."""
@@ -600,7 +602,10 @@ def grep_command(volume: str) -> list[str]:
 
 
 def _grep_configs(root: Ssh, volume: str) -> str:
-    """Return the output of grep_command. Errors are retried, because grep fails if a config is deleted meanwhile."""
+    """Return the output of build_grep_command.
+
+    Errors are retried, because grep fails if a config is deleted meanwhile.
+    """
     for _ in range(GREP_TRIES - 1):
         with suppress(Refused):
             return output(root, grep_command(volume), good=(0, 1))
@@ -608,7 +613,7 @@ def _grep_configs(root: Ssh, volume: str) -> str:
 
 
 def configs_with(volume: str, grep_output: str) -> Iterator[str]:
-    """Yield the paths of the VM configs that refer to the volume, given the output of grep_command."""
+    """Yield the paths of the VM configs that refer to the volume, given the output of build_grep_command."""
     section = ""
     for line in grep_output.splitlines():
         file, _, text = line.partition(":")

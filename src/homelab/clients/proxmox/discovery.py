@@ -250,23 +250,20 @@ class _Discovery:
         for node in self.config.nodes:
             member = members[node.number]
             name = name_of(node, member)
-            earlier_entry = renamed.get(name)
+            earlier = renamed.get(name)
             try:
                 link = self._build_connection(node, name, hosts[node.number])
             except Unreachable as error:
-                problem = (
-                    configured_twice(node, name, earlier_entry) or not_a_member(node, member, status) or error.problem
-                )
-                name = env_entry(node) if earlier_entry else name
+                problem = configured_twice(node, name, earlier) or not_a_member(node, member, status) or error.problem
+                name = env_entry(node) if earlier else name
                 problems[name] = problem
                 if isinstance(error, Silent) and problem == error.problem:
                     silent.add(name)
             else:
-                if config_problem := not_in_cluster(node, member, status) or configured_twice(
-                    node, name, earlier_entry
-                ):
+                conflict = not_in_cluster(node, member, status) or configured_twice(node, name, earlier)
+                if conflict:
                     name = env_entry(node)
-                    problems[name] = config_problem
+                    problems[name] = conflict
                 else:
                     links[name] = link
             renamed[name] = node._replace(name=name)

@@ -51,23 +51,23 @@ def can_take_files(storage: StorageState) -> bool:
     return storage.is_active and storage.is_enabled and storage.kind != "esxi"
 
 
-def check_room(node: NodeConfig, node_storages: Sequence[StorageState], place: Place, size_bytes: int) -> None:
+def check_room(node: NodeConfig, node_storages: Sequence[StorageState], location: Place, size_bytes: int) -> None:
     """Raise NodeFailed if the chosen storage has less than `size_bytes` free."""
-    free_bytes = next(storage.free_bytes for storage in node_storages if storage.name == place.storage)
+    free_bytes = next(storage.free_bytes for storage in node_storages if storage.name == location.storage)
     if free_bytes >= size_bytes:
         return
     raise NodeFailed(
-        f"{node.name}: storage {place.storage} has no room for the image",
+        f"{node.name}: storage {location.storage} has no room for the image",
         f"{size_bytes / MIB:.1f} MiB are needed, {free_bytes / MIB:.1f} MiB are free",
         f"free some space on it, or set {node.key('ISO_STORAGE')} to another storage",
     )
 
 
-def checksum_in(volume: str, place: Place) -> str:
+def checksum_in(volume: str, location: Place) -> str:
     """Return the checksum digits in the name of `volume` if it is another version of the image, or an empty string."""
-    stem, extension = place.volume.rsplit(".", 1)
+    stem, extension = location.volume.rsplit(".", 1)
     match = re.fullmatch(rf"{re.escape(stem[:-SHOWN_DIGITS])}([0-9a-f]{{{SHOWN_DIGITS}}})\.{extension}", volume)
-    return match[1] if match and volume != place.volume else ""
+    return match[1] if match and volume != location.volume else ""
 
 
 def _extension(name: str, content: str) -> str:

@@ -119,7 +119,7 @@ class Command(NamedTuple):
 
 
 def command_for(method: str, path: str, params: Values) -> Command:
-    """Return the command for an API call. Raises Refused if TABLE has none."""
+    """Return the command for an API call. Raises Refused if COMMAND_TEMPLATES has none."""
     if method == "GET":
         return Command(("pvesh", "get", path, *_options(params), "--output-format", "json"), prints_json=True)
     for call, template in TABLE.items():
@@ -131,12 +131,12 @@ def command_for(method: str, path: str, params: Values) -> Command:
 
 
 def _path_regex(pattern: str) -> str:
-    """Return the regular expression for a path pattern in TABLE. Only volume names may contain slashes."""
+    """Return the regular expression for a path pattern in COMMAND_TEMPLATES. Only volume names may contain slashes."""
     return re.sub(r"\{(\w+)\}", lambda name: f"(?P<{name[1]}>{'.+' if name[1] == 'volume' else '[^/]+'})", pattern)
 
 
 def _build_command(template: str, path_params: Mapping[str, str], path: str, params: Values) -> Command:
-    """Build a command from a template in TABLE, appending the parameters that the template does not use."""
+    """Build a command from a template in COMMAND_TEMPLATES, appending the parameters that the template does not use."""
     values = {**params, **path_params, "path": path}
     argv = [word.format_map(values) for word in template.split()]
     used = set(re.findall(r"\{(\w+)\}", template))
@@ -240,7 +240,7 @@ class Ssh:
         return list(command) if self._user == "root" else ["sudo", "-n", *command]
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
-        """Send one request, as described in Link.call. If the connection breaks, a GET is retried once.
+        """Send one request, as described in NodeConnection.call. If the connection breaks, a GET is retried once.
 
         Most commands wait for their task. `pvesh` does too, but its exit code does not show whether the task succeeded,
         so its UPID is returned.

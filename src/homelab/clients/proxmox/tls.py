@@ -65,17 +65,17 @@ class Verifier(NamedTuple):
     known: KnownCertificates
     root: Root | None
 
-    def is_trusted(self, host: str, port: int, shown: str, *, is_changed: bool) -> bool | None:
+    def is_trusted(self, host: str, port: int, fingerprint: str, *, is_changed: bool) -> bool | None:
         """Return whether to trust the presented certificate, or None if that cannot be decided.
 
         A trusted certificate is stored. The user is not prompted about a changed certificate here, because the `trust`
         command shows both the old and the new one. Raises ChangedIdentity.
         """
-        is_installed = is_node_certificate(shown, self.root) if self.root else None
+        is_installed = is_node_certificate(fingerprint, self.root) if self.root else None
         if is_installed:
-            self.known.learn_certificate(host, port, shown)
+            self.known.learn_certificate(host, port, fingerprint)
         if is_installed is None and not is_changed:
-            return self.known.confirm_certificate(host, port, shown) or None
+            return self.known.confirm_certificate(host, port, fingerprint) or None
         return is_installed
 
 

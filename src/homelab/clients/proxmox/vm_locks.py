@@ -34,14 +34,14 @@ def has_backup(pve: Reads, node: str, vmid: int) -> bool:
 
 
 def wait_for_backup(pve: Reads, node: str, vmid: int, patience: Patience) -> None:
-    """Wait until no running backup includes the VM. Raises InUse after LONGEST_S."""
+    """Wait until no running backup includes the VM. Raises InUse after MAX_WAIT_S."""
     _wait_while(lambda: has_backup(pve, node, vmid), "backup", node, vmid, patience)
 
 
 def status_when_free(pve: Reads, node: str, vmid: int, patience: Patience) -> VmStatus:
     """Return the VM's status once no backup or snapshot locks it. A stopped VM reports `running` during its backup.
 
-    A lock left behind by a failed task is not waited for. Raises InUse after LONGEST_S.
+    A lock left behind by a failed task is not waited for. Raises InUse after MAX_WAIT_S.
     """
     status = pve.vm_status(node, vmid)
     lock = status.lock

@@ -24,7 +24,7 @@ PRIVATE = "0600"
 
 
 class Root(Protocol):
-    """Runs commands as root on a machine, such as Sudo or the Proxmox SSH transport."""
+    """Runs commands as root on a machine, such as SudoRunner or the Proxmox SSH transport."""
 
     @property
     def where(self) -> str:

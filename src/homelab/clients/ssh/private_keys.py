@@ -35,7 +35,10 @@ class LoginKeys(NamedTuple):
 
 
 def login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKeys:
-    """Return the keys for a machine, whose address is None if not yet known. Raises Unreachable like host_options."""
+    """Return the keys for a machine, whose address is None if not yet known.
+
+    Raises Unreachable like resolve_host_options.
+    """
     try:
         home = Path.home()
     except RuntimeError:
