@@ -375,3 +375,22 @@ def test_only_the_nodes_that_are_asked_for_are_planned_but_all_count_as_down() -
     assert [node.name for node in decided.nodes] == ["pve1"]
     assert decided.nodes[0].rule is Rule.POWER_CUT
     assert [node.name for node in decided.others] == ["pve2", "pve3"]
+
+
+@pytest.mark.parametrize(
+    ("operation", "action", "reason"),
+    [
+        (Operation.REBUILD, Action.REPLACE, "replacement requested"),
+        (Operation.RENEW, Action.REPLACE, "there is a newer image"),
+        (Operation.UPDATE_OS, Action.PATCH, "its packages are updated"),
+    ],
+)
+def test_requested_operation_decides_the_action_for_a_healthy_vm(
+    operation: Operation, action: Action, reason: str
+) -> None:
+    node = node_facts(Verdict.HEALTHY, vm(), is_changeable=True)
+
+    decided = plan_of(node, Request(vms={1: VmRequest(operation)}))
+
+    assert decided.action is action
+    assert reason in decided.reason
