@@ -145,9 +145,10 @@ class Proxmox(Reads):
         """Replace the disk in a slot of a stopped VM, and return the new config.
 
         The previous disk stays in the config as an unused disk. `disk` is either a volume of the VM or
-        `STORAGE:0,import-from=IMAGE` for a new one, and may include options. See create_vm for `import_path`. Set
-        `is_old_lost` if the current disk is missing from its storage, in which case the new disk may get the same name.
-        Fails if someone else changes the VM at the same time.
+        `STORAGE:0,import-from=IMAGE` for a new one, and may include options. See create_vm for `import_path`.
+
+        Set `is_old_disk_missing` if the current disk is missing from its storage, in which case the new disk may get
+        the same name. Fails if someone else changes the VM at the same time.
         """
         old_config = self.vm_config(node, vmid, is_current=True)
         old_volume = old_config.volume(drive)

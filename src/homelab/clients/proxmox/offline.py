@@ -58,6 +58,6 @@ def _has_route(address: str) -> bool:
     try:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect((address, 9))
-    except OSError as error:
-        return error.errno not in NO_NETWORK
+    except OSError as failure:
+        return failure.errno not in NO_NETWORK
     return True
