@@ -36,6 +36,6 @@ def main(
 
 
 def start() -> NoReturn:
-    """The command `homelab`."""
+    """Run the `homelab` executable and exit the process."""
     process.begin()
     process.end(main())

@@ -1,4 +1,4 @@
-"""What `status` says of the backups of VMs, and the line before a command that stops apps."""
+"""Describes the Proxmox backups of VMs, for `status` and for the notice before a command that stops apps."""
 
 from __future__ import annotations
 
@@ -16,84 +16,96 @@ NEW_JOB = "--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep
 
 
 class Saved(NamedTuple):
-    """A VM, its last backup, and the IDs of the jobs that save it; these are None if they are not known."""
+    """The backup status of one VM."""
 
     vm: VmFacts
     last: LastBackup
     jobs: tuple[str, ...] | None = None
+    """The IDs of the backup jobs that cover the VM, or None if they are unknown."""
 
 
 def read(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool = False) -> list[Saved]:
-    """All VMs side by side."""
+    """Return the backup status of each VM. The VMs are queried in parallel."""
     with context.report.at_work(text="looking for backups"), Workers() as pool:
-        lasts = pool.map(lambda vm: last_backup(context.pve, vm), vms)
+        last_backups = pool.map(lambda vm: last_backup(context.pve, vm), vms)
         jobs = (jobs_of(context.pve, vms) if with_jobs and vms else None) or {}
-        return [Saved(vm, last, jobs.get(vm.vmid)) for vm, last in zip(vms, lasts, strict=True)]
+        return [Saved(vm, last, jobs.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
 
 
-def announce(context: Context, vms: Sequence[VmFacts], away: str, way_back: str) -> None:
-    """Say in one line how long apps are `away`, what the way back is, and how old the backups of these VMs are."""
+def announce(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> None:
+    """Print one line with the expected downtime, the rollback method and the age of these VMs' backups."""
     backups = f" Last backup: {ages(read(context, vms), context.clock.now())}." if vms else ""
-    context.report.say(f"{away}. Way back: {way_back}.{backups}")
+    context.report.say(f"{downtime}. Way back: {rollback}.{backups}")
 
 
-def ages(found: Sequence[Saved], now: float) -> str:
-    """Such as `k3s-vm-pve1 5h ago on nas; k3s-vm-pve2, k3s-vm-pve3 none`."""
-    names: dict[str, list[str]] = {}
-    for vm, last, _ in found:
-        names.setdefault(_age(last, now), []).append(vm.config.name)
-    return "; ".join(f"{', '.join(alike)} {age}" for age, alike in names.items())
+def ages(statuses: Sequence[Saved], now: float) -> str:
+    """Return the ages of the backups, such as `k3s-vm-pve1 5h ago on nas; k3s-vm-pve2, k3s-vm-pve3 none`."""
+    names_by_age: dict[str, list[str]] = {}
+    for vm, last, _ in statuses:
+        names_by_age.setdefault(_format_age(last, now), []).append(vm.config.name)
+    return "; ".join(f"{', '.join(names)} {age}" for age, names in names_by_age.items())
 
 
-def _age(last: LastBackup, now: float) -> str:
+def _format_age(last: LastBackup, now: float) -> str:
     if last.saved_at is None:
         return f"unknown ({last.doubt})" if last.doubt else "none"
-    return f"{duration(now - last.saved_at)} ago on {last.storage}{f', or later ({last.doubt})' if last.doubt else ''}"
+    caveat = f", or later ({last.doubt})" if last.doubt else ""
+    return f"{duration(now - last.saved_at)} ago on {last.storage}{caveat}"
 
 
-def findings(found: Sequence[Saved], now: float) -> list[tuple[str, str]]:
-    """The ages of the backups, then the VMs without a job; each text with a command, if there is something to do."""
-    told = [(f"the last one: {ages(found, now)}", "")] if found else []
-    if any(one.jobs is None for one in found):
-        told.append(("whether a job saves the VMs is unknown: the jobs cannot be read", ""))
-    for storage, vms in _without_job(found).items():
-        first = "" if storage else "; it needs a STORAGE for backups (in Proxmox: Datacenter, Storage)"
+def findings(statuses: Sequence[Saved], now: float) -> list[tuple[str, str]]:
+    """Return (text, cure) pairs for the ages of the backups and for VMs without a job. A cure may be empty."""
+    lines = [(f"the last one: {ages(statuses, now)}", "")] if statuses else []
+    if any(status.jobs is None for status in statuses):
+        lines.append(("whether a job saves the VMs is unknown: the jobs cannot be read", ""))
+    for storage, vms in _group_vms_without_job(statuses).items():
+        storage_hint = "" if storage else "; it needs a STORAGE for backups (in Proxmox: Datacenter, Storage)"
         names = ", ".join(vm.config.name for vm in vms)
-        told.append((f"no job saves {names}{first}", f"on a node: {_new_job(storage, vms)}"))
-    return told
+        lines.append((f"no job saves {names}{storage_hint}", f"on a node: {_format_job_command(storage, vms)}"))
+    return lines
 
 
-def as_json(found: Sequence[Saved]) -> Mapping[int, Mapping[str, object]]:
-    """By VMID. `exists` and `jobs` are None if they are not known."""
-    commands = {vm.vmid: _new_job(storage, vms) for storage, vms in _without_job(found).items() for vm in vms}
+def as_json(statuses: Sequence[Saved]) -> Mapping[int, Mapping[str, object]]:
+    """Return the backup status by VMID. `exists` and `jobs` are None if they are unknown."""
+    commands = {
+        vm.vmid: _format_job_command(storage, vms)
+        for storage, vms in _group_vms_without_job(statuses).items()
+        for vm in vms
+    }
     return {
         vm.vmid: {
-            "exists": True if last.volume else None if last.doubt else False,
+            "exists": _backup_exists(last),
             "saved_at": None if last.saved_at is None else stamp(last.saved_at),
             "volume": last.volume or None,
             "doubt": last.doubt or None,
             "jobs": None if jobs is None else list(jobs),
             "command": commands.get(vm.vmid),
         }
-        for vm, last, jobs in found
+        for vm, last, jobs in statuses
     }
 
 
-def _without_job(found: Sequence[Saved]) -> dict[str, list[VmFacts]]:
-    """By the storage to propose, which is empty if none is seen."""
+def _backup_exists(last: LastBackup) -> bool | None:
+    if last.volume:
+        return True
+    return None if last.doubt else False
+
+
+def _group_vms_without_job(statuses: Sequence[Saved]) -> dict[str, list[VmFacts]]:
+    """Group the VMs that no job covers by the storage to suggest. The key is empty if no storage was found."""
     vms: dict[str, list[VmFacts]] = {}
-    for vm, last, jobs in found:
+    for vm, last, jobs in statuses:
         if jobs == ():
-            best = max(last.places, key=_rank, default=None)
+            best = max(last.places, key=_rank_storage, default=None)
             vms.setdefault(best.name if best else "", []).append(vm)
     return vms
 
 
-def _rank(storage: StorageState) -> tuple[bool, int]:
-    """One that outlives the node comes first."""
+def _rank_storage(storage: StorageState) -> tuple[bool, int]:
+    """Return a sort key that prefers shared storage, which survives the loss of a node, and then free space."""
     return storage.is_shared, storage.free_bytes
 
 
-def _new_job(storage: str, vms: Sequence[VmFacts]) -> str:
+def _format_job_command(storage: str, vms: Sequence[VmFacts]) -> str:
     vmids = ",".join(str(vm.vmid) for vm in vms)
     return f"pvesh create /cluster/backup --vmid {vmids} --storage {storage or 'STORAGE'} {NEW_JOB}"

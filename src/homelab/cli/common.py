@@ -23,7 +23,7 @@ from homelab.runtime.invocation import reading
 NO_REQUEST = RequestByName()
 NO_TERMINAL = "there is no terminal to ask on"
 Ask = Callable[[str], str]
-"""Shows a question, and returns what was typed, as `input` does."""
+"""Shows a prompt and returns the answer, as `input` does."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,14 +69,17 @@ def run_command(name: str, args: Namespace, clock: Clock | None, ask: Ask | None
 
 
 def can_ask(ask: Ask | None) -> bool:
-    """Is there a terminal, or a caller who answers?"""
+    """Return True if there is a terminal, or a callback that answers prompts."""
     return ask is not None or (sys.stdin is not None and sys.stdin.isatty())
 
 
-def typed(question: str, ask: Ask | None, nobody: HomelabError) -> str:
-    """What the user types, without blanks around it; empty at the end of input. Without a terminal, raises `nobody`."""
+def typed(question: str, ask: Ask | None, no_terminal_error: HomelabError) -> str:
+    """Prompt the user and return the stripped answer, which is empty at the end of input.
+
+    Raise `no_terminal_error` if the user cannot be prompted.
+    """
     if not can_ask(ask):
-        raise nobody
+        raise no_terminal_error
     try:
         return (ask or input)(question).strip()
     except EOFError:
@@ -84,6 +87,8 @@ def typed(question: str, ask: Ask | None, nobody: HomelabError) -> str:
 
 
 def agrees(question: str, ask: Ask | None) -> bool:
-    """Does the user type y or yes? Raises CannotBegin without a terminal."""
-    nobody = CannotBegin("nothing was changed", f"{NO_TERMINAL}: {question}", "add --yes to do it without a question")
-    return typed(f"{question} [y/N] ", ask, nobody).lower() in ("y", "yes")
+    """Return True if the user answers y or yes. Raise CannotBegin if there is no terminal."""
+    no_terminal_error = CannotBegin(
+        "nothing was changed", f"{NO_TERMINAL}: {question}", "add --yes to do it without a question"
+    )
+    return typed(f"{question} [y/N] ", ask, no_terminal_error).lower() in ("y", "yes")

@@ -54,7 +54,7 @@ class CommandParser(argparse.ArgumentParser):
         super().__init__(prog=prog)
         self.command = command
         self.read_words: Callable[[Sequence[str]], argparse.Namespace] = self.parse_args
-        """Parses the words of the command line, without the command's name. A command may replace it."""
+        """Parses the command line, without the command's name. A command may replace it."""
         self.set_defaults(env=None, via=Via.AUTO.value, json=False, quiet=False, verbose=False)
 
     @property
@@ -90,7 +90,7 @@ def add_shared_options(
         parser.description = f"{parser.description}\n\nNAME is a node, or the name or VMID of its VM; default: all."
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.allow_abbrev = False
-    parser.read_words = partial(_read_shared_options, parser, accepted={*listed, *hidden}, takes_names=takes_names)
+    parser.read_words = partial(_parse_shared_options, parser, accepted={*listed, *hidden}, takes_names=takes_names)
 
     def help_for(option: str, text: str) -> str:
         return text if option in listed else argparse.SUPPRESS
@@ -110,7 +110,12 @@ def add_shared_options(
         ("--yes", "do not ask"),
     ):
         add(option, action="store_true", help=help_for(option, text))
-    add("--output", type=_output, metavar="FILE", help=help_for("--output", "write only this file; - for stdout"))
+    add(
+        "--output",
+        type=_parse_output_path,
+        metavar="FILE",
+        help=help_for("--output", "write only this file; - for stdout"),
+    )
     add("--json", action="store_true", help="write the result to stdout as JSON")
     verbosity = parser.add_mutually_exclusive_group()
     unattended = "unattended run: start VMs before replacing them, print only what is new"
@@ -139,11 +144,11 @@ def read_request(args: argparse.Namespace) -> RequestByName:
     )
 
 
-def _read_shared_options(
-    parser: CommandParser, words: Sequence[str], *, accepted: Collection[str], takes_names: bool
+def _parse_shared_options(
+    parser: CommandParser, argv: Sequence[str], *, accepted: Collection[str], takes_names: bool
 ) -> argparse.Namespace:
-    """Parse the words, and reject options that the command does not take or that conflict. Raises SystemExit."""
-    args, rest = parser.parse_known_args(words)
+    """Parse the arguments. Raise SystemExit for options that conflict or that the command does not take."""
+    args, rest = parser.parse_known_args(argv)
     names = [word for word in rest if word != "--"]
     if unknown := next((word for word in names if word.startswith("-")), ""):
         guess = suggest(unknown.partition("=")[0], parser.options)
@@ -163,24 +168,24 @@ def _read_shared_options(
 
 def suggest(word: str, known: Iterable[str]) -> str:
     """Return a question such as `did you mean status?`, or an empty string if nothing is similar."""
-    close = [name for name in known if name.startswith(word)] or get_close_matches(word.lower(), list(known), 1)
-    return f"did you mean {' or '.join(close)}?" if word and close else ""
+    matches = [name for name in known if name.startswith(word)] or get_close_matches(word.lower(), list(known), 1)
+    return f"did you mean {' or '.join(matches)}?" if word and matches else ""
 
 
 def path(text: str) -> Path:
-    """A file on the command line. The shell leaves the ~ of --option=~/FILE as it is."""
+    """Convert an argument to a path. Expand ~, because the shell does not do so in --option=~/FILE."""
     try:
         return Path(text).expanduser()
     except RuntimeError:  # an unknown user
         return Path(text)
 
 
-def _output(text: str) -> Path:
+def _parse_output_path(text: str) -> Path:
     return STDOUT if text == "-" else path(text)
 
 
 class _ShowVersion(argparse.Action):
-    """argparse's own wants the version beforehand, and finding it takes as long as all the rest of --help."""
+    """Prints the version. Unlike argparse's action it looks it up lazily, which halves the time that --help takes."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         sys.stdout.write(f"homelab {version()}\n")

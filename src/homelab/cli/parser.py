@@ -1,4 +1,4 @@
-"""Finds the command on the command line, and parses the other words with that command's parser."""
+"""Finds the command on the command line, and parses the other arguments with that command's parser."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from homelab.runtime.invocation import as_called
 HELP = "help"
 PLANNED = ("upgrade", "renew", "backup")
 """The commands for which `plan COMMAND` is another name for `COMMAND --dry-run`."""
-_WITH_VALUE = ("--env", "--via", "--output", "--node", "--replace", "--force-replace", "--allow-data-loss")
+_OPTIONS_WITH_VALUE = ("--env", "--via", "--output", "--node", "--replace", "--force-replace", "--allow-data-loss")
 """Options whose value may look like a command, as a node called demo does."""
 
 
@@ -21,14 +21,14 @@ def parse_arguments(arguments: Sequence[str], prog: str = "") -> tuple[str, argp
 
     Raises SystemExit as argparse does: 0 after --help, 2 on wrong usage.
     """
-    words = in_plain_form(arguments)
-    at = _place_of_command(words)
-    if at is None:
-        return RUN, _TopLevelParser().read_words(words)
-    name = words.pop(at)
+    argv = in_plain_form(arguments)
+    index = _find_command_index(argv)
+    if index is None:
+        return RUN, _TopLevelParser().read_words(argv)
+    name = argv.pop(index)
     if name not in COMMANDS:
         _TopLevelParser().error(f"{name} is not a command; {suggest(name, COMMANDS) or '--help lists them'}")
-    return name, build_parser(name, prog).read_words(words)
+    return name, build_parser(name, prog).read_words(argv)
 
 
 def build_parser(name: str, prog: str = "") -> CommandParser:
@@ -39,26 +39,30 @@ def build_parser(name: str, prog: str = "") -> CommandParser:
 
 
 def in_plain_form(arguments: Sequence[str]) -> list[str]:
-    """`renew --dry-run` for `plan renew`, `status --help` for `help status`, and all other words as they are."""
-    words = list(arguments)
-    at = _place_of_command(arguments)
-    if at is None:
-        return words
-    before = words[:at]
-    command = words[at]
-    following = words[at + 1 : at + 2]
-    rest = words[at + 2 :]
+    """Expand aliases: `plan renew` becomes `renew --dry-run`, and `help status` becomes `status --help`."""
+    argv = list(arguments)
+    index = _find_command_index(arguments)
+    if index is None:
+        return argv
+    before = argv[:index]
+    command = argv[index]
+    following = argv[index + 1 : index + 2]
+    rest = argv[index + 2 :]
     if command == HELP:
         return [*following, "--help"]
     if command == PLAN and following and following[0] in PLANNED:
         return [*before, *following, "--dry-run", *rest]
-    return words
+    return argv
 
 
-def _place_of_command(words: Sequence[str]) -> int | None:
-    """Where the first word stands that is neither an option nor its value."""
-    pairs = enumerate(zip(("", *words), words, strict=False))
-    return next((at for at, (before, word) in pairs if not word.startswith("-") and before not in _WITH_VALUE), None)
+def _find_command_index(argv: Sequence[str]) -> int | None:
+    """Return the index of the first argument that is neither an option nor an option's value."""
+    previous = ""
+    for index, argument in enumerate(argv):
+        if not argument.startswith("-") and previous not in _OPTIONS_WITH_VALUE:
+            return index
+        previous = argument
+    return None
 
 
 class _TopLevelParser(CommandParser):

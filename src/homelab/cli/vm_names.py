@@ -1,4 +1,4 @@
-"""Finds the VMs that the command line names, where that needs Proxmox: only it knows their VMIDs."""
+"""Resolves VM names on the command line that require a Proxmox query, because only Proxmox knows the VMIDs."""
 
 from __future__ import annotations
 
@@ -18,51 +18,51 @@ from homelab.runtime.clock import Clock
 
 
 def with_vmids_looked_up(config: Config, by_name: RequestByName, via: Via, report: Report, clock: Clock) -> Config:
-    """As config.with_request, after asking Proxmox for the VMIDs. Raises CannotBegin for an unknown name."""
-    silent = Report(is_cron=True)  # the work that follows warns of the same things
-    report.hide(*secrets_in(config, silent))
-    with opened(config, via, silent, clock, is_dry_run=True) as context:
-        vmids = _vmids(context.config, _health(context).inventory())
+    """Look up the VMIDs in Proxmox and return the config with the request. Raise CannotBegin for an unknown name."""
+    silent_report = Report(is_cron=True)  # the command itself prints the same warnings later
+    report.hide(*secrets_in(config, silent_report))
+    with opened(config, via, silent_report, clock, is_dry_run=True) as context:
+        vmids = _find_vmids(context.config, _create_health_checker(context).inventory())
     try:
         return node_names.with_request(config, by_name, vmids)
-    except ConfigError as error:  # which would be reported with "nothing was contacted"
+    except ConfigError as error:  # a ConfigError would be reported with "nothing was contacted"
         raise CannotBegin(*error.problems[0]) from error
 
 
 def named_vm(context: Context, command: str, name: str) -> NodeFacts:
-    """The node that the name means; without a VM only if it is certain that it has none.
+    """Return the facts of the node that the name refers to. Its `vm` is None only if it certainly has no VM.
 
-    Raises CannotBegin for an unknown name, and HomelabError if Proxmox cannot tell.
+    Raise CannotBegin for an unknown name, and HomelabError if the VM's state cannot be determined.
     """
     config = context.config
-    health = _health(context)
+    health = _create_health_checker(context)
     inventory = health.inventory()
-    vmids = _vmids(config, inventory)
+    vmids = _find_vmids(config, inventory)
     number = node_names.node_numbers(config, vmids).get(name.lower())
     if number is None:
         raise CannotBegin(*node_names.unknown_name(config, command, name, vmids))
-    if wrong := next((node.problems[0] for node in config.dropped if node.number == number), None):
-        raise NodeFailed(*wrong)
-    found = health.observe_node(next(node for node in config.nodes if node.number == number), inventory)
-    if found.vm is None and found.verdict is not Verdict.ABSENT:
-        raise NodeFailed(f"the VM of {found.name} cannot be found", found.reason, found.cure)
-    return found
+    if problem := next((node.problems[0] for node in config.dropped if node.number == number), None):
+        raise NodeFailed(*problem)
+    facts = health.observe_node(next(node for node in config.nodes if node.number == number), inventory)
+    if facts.vm is None and facts.verdict is not Verdict.ABSENT:
+        raise NodeFailed(f"the VM of {facts.name} cannot be found", facts.reason, facts.cure)
+    return facts
 
 
-def _health(context: Context) -> VMHealthChecker:
+def _create_health_checker(context: Context) -> VMHealthChecker:
     return Managers.create(context).health
 
 
-def _vmids(config: Config, inventory: Inventory) -> dict[int, int]:
-    """The VMID of each node's VM, by the node's number. If two VMs have its name, neither counts.
+def _find_vmids(config: Config, inventory: Inventory) -> dict[int, int]:
+    """Return the VMID of each node's VM by node number. A node is omitted if two VMs have its VM's name.
 
-    Raises HomelabError if the VMs cannot be listed.
+    Raise HomelabError if the VMs cannot be listed.
     """
     if inventory.problem:
         raise HomelabError(*inventory.problem)
-    found = {}
+    vmids = {}
     for node in config.nodes:
         with suppress(NodeFailed):
             if row := vm_of_node(node, inventory):
-                found[node.number] = row.vmid
-    return found
+                vmids[node.number] = row.vmid
+    return vmids

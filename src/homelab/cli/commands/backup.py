@@ -35,38 +35,41 @@ from homelab.state.vm_notes import stamp
 from homelab.vm_manager.rebuild import os_changes
 
 FAILED = "backup-failed"
-"""An event in the journal."""
+"""The journal event for a failed scheduled backup."""
 AGAIN_AFTER_S = 4 * 3600
 PROXMOX_MACS = "BC:24:11:"
-"""How the MAC addresses begin that Proxmox VE gives to guests, since 8.1."""
+"""The prefix of the MAC addresses that Proxmox VE assigns to guests since version 8.1."""
 
 
 class Made(NamedTuple):
-    """A new backup. `gaps` could not be read; `deleted` are older files; `vms` are those of `.env`."""
+    """The result of creating a backup."""
 
     path: Path
     backup: Backup
     gaps: Sequence[str]
+    """What could not be read and is missing from the backup."""
     deleted: Sequence[Path]
+    """The older backup files that were pruned."""
     vms: Sequence[VmFacts]
+    """The VMs that `.env` configures."""
 
 
 def make(context: Context, k3s: K3sManager) -> Made:
-    """Take a backup, then delete old ones; a dry run only reads. Raises HomelabError."""
+    """Create a backup and prune old ones. A dry run only reads. Raise HomelabError on failure."""
     facts = Managers.create(context, k3s).health.observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
     if not facts.k3s.is_wanted or k3s.cluster is None:
         raise NodeFailed("there is no k3s cluster to save", "K3S_EXISTING_NODE_IP is not set", "set it to a server")
-    taking = Taking(context, facts, k3s.cluster)
+    writer = Taking(context, facts, k3s.cluster)
     with context.report.at_work(text="making a backup"):
-        path, backup = taking.take()
-    return Made(
-        path, backup, taking.gaps, taking.prune(backup.manifest.made_at), [node.vm for node in facts.nodes if node.vm]
-    )
+        path, backup = writer.take()
+    deleted = writer.prune(backup.manifest.made_at)
+    vms = [node.vm for node in facts.nodes if node.vm]
+    return Made(path, backup, writer.gaps, deleted, vms)
 
 
-# --- by hand ----------------------------------------------------------------------------------------------------------
+# --- the command ------------------------------------------------------------------------------------------------------
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -84,29 +87,31 @@ def add_arguments(parser: CommandParser) -> None:
 
 
 def run(args: argparse.Namespace, app: App) -> int:
-    """Make a backup, or with --dry-run only say what would be in it."""
+    """Create a backup, or with --dry-run only print what it would contain."""
     with app.open_context(is_dry_run=args.dry_run) as context:
-        return _make_and_tell(context)
+        return _create_and_report(context)
 
 
-def _make_and_tell(context: Context) -> int:
+def _create_and_report(context: Context) -> int:
     report = context.report
     k3s = K3sManager(context)
-    made = make(context, k3s)
-    local_files = _describe_local_files(context, k3s, made.vms)
-    saved = backup_status.read(context, made.vms)
-    if_open = files.warning_if_shared(str(made.path), made.path)  # as on a share without owners
-    for warning in (*if_open, *warnings_of_place(context, made.path.parent, made.vms)):
+    result = make(context, k3s)
+    local_files = _describe_local_files(context, k3s, result.vms)
+    vm_backups = backup_status.read(context, result.vms)
+    permission_warnings = files.warning_if_shared(str(result.path), result.path)  # e.g. a share without file owners
+    for warning in (*permission_warnings, *warnings_of_place(context, result.path.parent, result.vms)):
         report.warn(warning)
     if report.is_json:
-        report.say_json({**_as_json(context, made, saved), "os_changes": local_files})
+        report.say_json({**_as_json(context, result, vm_backups), "os_changes": local_files})
         return ExitCode.OK
-    for line in _lines(made, is_dry_run=context.is_dry_run):
+    for line in _format_summary(result, is_dry_run=context.is_dry_run):
         report.say(line)
     for name, description in local_files.items():
         report.say(f"Not in it: your changes on the OS disk of {name}: {description}")
-    if saved:
-        report.say(f"Proxmox last saved the VMs, with their volumes: {backup_status.ages(saved, context.clock.now())}")
+    if vm_backups:
+        report.say(
+            f"Proxmox last saved the VMs, with their volumes: {backup_status.ages(vm_backups, context.clock.now())}"
+        )
     return ExitCode.OK
 
 
@@ -117,85 +122,95 @@ def _describe_local_files(context: Context, k3s: K3sManager, vms: Sequence[VmFac
     return {vm.config.name: text for vm, text in zip(vms, descriptions, strict=True) if text}
 
 
-def _lines(made: Made, *, is_dry_run: bool) -> Iterator[str]:
-    manifest = made.backup.manifest
-    vms = sum(member.vm is not None for member in manifest.members)
-    yield f"Would save: {made.path}" if is_dry_run else f"Saved and checked, to be kept secret: {made.path}"
+def _format_summary(result: Made, *, is_dry_run: bool) -> Iterator[str]:
+    manifest = result.backup.manifest
+    vm_count = sum(member.vm is not None for member in manifest.members)
+    yield f"Would save: {result.path}" if is_dry_run else f"Saved and checked, to be kept secret: {result.path}"
     yield (
         f"In it: {'etcd' if manifest.has_etcd else 'SQLite'} and the token of k3s {manifest.k3s_release}, the settings "
-        f"of {_count(len(made.backup.servers), 'server')} and {_count(vms, 'VM')}"
+        f"of {_pluralize(len(result.backup.servers), 'server')} and {_pluralize(vm_count, 'VM')}"
     )
-    if made.deleted:
-        yield f"{'Would delete' if is_dry_run else 'Deleted'} {_count(len(made.deleted), 'older backup')}"
-    yield from (f"Not in it: {gap}" for gap in made.gaps)
+    if result.deleted:
+        yield f"{'Would delete' if is_dry_run else 'Deleted'} {_pluralize(len(result.deleted), 'older backup')}"
+    yield from (f"Not in it: {gap}" for gap in result.gaps)
     if not manifest.volumes:
         yield "Not in it: the data of volumes; the cluster has none now"
         return
-    yield f"Not in it: the data of {_count(len(manifest.volumes), 'volume')}"
-    for one in manifest.volumes:
-        yield f"  {one.title}: {_size_of(one)}{f' on {one.node}' if one.node else f' ({one.kind})'}"
+    yield f"Not in it: the data of {_pluralize(len(manifest.volumes), 'volume')}"
+    for volume in manifest.volumes:
+        location = f" on {volume.node}" if volume.node else f" ({volume.kind})"
+        yield f"  {volume.title}: {_format_size(volume)}{location}"
 
 
-def _count(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
-def _size_of(volume: Volume) -> str:
+def _format_size(volume: Volume) -> str:
     if volume.used_bytes is None:
         return f"{volume.size} claimed" if volume.size else "size unknown"
     unit = next((unit for unit in "TGM" if volume.used_bytes >= 2 * UNITS[unit]), "K")
     return f"{volume.used_bytes / UNITS[unit]:.0f} {unit}iB"
 
 
-def _as_json(context: Context, made: Made, saved: Sequence[backup_status.Saved]) -> dict[str, object]:
-    manifest = made.backup.manifest
-    by_vmid = backup_status.as_json(saved)
+def _as_json(context: Context, result: Made, vm_backups: Sequence[backup_status.Saved]) -> dict[str, object]:
+    manifest = result.backup.manifest
+    by_vmid = backup_status.as_json(vm_backups)
     return {
         "exit_code": int(ExitCode.OK),
         "dry_run": context.is_dry_run,
-        "file": str(made.path),
+        "file": str(result.path),
         "made_at": stamp(manifest.made_at),
         "database": "etcd" if manifest.has_etcd else "sqlite",
         "k3s_release": manifest.k3s_release,
-        "servers": [server.name for server in made.backup.servers],
-        "gaps": list(made.gaps),
+        "servers": [server.name for server in result.backup.servers],
+        "gaps": list(result.gaps),
         "volumes": [volume_to_json(volume) for volume in manifest.volumes],
-        "vms": [{"vm": vm.config.name, "vmid": vm.vmid, "backup": by_vmid[vm.vmid]} for vm in made.vms],
-        "deleted": [str(path) for path in made.deleted],
+        "vms": [{"vm": vm.config.name, "vmid": vm.vmid, "backup": by_vmid[vm.vmid]} for vm in result.vms],
+        "deleted": [str(path) for path in result.deleted],
         "warnings": list(context.report.warnings),
     }
 
 
-# --- by itself --------------------------------------------------------------------------------------------------------
+# --- scheduled backups ------------------------------------------------------------------------------------------------
 
 
 def make_one_if_due(context: Context) -> None:
-    """At the end of an unattended run. Raises nothing but for a second Ctrl-C: a failure is one more outcome."""
+    """Create a backup at the end of an unattended run, if one is due.
+
+    A failure is added to the report as an outcome. Only a second Ctrl-C raises an exception.
+    """
     report = context.report
     interruption = context.journal.interruption
-    if interruption.is_requested or not (context.result.plan and _can_be_saved(context.result.plan.k3s)):
-        return  # the run itself tells of a cluster that does not answer
-    of_all_nodes = replace(context, config=replace(context.config, request=Request(is_unattended=True)))
+    if interruption.is_requested or not (context.result.plan and _can_be_backed_up(context.result.plan.k3s)):
+        return  # the run itself reports an unreachable cluster
+    all_nodes_context = replace(context, config=replace(context.config, request=Request(is_unattended=True)))
     try:
         cluster = ClusterMemory(context.folder).recall()
         now = context.clock.now()
-        if cluster and retention.is_due((series := retention.series_of(context, cluster)).last(now), now):
+        if not cluster:
+            return
+        series = retention.series_of(context, cluster)
+        if retention.is_due(series.last(now), now):
             retention.prepare(context, series)
-            interruption.run_to_its_end(lambda: _make_unless_failed(of_all_nodes), report.on_interrupt)
+            interruption.run_to_its_end(lambda: _create_unless_recently_failed(all_nodes_context), report.on_interrupt)
     except Interrupted:
         return
     except HomelabError as error:
         cure = f"{error.cure}; to try it now: {command('backup')}".removeprefix("; ")
         report.add([Outcome("k3s", Status.FAILED, "no backup was made", str(error), cure)])
-    except Exception as defect:  # noqa: BLE001
-        report.add_defect("k3s", defect)
+    except Exception as internal_error:  # noqa: BLE001
+        report.add_defect("k3s", internal_error)
 
 
-def _make_unless_failed(context: Context) -> None:
-    """After a failure, the runs of the next hours raise it again, and spare the cluster another snapshot."""
-    failed = context.journal.latest((FAILED,))
-    if failed and 0 <= context.clock.now() - failed["at"] < AGAIN_AFTER_S:
-        raise HomelabError(str(failed.get("what", "")), str(failed.get("why", "")), str(failed.get("cure", "")))
+def _create_unless_recently_failed(context: Context) -> None:
+    """Create a backup, and record a failure in the journal.
+
+    For a few hours after a failure, raise the recorded error instead, to spare the cluster another snapshot.
+    """
+    failure = context.journal.latest((FAILED,))
+    if failure and 0 <= context.clock.now() - failure["at"] < AGAIN_AFTER_S:
+        raise HomelabError(str(failure.get("what", "")), str(failure.get("why", "")), str(failure.get("cure", "")))
     try:
         make(context, K3sManager(context))
     except Interrupted:
@@ -206,8 +221,8 @@ def _make_unless_failed(context: Context) -> None:
         raise
 
 
-def _can_be_saved(k3s: K3sFacts) -> bool:
-    """Does the cluster answer, and has it a database of its own?"""
+def _can_be_backed_up(k3s: K3sFacts) -> bool:
+    """Return True if the cluster is reachable and does not use an external datastore."""
     return k3s.is_known and not any(k3s_config.DATASTORE in (node.settings or {}) for node in k3s.nodes)
 
 
@@ -215,10 +230,10 @@ def _can_be_saved(k3s: K3sFacts) -> bool:
 
 
 def name_last_if_servers_are_lost(context: Context, plan: Plan) -> None:
-    """Point to `restore` if each server was a VM that is gone, or has come back from a backup and is still off."""
+    """Suggest `restore` if every server's VM is gone, or was restored from a Proxmox backup and is still stopped."""
     cluster = ClusterMemory(context.folder).recall()
     now = context.clock.now()
-    nodes = {node.config.vm_name: node for node in (*(one.facts for one in plan.nodes), *plan.others)}
+    nodes = {node.config.vm_name: node for node in (*(node_plan.facts for node_plan in plan.nodes), *plan.others)}
 
     def is_lost(server: KnownServer) -> bool:
         node = nodes.get(server.name)
@@ -238,25 +253,25 @@ def name_last_if_servers_are_lost(context: Context, plan: Plan) -> None:
 
 
 class Last(NamedTuple):
-    """The newest backup of the cluster in `folder`; if there is none, `doubt` says why that is not certain."""
+    """The newest backup of the cluster in the backup directory."""
 
     folder: Path
     file: retention.Kept | None
     doubt: str = ""
+    """Why a backup may exist although none was found."""
 
     def finding(self, now: float) -> tuple[str, str]:
-        """A text, and a command if there is something to do."""
+        """Return the text for `status`, and a command if the user should act."""
         if self.file:
             return f"the cluster: {duration(now - self.file.made_at)} ago, {files.as_typed(self.file.path)}", ""
-        return (
-            f"the cluster: {f'unknown ({self.doubt})' if self.doubt else f'none in {files.as_typed(self.folder)}'}",
-            command("backup"),
-        )
+        state = f"unknown ({self.doubt})" if self.doubt else f"none in {files.as_typed(self.folder)}"
+        return f"the cluster: {state}", command("backup")
 
     def as_json(self) -> dict[str, object]:
-        """`exists` is None if that is not known."""
+        """Return the JSON form. `exists` is None if it is unknown."""
+        is_unknown = not self.file and bool(self.doubt)
         return {
-            "exists": True if self.file else None if self.doubt else False,
+            "exists": None if is_unknown else bool(self.file),
             "saved_at": stamp(self.file.made_at) if self.file else None,
             "file": str(self.file.path) if self.file else None,
             "folder": str(self.folder),
@@ -265,8 +280,8 @@ class Last(NamedTuple):
 
 
 def last_of(context: Context, cluster: KnownCluster | None, k3s: K3sFacts) -> Last | None:
-    """None if there is no cluster that homelab could save."""
-    if cluster is None or not k3s.is_wanted or (k3s.is_known and not _can_be_saved(k3s)):
+    """Return the newest backup of the cluster, or None if there is no cluster that homelab could back up."""
+    if cluster is None or not k3s.is_wanted or (k3s.is_known and not _can_be_backed_up(k3s)):
         return None
     series = retention.series_of(context, cluster)
     try:
@@ -276,17 +291,18 @@ def last_of(context: Context, cluster: KnownCluster | None, k3s: K3sFacts) -> La
         return Last(series.folder, None, str(error))
 
 
-def warnings_of_place(context: Context, place: Path, vms: Sequence[VmFacts]) -> list[str]:
-    """A warning if this folder is on a disk of the Proxmox that it saves."""
-    nodes = {one.name for one in context.config.nodes}
-    nodes |= {one.name for one in context.cluster.members} if context.cluster else set()
+def warnings_of_place(context: Context, backup_dir: Path, vms: Sequence[VmFacts]) -> list[str]:
+    """Return a warning if the backup directory is on a disk of the Proxmox installation that it protects."""
+    nodes = {node.name for node in context.config.nodes}
+    if context.cluster:
+        nodes |= {host.name for host in context.cluster.members}
     if (node := directory.own_node()) in nodes:
-        where = f"on {node}, and would be lost with it"
-    elif vm := next((one for one in vms if context.own_macs & set(one.config.macs.values())), None):
-        where = f"in {vm.title}, and would be lost with it"
+        location = f"on {node}, and would be lost with it"
+    elif vm := next((candidate for candidate in vms if context.own_macs & set(candidate.config.macs.values())), None):
+        location = f"in {vm.title}, and would be lost with it"
     elif any(mac.startswith(PROXMOX_MACS) for mac in context.own_macs):
-        where = "in a guest of Proxmox, and would be lost with the cluster if that is the same Proxmox"
+        location = "in a guest of Proxmox, and would be lost with the cluster if that is the same Proxmox"
     else:
         return []
     cure = "set BACKUP_DIR to a share on another machine, or copy them there"
-    return [f"the backups in {place} lie {where}; {cure}"] if directory.is_local(place) else []
+    return [f"the backups in {backup_dir} lie {location}; {cure}"] if directory.is_local(backup_dir) else []

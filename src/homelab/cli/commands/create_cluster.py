@@ -1,4 +1,4 @@
-"""`python -m homelab.main create-cluster`: creates a k3s cluster on the first node's VM and joins the others to it."""
+"""`homelab create-cluster`: creates a k3s cluster on the first node's VM and joins the other VMs to it."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> int:
-    """Create the VMs and the cluster, join the other VMs, and write the servers into `.env`.
+    """Create the VMs and the cluster, join the other VMs, and write the servers to `.env`.
 
-    If it is interrupted, the same command continues. Once `.env` names the cluster on these VMs, it is a plain run. It
-    refuses to run if there is or was another cluster, and shows the command that gives that one up.
+    An interrupted creation is resumed. Once `.env` names the cluster on these VMs, this is an ordinary run. If another
+    cluster exists or existed, refuse to start and print the command that abandons it.
     """
     report.resumed_by = command(CREATE_CLUSTER)
     k3s = config.k3s
@@ -61,16 +61,16 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
         creation = ClusterCreation(opened)
         if not creation.is_begun and creation.has_created(servers):
             return run_command.run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
-        if not creation.is_begun and (
-            obstacles := [_configured_cluster(config, servers)] if servers else creation.obstacles()
-        ):
-            return report.refuse_to_start(obstacles)
+        if not creation.is_begun:
+            blockers = [_already_configured_problem(config, servers)] if servers else creation.obstacles()
+            if blockers:
+                return report.refuse_to_start(blockers)
         destroyed.forget(opened.folder)
         cluster = creation.known()
         if cluster is None:
             creation.check_release()
             vms = main.reconcile(opened).usable_vms
-            cluster = _create(opened, creation, vms)
+            cluster = _bootstrap_first_server(opened, creation, vms)
             if cluster is None:
                 return report.finish()
             opened.result.keep_only_changes()
@@ -80,35 +80,34 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
             report.add([INTERRUPTED])
             return report.finish()
         cluster = creation.known() or cluster
-        saved = ""
+        env_message = ""
         try:
-            saved = save_servers(config, addresses_of(cluster), stamp(clock.now()))
+            env_message = save_servers(config, addresses_of(cluster), stamp(clock.now()))
         except HomelabError as error:
             report.add([Outcome.failed("k3s", error.problem)])
         end_cluster_creation(opened.journal)
         exit_code = report.finish()
-        _finish(joined, cluster, saved)
+        _print_next_steps(joined, cluster, env_message)
         return exit_code
 
 
 def unfinished(context: Context) -> Iterator[Problem]:
-    """That an earlier `create-cluster` was broken off; none once `.env` names a cluster, where a run goes on."""
+    """Yield a problem if `create-cluster` was interrupted, unless `.env` names a cluster, so that a run can resume."""
     if vm_of_new_cluster(context.journal) and not context.config.k3s.is_join_wanted:
         yield Problem("the new k3s cluster is not finished", "", command(CREATE_CLUSTER))
 
 
-def _configured_cluster(config: Config, servers: Sequence[str]) -> Problem:
-    """The problem that K3S_EXISTING_NODE_IP is set already."""
-    is_file = config.file is not None and not is_in_environment(KEY)
-    blank = rf"sed -i.old 's/^ *\(export  *\)\{{0,1\}}{KEY} *=.*/{KEY}=/' {shlex.quote(str(config.file))}"
-    cure = (
-        f"to have the VMs join that cluster: {command()}; to give that one up: {blank if is_file else f'unset {KEY}'}"
-    )
+def _already_configured_problem(config: Config, servers: Sequence[str]) -> Problem:
+    """Return the problem to report when K3S_EXISTING_NODE_IP is already set."""
+    is_set_in_file = config.file is not None and not is_in_environment(KEY)
+    clear_command = rf"sed -i.old 's/^ *\(export  *\)\{{0,1\}}{KEY} *=.*/{KEY}=/' {shlex.quote(str(config.file))}"
+    abandon_command = clear_command if is_set_in_file else f"unset {KEY}"
+    cure = f"to have the VMs join that cluster: {command()}; to give that one up: {abandon_command}"
     return Problem("no second k3s cluster is created", f"{KEY} is {', '.join(servers)}", cure)
 
 
 def _first_server_node(config: Config) -> NodeConfig:
-    """The first node whose VM may be a k3s server. Raises NodeFailed if there is none."""
+    """Return the first node whose VM may be a k3s server. Raise NodeFailed if there is none."""
     for node in config.nodes_in_run:
         if node.role is not Role.AGENT:
             return node
@@ -117,8 +116,10 @@ def _first_server_node(config: Config) -> NodeConfig:
     )
 
 
-def _create(context: Context, creation: ClusterCreation, vms: Mapping[int, VmFacts]) -> KnownCluster | None:
-    """Create the cluster on the first server's VM. Returns None if that failed, which is added to the report."""
+def _bootstrap_first_server(
+    context: Context, creation: ClusterCreation, vms: Mapping[int, VmFacts]
+) -> KnownCluster | None:
+    """Create the cluster on the first server's VM. On failure, add an outcome to the report and return None."""
     report = context.report
     interruption = context.journal.interruption
     clusters: list[KnownCluster] = []
@@ -144,7 +145,7 @@ def _create(context: Context, creation: ClusterCreation, vms: Mapping[int, VmFac
 
 
 def addresses_of(cluster: KnownCluster) -> tuple[str, ...]:
-    """The first IP address of each server, or its name if it has none."""
+    """Return the first IP address of each server, or its name if it has none."""
     return tuple(next(filter(is_address, server.addresses), server.name) for server in cluster.servers)
 
 
@@ -152,25 +153,25 @@ def _with_servers(config: Config, cluster: KnownCluster) -> Config:
     return replace(config, k3s=config.k3s._replace(existing_servers=addresses_of(cluster), is_new_cluster=False))
 
 
-def _finish(context: Context, cluster: KnownCluster, saved: str) -> None:
-    """Fetch the kubeconfig, and say what the user has to do; `saved` is where the servers are written."""
+def _print_next_steps(context: Context, cluster: KnownCluster, env_message: str) -> None:
+    """Fetch the kubeconfig and print the next steps. `env_message` says where the servers were recorded."""
     report = context.report
     config = context.config
-    say = report.progress if report.is_json else report.say
+    print_line = report.progress if report.is_json else report.say
     joined = replace(context, config=_with_servers(config, cluster))
     try:
         for line in _addresses_to_reserve(joined, cluster):
-            say(line)
+            print_line(line)
     except HomelabError as error:
         report.problem(error.problem, "warning")
     next_command = kubeconfig.fetch_or_warn(joined)
-    if saved:
-        say(saved)
-    say(next_command)
+    if env_message:
+        print_line(env_message)
+    print_line(next_command)
 
 
 def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
-    """Write the servers into `.env`; returns a message about it. Raises NodeFailed with the line to set by hand."""
+    """Write the servers to `.env` and return a message. On failure, raise NodeFailed with the line to add manually."""
     line = f"{KEY}={','.join(addresses)}"
     if config.file is None or is_in_environment(KEY):
         return f"set this where your settings are, so that later runs find the cluster: {line}"
@@ -184,7 +185,7 @@ def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
 
 
 def _addresses_to_reserve(context: Context, cluster: KnownCluster) -> Iterator[str]:
-    """A message for each server that gets its address by DHCP."""
+    """Yield a message for each server that gets its address from DHCP."""
     nodes = {node.vm_name: node for node in context.config.nodes}
     for server, address in zip(cluster.servers, addresses_of(cluster), strict=True):
         node = nodes.get(server.name)
@@ -192,5 +193,5 @@ def _addresses_to_reserve(context: Context, cluster: KnownCluster) -> Iterator[s
             continue
         rows = [row for row in context.pve.cluster_vms() if row.name.lower() == server.name]
         for row in rows:
-            if told := address_to_reserve(node, context.pve.vm_config(row.node, row.vmid), address):
-                yield told
+            if message := address_to_reserve(node, context.pve.vm_config(row.node, row.vmid), address):
+                yield message

@@ -1,4 +1,4 @@
-"""`homelab data-disk NAME`: gives a VM a disk of its own for its k3s data, while it goes on running."""
+"""`homelab data-disk NAME`: moves a VM's k3s data to a separate disk while the VM keeps running."""
 
 from __future__ import annotations
 
@@ -28,13 +28,15 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Run the workflow for this VM alone, moving its k3s data to a new disk."""
     with app.open_context(RequestByName(moved=(args.name,), data_storage=args.storage)) as context:
-        return _move(context)
+        return _move_to_data_disk(context)
 
 
-def _move(context: Context) -> int:
-    found = Managers.create(context).health.observe().nodes
-    named = [node.vm for node in found if node.vm and node.config.number in context.config.request.vms]
-    if vms := [vm for vm in named if vm.is_running and not is_in_use(vm.config)]:
-        away = "The apps in this VM are away for about a minute, after the copy"
-        backup_status.announce(context, vms, away, "if the copy fails, k3s goes on with its data on the system disk")
+def _move_to_data_disk(context: Context) -> int:
+    nodes = Managers.create(context).health.observe().nodes
+    named_vms = [node.vm for node in nodes if node.vm and node.config.number in context.config.request.vms]
+    if vms := [vm for vm in named_vms if vm.is_running and not is_in_use(vm.config)]:
+        downtime = "The apps in this VM are away for about a minute, after the copy"
+        backup_status.announce(
+            context, vms, downtime, "if the copy fails, k3s goes on with its data on the system disk"
+        )
     return run_workflow(context)

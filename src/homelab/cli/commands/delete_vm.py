@@ -61,37 +61,37 @@ def run(args: argparse.Namespace, app: App) -> int:
         return delete(context, args, app.ask)
 
 
-def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
-    """Show the VM, check the guards, ask for confirmation, and delete it; returns the exit code."""
+def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
+    """Show the VM, check the guards, prompt for confirmation and delete the VM. Return the exit code."""
     report = context.report
     k3s = K3sManager(context)
-    node, vmid = _chosen(context, given, is_asked=not given.yes and can_ask(ask))
+    node, vmid = _select_vm(context, args, will_prompt=not args.yes and can_ask(ask))
     runner.refuse_changed_identity(context.pve, node.name)
     recovery.finish_earlier_writes(context)
-    vm = None if vmid is None else _find(context, node, vmid)
+    vm = None if vmid is None else _find_vm(context, node, vmid)
     if vm is None:
-        context.marker.note_pools(context.pve.resources().pools)  # a run that was killed at its end has left its lock
+        context.marker.note_pools(context.pve.resources().pools)  # a killed run may have left its lock behind
         report.say(f"VM {node.vm_name if vmid is None else vmid} is not there: nothing to delete")
         return NOT_THERE
     for line in description(vm):
         report.say(line)
-    check_guards = partial(_refuse_if_guarded, context, k3s, node, vm, is_forced=given.force)
-    seen = check_guards()
-    if data := seen.risks.data:
+    check_guards = partial(_refuse_if_guarded, context, k3s, node, vm, is_forced=args.force)
+    membership = check_guards()
+    if data := membership.risks.data:
         report.say(f"  data of k3s that exists only there: {len(data)} ({'; '.join(data[: guards.MAX_NAMED])})")
     if local_files := os_changes.describe_local_files(context, k3s, vm):
         report.say(f"  your changes on its OS disk: {local_files}")
-    if not given.yes:
+    if not args.yes:
         if not _is_confirmed(vm, ask):
             report.say("nothing was deleted")
             return ExitCode.FAILED
-        seen = check_guards()  # things may have changed while the question was open
-    if silent := given.force and seen.cluster.problem:
+        membership = check_guards()  # things may have changed while the prompt was open
+    if cluster_problem := args.force and membership.cluster.problem:
         name = vm.config.name.lower() or node.vm_name
-        report.warn(f"{silent}: its Node stays in the cluster; kubectl delete node {name}")
+        report.warn(f"{cluster_problem}: its Node stays in the cluster; kubectl delete node {name}")
 
     def delete_and_report() -> None:
-        delete_member(context, vm, None if silent else seen, check_guards)
+        delete_member(context, vm, None if cluster_problem else membership, check_guards)
         report.say(f"{vm.title} on {vm.node} is deleted{_recreation_note(vm, node)}")
 
     context.marker.acquire()  # before k3s is changed: another machine's run may be changing it
@@ -104,42 +104,42 @@ def delete(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
 def _refuse_if_guarded(
     context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts, *, is_forced: bool
 ) -> Membership:
-    """Observe the cluster and check all guards. Raises NodeFailed with every reason against deleting the VM."""
-    seen = read_membership(context, k3s, vm)
-    found = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, seen.cluster)
+    """Check all guards and return the VM's k3s membership. Raise NodeFailed with every reason not to delete it."""
+    membership = read_membership(context, k3s, vm)
+    reasons = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, membership.cluster)
     if not vm.is_ours:
         why = "it lacks the tag homelab, so somebody else may have made it"
-        found += (Guard(why, f"check that it is the right VM ({vm.vmid})"),)
-    found += tuple(guard for guard in seen.guards if guard.is_absolute)  # `found` has its own words for the others
-    lasting = tuple(dict.fromkeys((*guards.respected_by_force_delete(found), *seen.guards)))
-    if is_forced or not found:
-        found = lasting
-    elif not lasting:
-        found = (
-            *found[:-1],
-            found[-1]._replace(cure=f"{found[-1].cure}; or, to delete the VM all the same, add --force"),
-        )
-    refuse_if_guarded(vm, found)
-    return seen
+        reasons += (Guard(why, f"check that it is the right VM ({vm.vmid})"),)
+    reasons += tuple(guard for guard in membership.guards if guard.is_absolute)  # `reasons` covers the rest
+    unforceable = tuple(dict.fromkeys((*guards.respected_by_force_delete(reasons), *membership.guards)))
+    if is_forced or not reasons:
+        reasons = unforceable
+    elif not unforceable:
+        cure = f"{reasons[-1].cure}; or, to delete the VM all the same, add --force"
+        reasons = (*reasons[:-1], reasons[-1]._replace(cure=cure))
+    refuse_if_guarded(vm, reasons)
+    return membership
 
 
 def _recreation_note(vm: VmFacts, node: NodeConfig) -> str:
-    is_wanted = node.is_enabled and vm.config.name.lower() == node.vm_name
-    if is_wanted and misspelled_node_problem(node):  # no new VM gets the name of a node that is called otherwise
+    will_be_recreated = node.is_enabled and vm.config.name.lower() == node.vm_name
+    if will_be_recreated and misspelled_node_problem(node):  # a new VM is never named after a misspelled node
         return f"; for the next run to create it again, set {node.key('VM_NAME')}={node.vm_name}"
-    return "; the next run creates it again" if is_wanted else ""
+    return "; the next run creates it again" if will_be_recreated else ""
 
 
 def description(vm: VmFacts) -> list[str]:
-    """The VM with its tags and disks, shown before the confirmation."""
+    """Return the lines that describe the VM, its tags and its disks before the confirmation prompt."""
     replaced_at = {old.volume: stamp(old.replaced_at) for old in vm_notes.read(vm.config).old_systems}
-    olds = {
+    old_disk_notes = {
         drive.key: f" (its system until {replaced_at[drive.volume]}, with the files of then)"
         for drive in vm.config.unused_drives
         if drive.volume in replaced_at
     }
     disks = ", ".join(
-        f"{drive.key}={drive.volume}{olds.get(drive.key, '')}" for drive in vm.config.drives if not drive.is_cdrom
+        f"{drive.key}={drive.volume}{old_disk_notes.get(drive.key, '')}"
+        for drive in vm.config.drives
+        if not drive.is_cdrom
     )
     return [
         f"VM {vm.config.name or '(no name)'}  vmid={vm.vmid}  node={vm.node}  {vm.status.qmpstatus}",
@@ -149,47 +149,51 @@ def description(vm: VmFacts) -> list[str]:
 
 
 def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
-    """Ask the user to type the VM's name, or its VMID if it has none. Raises NodeFailed if there is no terminal."""
+    """Prompt for the VM's name, or its VMID if it has none. Raise NodeFailed if there is no terminal."""
     title = f"{vm.title} is not deleted"
-    nobody = NodeFailed(title, NO_TERMINAL, "add --yes to delete it without being asked")
-    what, wanted = ("name", vm.config.name) if vm.config.name else ("VMID", str(vm.vmid))
-    return typed(f"Delete VM {vm.vmid} with its disks? Type its {what} to confirm: ", ask, nobody) == wanted
+    no_terminal_error = NodeFailed(title, NO_TERMINAL, "add --yes to delete it without being asked")
+    label = "name" if vm.config.name else "VMID"
+    expected = vm.config.name or str(vm.vmid)
+    return (
+        typed(f"Delete VM {vm.vmid} with its disks? Type its {label} to confirm: ", ask, no_terminal_error) == expected
+    )
 
 
-def _chosen(context: Context, given: argparse.Namespace, *, is_asked: bool) -> tuple[NodeConfig, int | None]:
-    """The node and the VMID that the command line names; None if the node has no VM.
+def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool) -> tuple[NodeConfig, int | None]:
+    """Return the node and the VMID that the command line names. The VMID is None if the node has no VM.
 
-    A node alone is enough only if the user will be asked: in a script it may be `$NODE $VMID` with an empty VMID.
+    A node name alone is accepted only if the user will be prompted. In a script, it could come from `$NODE $VMID` with
+    an empty VMID.
     """
-    if given.vm is not None:
-        node = _configured_node(context, given.name)
-        if given.vm.isdecimal():
-            return node, int(given.vm)
-        found = named_vm(context, DELETE_VM, given.vm)
+    if args.vm is not None:
+        node = _find_configured_node(context, args.name)
+        if args.vm.isdecimal():
+            return node, int(args.vm)
+        facts = named_vm(context, DELETE_VM, args.vm)
     else:
-        found = named_vm(context, DELETE_VM, given.name)
-        node = found.config
-        if not is_asked and given.name.lower() != node.vm_name and not given.name.isdecimal():
+        facts = named_vm(context, DELETE_VM, args.name)
+        node = facts.config
+        if not will_prompt and args.name.lower() != node.vm_name and not args.name.isdecimal():
             cure = f"name the VM itself: {command(DELETE_VM, node.vm_name, '--yes')}"
-            raise CannotBegin("nothing was deleted", f"{given.name} is a node, and nobody is asked to confirm", cure)
-    return node, found.vm.vmid if found.vm else None
+            raise CannotBegin("nothing was deleted", f"{args.name} is a node, and nobody is asked to confirm", cure)
+    return node, facts.vm.vmid if facts.vm else None
 
 
-def _configured_node(context: Context, name: str) -> NodeConfig:
-    short = name if is_address(name) else name.partition(".")[0].lower()
-    members = context.cluster.members if context.cluster else ()
-    named = {member.name for member in members if short in (member.name.lower(), member.address)}
+def _find_configured_node(context: Context, name: str) -> NodeConfig:
+    short_name = name if is_address(name) else name.partition(".")[0].lower()
+    hosts = context.cluster.members if context.cluster else ()
+    matching_names = {host.name for host in hosts if short_name in (host.name.lower(), host.address)}
     for node in context.config.nodes:
-        if name in (node.name, node.host) or node.name in named:
+        if name in (node.name, node.host) or node.name in matching_names:
             return node
-    if wrong := next((node.problems[0] for node in context.config.dropped if name == node.name), None):
-        raise NodeFailed(wrong.what, wrong.why, wrong.cure)
+    if problem := next((node.problems[0] for node in context.config.dropped if name == node.name), None):
+        raise NodeFailed(problem.what, problem.why, problem.cure)
     names = ", ".join(node.name for node in context.config.nodes)
     raise NodeFailed(f"{name} is not a configured node", f"NODE_n names {names}", "use one of these names")
 
 
-def _find(context: Context, node: NodeConfig, vmid: int) -> VmFacts | None:
-    """The VM on this node; None if Proxmox says that there is none. Raises NodeFailed if it is on another node."""
+def _find_vm(context: Context, node: NodeConfig, vmid: int) -> VmFacts | None:
+    """Return the VM, or None if it does not exist. Raise NodeFailed if it is a container or on another node."""
     pve = context.pve
     row = next((row for row in pve.cluster_vms() if row.vmid == vmid), None)
     if row and (row.node != node.name or row.is_container):

@@ -1,4 +1,4 @@
-"""`python -m homelab.main doctor`: checks everything that a run needs. Read-only."""
+"""`homelab doctor`: checks everything that a run needs. Read-only."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def check(config: Config, via: Via, report: Report, clock: Clock) -> int:
-    """Print all problems with their cures. Exit code: 0 none, 1 some, also if a node could not be checked."""
+    """Print all problems with their cures. Return 0 if there are none, and 1 otherwise or if a check could not run."""
     try:
         with context.opened(config, via, report, clock, is_dry_run=True) as opened:
             findings = examine(opened)
             code = show(report, [node.name for node in opened.config.nodes_in_run], findings)
-            is_told = report.is_json or report.is_quiet or any(create_cluster.unfinished(opened))
-            is_told = is_told or NOT_WANTED in {one.problem.what for one in findings}
-            if not (config.k3s.is_join_wanted or is_told):
+            omit_hint = report.is_json or report.is_quiet or any(create_cluster.unfinished(opened))
+            omit_hint = omit_hint or NOT_WANTED in {finding.problem.what for finding in findings}
+            if not (config.k3s.is_join_wanted or omit_hint):
                 report.say(f"{NOT_WANTED}; {way_to_new_cluster()}")
             return code
     except HomelabError as error:
@@ -57,7 +57,7 @@ def check(config: Config, via: Via, report: Report, clock: Clock) -> int:
 
 
 def examine(context: Context) -> list[Finding]:
-    """Run all checks in parallel, on each node those for creating or replacing its VM."""
+    """Run all checks in parallel and return the findings. Each node is checked for creating or rebuilding its VM."""
     managers = Managers.create(context)
     k3s = managers.k3s
     preflight = managers.preflight
@@ -68,7 +68,9 @@ def examine(context: Context) -> list[Finding]:
         k3s_findings = pool.submit(_check_k3s, context, k3s, facts)
         by_node = list(pool.map(lambda node: _check_node(context, preflight, node, facts.k3s), nodes))
         problems = [Problem(text, "", "") for text in roles.check_roles(plan).warnings]
-        warnings = [Finding("", one, Severity.WARNING) for one in (*problems, *create_cluster.unfinished(context))]
+        warnings = [
+            Finding("", problem, Severity.WARNING) for problem in (*problems, *create_cluster.unfinished(context))
+        ]
         return [*warnings, *(finding for findings in by_node for finding in findings), *k3s_findings.result()]
 
 
@@ -79,25 +81,32 @@ def _check_node(context: Context, preflight: Preflight, node: NodePlan, k3s: K3s
         return [Finding(name, context.unreached[name])]
     new_vm = NodePlan(facts, Action.REPLACE if facts.vm else Action.CREATE, node.reason)
     findings = preflight.check_node(new_vm, k3s, Asker.DOCTOR).findings
-    if trouble := context.pve.link(name).trouble:
-        by_ssh = Problem(f"{name}: its API is not used, but SSH", str(trouble), trouble.cure)
-        findings.insert(0, Finding(name, by_ssh, Severity.WARNING))
-    if (vm := facts.vm) and vm.is_running and (lost := missing_storage.trouble(context.pve, vm)):
-        findings.append(Finding(name, lost._replace(what=f"{name}: {vm.title} would not start again: {lost.what}")))
+    if api_error := context.pve.link(name).trouble:
+        fallback = Problem(f"{name}: its API is not used, but SSH", str(api_error), api_error.cure)
+        findings.insert(0, Finding(name, fallback, Severity.WARNING))
+    if (vm := facts.vm) and vm.is_running and (storage_problem := missing_storage.trouble(context.pve, vm)):
+        findings.append(
+            Finding(
+                name, storage_problem._replace(what=f"{name}: {vm.title} would not start again: {storage_problem.what}")
+            )
+        )
     findings = [
-        one._replace(problem=one.problem._replace(cure=with_node_keys(node.config, one.problem.cure)))
-        for one in findings
+        finding._replace(problem=finding.problem._replace(cure=with_node_keys(node.config, finding.problem.cure)))
+        for finding in findings
     ]
     if facts.vm is None and facts.verdict is Verdict.UNKNOWN:
-        is_reported = any(one.problem.cure == facts.cure for one in findings if one.severity is Severity.ERROR)
-        findings[:0] = [] if is_reported else [Finding(name, Problem(f"{name}: {facts.reason}", "", facts.cure))]
+        is_reported = any(
+            finding.problem.cure == facts.cure for finding in findings if finding.severity is Severity.ERROR
+        )
+        if not is_reported:
+            findings.insert(0, Finding(name, Problem(f"{name}: {facts.reason}", "", facts.cure)))
     elif node.problem and facts.verdict in (Verdict.UNKNOWN, Verdict.ABSENT):
         findings.insert(0, Finding(name, node.problem))
-    return _without_consequences(findings)
+    return _drop_follow_up_findings(findings)
 
 
-def _without_consequences(findings: list[Finding]) -> list[Finding]:
-    """Drop checks that could not be made for the reason of an earlier finding, recognized by the same cure."""
+def _drop_follow_up_findings(findings: list[Finding]) -> list[Finding]:
+    """Drop the checks that could not run because of an earlier finding, which is recognized by its identical cure."""
     cures: set[str] = set()
     kept = []
     for finding in findings:
@@ -129,28 +138,30 @@ SEVERITY_STYLES = {OK: "green", "error": "bold red", "warning": "yellow", "unkno
 
 
 def show(report: Report, nodes: Sequence[str], findings: Sequence[Finding]) -> int:
-    """Print the findings on these nodes; returns the exit code, 0 if there are no findings."""
-    left_out = [Finding(one.node, Problem(one.what, one.why, one.cure)) for one in report.result.outcomes]
-    shared = grouped([*left_out, *findings])
-    code = ExitCode.FAILED if shared else ExitCode.OK
+    """Print the findings for these nodes. Return the exit code, which is 0 if there are no findings."""
+    skipped_nodes = [
+        Finding(finding.node, Problem(finding.what, finding.why, finding.cure)) for finding in report.result.outcomes
+    ]
+    nodes_by_finding = grouped([*skipped_nodes, *findings])
+    code = ExitCode.FAILED if nodes_by_finding else ExitCode.OK
     if report.is_json:
-        told = [
-            {"nodes": affected, "severity": one.severity.value, **problem_to_json(one.problem)}
-            for one, affected in shared.items()
+        entries = [
+            {"nodes": affected, "severity": finding.severity.value, **problem_to_json(finding.problem)}
+            for finding, affected in nodes_by_finding.items()
         ]
-        report.say_json({"exit_code": int(code), "nodes": list(nodes), "findings": told})
-    elif not report.is_quiet or shared:
-        _print_findings(report, nodes, shared)
+        report.say_json({"exit_code": int(code), "nodes": list(nodes), "findings": entries})
+    elif not report.is_quiet or nodes_by_finding:
+        _print_findings(report, nodes, nodes_by_finding)
     return code
 
 
 def _print_findings(report: Report, nodes: Sequence[str], findings: Mapping[Finding, Sequence[str]]) -> None:
-    """The nodes without findings, then each finding with its cure."""
+    """Print the nodes without findings, then each finding with its cure."""
     healthy = [node for node in nodes if not any(node in affected for affected in findings.values())]
     rows = [(node, OK, "", "") for node in healthy]
     rows += [
-        (", ".join(affected) or ALL_NODES, one.severity.value, str(one.problem), one.problem.cure)
-        for one, affected in findings.items()
+        (", ".join(affected) or ALL_NODES, finding.severity.value, str(finding.problem), finding.problem.cure)
+        for finding, affected in findings.items()
     ]
     width = max((len(where) for where, *_ in rows), default=0)
     for where, severity, text, cure in rows:
@@ -163,10 +174,11 @@ def _print_findings(report: Report, nodes: Sequence[str], findings: Mapping[Find
 
 
 def grouped(findings: Iterable[Finding]) -> dict[Finding, list[str]]:
-    """The findings without the names of their nodes, each with all nodes that have it; none if it is the cluster's."""
-    shared: dict[Finding, list[str]] = {}
-    for one in findings:
-        problem = one.problem._replace(what=without_name(one.problem.what, one.node))
-        nodes = shared.setdefault(one._replace(node="", problem=problem), [])
-        nodes += [one.node] if one.node and one.node not in nodes else []
-    return shared
+    """Merge findings that differ only in the node. Map each to its nodes, which are empty for a cluster finding."""
+    nodes_by_finding: dict[Finding, list[str]] = {}
+    for finding in findings:
+        problem = finding.problem._replace(what=without_name(finding.problem.what, finding.node))
+        nodes = nodes_by_finding.setdefault(finding._replace(node="", problem=problem), [])
+        if finding.node and finding.node not in nodes:
+            nodes.append(finding.node)
+    return nodes_by_finding

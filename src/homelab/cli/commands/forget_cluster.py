@@ -1,4 +1,4 @@
-"""`python -m homelab.main forget-cluster`: forgets the k3s cluster, here and in the notes and tags of its VMs."""
+"""`homelab forget-cluster`: removes the k3s cluster from the local state and from the notes and tags of its VMs."""
 
 from __future__ import annotations
 
@@ -45,26 +45,26 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def _forget(config: Config, via: Via, report: Report, clock: Clock, *, is_confirmed: bool) -> int:
-    """Show the remembered cluster and the one that answers, ask, and forget. Exit code: 0 forgotten, 1 not.
+    """Show the stored cluster and the responding one, prompt, and forget the stored one. Return 0 if it was forgotten.
 
-    A cluster with a server that still answers is not forgotten, unless it is the one that the next run finds again.
+    A cluster with a responding server is not forgotten, unless it is the one that the next run would find again.
     """
     with context.opened(config, via, report, clock) as opened:
         _require_every_node(opened)
-        memory = ClusterMemory(opened.folder)
-        known, remembered = _remembered(memory)
+        store = ClusterMemory(opened.folder)
+        known, remembered = _load_stored_cluster(store)
         k3s = K3sManager(opened)
-        listed, answering = _answering(k3s)
+        responding_cluster, answering = _find_responding_cluster(k3s)
         if not report.is_json:
             report.say(f"remembered: {remembered}")
             report.say(f"answers now: {answering}")
         with report.at_work(text="asking the servers of the old cluster"):
-            survivors = find_survivors(k3s.servers, known, listed)
+            survivors = find_survivors(k3s.servers, known, responding_cluster)
         if not _may_be_forgotten(survivors, known, report, is_confirmed=is_confirmed):
             report.say("nothing was forgotten")
             return ExitCode.FAILED
         _remove_marks(opened, known.ca_hash if known else "")
-        memory.forget()
+        store.forget()
         restore_progress.end(opened.journal)
         if report.is_json:
             report.say_json({"exit_code": 0, "remembered": remembered, "answers": answering})
@@ -78,13 +78,13 @@ def _require_every_node(context: Context) -> None:
     problems = {node.name: node.problems[0] for node in context.config.dropped} | dict(context.unreached)
     for name, problem in problems.items():
         cure = f"{problem.cure}; if {name} is gone for good: remove its lines from .env"
-        raise _not_forgotten(f"the VM on {name} cannot be examined: {problem}", cure)
+        raise _not_forgotten_error(f"the VM on {name} cannot be examined: {problem}", cure)
 
 
-def _remembered(memory: ClusterMemory) -> tuple[KnownCluster | None, str]:
-    """The cluster and its description; None if there is none or it cannot be read."""
+def _load_stored_cluster(store: ClusterMemory) -> tuple[KnownCluster | None, str]:
+    """Return the stored cluster and its description. The cluster is None if it is missing or unreadable."""
     try:
-        known = memory.recall()
+        known = store.recall()
     except HomelabError as error:
         return None, str(error)
     if known is None:
@@ -93,8 +93,8 @@ def _remembered(memory: ClusterMemory) -> tuple[KnownCluster | None, str]:
     return known, f"the k3s cluster with the CA {known.ca_hash}; its servers were {servers}"
 
 
-def _answering(k3s: K3sManager) -> tuple[KnownCluster | None, str]:
-    """The cluster at K3S_EXISTING_NODE_IP and its description; None if no server answers there."""
+def _find_responding_cluster(k3s: K3sManager) -> tuple[KnownCluster | None, str]:
+    """Return the cluster at K3S_EXISTING_NODE_IP and its description. The cluster is None if no server responds."""
     if not k3s.servers.config.is_join_wanted:
         return None, "none (K3S_EXISTING_NODE_IP is not set)"
     try:
@@ -104,56 +104,61 @@ def _answering(k3s: K3sManager) -> tuple[KnownCluster | None, str]:
     return cluster, f"the k3s cluster with the CA {cluster.ca_hash}, at {address}"
 
 
-def _may_be_forgotten(found: Survivors, known: KnownCluster | None, report: Report, *, is_confirmed: bool) -> bool:
-    """Ask the user, unless --yes is given. Raises NodeFailed if the cluster lives, or may live and nobody is asked."""
-    if found.living:
-        raise _not_forgotten(
-            f"it is still there: {', '.join(f'{name} at {address}' for address, name in found.living.items())}",
-            f"to go on with it, set K3S_EXISTING_NODE_IP={','.join(found.living)}; only if it is to go for good: "
+def _may_be_forgotten(survivors: Survivors, known: KnownCluster | None, report: Report, *, is_confirmed: bool) -> bool:
+    """Return True if the user confirms, or passed --yes.
+
+    Raise NodeFailed if the cluster is still running, or if it may be running and the user is not prompted.
+    """
+    if survivors.living:
+        raise _not_forgotten_error(
+            f"it is still there: {', '.join(f'{name} at {address}' for address, name in survivors.living.items())}",
+            f"to go on with it, set K3S_EXISTING_NODE_IP={','.join(survivors.living)}; only if it is to go for good: "
             "sudo systemctl disable --now k3s on each of these, then this command again",
         )
     questions = Questions(report)
-    if found.unclear:
+    if survivors.unclear:
         if is_confirmed or not questions.can_be_asked:
-            raise _unclear(found)
-        word = known.ca_hash if known else "forget"
-        lines = [*(f"It may still be there: {error}" for error in found.unclear.values()), NEXT]
+            raise _may_be_running_error(survivors)
+        expected = known.ca_hash if known else "forget"
+        lines = [*(f"It may still be there: {error}" for error in survivors.unclear.values()), NEXT]
         for line in lines:
             report.note(line)
-        return questions.answer(f"If these machines are no servers of it any more, type {word}") == word
+        return questions.answer(f"If these machines are no servers of it any more, type {expected}") == expected
     if is_confirmed:
         return True
     if not questions.can_be_asked:
-        raise _not_forgotten("nobody can be asked here", "add --yes to go on without a question")
+        raise _not_forgotten_error("nobody can be asked here", "add --yes to go on without a question")
     return questions.agreed([NEXT], "Forget the cluster?")
 
 
-def _unclear(found: Survivors) -> NodeFailed:
-    strangers = [one for one, error in found.unclear.items() if isinstance(error, UnknownHostKey | ChangedIdentity)]
-    cures = [error.cure for address, error in found.unclear.items() if address not in strangers and error.cure]
-    if strangers:
-        cures.insert(0, f"compare the host keys: K3S_EXISTING_NODE_IP={','.join(strangers)} {command('trust')}")
+def _may_be_running_error(survivors: Survivors) -> NodeFailed:
+    untrusted = [
+        address for address, error in survivors.unclear.items() if isinstance(error, UnknownHostKey | ChangedIdentity)
+    ]
+    cures = [error.cure for address, error in survivors.unclear.items() if address not in untrusted and error.cure]
+    if untrusted:
+        cures.insert(0, f"compare the host keys: K3S_EXISTING_NODE_IP={','.join(untrusted)} {command('trust')}")
     cures.append("if these machines are no servers of it any more: the same command on a terminal, without --yes")
-    why = f"it may still be there: {'; '.join(map(str, found.unclear.values()))}"
-    return _not_forgotten(why, "; ".join(dict.fromkeys(cures)))
+    why = f"it may still be there: {'; '.join(map(str, survivors.unclear.values()))}"
+    return _not_forgotten_error(why, "; ".join(dict.fromkeys(cures)))
 
 
-def _remove_marks(context: Context, known: str) -> None:
-    """Remove the marks of the cluster from all VMs, and note there that it is forgotten, for other machines."""
+def _remove_marks(context: Context, stored_ca_hash: str) -> None:
+    """Remove the cluster's marks from all VMs, and record in their notes that it is forgotten, for other machines."""
     pve = context.pve
     for row in MembershipReader(pve, context.config.nodes).rows():
         config = pve.vm_config(row.node, row.vmid)
-        if values := without_marks(config, known):
+        if values := without_marks(config, stored_ca_hash):
             pve.set_vm(row.node, row.vmid, values, digest=config.digest)
 
 
-def without_marks(config: VmConfig, known: str) -> dict[str, str]:
-    """The changes to a VM's config. `known` is the CA hash of the remembered cluster, if the VM's notes have none."""
+def without_marks(config: VmConfig, stored_ca_hash: str) -> dict[str, str]:
+    """Return the config changes that remove the marks. `stored_ca_hash` is used if the VM's notes have no CA hash."""
     record = vm_notes.read(config)._replace(tags=config.tags - MEMBER_TAGS)
-    if ca_hash := record.cluster or known:
+    if ca_hash := record.cluster or stored_ca_hash:
         record = record._replace(cluster="", forgotten_cluster=ca_hash)
     return vm_notes.changes(record)
 
 
-def _not_forgotten(why: str, cure: str) -> NodeFailed:
+def _not_forgotten_error(why: str, cure: str) -> NodeFailed:
     return NodeFailed("the k3s cluster is not forgotten", why, cure)

@@ -1,4 +1,4 @@
-"""`python -m homelab.main kubeconfig`: fetches the administrator's kubeconfig of the k3s cluster."""
+"""`homelab kubeconfig`: fetches the admin kubeconfig of the k3s cluster."""
 
 from __future__ import annotations
 
@@ -33,11 +33,13 @@ KUBECTL_PAGE = "https://kubernetes.io/docs/tasks/tools/"
 
 
 class Fetched(NamedTuple):
-    """The kubeconfig at `path`. `command` names it; `next_line` is what makes kubectl work in the user's shell."""
+    """A kubeconfig file that was written."""
 
     path: Path
     command: str
+    """A kubectl command that names the file explicitly."""
     next_line: str
+    """The command line that makes kubectl work in the user's shell."""
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -57,7 +59,7 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, output: Path | None) -> int:
-    """Write the kubeconfig and print a command that uses it; returns the exit code."""
+    """Write the kubeconfig, print a command that uses it, and return the exit code."""
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         if not config.k3s.is_join_wanted:
             cure = way_to_cluster(K3sManager(opened).observe())
@@ -75,31 +77,31 @@ def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, ou
 
 
 def fetch(context: Context, output: Path | None = None) -> Fetched:
-    """Add the cluster to a kubeconfig file. Unless --output names that, let plain kubectl use the cluster too."""
+    """Add the cluster to a kubeconfig file. Without `output`, also try to make plain `kubectl` use the cluster."""
     config = context.config
     report = context.report
     path = output or file_path(FILE)
     secret, url = admin_access(context, K3sManager(context).servers)
     text = secret.reveal()
-    new = kubeconfig.add_context(path, text, url, config.k3s.kubeconfigs)
-    report.progress(f"{path} leads to the k3s cluster at {url}, as the context {new.name}")
-    option = "" if new.is_current else f" --context {new.name}"
-    with_file = f"kubectl --kubeconfig {as_typed(path)}{option} get nodes"
+    added = kubeconfig.add_context(path, text, url, config.k3s.kubeconfigs)
+    report.progress(f"{path} leads to the k3s cluster at {url}, as the context {added.name}")
+    option = "" if added.is_current else f" --context {added.name}"
+    explicit_command = f"kubectl --kubeconfig {as_typed(path)}{option} get nodes"
     if output:
-        next_line = with_file
-    elif _lets_kubectl_in(context, text, url):
+        next_line = explicit_command
+    elif _configure_kubectl(context, text, url):
         next_line = "kubectl get nodes"
     else:
-        choice = "" if new.is_current else f" && kubectl config use-context {new.name}"
-        next_line = f"export KUBECONFIG={as_typed(path)}{choice} && kubectl get nodes"
+        use_context = "" if added.is_current else f" && kubectl config use-context {added.name}"
+        next_line = f"export KUBECONFIG={as_typed(path)}{use_context} && kubectl get nodes"
     if not shutil.which("kubectl"):
         install = "brew install kubectl" if sys.platform == "darwin" else "sudo snap install kubectl --classic"
         report.note(f"kubectl is not installed here: {install}; or see {KUBECTL_PAGE}")
-    return Fetched(path, with_file, next_line)
+    return Fetched(path, explicit_command, next_line)
 
 
 def fetch_or_warn(context: Context) -> str:
-    """The command to type next: the one that uses the cluster, or after a warning the one that fetches again."""
+    """Fetch the kubeconfig and return a command that uses it. On failure, warn and return the command to retry."""
     try:
         return fetch(context).next_line
     except HomelabError as error:
@@ -111,18 +113,18 @@ def default_file(config: Config) -> kubeconfig.DefaultFile:
     return kubeconfig.DefaultFile(file_path(KUBECTL_FILE), identity(config.file))
 
 
-def _lets_kubectl_in(context: Context, text: str, url: str) -> bool:
-    """Write kubectl's own file where that takes nothing from the user; does plain kubectl use the cluster then?"""
+def _configure_kubectl(context: Context, text: str, url: str) -> bool:
+    """Write ~/.kube/config if that overwrites nothing of the user's. Return True if plain kubectl uses the cluster."""
     default = default_file(context.config)
     report = context.report
-    named = [Path(name) for name in os.environ.get("KUBECONFIG", "").split(os.pathsep) if name]
+    env_paths = [Path(name) for name in os.environ.get("KUBECONFIG", "").split(os.pathsep) if name]
     try:
-        if default.write(kubeconfig.with_cluster_alone(text, url), may_create=not named):
+        if default.write(kubeconfig.with_cluster_alone(text, url), may_create=not env_paths):
             report.progress(f"{KUBECTL_FILE} leads there too")
     except HomelabError as error:
         report.problem(error.problem, "warning")
         return False
-    is_current = kubeconfig.is_current(named or [default.path], text, url)
+    is_current = kubeconfig.is_current(env_paths or [default.path], text, url)
     if not is_current:
-        report.progress(f"your {'KUBECONFIG' if named else KUBECTL_FILE} does not lead there, and stays as it is")
+        report.progress(f"your {'KUBECONFIG' if env_paths else KUBECTL_FILE} does not lead there, and stays as it is")
     return is_current

@@ -1,4 +1,4 @@
-"""`python -m homelab.main notify`: shows who is notified of unattended runs; with --test, sends a message now."""
+"""`homelab notify`: shows the notification targets for unattended runs, or with --test sends them a message."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ def add_arguments(parser: CommandParser) -> None:
 
 
 def run(args: argparse.Namespace, app: App) -> int:
-    """Show or test the receivers. Return 0 if all of them answered."""
+    """Show or test the notification targets. Return 0 if all of them responded."""
     return _show_or_test(app.report, config.load(args.env, Via.SSH).messages, is_test=args.test)
 
 
-def _show_or_test(report: Report, receivers: MessageConfig, *, is_test: bool) -> int:
-    """Show the receivers, or send each of them a message."""
-    given = {"PING_URL": receivers.ping_url, "NOTIFY_URL": receivers.notify_url}
-    urls = {key: url for key, url in given.items() if url}
+def _show_or_test(report: Report, targets: MessageConfig, *, is_test: bool) -> int:
+    """Print the notification targets, or send a test message to each. Return the exit code."""
+    settings = {"PING_URL": targets.ping_url, "NOTIFY_URL": targets.notify_url}
+    urls = {key: url for key, url in settings.items() if url}
     if not urls:
         cure = "set PING_URL (healthchecks.io, Uptime Kuma) or NOTIFY_URL (ntfy, a webhook) in .env"
         raise CannotBegin("nobody is notified", "neither PING_URL nor NOTIFY_URL is set", cure)
     if not is_test:
-        for line in notifications.described(receivers):
+        for line in notifications.described(targets):
             report.say(line)
         return ExitCode.OK
     code = ExitCode.OK
     for key, url in urls.items():
-        why = notifications.ping(url, 0, TEST) if key == "PING_URL" else notifications.notify(url, "a test", TEST)
-        if why:
-            report.problem(notifications.not_delivered(key, url, why))
+        failure = notifications.ping(url, 0, TEST) if key == "PING_URL" else notifications.notify(url, "a test", TEST)
+        if failure:
+            report.problem(notifications.not_delivered(key, url, failure))
             code = ExitCode.FAILED
         else:
             report.say(f"{notifications.host_of(url)} got a test message ({key})")

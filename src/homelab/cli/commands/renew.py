@@ -1,4 +1,4 @@
-"""`homelab renew [NAME ...]`: gives VMs a fresh Ubuntu, one after the other, and stays until the last one is done."""
+"""`homelab renew [NAME ...]`: rebuilds VMs with a fresh Ubuntu, one at a time, and waits until all are done."""
 
 from __future__ import annotations
 
@@ -52,30 +52,30 @@ def add_arguments(parser: CommandParser) -> None:
 
 
 def run(args: argparse.Namespace, app: App) -> int:
-    """Renew the VMs, or with --dry-run only say what would be done."""
+    """Renew the VMs, or with --dry-run only print what would be done."""
     request = RequestByName(renewed=tuple(args.names), skips_setup_script=args.skip_setup_script)
     with app.open_context(request, is_dry_run=args.dry_run) as context:
         return _renew(context, args.names)
 
 
 def _renew(context: Context, names: Sequence[str]) -> int:
-    """Say what each VM gets, then give it to them. Raises HomelabError if the cluster cannot be asked."""
+    """Print the step for each VM, then carry the steps out. Raise HomelabError if the cluster cannot be queried."""
     report = context.report
     k3s = K3sManager(context)
     report.resumed_by = command("renew", *names)
     settle_earlier_runs(context)
-    plan, steps = _find(context, k3s)
-    if plan.k3s.problem and not any(step.is_begun for step in steps):  # the VM of one may be the only server
+    plan, steps = _plan_steps(context, k3s)
+    if plan.k3s.problem and not any(step.is_begun for step in steps):  # that VM may be the only server
         raise HomelabError(*plan.k3s.problem)
     with report.at_work(text="scanning the OS disks"), Workers() as pool:
         steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
         steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
     for step in steps:
         report.say(step.description)
-    wanted = [step for step in steps if step.work is not Work.NOTHING]
-    if wanted:
-        report.resumed_by = command("renew", *(step.name for step in wanted if step.is_named))
-        _announce(context, wanted)
+    pending_steps = [step for step in steps if step.work is not Work.NOTHING]
+    if pending_steps:
+        report.resumed_by = command("renew", *(step.name for step in pending_steps if step.is_named))
+        _announce_downtime(context, pending_steps)
     if context.is_dry_run:
         return ExitCode.OK
     context.result.add_plan(plan)
@@ -83,14 +83,20 @@ def _renew(context: Context, names: Sequence[str]) -> int:
         if step.node.facts.vm and step.node.facts.vm.is_running:
             context.result.running[step.node.config.number] = step.node.facts.vm.vmid
         if step.work is Work.NOTHING:
-            status = Status.FAILED if step.is_named else Status.SKIPPED if step.cure else Status.OK
+            status = _status_when_not_renewed(step)
             report.add([Outcome(step.node.name, status, f"{step.name} is not renewed", step.why, step.cure)])
-    context.journal.interruption.run_to_its_end(lambda: _work_on(context, k3s, wanted), report.on_interrupt)
+    context.journal.interruption.run_to_its_end(lambda: _run_steps(context, k3s, pending_steps), report.on_interrupt)
     return report.finish()
 
 
-def _announce(context: Context, steps: Sequence[Step]) -> None:
-    ways = {
+def _status_when_not_renewed(step: Step) -> Status:
+    if step.is_named:
+        return Status.FAILED
+    return Status.SKIPPED if step.cure else Status.OK
+
+
+def _announce_downtime(context: Context, steps: Sequence[Step]) -> None:
+    rollbacks = {
         Work.FRESH: f"to the old system with {command('undo NAME')}",
         Work.UPDATES: "after updates only a backup",
     }
@@ -98,23 +104,23 @@ def _announce(context: Context, steps: Sequence[Step]) -> None:
         context,
         [step.node.facts.found for step in steps],
         "Apps that cannot move to another VM are away for up to about 8 minutes, one VM after the other",
-        ", ".join(dict.fromkeys(ways[step.work] for step in steps)),
+        ", ".join(dict.fromkeys(rollbacks[step.work] for step in steps)),
     )
 
 
 def renew_one_that_is_due(context: Context) -> None:
-    """In an unattended run that found all well: renew the VM whose turn it is, if RENEW_AFTER_DAYS wants that now."""
+    """Renew the next VM that is due under RENEW_AFTER_DAYS, if this unattended run found everything healthy."""
     policy = context.config.policy
     now = context.clock.now()
-    is_time = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
-    if not (policy.renew_after_days and is_time and context.result.is_all_well):
+    is_in_window = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
+    if not (policy.renew_after_days and is_in_window and context.result.is_all_well):
         return
     k3s = K3sManager(context)
     try:
-        plan, steps = _find(context, k3s)
+        plan, steps = _plan_steps(context, k3s)
     except Interrupted:
         raise
-    except HomelabError as error:  # such as an image server that is away: the home itself is well
+    except HomelabError as error:  # e.g. the image server is down; the cluster itself is healthy
         context.report.note(f"no VM is renewed now: {error}")
         return
     if plan.k3s.problem:
@@ -123,7 +129,7 @@ def renew_one_that_is_due(context: Context) -> None:
         if step.work is Work.NOTHING or not is_due(step.node, now, policy.renew_after_days):
             continue
         if step.work is Work.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
-            continue  # the copy of its k3s data is left to a run by hand
+            continue  # only a manual run copies its k3s data
         if budgets := "; ".join(disruption.budgets_to_wait_for(k3s.servers, step.name)):
             cure = "find out why these pods are not ready: kubectl get pods -A"
             context.report.add(
@@ -132,26 +138,28 @@ def renew_one_that_is_due(context: Context) -> None:
             continue
         scanned = _with_scan(context, k3s, step)
         if scanned.work is not Work.NOTHING:
-            _work_on(context, k3s, [scanned])
+            _run_steps(context, k3s, [scanned])
             return
         context.report.note(f"{step.name} is not renewed: {scanned.why}")
 
 
-# --- what is to be done -----------------------------------------------------------------------------------------------
+# --- planning ---------------------------------------------------------------------------------------------------------
 
 
-def _find(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
-    """What the VMs that were named get, or all of them, in order, and the plan that this is from."""
+def _plan_steps(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
+    """Return the plan and the ordered steps for the named VMs, or for all VMs if none is named."""
     named = frozenset(context.config.request.vms)
-    looking = _renewing(context, named or frozenset(node.number for node in context.config.nodes_in_run))
-    managers = Managers.create(looking, k3s)
-    plan = make_plan(looking, managers)
+    renew_context = _context_for_renewal(
+        context, named or frozenset(node.number for node in context.config.nodes_in_run)
+    )
+    managers = Managers.create(renew_context, k3s)
+    plan = make_plan(renew_context, managers)
     newest = managers.images.newest()
     return plan, in_order([step_for(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
 
 
-def _renewing(context: Context, numbers: frozenset[int]) -> Context:
-    """For a run that replaces the systems of these nodes' VMs, and leaves the others alone."""
+def _context_for_renewal(context: Context, numbers: frozenset[int]) -> Context:
+    """Return a context for a run that rebuilds the VMs of these nodes and leaves the others alone."""
     named = context.config.request.vms
     return context.asking({number: named.get(number, VmRequest(Operation.RENEW)) for number in numbers})
 
@@ -177,7 +185,7 @@ def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
 
 
 def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
-    """No fresh system for a VM with one disk unless the copy of its k3s data and the new system can both be made."""
+    """Cancel the rebuild of a single-disk VM unless there is room for both a copy of its k3s data and the new OS."""
     if not step.moves_data:
         return step
     problem = step.node.problem
@@ -191,54 +199,70 @@ def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
     return without_fresh_system(step, without_name(str(problem), step.node.name), problem.cure) if problem else step
 
 
-# --- doing it ---------------------------------------------------------------------------------------------------------
+# --- execution --------------------------------------------------------------------------------------------------------
 
 
-def _work_on(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
-    """One VM after the other, until one fails or the cluster is not well. Everything is reported."""
+def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
+    """Renew one VM at a time, until one fails or the cluster is unhealthy. Add all outcomes to the report."""
     report = context.report
     workloads_before = cache(partial(disruption.read_ready_pods, k3s.servers))
 
     def reasons_to_wait(step: Step) -> tuple[str, ...]:
         vm = step.node.facts.found
-        found = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
-        return (*found, f"a backup runs on {vm.node}") if has_backup(context.pve, vm.node, vm.vmid) else found
+        reasons = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
+        return (*reasons, f"a backup runs on {vm.node}") if has_backup(context.pve, vm.node, vm.vmid) else reasons
 
     def renew(step: Step) -> bool:
-        _renew_one(context, step)
+        _renew_vm(context, step)
         if context.result.has_failed(step.node.name):
             return False
-        if step.is_named and (left := steps[steps.index(step) + 1 :]):  # what is named again gets one more fresh system
-            report.resumed_by = command("renew", *(one.name for one in left))
+        if step.is_named and (remaining := steps[steps.index(step) + 1 :]):  # a VM named again would be rebuilt again
+            report.resumed_by = command("renew", *(later_step.name for later_step in remaining))
         return True
 
     turns = [
         Turn(step.node.name, partial(renew, step), None if step.is_begun else partial(reasons_to_wait, step))
         for step in steps
     ]
-    begun, error = take_turns(context, turns)
-    if begun == len(steps) or isinstance(error, Interrupted):
+    started_count, error = take_turns(context, turns)
+    if started_count == len(steps) or isinstance(error, Interrupted):
         return
     if error is None:
-        left = ", ".join(step.name for step in steps[begun:])
-        report.add([Outcome(steps[begun - 1].node.name, Status.SKIPPED, f"not renewed after that: {left}")])
+        remaining = ", ".join(step.name for step in steps[started_count:])
+        report.add(
+            [Outcome(steps[started_count - 1].node.name, Status.SKIPPED, f"not renewed after that: {remaining}")]
+        )
     elif isinstance(error, TimedOut):
         status = Status.SKIPPED if context.config.request.is_unattended else Status.FAILED
         cure = f"nothing, if that ends by itself: {report.resumed_by or command('renew')} goes on"
-        report.add([Outcome(turns[begun].node, status, f"{steps[begun].name} is not renewed yet", error.why, cure)])
+        report.add(
+            [
+                Outcome(
+                    turns[started_count].node,
+                    status,
+                    f"{steps[started_count].name} is not renewed yet",
+                    error.why,
+                    cure,
+                )
+            ]
+        )
     else:
-        report.add([Outcome.failed(turns[begun].node, error.problem)])
+        report.add([Outcome.failed(turns[started_count].node, error.problem)])
 
 
-def _renew_one(context: Context, step: Step) -> None:
-    """Look at the VM once more, and give it what it is to get. What an earlier run had begun is settled first."""
+def _renew_vm(context: Context, step: Step) -> None:
+    """Inspect the VM again and rebuild or update it. A rebuild that an earlier run started is resolved first."""
     number = step.node.config.number
-    alone = _renewing(context, frozenset({number}))
-    if step.is_begun and (begun := step.node.facts.past.rebuild):
-        result = reconcile(alone)
-        now = result.usable_vms.get(number)
-        if now is None or now.config.volume(begun.drive) != begun.volume or result.has_failed(step.node.name):
+    node_context = _context_for_renewal(context, frozenset({number}))
+    if step.is_begun and (pending_rebuild := step.node.facts.past.rebuild):
+        result = reconcile(node_context)
+        vm = result.usable_vms.get(number)
+        if (
+            vm is None
+            or vm.config.volume(pending_rebuild.drive) != pending_rebuild.volume
+            or result.has_failed(step.node.name)
+        ):
             return
     if step.work is Work.UPDATES:
-        alone = context.asking({number: VmRequest(Operation.UPDATE_OS)})
-    reconcile(alone)
+        node_context = context.asking({number: VmRequest(Operation.UPDATE_OS)})
+    reconcile(node_context)

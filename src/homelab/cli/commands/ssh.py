@@ -38,28 +38,28 @@ def run(args: argparse.Namespace, app: App) -> int:
     app.report.is_quiet = not sys.stderr.isatty()  # a script gets only what the command prints
     with app.use_config() as settings:
         with context.opened(settings, app.via, app.report, app.clock, is_dry_run=True) as opened:
-            machine, key = _find(opened, args.name)
+            machine, key = _find_endpoint(opened, args.name)
         try:
             return interactive.run(machine, key, args.command, home())
         except KeyboardInterrupt:
             return ExitCode.INTERRUPTED
 
 
-def _find(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
-    """Where the VM is and its host key, from a login that checks both as a run does. Raises HomelabError."""
-    found = named_vm(opened, SSH, name)
-    node = found.config
-    vm = found.vm
+def _find_endpoint(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
+    """Log in with the same checks as a run, and return the VM's endpoint and host key. May raise HomelabError."""
+    facts = named_vm(opened, SSH, name)
+    node = facts.config
+    vm = facts.vm
     if vm is None:
-        raise NodeFailed(f"{node.name} has no VM", found.reason, f"this makes it: {command(RUN, node.name)}")
+        raise NodeFailed(f"{node.name} has no VM", facts.reason, f"this makes it: {command(RUN, node.name)}")
     if not vm.is_running:
         cure = f"{command('plan', node.name)} shows what a run would do about it"
         raise NodeFailed(f"{vm.title} does not run", f"it is {vm.status.qmpstatus}", cure)
     with opened.report.at_work(node.name):
         shell = Guests(opened).connect(node, vm)
-        shown = shell.run(["cat", HOST_KEY])
+        result = shell.run(["cat", HOST_KEY])
     try:
-        return shell.machine, HostKey.parse(shown.stdout)
+        return shell.machine, HostKey.parse(result.stdout)
     except ValueError as error:
-        why = shown.stderr.strip() or f"{HOST_KEY} holds no key"
+        why = result.stderr.strip() or f"{HOST_KEY} holds no key"
         raise Misunderstood(f"{vm.title}: its SSH host key cannot be read", why, shell.login) from error

@@ -1,4 +1,4 @@
-"""`python -m homelab.main trust`: lists the certificates and host keys of all machines, and asks about unknown ones."""
+"""`homelab trust`: lists the certificates and host keys of all machines, and prompts for unknown ones."""
 
 from __future__ import annotations
 
@@ -35,107 +35,118 @@ KNOWN = "known from before"
 
 
 class Standing(Enum):
-    """Is a certificate or host key trusted? REFUSED: it contradicts the configuration, so the user is not asked."""
+    """Whether a certificate or host key is trusted."""
 
     TRUSTED = "trusted"
     NEW = "not trusted"
     CHANGED = "changed"
     REFUSED = "refused"
+    """It contradicts the configuration, so the user is not prompted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """A certificate or host key presented at one endpoint. `value` identifies it.
-
-    `by` says why it is trusted or not, `lines` is the text shown before the question, `keep` stores a yes.
-    """
+    """A certificate or host key presented at one endpoint."""
 
     where: str
     fingerprint: str
     value: str
+    """The fingerprint or public key that identifies it."""
     standing: Standing
     by: str
+    """Why it is or is not trusted."""
     lines: tuple[str, ...]
+    """The text shown before the prompt."""
     keep: Callable[[], None]
+    """Stores it as trusted."""
 
 
 @dataclass(frozen=True, slots=True)
 class IdentityChecks:
-    """Reads certificates and host keys and compares them with the configuration and the stored ones. Asks nothing."""
+    """Reads certificates and host keys and compares them with the configured and stored ones. Never prompts."""
 
     config: Config
     store: TrustStore
 
     def certificate(self, host: str, port: int, node: NodeConfig | None) -> Shown:
-        """The certificate of an API. `node` is None for addresses of PVE_IPS. Raises Unreachable."""
+        """Fetch and assess an API certificate. `node` is None for an address in PVE_IPS. May raise Unreachable."""
         try:
-            shown = tls.fetch_fingerprint(host, port)
-            standing, by, before = self._judged(host, port, node, shown)
+            fingerprint = tls.fetch_fingerprint(host, port)
+            status, reason, previous = self._assess_certificate(host, port, node, fingerprint)
         except OSError as error:
             why = (error.strerror or str(error)).lower()
             raise Unreachable(f"API at {host} port {port}", why, "on the node: systemctl status pveproxy") from error
         return Shown(
             f"API {host}:{port}",
-            f"SHA-256 {shown}",
-            shown,
-            standing,
-            by,
-            certificate_lines(host, port, shown, before),
-            lambda: self.store.keep_certificate(host, port, shown),
+            f"SHA-256 {fingerprint}",
+            fingerprint,
+            status,
+            reason,
+            certificate_lines(host, port, fingerprint, previous),
+            lambda: self.store.keep_certificate(host, port, fingerprint),
         )
 
-    def _judged(self, host: str, port: int, node: NodeConfig | None, shown: str) -> tuple[Standing, str, str]:
-        """The standing, its reason, and the fingerprint trusted until now, if it is to be shown."""
-        for one in self.config.nodes:
-            if one.fingerprint == shown and node in (None, one):
-                return Standing.TRUSTED, one.key("PROXMOX_FINGERPRINT"), shown
+    def _assess_certificate(
+        self, host: str, port: int, node: NodeConfig | None, fingerprint: str
+    ) -> tuple[Standing, str, str]:
+        """Return the trust status, its reason, and the previously trusted fingerprint if it should be shown."""
+        for candidate in self.config.nodes:
+            if candidate.fingerprint == fingerprint and node in (None, candidate):
+                return Standing.TRUSTED, candidate.key("PROXMOX_FINGERPRINT"), fingerprint
         if node and node.fingerprint:
             return Standing.REFUSED, f"it is not the one of {node.key('PROXMOX_FINGERPRINT')}", node.fingerprint
         ca_bundle = self.config.api.ca_bundle
-        why = tls.ca_error(host, port, ca_bundle)
-        if not why:
+        ca_error = tls.ca_error(host, port, ca_bundle)
+        if not ca_error:
             return Standing.TRUSTED, "PROXMOX_CA_BUNDLE" if ca_bundle else "a public CA", ""
-        before = self.store.certificate(host, port, is_confirmed=ca_bundle is not None)
-        if before is None:
-            return Standing.NEW, why, ""
-        return (Standing.TRUSTED, KNOWN, "") if before == shown else (Standing.CHANGED, f"before: {before}", before)
+        previous = self.store.certificate(host, port, is_confirmed=ca_bundle is not None)
+        if previous is None:
+            return Standing.NEW, ca_error, ""
+        return (
+            (Standing.TRUSTED, KNOWN, "")
+            if previous == fingerprint
+            else (Standing.CHANGED, f"before: {previous}", previous)
+        )
 
     def host_key(self, shell: Shell) -> Shown:
-        """The host key of a machine. Raises Unreachable."""
-        seen = shell.host_key()
-        shown = seen.shown
-        standing, by, before = _judged(seen)
+        """Fetch and assess the host key of a machine. May raise Unreachable."""
+        checked = shell.host_key()
+        presented = checked.shown
+        status, reason, previous = _assess_host_key(checked)
         return Shown(
             f"SSH {shell.where}",
-            f"{shown.key.kind} {shown.key.fingerprint}",
-            str(shown.key),
-            standing,
-            by,
-            host_key_lines(shown, before),
-            lambda: self.store.keep_host_key(shown.name, str(shown.key)),
+            f"{presented.key.kind} {presented.key.fingerprint}",
+            str(presented.key),
+            status,
+            reason,
+            host_key_lines(presented, previous),
+            lambda: self.store.keep_host_key(presented.name, str(presented.key)),
         )
 
 
-def _judged(seen: CheckedKey) -> tuple[Standing, str, str]:
-    """The standing, its reason, and the keys known until now."""
-    if seen.trouble is None:
+def _assess_host_key(checked: CheckedKey) -> tuple[Standing, str, str]:
+    """Return the trust status, its reason, and the previously known keys."""
+    if checked.trouble is None:
         return Standing.TRUSTED, "known_hosts", ""
-    if isinstance(seen.trouble, RevokedHostKey):
-        return Standing.REFUSED, seen.trouble.why, ""
-    before = ", ".join(f"{key.kind} {key.fingerprint}" for key in seen.shown.known if key.kind == seen.shown.key.kind)
-    return (Standing.CHANGED, f"before: {before}", before) if before else (Standing.NEW, "not in known_hosts", "")
+    if isinstance(checked.trouble, RevokedHostKey):
+        return Standing.REFUSED, checked.trouble.why, ""
+    previous = ", ".join(
+        f"{key.kind} {key.fingerprint}" for key in checked.shown.known if key.kind == checked.shown.key.kind
+    )
+    return (Standing.CHANGED, f"before: {previous}", previous) if previous else (Standing.NEW, "not in known_hosts", "")
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
 
 
 class Place(NamedTuple):
-    """An address to check. `node` is None for those of PVE_IPS, which may be any node's; a port of 0 is skipped."""
+    """An address to check. A port of 0 is skipped."""
 
     host: str
     api_port: int
     ssh_port: int
     node: NodeConfig | None = None
+    """None for an address in PVE_IPS, which may belong to any node."""
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -154,9 +165,9 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def _review_all(config: Config, via: Via, report: Report) -> int:
-    """Check all machines, ask about unknown keys and certificates, and print the result.
+    """Check all machines, prompt for unknown keys and certificates, and print the result.
 
-    Returns 0 if everything is trusted and every node was reached, else 1.
+    Return 0 if everything is trusted and every node was reached, and 1 otherwise.
     """
     report.secrets = lifecycle.secrets_in(config, report)
     store = lifecycle.trust_store(report)
@@ -188,135 +199,144 @@ class Row(NamedTuple):
 
 @dataclass(slots=True)
 class Review:
-    """Checks certificates and host keys one after the other, asks the user if necessary, and collects the output."""
+    """Checks certificates and host keys one at a time, prompts the user if necessary, and collects the output."""
 
     config: Config
     via: Via
     report: Report
     shells: Shells
     store: TrustStore
-    _answering: list[Place] = field(default_factory=list)
+    _responding: list[Place] = field(default_factory=list)
     _rows: list[Row] = field(default_factory=list)
     _problems: list[Problem] = field(default_factory=list)
     _trusted: dict[str, str] = field(default_factory=dict)
-    _has_open: bool = False
+    _has_unconfirmed: bool = False
 
     @property
     def _questions(self) -> Questions:
         return Questions(self.report)
 
     def configured_places(self) -> list[Place]:
-        """The addresses in `.env`: those of each node, then those of PVE_IPS."""
+        """Return the endpoints in `.env`: those of each node, then those in PVE_IPS."""
         config = self.config
-        of_nodes = [
-            self._place(host, one) for one in self._missing() for host in configured_hosts(one, config.node_domain)
+        node_endpoints = [
+            self._endpoint(host, node)
+            for node in self._unreached_nodes()
+            for host in configured_hosts(node, config.node_domain)
         ]
-        taken = {place.host for place in of_nodes}
-        others = [self._place(host) for host in config.fallback_addresses if host not in taken]
-        return of_nodes + others
+        taken = {endpoint.host for endpoint in node_endpoints}
+        others = [self._endpoint(host) for host in config.fallback_addresses if host not in taken]
+        return node_endpoints + others
 
     def places_in_cluster(self) -> list[Place]:
-        """The nodes that have not answered so far, at the addresses that the cluster has for them."""
-        missing = self._missing()
-        tried = {"", *(place.host for place in self._answering)}
-        members = self._members() if missing and self.via is not Via.API else ()
-        found = [(member.address, node) for node in missing if (member := find_member(node, members))]
-        return [self._place(address, node) for address, node in found if address not in tried]
+        """Return the endpoints that the Proxmox cluster lists for the nodes that have not responded yet."""
+        missing = self._unreached_nodes()
+        tried = {"", *(endpoint.host for endpoint in self._responding)}
+        hosts = self._read_cluster_hosts() if missing and self.via is not Via.API else ()
+        candidates = [(host.address, node) for node in missing if (host := find_member(node, hosts))]
+        return [self._endpoint(address, node) for address, node in candidates if address not in tried]
 
-    def _place(self, host: str, node: NodeConfig | None = None) -> Place:
+    def _endpoint(self, host: str, node: NodeConfig | None = None) -> Place:
         ports = node or self.config
         return Place(host, 0 if self.via is Via.SSH else ports.api_port, ports.ssh_port, node)
 
-    def _missing(self) -> list[NodeConfig]:
-        """The nodes of this command without an answering address."""
-        found = {place.node.number for place in self._answering if place.node}
-        return [one for one in self.config.nodes_in_run if one.number not in found]
+    def _unreached_nodes(self) -> list[NodeConfig]:
+        """Return the selected nodes that have not responded at any address."""
+        reached = {endpoint.node.number for endpoint in self._responding if endpoint.node}
+        return [node for node in self.config.nodes_in_run if node.number not in reached]
 
-    def _members(self) -> Sequence[Member]:
-        """The members of the cluster, from the first node that tells them over SSH."""
-        for place in self._answering:
+    def _read_cluster_hosts(self) -> Sequence[Member]:
+        """Return the hosts of the Proxmox cluster, from the first node that reports them over SSH."""
+        for endpoint in self._responding:
             with suppress(HomelabError):
-                return read_cluster_status(self._ssh(place)).members
+                return read_cluster_status(self._ssh(endpoint)).members
         return ()
 
-    def _ssh(self, place: Place) -> Ssh:
-        return Ssh("", self.shells.node(place.host, place.ssh_port), self.config.ssh.user)
+    def _ssh(self, endpoint: Place) -> Ssh:
+        return Ssh("", self.shells.node(endpoint.host, endpoint.ssh_port), self.config.ssh.user)
 
-    def check(self, places: Sequence[Place]) -> None:
-        """Decide about the host key and the certificate at each of these addresses that answers."""
+    def check(self, endpoints: Sequence[Place]) -> None:
+        """Review the host key and the certificate of each endpoint that responds."""
         probes = Probes()
-        probes.start((place.host, port) for place in places for port in (place.api_port, place.ssh_port) if port)
+        probes.start(
+            (endpoint.host, port) for endpoint in endpoints for port in (endpoint.api_port, endpoint.ssh_port) if port
+        )
         probes.wait_until(probes.all_done)
-        for place in places:
-            has_ssh, has_api = (probes.is_open((place.host, port)) for port in (place.ssh_port, place.api_port))
+        for endpoint in endpoints:
+            has_ssh = probes.is_open((endpoint.host, endpoint.ssh_port))
+            has_api = probes.is_open((endpoint.host, endpoint.api_port))
             if has_ssh or has_api:
-                self._answering.append(place)
+                self._responding.append(endpoint)
             if has_ssh:
-                self.check_host_key(self.shells.node(place.host, place.ssh_port))
+                self.check_host_key(self.shells.node(endpoint.host, endpoint.ssh_port))
             if has_api:
-                self._check_certificate(place)
+                self._check_certificate(endpoint)
 
     def check_host_key(self, shell: Shell) -> None:
         try:
-            self._decide(IdentityChecks(self.config, self.store).host_key(shell))
+            self._review(IdentityChecks(self.config, self.store).host_key(shell))
         except Unreachable as error:
             self._problems.append(error.problem)
 
-    def _check_certificate(self, place: Place) -> None:
+    def _check_certificate(self, endpoint: Place) -> None:
         try:
-            shown = IdentityChecks(self.config, self.store).certificate(place.host, place.api_port, place.node)
+            presented = IdentityChecks(self.config, self.store).certificate(
+                endpoint.host, endpoint.api_port, endpoint.node
+            )
         except Unreachable as error:
             self._problems.append(error.problem)
         else:
-            self._decide(self._compared_with_node(place, shown))
+            self._review(self._compare_with_node(endpoint, presented))
 
-    def _decide(self, shown: Shown) -> None:
-        reason = self._reason_to_trust(shown)
+    def _review(self, presented: Shown) -> None:
+        reason = self._reason_to_trust(presented)
         if reason:
-            self._trusted.setdefault(shown.value, shown.where)
-        self._has_open |= not reason and shown.standing is not Standing.REFUSED
-        standing = f"trusted: {reason}" if reason else f"NOT TRUSTED: {shown.by}"
-        self._rows.append(Row(shown.where, shown.fingerprint, standing, bool(reason)))
+            self._trusted.setdefault(presented.value, presented.where)
+        self._has_unconfirmed |= not reason and presented.standing is not Standing.REFUSED
+        status = f"trusted: {reason}" if reason else f"NOT TRUSTED: {presented.by}"
+        self._rows.append(Row(presented.where, presented.fingerprint, status, bool(reason)))
 
-    def _reason_to_trust(self, shown: Shown) -> str:
-        """Why it is trusted, such as `known_hosts` or `by your answer`; empty if it is not. May ask the user."""
-        if shown.standing is Standing.TRUSTED:
-            return shown.by
-        if shown.standing is Standing.REFUSED or not self._questions.can_be_asked:
+    def _reason_to_trust(self, presented: Shown) -> str:
+        """Return why it is trusted, or an empty string if it is not. May prompt the user and store the answer."""
+        if presented.standing is Standing.TRUSTED:
+            return presented.by
+        if presented.standing is Standing.REFUSED or not self._questions.can_be_asked:
             return ""
-        is_trusted_elsewhere = shown.standing is Standing.NEW and shown.value in self._trusted
-        if not is_trusted_elsewhere and not self._questions.agreed(shown.lines, KEEP):
+        is_trusted_elsewhere = presented.standing is Standing.NEW and presented.value in self._trusted
+        if not is_trusted_elsewhere and not self._questions.agreed(presented.lines, KEEP):
             return ""
-        shown.keep()
-        return f"the same as {self._trusted[shown.value]}" if is_trusted_elsewhere else "by your answer"
+        presented.keep()
+        return f"the same as {self._trusted[presented.value]}" if is_trusted_elsewhere else "by your answer"
 
-    def _compared_with_node(self, place: Place, shown: Shown) -> Shown:
-        """Compare an untrusted certificate with those installed on the node, if SSH works, and update its standing."""
-        may_ask = self.via is Via.AUTO and self.config.api.ca_bundle is None
-        if shown.standing not in (Standing.NEW, Standing.CHANGED) or not may_ask:
-            return shown
+    def _compare_with_node(self, endpoint: Place, presented: Shown) -> Shown:
+        """Compare an untrusted certificate with those installed on the node, if SSH works. Store it if it matches."""
+        can_compare = self.via is Via.AUTO and self.config.api.ca_bundle is None
+        if presented.standing not in (Standing.NEW, Standing.CHANGED) or not can_compare:
+            return presented
         try:
-            is_installed = is_node_certificate(shown.value, self._ssh(place))
+            is_installed = is_node_certificate(presented.value, self._ssh(endpoint))
         except ChangedIdentity as changed:
-            return replace(shown, standing=Standing.REFUSED, by=changed.why)
+            return replace(presented, standing=Standing.REFUSED, by=changed.why)
         if is_installed is None:
-            return shown
+            return presented
         if not is_installed:
-            return replace(shown, standing=Standing.REFUSED, by="it is not the node's own")
-        self.store.keep_certificate(place.host, place.api_port, shown.value, is_confirmed=False)
-        return replace(shown, standing=Standing.TRUSTED, by="the node's own, as it says over SSH")
+            return replace(presented, standing=Standing.REFUSED, by="it is not the node's own")
+        self.store.keep_certificate(endpoint.host, endpoint.api_port, presented.value, is_confirmed=False)
+        return replace(presented, standing=Standing.TRUSTED, by="the node's own, as it says over SSH")
 
     def finish(self) -> int:
         """Print the result and return the exit code."""
         is_worked_on = self.config.request.is_worked_on
         dropped = (node for node in self.config.dropped if is_worked_on(node.number))
         self._problems += [problem for node in dropped for problem in node.problems]
-        for node in self._missing() if all(place.node for place in self._answering) else ():  # else it may be any node
-            cure = f"switch the node on, or correct {node.key('NODE_HOST')}"
-            self._problems.append(Problem(f"node {node.name} is not reached", "no answer", cure))
-        unknown = sum(not row.is_trusted for row in self._rows)
-        if unknown:
-            why = f"{unknown} of {len(self._rows)}"
+        # A responding address from PVE_IPS may belong to any node, so then no node is known to be missing.
+        if all(endpoint.node for endpoint in self._responding):
+            for node in self._unreached_nodes():
+                cure = f"switch the node on, or correct {node.key('NODE_HOST')}"
+                self._problems.append(Problem(f"node {node.name} is not reached", "no answer", cure))
+        untrusted_count = sum(not row.is_trusted for row in self._rows)
+        if untrusted_count:
+            why = f"{untrusted_count} of {len(self._rows)}"
             self._problems.append(Problem("some certificates or host keys are not trusted", why, self._cure()))
         code = ExitCode.FAILED if self._problems else ExitCode.OK
         if self.report.is_json:
@@ -330,7 +350,7 @@ class Review:
         return code
 
     def _cure(self) -> str:
-        if not self._has_open:
+        if not self._has_unconfirmed:
             return "correct .env or known_hosts where they are wrong, or find out what answers in the machine's place"
         if self._questions.can_be_asked:
             return f"answer y to those that you have compared: {command('trust')}"

@@ -1,4 +1,4 @@
-"""`homelab undo NAME`: has a VM boot again from the system disk that it had before it was recreated."""
+"""`homelab undo NAME`: boots a VM from the system disk that it had before its last rebuild."""
 
 from __future__ import annotations
 
@@ -29,32 +29,32 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Ask for confirmation, then run the workflow for this VM alone."""
     with app.open_context(RequestByName(undone=(args.name,))) as context:
-        if not args.yes and not _is_wanted(context, app.ask):
+        if not args.yes and not _confirm_undo(context, app.ask):
             app.report.say("nothing was changed")
             return ExitCode.FAILED
         return run_workflow(context)
 
 
-def _is_wanted(context: Context, ask: Ask | None) -> bool:
-    """Say what goes back in time, and ask. True without a question if there is nothing to be changed."""
+def _confirm_undo(context: Context, ask: Ask | None) -> bool:
+    """Print what would be rolled back and prompt for confirmation. Return True at once if nothing would change."""
     managers = Managers.create(context)
     k3s = managers.k3s
     plan = make_plan(context, managers)
     node = next((node for node in plan.nodes if node.action is Action.UNDO), None)
     if node is None:
         return True  # the run reports why
-    context.report.say(_description(node))
+    context.report.say(_describe_undo(node))
     for line in os_changes.preview(context, k3s, node):
         context.report.say(f"  {line}")
     return agrees("Go on?", ask)
 
 
-def _description(node: NodePlan) -> str:
+def _describe_undo(node: NodePlan) -> str:
     vm = node.facts.found
-    old = vm_notes.read(vm.config).previous_system
-    since = stamp(old.replaced_at) if old else "then"
-    what = "outside of k3s and its volumes," if is_in_use(vm.config) else "in volumes of k3s too,"
+    previous = vm_notes.read(vm.config).previous_system
+    since = stamp(previous.replaced_at) if previous else "then"
+    scope = "outside of k3s and its volumes," if is_in_use(vm.config) else "in volumes of k3s too,"
     return (
-        f"{node.facts.vm_title} boots from the disk that it had until {since}. What was written since, {what} "
+        f"{node.facts.vm_title} boots from the disk that it had until {since}. What was written since, {scope} "
         "stays on its present disk, which it keeps: the same command brings that back."
     )

@@ -1,4 +1,4 @@
-"""`homelab upgrade`: brings a newer k3s to all members of the cluster, servers first, and stays until it is done."""
+"""`homelab upgrade`: upgrades k3s on all nodes of the cluster, servers first, and waits until it is done."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def add_arguments(parser: CommandParser) -> None:
         "Bring a newer k3s to all members of the cluster, one after the other: by default the newest patch "
         "of the present line, by way of any release that etcd needs. If it is broken off, the same command goes on."
     )
-    parser.add_argument("--to", type=_goal, metavar="v1.N", help="the newest of this line, or a release: v1.33.10+k3s1")
+    parser.add_argument(
+        "--to", type=_parse_target_version, metavar="v1.N", help="the newest of this line, or a release: v1.33.10+k3s1"
+    )
     parser.add_argument("--dry-run", action="store_true", help="show by which releases it would go, and change nothing")
     parser.add_argument("--yes", action="store_true", help="do not ask about members outside of the VMs")
     add_usual_options(parser)
@@ -39,17 +41,17 @@ def run(args: argparse.Namespace, app: App) -> int:
         return _upgrade(context, app.clock, args, app.ask)
 
 
-def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask | None) -> int:
+def _upgrade(context: Context, clock: Clock, args: argparse.Namespace, ask: Ask | None) -> int:
     report = context.report
     k3s = K3sManager(context)
-    report.resumed_by = command(f"upgrade --to {given.to}" if given.to else "upgrade")
+    report.resumed_by = command(f"upgrade --to {args.to}" if args.to else "upgrade")
     facts = Managers.create(context, k3s).health.observe()
     if not facts.k3s.is_wanted:
         raise NodeFailed("there is no k3s cluster to upgrade", "K3S_EXISTING_NODE_IP is not set", "set it to a server")
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
-    upgrading = Upgrading(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes, clock)
-    plan = upgrading.plan(given.to or "")
+    upgrader = Upgrading(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes, clock)
+    plan = upgrader.plan(args.to or "")
     running = min((node.version for node in facts.k3s.nodes), key=parse_version)
     if plan.stops:
         report.say(" -> ".join((running, *plan.stops)))
@@ -58,26 +60,31 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
     if plan.newer:
         report.say(f"newer still is {plan.newer}: {command(f'upgrade --to {line_of(plan.newer)}')}")
     if not plan.stops:
-        if not given.dry_run:
-            upgrading.uncordon()
+        if not args.dry_run:
+            upgrader.uncordon()
         return ExitCode.OK
-    if obstacles := upgrading.obstacles(plan.goal):
-        return report.refuse_to_start(obstacles)
-    if lines := unchecked_lines(running, plan.goal):
+    if blockers := upgrader.obstacles(plan.goal):
+        return report.refuse_to_start(blockers)
+    if unchecked := unchecked_lines(running, plan.goal):
+        versions = ", ".join(unchecked)
         report.warn(
-            f"the settings of the members are not checked against what Kubernetes {', '.join(lines)} removed; a member "
+            f"the settings of the members are not checked against what Kubernetes {versions} removed; a member "
             "that does not start for one of them stops the upgrade"
         )
-    members = {node.system_uuid for node in facts.k3s.nodes}
-    vms = [node.vm for node in facts.nodes if node.vm and node.vm.config.uuid in members]
-    backup_status.announce(context, vms, _away(running, plan.goal), _way_back(facts.k3s, running, plan.goal))
-    if given.dry_run:
-        upgrading.check()
+    node_uuids = {node.system_uuid for node in facts.k3s.nodes}
+    vms = [node.vm for node in facts.nodes if node.vm and node.vm.config.uuid in node_uuids]
+    backup_status.announce(
+        context, vms, _describe_downtime(running, plan.goal), _describe_rollback(facts.k3s, running, plan.goal)
+    )
+    if args.dry_run:
+        upgrader.check()
         return ExitCode.OK
     if (
-        not given.yes
-        and (others := upgrading.outside())
-        and not agrees(f"This also upgrades k3s outside of the VMs in .env, on {', '.join(others)}. Go on?", ask)
+        not args.yes
+        and (external_nodes := upgrader.outside())
+        and not agrees(
+            f"This also upgrades k3s outside of the VMs in .env, on {', '.join(external_nodes)}. Go on?", ask
+        )
     ):
         report.say("nothing was changed")
         return ExitCode.FAILED
@@ -85,30 +92,30 @@ def _upgrade(context: Context, clock: Clock, given: argparse.Namespace, ask: Ask
 
     def upgrade_all() -> None:
         for release in plan.stops:
-            upgrading.upgrade_all(release)
-        upgrading.wait_for_charts()
+            upgrader.upgrade_all(release)
+        upgrader.wait_for_charts()
 
     context.journal.interruption.run_to_its_end(upgrade_all, report.on_interrupt)
     return ExitCode.OK
 
 
-def _away(running: str, goal: str) -> str:
+def _describe_downtime(running: str, goal: str) -> str:
     if line_of(running) == line_of(goal):
         return "Apps go on while k3s restarts, but for those that k3s brings, such as Traefik, which may restart too"
     return "Apps restart; those that cannot move to another member are away for a few minutes at each new line"
 
 
-def _way_back(k3s: K3sFacts, running: str, goal: str) -> str:
-    by_itself = "a member that does not start gets its old k3s back"
+def _describe_rollback(k3s: K3sFacts, running: str, goal: str) -> str:
+    automatic = "a member that does not start gets its old k3s back"
     if not any(node.is_etcd for node in k3s.nodes):
-        return f"{by_itself}; else only a backup"
+        return f"{automatic}; else only a backup"
     if may_return(running, (goal,)):
-        return f"{by_itself}, and etcd is saved here first"
-    return f"{by_itself}; once all servers have the newer etcd, only the copy of etcd that is saved here first"
+        return f"{automatic}, and etcd is saved here first"
+    return f"{automatic}; once all servers have the newer etcd, only the copy of etcd that is saved here first"
 
 
-def _goal(text: str) -> str:
-    """A line of releases or one release, with or without the v. Raises ArgumentTypeError."""
+def _parse_target_version(text: str) -> str:
+    """Parse a minor version or a release, with or without the leading v. Raise ArgumentTypeError if it is neither."""
     if not re.fullmatch(r"v?1\.\d+(\.\d+\+k3s\d+)?", text):
         raise argparse.ArgumentTypeError(f"{text!r} is not like v1.34 or v1.33.10+k3s1")
     return f"v{text.removeprefix('v')}"

@@ -41,24 +41,24 @@ def run(args: argparse.Namespace, app: App) -> int:
     report.is_cron = args.cron and not args.dry_run
     is_offline = False
 
-    def work() -> int:
+    def run_with_config() -> int:
         nonlocal is_offline
         with app.use_config(read_request(args)) as settings:
             is_offline = report.is_cron and offline.stays_offline(settings, app.clock)
             if is_offline:
-                report.news = lambda _notices, _examined: ()  # only --json and the exit code say it
+                report.news = lambda _notices, _examined: ()  # only --json and the exit code report it
                 raise offline.error()
             with lifecycle.opened(settings, app.via, report, app.clock, is_dry_run=args.dry_run) as context:
                 return run_workflow(context)
 
-    code = report.exit_code_of(work)
+    code = report.exit_code_of(run_with_config)
     if report.is_cron and not is_offline:
         tell_end(args.env, report, code, app.clock.now())
     return code
 
 
 def run_workflow(context: Context) -> int:
-    """Bring every node to its wanted state and say what came of it; returns the exit code."""
+    """Reconcile every node, run the follow-up tasks, print the result and return the exit code."""
     result = reconcile(context)
     if result.unresponsive:
         unresponsive_vms.offer_rebuilds(context, result)
@@ -72,9 +72,9 @@ def run_workflow(context: Context) -> int:
 
 
 def tell_end(env_file: Path | None, report: Report, code: int, now: float) -> None:
-    """Tell those that PING_URL and NOTIFY_URL name how an unattended run ended, also one with a wrong `.env`."""
+    """Send the result of an unattended run to PING_URL and NOTIFY_URL, even if `.env` is invalid."""
 
     end = notifications.End(code, report.printed, report.in_full())
-    folder = lifecycle.state_root() / "messages"
-    for problem in notifications.send(config.messages(env_file), end, folder, config.file_id(env_file), now):
+    messages_dir = lifecycle.state_root() / "messages"
+    for problem in notifications.send(config.messages(env_file), end, messages_dir, config.file_id(env_file), now):
         report.problem(problem, "warning")

@@ -1,4 +1,4 @@
-"""At the end of a run on a terminal: asks whether to rebuild each VM that runs and does not respond."""
+"""Offers to rebuild each running but unresponsive VM at the end of an interactive run."""
 
 from __future__ import annotations
 
@@ -12,25 +12,30 @@ from homelab.model.settings import Operation, VmRequest
 
 
 def offer_rebuilds(context: Context, result: RunResult) -> None:
-    """A yes does what `--replace NAME` does. Nobody is asked where a guard forbids that, nor after one has failed."""
+    """Prompt for each unresponsive VM, and rebuild it as `--replace NAME` would if the user agrees.
+
+    Do not prompt for a VM whose rebuild a guard forbids. Stop after the first rebuild that fails.
+    """
     report = context.report
     questions = Questions(context.report)
-    for node in context.config.nodes if questions.can_be_asked else ():
+    if not questions.can_be_asked:
+        return
+    for node in context.config.nodes:
         if node.number not in result.unresponsive or context.journal.interruption.is_requested:
             continue
-        asking = context.asking({node.number: VmRequest(Operation.REBUILD)})
-        (plan,) = main.make_plan(asking, Managers.create(asking)).nodes
+        rebuild_context = context.asking({node.number: VmRequest(Operation.REBUILD)})
+        (plan,) = main.make_plan(rebuild_context, Managers.create(rebuild_context)).nodes
         if plan.action is not Action.REPLACE:
             report.add(Outcome.failed(node.name, problem) for problem in plan.problems)
-        elif questions.agreed(_lines(plan, result.unresponsive[node.number]), f"Rebuild {node.vm_name}?"):
+        elif questions.agreed(_describe_rebuild(plan, result.unresponsive[node.number]), f"Rebuild {node.vm_name}?"):
             result.drop_failures(node.name)
-            if main.reconcile(asking).has_failed(node.name):
+            if main.reconcile(rebuild_context).has_failed(node.name):
                 return
 
 
-def _lines(plan: NodePlan, told: Problem) -> tuple[str, ...]:
+def _describe_rebuild(plan: NodePlan, problem: Problem) -> tuple[str, ...]:
     vm = plan.facts.found
-    does = "switches it off and gives it a fresh Ubuntu; all its disks stay, the old system disk unplugged"
+    effect = "switches it off and gives it a fresh Ubuntu; all its disks stay, the old system disk unplugged"
     if plan.facts.is_half_made:
-        does = "deletes it and makes it anew: it was never finished"
-    return str(told), f"Its console may show why; on {vm.node}: qm terminal {vm.vmid}", f"A rebuild {does}."
+        effect = "deletes it and makes it anew: it was never finished"
+    return str(problem), f"Its console may show why; on {vm.node}: qm terminal {vm.vmid}", f"A rebuild {effect}."

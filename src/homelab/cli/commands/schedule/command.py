@@ -1,6 +1,6 @@
-"""`homelab schedule`: has this machine run homelab every 30 minutes, once for each `.env`.
+"""`homelab schedule`: runs homelab every 30 minutes on this machine, with one schedule for each `.env`.
 
-It uses a systemd user timer or else cron; on macOS a launch daemon.
+It uses a systemd user timer if available and cron otherwise. On macOS it uses a launch daemon.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def add_arguments(parser: CommandParser) -> None:
         "Run homelab --cron every 30 minutes: by a systemd user timer, by cron where there is none, "
         "or on macOS by a launch daemon. Each .env has a schedule of its own."
     )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument("--show", action="store_true", help="only say whether it is scheduled, and when it runs next")
-    what.add_argument("--off", action="store_true", help="remove what this command has installed for this .env")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--show", action="store_true", help="only say whether it is scheduled, and when it runs next")
+    mode.add_argument("--off", action="store_true", help="remove what this command has installed for this .env")
     parser.add_argument("--env", type=path, metavar="FILE", help="scheduled runs read this file instead of .env")
     parser.add_argument(
         "--via", choices=[via.value for via in Via], default=Via.AUTO.value, help="how scheduled runs reach Proxmox"
@@ -56,41 +56,43 @@ def run(args: argparse.Namespace, app: App) -> int:
         code = show(env_file, report)
     else:
         code = ExitCode.PARTLY
-    for other in _for_other_files(env_file, "--show"):
+    for other in _commands_for_other_files(env_file, "--show"):
         report.say(f"Another .env has its own schedule: {other}")
     return code
 
 
 def is_scheduled(env_file: Path | None) -> bool:
-    """Do scheduled runs on this machine read this `.env`, or may they? Raises HomelabError."""
-    return bool(_may_read(_entries(), env_file))
+    """Return True if a scheduled run on this machine reads, or may read, this `.env`. May raise HomelabError."""
+    return bool(_matching_entries(_list_entries(), env_file))
 
 
-def _entries() -> list[Entry]:
+def _list_entries() -> list[Entry]:
     return [*systemd.entries(), *crontab.entries(), *launchd.entries()]
 
 
-def _may_read(entries: Sequence[Entry], env_file: Path | None) -> list[Entry]:
-    return [one for one in entries if one.may_read(env_file)]
+def _matching_entries(entries: Sequence[Entry], env_file: Path | None) -> list[Entry]:
+    return [entry for entry in entries if entry.may_read(env_file)]
 
 
-def _for_other_files(env_file: Path | None, option: str) -> list[str]:
-    """The command `schedule OPTION` for each other `.env` that has a schedule."""
-    others = dict.fromkeys(one.env_file for one in _entries() if one.env_file and not one.reads(env_file))
-    return [command("--env", as_typed(other), "schedule", option) for other in others]
+def _commands_for_other_files(env_file: Path | None, option: str) -> list[str]:
+    """Return the command `schedule OPTION` for each other `.env` that has a schedule."""
+    other_files = dict.fromkeys(
+        entry.env_file for entry in _list_entries() if entry.env_file and not entry.reads(env_file)
+    )
+    return [command("--env", as_typed(other_file), "schedule", option) for other_file in other_files]
 
 
 def install(env_file: Path | None, via: Via, report: Report) -> bool:
-    """Schedule runs with this `.env`, or take over the schedule that it has. False if root has to finish that."""
-    settings = _settings_of_scheduled_runs(env_file, via, report)
+    """Install or update the schedule for this `.env`. Return False if root must complete the installation."""
+    settings = _load_scheduled_config(env_file, via, report)
     assert env_file is not None  # nothing else can have named the nodes
     call = scheduled_call(env_file, via)
-    keys = _keys_of_scheduled_runs(settings, report)
-    if _may_read(crontab.entries(), env_file):
+    keys = _find_usable_keys(settings, report)
+    if _matching_entries(crontab.entries(), env_file):
         crontab.install(call, env_file)
     elif is_on_macos():
         return _prepare_daemon(call, env_file, keys, report)
-    elif _may_read(systemd.entries(), env_file) or systemd.is_available():
+    elif _matching_entries(systemd.entries(), env_file) or systemd.is_available():
         systemd.install(call, env_file)
     elif crontab.is_available():
         crontab.install(call, env_file)
@@ -100,18 +102,18 @@ def install(env_file: Path | None, via: Via, report: Report) -> bool:
     return True
 
 
-def _settings_of_scheduled_runs(env_file: Path | None, via: Via, report: Report) -> Config:
-    """Those without this shell's variables; warns of each that `.env` does not have with the same value."""
-    of_shell = {name for name in os.environ if is_known(name) and name not in PASSED_ON}
-    environment = {name: text for name, text in os.environ.items() if name not in of_shell}
+def _load_scheduled_config(env_file: Path | None, via: Via, report: Report) -> Config:
+    """Load the config without this shell's variables, and warn about those that differ from `.env`."""
+    shell_variables = {name for name in os.environ if is_known(name) and name not in PASSED_ON}
+    environment = {name: text for name, text in os.environ.items() if name not in shell_variables}
     in_file = expanded(read(env_file).lines, environment) if env_file else {}
-    if lost := sorted(name for name in of_shell if os.environ[name].strip() != in_file.get(name, "").strip()):
-        report.warn(f"scheduled runs read only .env, not this shell's {', '.join(lost)}")
+    if ignored := sorted(name for name in shell_variables if os.environ[name].strip() != in_file.get(name, "").strip()):
+        report.warn(f"scheduled runs read only .env, not this shell's {', '.join(ignored)}")
     return config.load(env_file, via, environment)
 
 
-def _keys_of_scheduled_runs(settings: Config, report: Report) -> list[Path]:
-    """The SSH keys that work without an agent; warns if only other ones are there."""
+def _find_usable_keys(settings: Config, report: Report) -> list[Path]:
+    """Return the SSH keys that work without an agent. Warn if keys exist but none of them does."""
     offered = login_keys(settings.guest.user, None, settings.ssh.key_path)
     usable = [key for key in offered.files if opens_without_passphrase(key)]
     if not usable and (offered.files or offered.public):
@@ -125,11 +127,11 @@ def _keys_of_scheduled_runs(settings: Config, report: Report) -> list[Path]:
 
 
 def _prepare_daemon(call: Call, env_file: Path, keys: Sequence[Path], report: Report) -> bool:
-    """Show the commands that install the launch daemon; True if it is installed already."""
-    if guarded := launchd.guarded([Path(call.words[0]), env_file, *keys]):
+    """Print the commands that install the launch daemon. Return True if it is already installed."""
+    if protected := launchd.guarded([Path(call.words[0]), env_file, *keys]):
         why = "macOS keeps daemons out of Desktop, Documents, Downloads and cloud folders"
         cure = f"move it to another folder, such as ~/.config/homelab; then {command('schedule')}"
-        raise HomelabError(f"scheduled runs could not read {guarded[0]}", why, cure)
+        raise HomelabError(f"scheduled runs could not read {protected[0]}", why, cure)
     commands = launchd.prepare(call, env_file)
     if commands:
         report.say("A launch daemon is prepared, which runs homelab as you every 30 minutes. Only root can install it:")
@@ -139,10 +141,10 @@ def _prepare_daemon(call: Call, env_file: Path, keys: Sequence[Path], report: Re
 
 
 def show(env_file: Path | None, report: Report) -> int:
-    """Say when homelab runs with this `.env`, how to see the last run, and who is notified."""
-    timers = _may_read(systemd.entries(), env_file)
-    daemons = _may_read(launchd.entries(), env_file)
-    in_crontab = _may_read(crontab.entries(), env_file)
+    """Print when homelab runs with this `.env`, how to see the last run, and who is notified. Return the exit code."""
+    timers = _matching_entries(systemd.entries(), env_file)
+    daemons = _matching_entries(launchd.entries(), env_file)
+    in_crontab = _matching_entries(crontab.entries(), env_file)
     texts = [
         *map(systemd.description, timers),
         *map(launchd.description, daemons),
@@ -152,27 +154,30 @@ def show(env_file: Path | None, report: Report) -> int:
     if not lines:
         report.say(f"homelab is not scheduled; to run it every 30 minutes: {command('schedule')}")
         return ExitCode.FAILED
-    logs = [] if in_crontab else [*map(systemd.log_command, timers), *map(launchd.log_command, daemons)]
-    receivers = config.messages(env_file)
-    for line in (*lines, *notifications.described(receivers), *missing_receivers(receivers, logs)):
+    log_commands = [] if in_crontab else [*map(systemd.log_command, timers), *map(launchd.log_command, daemons)]
+    targets = config.messages(env_file)
+    for line in (*lines, *notifications.described(targets), *missing_receivers(targets, log_commands)):
         report.say(line)
     return ExitCode.OK
 
 
-def missing_receivers(receivers: MessageConfig, logs: Sequence[str]) -> Iterator[str]:
-    """What nobody is notified of, and the setting that changes it. `logs` show what runs print; cron mails it."""
-    if not receivers.notify_url and logs:
-        yield f"Nobody is notified of what is new: set NOTIFY_URL in .env, or read {logs[0]}"
-    elif not receivers.notify_url:
+def missing_receivers(targets: MessageConfig, log_commands: Sequence[str]) -> Iterator[str]:
+    """Yield a hint for each notification target that is not set.
+
+    `log_commands` show the output of scheduled runs. There are none for cron, which mails the output.
+    """
+    if not targets.notify_url and log_commands:
+        yield f"Nobody is notified of what is new: set NOTIFY_URL in .env, or read {log_commands[0]}"
+    elif not targets.notify_url:
         yield "What is new is mailed to you by cron; without a mailer on this machine, set NOTIFY_URL in .env"
-    if not receivers.ping_url:
+    if not targets.ping_url:
         yield "Nobody is notified if runs stop: set PING_URL in .env"
 
 
 def remove(env_file: Path | None, report: Report) -> int:
-    """Remove what install() made for this `.env`; returns 1 if runs remain that only the user or root can end."""
+    """Remove what install() created for this `.env`. Return 1 if a schedule remains that needs manual removal."""
     has_removed = [systemd.remove(env_file), crontab.remove(env_file)]
-    if problems := list(_remaining(env_file)):
+    if problems := list(_find_remaining_schedules(env_file)):
         for problem in problems:
             report.problem(problem)
         return ExitCode.FAILED
@@ -180,13 +185,13 @@ def remove(env_file: Path | None, report: Report) -> int:
     return ExitCode.OK
 
 
-def _remaining(env_file: Path | None) -> Iterator[Problem]:
-    for line in _may_read(crontab.entries(), env_file):
+def _find_remaining_schedules(env_file: Path | None) -> Iterator[Problem]:
+    for line in _matching_entries(crontab.entries(), env_file):
         cure = "remove this line of yours: crontab -e" + ("" if line.env_file else f"; {NAME_THE_FILE}")
         yield Problem("your crontab still runs homelab", line.name, cure)
-    for daemon in _may_read(launchd.entries(), env_file):
+    for daemon in _matching_entries(launchd.entries(), env_file):
         yield Problem("a launch daemon still runs homelab", "only root can remove it", launchd.removal(daemon))
-    for unit in _may_read(systemd.entries(), env_file):
+    for unit in _matching_entries(systemd.entries(), env_file):
         yield Problem(f"{unit.name}.service may still run homelab", "", systemd.removal(unit.name))
-    if env_file is None and (cure := "; or ".join(_for_other_files(None, "--off"))):
+    if env_file is None and (cure := "; or ".join(_commands_for_other_files(None, "--off"))):
         yield Problem("nothing was removed", "there is no .env here that says which schedule is meant", cure)

@@ -1,4 +1,4 @@
-"""The command of scheduled runs, which start without the user's shell, and the programs that schedule it."""
+"""Builds the command of scheduled runs, which start without the user's shell, and runs the scheduler's tools."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from homelab.errors import HomelabError
 from homelab.model.settings import Via
 
 PASSED_ON = ("XDG_STATE_HOME", "XDG_DATA_HOME", "KUBECONFIG")
-"""Variables of the user's shell that scheduled runs get too, besides PATH, which a ProxyCommand for SSH may need."""
+"""The shell variables that scheduled runs inherit. They also get PATH, which an SSH ProxyCommand may need."""
 WINDOWS_DRIVES = "/mnt/"
-"""WSL adds all folders of Windows to PATH, more than fits into a line of a crontab."""
+"""WSL adds all Windows directories to PATH, which makes it too long for a crontab line."""
 
 
 class Call(NamedTuple):
@@ -26,36 +26,36 @@ class Call(NamedTuple):
 
 
 def scheduled_call(env_file: Path, via: Via = Via.AUTO) -> Call:
-    """An unattended run of this installation with this `.env`."""
-    folders = [one for one in os.get_exec_path() if one.startswith("/") and not one.startswith(WINDOWS_DRIVES)]
-    passed_on = {name: os.environ[name] for name in PASSED_ON if os.environ.get(name)}
-    named = ("--env", str(env_file.absolute()))
-    how = () if via is Via.AUTO else ("--via", via.value)
-    return Call((*_program(), *named, *how, "--cron"), {"PATH": ":".join(folders)} | passed_on)
+    """Return the command for an unattended run of this installation with this `.env`."""
+    directories = [path for path in os.get_exec_path() if path.startswith("/") and not path.startswith(WINDOWS_DRIVES)]
+    inherited = {name: os.environ[name] for name in PASSED_ON if os.environ.get(name)}
+    env_option = ("--env", str(env_file.absolute()))
+    via_option = () if via is Via.AUTO else ("--via", via.value)
+    return Call((*_find_program(), *env_option, *via_option, "--cron"), {"PATH": ":".join(directories)} | inherited)
 
 
-def _program() -> tuple[str, ...]:
-    """The script `homelab` beside the interpreter, as virtual environments, pipx and uv have it, else the module."""
+def _find_program() -> tuple[str, ...]:
+    """Return the `homelab` script next to the interpreter (venv, pipx, uv), or `python -m homelab` if there is none."""
     script = Path(sys.executable).with_name("homelab")
     return (str(script),) if script.is_file() else (sys.executable, "-m", "homelab")
 
 
-def ended(*words: str, given: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    """Run a program to its end; exit code 127 if there is none of this name."""
+def ended(*argv: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    """Run a program and return its result. The exit code is 127 if it cannot be started."""
     try:
-        return subprocess.run(words, input=given, capture_output=True, check=False)
+        return subprocess.run(argv, input=stdin, capture_output=True, check=False)
     except OSError as error:
-        return subprocess.CompletedProcess(words, 127, b"", f"{words[0]}: {error.strerror}".encode())
+        return subprocess.CompletedProcess(argv, 127, b"", f"{argv[0]}: {error.strerror}".encode())
 
 
-def output(*words: str, given: bytes = b"", cure: str) -> str:
-    """What the program prints. Raises HomelabError if it fails."""
-    done = ended(*words, given=given)
-    if done.returncode:
-        raise HomelabError(f"{' '.join(words)} failed", said(done), cure)
-    return done.stdout.decode(errors="replace")
+def output(*argv: str, stdin: bytes = b"", cure: str) -> str:
+    """Run a program and return its stdout. Raise HomelabError if it fails."""
+    result = ended(*argv, stdin=stdin)
+    if result.returncode:
+        raise HomelabError(f"{' '.join(argv)} failed", said(result), cure)
+    return result.stdout.decode(errors="replace")
 
 
-def said(done: subprocess.CompletedProcess[bytes]) -> str:
-    """The error message of a program in one line."""
-    return " ".join(done.stderr.decode(errors="replace").split()) or f"exit code {done.returncode}"
+def said(result: subprocess.CompletedProcess[bytes]) -> str:
+    """Return a program's error message on one line."""
+    return " ".join(result.stderr.decode(errors="replace").split()) or f"exit code {result.returncode}"

@@ -1,4 +1,4 @@
-"""The line in the user's crontab that starts scheduled runs, where there is no systemd."""
+"""Manages the crontab line that starts scheduled runs on machines without systemd."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from homelab.errors import HomelabError
 
 EVERY_30_MINUTES = "*/30 * * * *"
 MARK = "# homelab schedule"
-"""The end of the line that homelab has added. To the shell it is a comment."""
+"""Ends the line that homelab added. The shell treats it as a comment."""
 _RUN = re.compile(r"\s*[^#\s].*\bhomelab\b.*\s--cron\b.*")
 _TIMES = re.compile(r"\s*(?:@\w+|(?:\S+\s+){4}\S+)")
 
@@ -23,7 +23,7 @@ def is_available() -> bool:
 
 
 def entries() -> list[Entry]:
-    """The lines that run homelab, whoever wrote them; none if the crontab cannot be read."""
+    """Return the lines that run homelab, whoever wrote them. The list is empty if the crontab cannot be read."""
     lines = ended("crontab", "-l").stdout.decode(errors="replace").splitlines()
     return [entry_of(line) for line in lines if _RUN.fullmatch(line)]
 
@@ -33,31 +33,33 @@ def entry_of(line: str) -> Entry:
 
 
 def install(call: Call, env_file: Path) -> None:
-    """Add a line, unless one may read this `.env`. Raises HomelabError.
+    """Add a line, unless an existing one may read this `.env`. Raise HomelabError on failure.
 
-    If homelab's own line for it has another command, it gets this one and keeps its times.
+    If the line that homelab added for this `.env` has a different command, update the command and keep its times.
     """
-    before = _read()
-    if any(one.may_read(env_file) for one in entries()):
+    before = _read_crontab()
+    if any(entry.may_read(env_file) for entry in entries()):
         lines = before.splitlines(keepends=True)
-        after = b"".join(_with_call(line, call) if _is_own(line, env_file) else line for line in lines)
+        after = b"".join(_with_call(line, call) if _is_managed(line, env_file) else line for line in lines)
     else:
-        end = b"\n" if before and not before.endswith(b"\n") else b""
-        after = before + end + f"{line_for(call)}\n".encode()
+        separator = b"\n" if before and not before.endswith(b"\n") else b""
+        after = before + separator + f"{line_for(call)}\n".encode()
     if after != before:
-        _write(after)
+        _write_crontab(after)
 
 
 def remove(env_file: Path | None) -> bool:
-    """Remove what install() added for this `.env`; False if that is nothing. Raises HomelabError."""
-    if not any(_is_own(one.name.encode(), env_file) for one in entries()):
+    """Remove the line that install() added for this `.env`. Return False if there is none. May raise HomelabError."""
+    if not any(_is_managed(entry.name.encode(), env_file) for entry in entries()):
         return False
-    _write(b"".join(line for line in _read().splitlines(keepends=True) if not _is_own(line, env_file)))
+    _write_crontab(
+        b"".join(line for line in _read_crontab().splitlines(keepends=True) if not _is_managed(line, env_file))
+    )
     return True
 
 
 def description(entry: Entry) -> list[str]:
-    """When it runs, and the line."""
+    """Return the text that shows the crontab line and when it runs."""
     is_usual = entry.name.startswith(EVERY_30_MINUTES)
     when = "every 30 minutes, next at :00 or :30" if is_usual else "at its own times"
     lines = [f"homelab runs {when}, by your crontab: {entry.name}"]
@@ -67,12 +69,12 @@ def description(entry: Entry) -> list[str]:
 
 
 def line_for(call: Call, times: str = EVERY_30_MINUTES) -> str:
-    variables = [f"{name}={_quoted(text)}" for name, text in call.variables.items()]
-    return " ".join([times, *variables, _words(call), MARK])
+    variables = [f"{name}={_quote(text)}" for name, text in call.variables.items()]
+    return " ".join([times, *variables, _format_command(call), MARK])
 
 
-def _is_own(line: bytes, env_file: Path | None) -> bool:
-    """Has homelab added the line for this `.env`, and has nobody made a comment of it?"""
+def _is_managed(line: bytes, env_file: Path | None) -> bool:
+    """Return True if homelab added the line for this `.env` and it is not commented out."""
     text = line.decode(errors="replace").rstrip()
     return text.endswith(MARK) and _RUN.fullmatch(text) is not None and entry_of(text).reads(env_file)
 
@@ -80,24 +82,27 @@ def _is_own(line: bytes, env_file: Path | None) -> bool:
 def _with_call(line: bytes, call: Call) -> bytes:
     text = line.decode(errors="replace")
     times = _TIMES.match(text)
-    return line if times is None or _words(call) in text else f"{line_for(call, times[0])}\n".encode()
+    return line if times is None or _format_command(call) in text else f"{line_for(call, times[0])}\n".encode()
 
 
-def _words(call: Call) -> str:
-    return " ".join(map(_quoted, call.words))
+def _format_command(call: Call) -> str:
+    return " ".join(map(_quote, call.words))
 
 
-def _quoted(text: str) -> str:
-    """For the shell, with each % escaped for cron. Outside of quotes, since not every cron removes the backslash."""
+def _quote(text: str) -> str:
+    """Quote text for the shell, and escape each % for cron.
+
+    The escape stays outside the quotes, because not every cron removes the backslash.
+    """
     return r"\%".join(shlex.quote(part) if part else "" for part in text.split("%"))
 
 
-def _read() -> bytes:
-    listed = ended("crontab", "-l")
-    if listed.returncode and b"no crontab for" not in listed.stderr:
-        raise HomelabError("your crontab cannot be read", said(listed), "correct that first: crontab -l shows it too")
-    return b"" if listed.returncode else listed.stdout
+def _read_crontab() -> bytes:
+    result = ended("crontab", "-l")
+    if result.returncode and b"no crontab for" not in result.stderr:
+        raise HomelabError("your crontab cannot be read", said(result), "correct that first: crontab -l shows it too")
+    return b"" if result.returncode else result.stdout
 
 
-def _write(text: bytes) -> None:
-    output("crontab", "-", given=text, cure="your crontab is as it was; add a line by hand: crontab -e")
+def _write_crontab(text: bytes) -> None:
+    output("crontab", "-", stdin=text, cure="your crontab is as it was; add a line by hand: crontab -e")

@@ -1,4 +1,4 @@
-"""What starts scheduled runs on this machine, and which `.env` they read: each `.env` has a schedule of its own."""
+"""The entries that start scheduled runs on this machine, and the `.env` that each one reads."""
 
 from __future__ import annotations
 
@@ -11,42 +11,41 @@ from typing import NamedTuple
 from homelab.config.files import home, identity
 
 NAME_THE_FILE = "if it is for another .env, give its command --env with the full path of that file"
-_NAMED = re.compile(r"(?:--env|HOMELAB_ENV)=(.*)", re.DOTALL)
-_HOME = re.compile(r"(?:~|\$HOME|\$\{HOME\}|%h)/(.*)", re.DOTALL)
+_ENV_ASSIGNMENT = re.compile(r"(?:--env|HOMELAB_ENV)=(.*)", re.DOTALL)
+_HOME_RELATIVE = re.compile(r"(?:~|\$HOME|\$\{HOME\}|%h)/(.*)", re.DOTALL)
 
 
 class Entry(NamedTuple):
-    """A line of the crontab, or the name of a systemd unit or a launch daemon.
-
-    `env_file` is None if its command does not give the full path of one.
-    """
+    """A crontab line, systemd unit or launch daemon that runs homelab."""
 
     name: str
+    """The whole crontab line, or the name of the unit or daemon."""
     env_file: Path | None
+    """None if the command does not give the full path of a `.env`."""
 
     def reads(self, env_file: Path | None) -> bool:
-        """Is it certainly the schedule of this `.env`? Only then is it changed or removed."""
+        """Return True if the entry certainly reads this `.env`. Only such an entry is changed or removed."""
         return self.env_file is not None and identity(self.env_file) == identity(env_file)
 
     def may_read(self, env_file: Path | None) -> bool:
-        """Unless it names another one."""
+        """Return True unless the entry names a different `.env`."""
         return self.env_file is None or self.reads(env_file)
 
 
 def env_file_of_line(line: str) -> Path | None:
-    """The `.env` that a command line names."""
+    """Return the `.env` that a shell command line names, or None."""
     try:
         return env_file_of(shlex.split(line, comments=True))
     except ValueError:
         return None
 
 
-def env_file_of(words: Sequence[str]) -> Path | None:
-    """The `.env` that a command names; None if it names none, several, or one that depends on the current folder."""
-    named = {words[at + 1] for at, word in enumerate(words[:-1]) if word == "--env"}
-    named |= {found[1] for word in words if (found := _NAMED.fullmatch(word))}
-    if len(named) != 1:
+def env_file_of(argv: Sequence[str]) -> Path | None:
+    """Return the `.env` that a command names, or None if it names none, several, or a relative path."""
+    paths = {argv[index + 1] for index, argument in enumerate(argv[:-1]) if argument == "--env"}
+    paths |= {match[1] for argument in argv if (match := _ENV_ASSIGNMENT.fullmatch(argument))}
+    if len(paths) != 1:
         return None
-    text = named.pop()
-    path = home() / below[1] if (below := _HOME.fullmatch(text)) else Path(text)
+    text = paths.pop()
+    path = home() / home_match[1] if (home_match := _HOME_RELATIVE.fullmatch(text)) else Path(text)
     return path if path.is_absolute() else None

@@ -1,6 +1,6 @@
-"""The launch daemon that starts scheduled runs on macOS. Only root may install one, so the user gets the commands.
+"""The launch daemon that starts scheduled runs on macOS. Only root can install it, so homelab prints the commands.
 
-A launch agent would need no root, but from macOS 15 on it gets "No route to host" in the home network.
+A launch agent would not need root, but since macOS 15 it gets "No route to host" on the local network.
 """
 
 from __future__ import annotations
@@ -25,62 +25,65 @@ from homelab.runtime.private_files import make_folder, write_whole
 DAEMONS = Path("/Library/LaunchDaemons")
 PREFIX = "local.homelab."
 GUARDED_FOLDERS = ("Desktop", "Documents", "Downloads", "Library/Mobile Documents", "Library/CloudStorage")
-"""macOS asks the user before a program reads these folders of the home, and refuses them to a daemon."""
+"""macOS prompts the user before a program reads these directories under $HOME, and denies daemons access."""
 STOP_TIMEOUT_S = 90
-"""For a run that is stopped, and finishes what it has begun."""
+"""How long a run that is being stopped gets to finish its current operation."""
 
 
 def entries() -> list[Entry]:
-    """The daemons of homelab that are installed."""
+    """Return the installed homelab daemons."""
     labels = sorted(path.stem for path in DAEMONS.glob(f"{PREFIX}*.plist"))
-    return [Entry(label, env_file_of(_installed(label).get("ProgramArguments", ()))) for label in labels]
+    return [Entry(label, env_file_of(_read_installed_plist(label).get("ProgramArguments", ()))) for label in labels]
 
 
 def prepare(call: Call, env_file: Path) -> list[str]:
-    """Write the daemon's file; returns the commands that install it, none if it runs already. Raises HomelabError."""
-    label = next((one.name for one in entries() if one.reads(env_file)), PREFIX + identity(env_file))
+    """Write the daemon's plist to the cache, and return the commands that install it.
+
+    Return no commands if the daemon is already loaded with this command. Raise HomelabError on failure.
+    """
+    label = next((entry.name for entry in entries() if entry.reads(env_file)), PREFIX + identity(env_file))
     is_loaded = _is_loaded(label)
-    if is_loaded and _installed(label).get("ProgramArguments") == list(call.words):
+    if is_loaded and _read_installed_plist(label).get("ProgramArguments") == list(call.words):
         return []
-    prepared = cache_folder() / _path(label).name
+    prepared = cache_folder() / _plist_path(label).name
     try:
         make_folder(prepared.parent)
-        make_folder(_log(label).parent)
-        write_whole(prepared, plistlib.dumps(_daemon(label, call)))
+        make_folder(_log_path(label).parent)
+        write_whole(prepared, plistlib.dumps(_build_plist(label, call)))
     except OSError as error:
         why = f"{error.filename}: {error.strerror}"
         raise HomelabError("the launch daemon cannot be prepared", why, "check the permissions there") from None
     return [
         *([_stop_command(label)] if is_loaded else []),
-        f"sudo install -o root -g wheel -m 644 {shlex.join([str(prepared), str(_path(label))])}",
-        f"sudo launchctl bootstrap system {shlex.quote(str(_path(label)))}",
+        f"sudo install -o root -g wheel -m 644 {shlex.join([str(prepared), str(_plist_path(label))])}",
+        f"sudo launchctl bootstrap system {shlex.quote(str(_plist_path(label)))}",
     ]
 
 
 def removal(entry: Entry) -> str:
-    """The commands that remove the daemon."""
-    return f"{_stop_command(entry.name)}; sudo rm {shlex.quote(str(_path(entry.name)))}"
+    """Return the commands that remove the daemon."""
+    return f"{_stop_command(entry.name)}; sudo rm {shlex.quote(str(_plist_path(entry.name)))}"
 
 
 def description(entry: Entry) -> list[str]:
-    """When it runs, and where it prints. Raises HomelabError if it is off."""
+    """Return a line that says when the daemon runs. Raise HomelabError if it is not loaded."""
     if not _is_loaded(entry.name):
         cure = f"allow it in System Settings > General > Login Items, if it is off there; then {command('schedule')}"
-        raise HomelabError(f"{_path(entry.name)} is there, but launchd has not loaded it", "", cure)
-    return [f"homelab runs every 30 minutes while this Mac is awake, next at :00 or :30, by {_path(entry.name)}"]
+        raise HomelabError(f"{_plist_path(entry.name)} is there, but launchd has not loaded it", "", cure)
+    return [f"homelab runs every 30 minutes while this Mac is awake, next at :00 or :30, by {_plist_path(entry.name)}"]
 
 
 def log_command(entry: Entry) -> str:
-    return f"tail {as_typed(_log(entry.name))}"
+    return f"tail {as_typed(_log_path(entry.name))}"
 
 
 def guarded(paths: Iterable[Path]) -> list[Path]:
-    """Those of the files that a daemon cannot read."""
-    folders = [(home() / name).resolve() for name in GUARDED_FOLDERS]
-    return [path for path in paths if any(map(path.resolve().is_relative_to, folders))]
+    """Return the paths that macOS does not let a daemon read."""
+    protected_dirs = [(home() / name).resolve() for name in GUARDED_FOLDERS]
+    return [path for path in paths if any(map(path.resolve().is_relative_to, protected_dirs))]
 
 
-def _daemon(label: str, call: Call) -> dict[str, object]:
+def _build_plist(label: str, call: Call) -> dict[str, object]:
     return {
         "Label": label,
         "UserName": getpass.getuser(),
@@ -88,16 +91,16 @@ def _daemon(label: str, call: Call) -> dict[str, object]:
         "EnvironmentVariables": {"HOME": str(home()), **call.variables},
         "WorkingDirectory": str(home()),
         "StartCalendarInterval": [{"Minute": 0}, {"Minute": 30}],
-        "StandardOutPath": str(_log(label)),
-        "StandardErrorPath": str(_log(label)),
+        "StandardOutPath": str(_log_path(label)),
+        "StandardErrorPath": str(_log_path(label)),
         "ExitTimeOut": STOP_TIMEOUT_S,
     }
 
 
-def _installed(label: str) -> dict[str, Any]:
-    """Empty if there is no such file, or it cannot be read."""
+def _read_installed_plist(label: str) -> dict[str, Any]:
+    """Return the installed plist, or an empty dict if it is missing or unreadable."""
     with suppress(OSError, ValueError, TypeError, ExpatError):
-        return dict(plistlib.loads(_path(label).read_bytes()))
+        return dict(plistlib.loads(_plist_path(label).read_bytes()))
     return {}
 
 
@@ -109,9 +112,9 @@ def _stop_command(label: str) -> str:
     return f"sudo launchctl bootout system/{label}"
 
 
-def _path(label: str) -> Path:
+def _plist_path(label: str) -> Path:
     return DAEMONS / f"{label}.plist"
 
 
-def _log(label: str) -> Path:
+def _log_path(label: str) -> Path:
     return home() / "Library" / "Logs" / f"{label}.log"

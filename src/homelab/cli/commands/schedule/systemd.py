@@ -17,7 +17,7 @@ from homelab.runtime.invocation import command
 from homelab.runtime.private_files import make_folder, write_whole
 
 FIRST_NAME = "homelab"
-"""Of the units for the first `.env`. Further ones add the file's identity."""
+"""The unit name for the first `.env`. The units for further files append the file's identity."""
 _SERVICE_FILE = re.compile(r"homelab(-[0-9a-f]{8})?\.service")
 EVERY_30_MINUTES = "OnCalendar=*:0/30\n"
 _TIMER_TEXT = f"""\
@@ -48,37 +48,37 @@ KillMode=mixed
 
 
 def is_available() -> bool:
-    """Does a systemd user manager answer?"""
+    """Return True if a systemd user manager responds."""
     return ended("systemctl", "--user", "show-environment").returncode == 0
 
 
 def entries() -> list[Entry]:
-    """The services with the names that install() gives, whoever wrote them. Raises HomelabError."""
-    services = sorted(path for path in _folder().glob("*.service") if _SERVICE_FILE.fullmatch(path.name))
-    return [entry_of(path.stem, _read(path)) for path in services]
+    """Return the services whose names install() could have chosen, whoever wrote them. May raise HomelabError."""
+    services = sorted(path for path in _unit_dir().glob("*.service") if _SERVICE_FILE.fullmatch(path.name))
+    return [entry_of(path.stem, _read_unit(path)) for path in services]
 
 
 def entry_of(name: str, service: str) -> Entry:
-    """`service` is the text of the unit."""
-    starts = " ".join(line for line in service.splitlines() if line.startswith("ExecStart="))
-    return Entry(name, env_file_of_line(starts.replace("%%", "%").replace("$$", "$")))
+    """Return the entry for a unit, given its name and the text of its service file."""
+    start_lines = " ".join(line for line in service.splitlines() if line.startswith("ExecStart="))
+    return Entry(name, env_file_of_line(start_lines.replace("%%", "%").replace("$$", "$")))
 
 
 def install(call: Call, env_file: Path) -> None:
-    """Write the units for this `.env`, and start the timer.
+    """Write the units for this `.env` and start the timer.
 
-    Raises HomelabError, also if the service has another command and is not as homelab wrote it.
+    Raise HomelabError on failure, or if the existing service has a different command and was edited by someone else.
     """
-    timer, service = _paths(_name_for(env_file))
-    before = _read(service) if service.exists() else None
-    if before is None or _start_line(call) not in before:
-        if before is not None and not is_as_written(before):
+    timer, service = _unit_paths(_choose_unit_name(env_file))
+    current_text = _read_unit(service) if service.exists() else None
+    if current_text is None or _start_line(call) not in current_text:
+        if current_text is not None and not is_as_written(current_text):
             cure = f"to have it replaced: {removal(service.stem)}; then {command('schedule')}"
-            cure += "" if entry_of(service.stem, before).env_file else f"; {NAME_THE_FILE}"
+            cure += "" if entry_of(service.stem, current_text).env_file else f"; {NAME_THE_FILE}"
             raise HomelabError(f"{service} is there already", f"it does not run {shlex.join(call.words)}", cure)
-        _write(service, service_text(call))
+        _write_unit(service, service_text(call))
     if not timer.exists():
-        _write(timer, _TIMER_TEXT)
+        _write_unit(timer, _TIMER_TEXT)
     _systemctl("daemon-reload")
     _systemctl("enable", "--now", timer.name)
     if not _runs_after_logout():
@@ -86,15 +86,15 @@ def install(call: Call, env_file: Path) -> None:
 
 
 def remove(env_file: Path | None) -> bool:
-    """Stop the timer of this `.env` and delete its units; False if there are none.
+    """Stop the timer for this `.env` and delete its units. Return False if there are none.
 
-    Raises HomelabError if they were changed.
+    Raise HomelabError if someone else edited them.
     """
-    name = _name_for(env_file)
-    timer, service = _paths(name)
+    name = _choose_unit_name(env_file)
+    timer, service = _unit_paths(name)
     paths = [path for path in (timer, service) if path.exists()]
     for path in paths:
-        if not is_as_written(_read(path)):
+        if not is_as_written(_read_unit(path)):
             raise HomelabError("nothing was removed", f"{path} was written or changed by somebody else", removal(name))
     if timer in paths:
         _systemctl("disable", "--now", timer.name)
@@ -106,21 +106,24 @@ def remove(env_file: Path | None) -> bool:
 
 
 def removal(name: str) -> str:
-    """The commands with which the user removes the units."""
-    there = [str(path) for path in _paths(name) if path.exists()]
-    return f"systemctl --user disable --now {name}.timer; rm {shlex.join(there)}"
+    """Return the commands that remove the units manually."""
+    existing_paths = [str(path) for path in _unit_paths(name) if path.exists()]
+    return f"systemctl --user disable --now {name}.timer; rm {shlex.join(existing_paths)}"
 
 
 def description(entry: Entry) -> list[str]:
-    """When it runs, and how to see the last run; empty if there is no timer. Raises HomelabError if it is off."""
-    timer, service = _paths(entry.name)
+    """Return lines that say when the timer runs and how to see the last run, or none if there is no timer.
+
+    Raise HomelabError if the timer is inactive.
+    """
+    timer, service = _unit_paths(entry.name)
     if not timer.exists():
         return []
-    shown = _systemctl("show", timer.name, "--property=ActiveState,NextElapseUSecRealtime")
-    state = dict(line.split("=", 1) for line in shown.splitlines())
+    properties = _systemctl("show", timer.name, "--property=ActiveState,NextElapseUSecRealtime")
+    state = dict(line.split("=", 1) for line in properties.splitlines())
     if state.get("ActiveState") != "active":
         raise HomelabError(f"{timer} is there, but the timer is off", "", command("schedule"))
-    is_usual = EVERY_30_MINUTES in _read(timer)
+    is_usual = EVERY_30_MINUTES in _read_unit(timer)
     lines = [
         f"homelab runs {'every 30 minutes' if is_usual else f'as {timer} says'}, "
         f"next: {state.get('NextElapseUSecRealtime') or 'now'}",
@@ -138,24 +141,24 @@ def log_command(entry: Entry) -> str:
 
 
 def service_text(call: Call) -> str:
-    environment = "".join(f"Environment={_quoted(f'{name}={text}')}\n" for name, text in call.variables.items())
+    environment = "".join(f"Environment={_quote(f'{name}={text}')}\n" for name, text in call.variables.items())
     return _SERVICE_TEXT.format(environment=environment, start=_start_line(call))
 
 
 def _start_line(call: Call) -> str:
-    """systemd replaces $NAME in arguments, but not in the name of the program."""
-    program, *arguments = map(_quoted, call.words)
-    return f"ExecStart={' '.join([program, *(one.replace('$', '$$') for one in arguments)])}\n"
+    """Return the ExecStart line. systemd expands $NAME in arguments, but not in the program name."""
+    program, *arguments = map(_quote, call.words)
+    return f"ExecStart={' '.join([program, *(argument.replace('$', '$$') for argument in arguments)])}\n"
 
 
-def _quoted(text: str) -> str:
-    """A word in a unit, where % begins a specifier."""
+def _quote(text: str) -> str:
+    """Quote a word for a unit file, where % starts a specifier."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return escaped if shlex.quote(text) == text else f'"{escaped}"'
 
 
 def signed(text: str) -> str:
-    """With a first line that shows whether the rest was changed."""
+    """Prepend a line with a checksum, which shows later whether the text was edited."""
     checksum = sha256(text.encode()).hexdigest()[:16]
     return f"# homelab schedule --off removes this file, unless it was changed ({checksum}).\n{text}"
 
@@ -164,32 +167,34 @@ def is_as_written(text: str) -> bool:
     return text == signed(text.partition("\n")[2])
 
 
-def _name_for(env_file: Path | None) -> str:
-    """The name that the units of this `.env` have, or may have, or will get."""
-    found = entries()
-    names = [one.name for one in found if one.reads(env_file)] + [one.name for one in found if one.may_read(env_file)]
+def _choose_unit_name(env_file: Path | None) -> str:
+    """Return the name of the units that read or may read this `.env`, or the name for new units."""
+    existing = entries()
+    names = [entry.name for entry in existing if entry.reads(env_file)] + [
+        entry.name for entry in existing if entry.may_read(env_file)
+    ]
     if names:
         return names[0]
-    return f"{FIRST_NAME}-{identity(env_file)}" if any(one.name == FIRST_NAME for one in found) else FIRST_NAME
+    return f"{FIRST_NAME}-{identity(env_file)}" if any(entry.name == FIRST_NAME for entry in existing) else FIRST_NAME
 
 
-def _folder() -> Path:
+def _unit_dir() -> Path:
     return config_home() / "systemd" / "user"
 
 
-def _paths(name: str) -> tuple[Path, Path]:
-    """The timer and the service."""
-    return _folder() / f"{name}.timer", _folder() / f"{name}.service"
+def _unit_paths(name: str) -> tuple[Path, Path]:
+    """Return the paths of the timer and the service."""
+    return _unit_dir() / f"{name}.timer", _unit_dir() / f"{name}.service"
 
 
-def _read(path: Path) -> str:
+def _read_unit(path: Path) -> str:
     try:
         return path.read_text(encoding="utf-8", errors="replace")
     except OSError as error:
         raise HomelabError(f"{path} cannot be read", str(error.strerror), "check its permissions") from None
 
 
-def _write(path: Path, text: str) -> None:
+def _write_unit(path: Path, text: str) -> None:
     try:
         make_folder(path.parent)
         write_whole(path, signed(text))
@@ -198,9 +203,9 @@ def _write(path: Path, text: str) -> None:
         raise HomelabError(f"{path} cannot be written", str(error.strerror), cure) from None
 
 
-def _systemctl(*words: str) -> str:
+def _systemctl(*arguments: str) -> str:
     cure = f"see systemctl --user status, which answers only if {_user()} has logged in, not by su or sudo"
-    return output("systemctl", "--user", *words, cure=cure)
+    return output("systemctl", "--user", *arguments, cure=cure)
 
 
 def _runs_after_logout() -> bool:

@@ -1,4 +1,4 @@
-"""`python -m homelab.main status`: shows every node and its VM, and what a run would change. Read-only."""
+"""`homelab status`: shows every node and its VM, and what a run would change. Read-only."""
 
 from __future__ import annotations
 
@@ -68,26 +68,30 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int:
-    """Print the status. Exit code: 0 if a run would have nothing to do and no problem to report, else 1."""
-    answer = latest_releases.ask(config, clock)
+    """Print the status. Return 0 if a run would have nothing to do and no problem to report, and 1 otherwise."""
+    wait_for_published = latest_releases.ask(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         k3s = K3sManager(opened)
         plan, addresses = observe(opened, k3s)
         vms = [node.facts.vm for node in plan.nodes if node.facts.vm]
-        saved = backup_status.read(opened, vms, with_jobs=True)
-        last = backup.last_of(opened, k3s.cluster, plan.k3s)
-        at_risk = backup.warnings_of_place(opened, last.folder, vms) if last and last.file else ()
-        begun = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
-        plan = plan._replace(warnings=(*plan.warnings, *begun, *at_risk))
+        vm_backups = backup_status.read(opened, vms, with_jobs=True)
+        cluster_backup = backup.last_of(opened, k3s.cluster, plan.k3s)
+        location_warnings = (
+            backup.warnings_of_place(opened, cluster_backup.folder, vms)
+            if cluster_backup and cluster_backup.file
+            else ()
+        )
+        creation_warnings = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
+        plan = plan._replace(warnings=(*plan.warnings, *creation_warnings, *location_warnings))
         if refusal := refusal_of_runs(opened):
             plan = plan._replace(warnings=(*plan.warnings, f"runs do nothing now: {refusal.why}; {refusal.cure}"))
     rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
     rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}
     outdated, script_warnings = outdated_scripts.find(node.facts for node in plan.nodes)
     plan = plan._replace(warnings=(*plan.warnings, *script_warnings))
-    newer = newer_than(plan, answer())._replace(setup_scripts=outdated)
-    in_order = tuple(rows[number] for number in sorted(rows))
-    status = Status(in_order, plan.k3s, plan.warnings, clock.now(), newer, saved, last)
+    newer = newer_than(plan, wait_for_published())._replace(setup_scripts=outdated)
+    sorted_rows = tuple(rows[number] for number in sorted(rows))
+    status = Status(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
@@ -101,29 +105,29 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
 
 
 def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
-    """The plan of a run, and the address of each node's VM, empty if it is not known."""
+    """Return the plan of a run and the address of each node's VM, which is empty if it is unknown."""
     plan = main.make_plan(context, Managers.create(context, k3s))
     plan = disk_retention.with_expired(context, plan)
     with Workers() as pool:
-        addresses = pool.map(lambda node: _address(context.pve, node.facts, plan.k3s), plan.nodes)
+        addresses = pool.map(lambda node: _find_address(context.pve, node.facts, plan.k3s), plan.nodes)
         return plan, dict(zip((node.name for node in plan.nodes), addresses, strict=True))
 
 
-def _address(pve: Proxmox, node: NodeFacts, k3s: K3sFacts) -> str:
-    """The VM's address, from its k3s Node, else its static configuration, else the guest agent."""
-    member = member_of(node, k3s)
+def _find_address(pve: Proxmox, node: NodeFacts, k3s: K3sFacts) -> str:
+    """Return the VM's address from its k3s Node, its static configuration or the guest agent, in that order."""
+    k3s_node = member_of(node, k3s)
     vm = node.vm
-    known = next(filter(is_address, member.addresses), "") if member else ""
+    known = next(filter(is_address, k3s_node.addresses), "") if k3s_node else ""
     if known or vm is None:
         return known
     return known_address(pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
 
 
 def member_of(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
-    """The k3s Node of the VM, found by its system UUID, or by name if the VM could not be examined."""
+    """Return the VM's k3s Node, matched by system UUID, or by name if the VM could not be examined."""
     if node.vm:
         uuid = node.vm.config.uuid
-        return next((one for one in k3s.nodes if uuid and one.system_uuid == uuid), None)
+        return next((k3s_node for k3s_node in k3s.nodes if uuid and k3s_node.system_uuid == uuid), None)
     return None if node.verdict is Verdict.ABSENT else k3s.node(node.config.vm_name)
 
 
@@ -142,49 +146,49 @@ WORK = {
 
 
 class KeptDisk(NamedTuple):
-    """The disk of a system that the VM had before; `node` is where the VM is, `drive` its place there (unused0).
-
-    `is_next`: `undo` would go back to it. `digest` is that of the VM's config: after a change, `drive` may name another
-    disk.
-    """
+    """A previous system disk of a VM."""
 
     node: str
+    """The Proxmox node that hosts the VM."""
     drive: str
+    """The disk's key in the VM config, such as unused0."""
     volume: str
     size: str
     replaced_at: float
     is_next: bool
+    """`undo` would roll back to this disk."""
     digest: str
+    """The digest of the VM config. After the config changes, `drive` may refer to another disk."""
     is_redundant: bool
     """A scan has shown that nothing exists only on this disk."""
 
 
 def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
-    """Those that are still in the VM, the newest first; none during a rebuild, which may need them."""
+    """Return the VM's remaining old system disks, newest first. Return none during a rebuild, which may need them."""
     record = vm_notes.read(vm.config)
-    places = {drive.volume: drive.key for drive in vm.config.unused_drives}
-    olds = () if record.rebuild else record.old_systems
-    back_to = record.previous_system
+    drive_keys = {drive.volume: drive.key for drive in vm.config.unused_drives}
+    old_disks = () if record.rebuild else record.old_systems
+    undo_target = record.previous_system
     return tuple(
         KeptDisk(
             vm.node,
-            places[old.volume],
+            drive_keys[old.volume],
             old.volume,
             old.size,
             old.replaced_at,
-            old == back_to,
+            old == undo_target,
             vm.config.digest,
             record.is_redundant(old),
         )
-        for old in olds
-        if old.volume in places
+        for old in old_disks
+        if old.volume in drive_keys
     )
 
 
 class Row(NamedTuple):
-    """A node, its VM, and what a run would do. None means that it does not exist or is not known.
+    """A node, its VM, and what a run would do.
 
-    `is_ready` is that of the VM's Node in k3s. Times are in Unix seconds.
+    A field is None if the value does not exist or is unknown. Times are in Unix seconds.
     """
 
     node: str
@@ -202,6 +206,7 @@ class Row(NamedTuple):
     role: Role | None = None
     k3s_version: str | None = None
     is_ready: bool | None = None
+    """Whether the VM's k3s Node is Ready."""
     not_ready_since: float | None = None
     image_published_at: float | None = None
     vm_created_at: float | None = None
@@ -209,28 +214,28 @@ class Row(NamedTuple):
 
 
 def node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> Row:
-    """The row of a node that was examined."""
+    """Return the row of a node that was examined."""
     node = plan.facts
     vm = plan.facts.vm
-    member = member_of(plan.facts, k3s)
+    k3s_node = member_of(plan.facts, k3s)
     image = node.past.image if vm else None
     return Row(
         node=node.name,
-        state=state_of(node, member, k3s),
+        state=state_of(node, k3s_node, k3s),
         next_run=next_run(plan, k3s),
-        is_as_wanted=_is_as_wanted(plan, k3s),
+        is_as_wanted=_is_in_desired_state(plan, k3s),
         problems=plan.problems,
         verdict=node.verdict,
         action=plan.action,
         vm=(vm.config.name if vm else "") or node.config.vm_name,
         vmid=vm.vmid if vm else None,
         address=address or None,
-        cores=_cores(vm.config) if vm else None,
+        cores=_count_cores(vm.config) if vm else None,
         memory_mib=vm.config.memory_bytes // MIB if vm else None,
-        role=roles.role_of(member) if member else _tagged_role(vm.config) if vm else None,
-        k3s_version=member.version if member else None,
-        is_ready=member.is_ready if member else None,
-        not_ready_since=member.not_ready_since if member else None,
+        role=roles.role_of(k3s_node) if k3s_node else _tagged_role(vm),
+        k3s_version=k3s_node.version if k3s_node else None,
+        is_ready=k3s_node.is_ready if k3s_node else None,
+        not_ready_since=k3s_node.not_ready_since if k3s_node else None,
         image_published_at=image.published_at if image else None,
         vm_created_at=(vm.config.created_at or None) if vm else None,
         old_systems=kept_disks(vm) if vm else (),
@@ -238,55 +243,62 @@ def node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> Row:
 
 
 def dropped_row(node: DroppedNode) -> Row:
-    """The row of a node that was not examined, since its keys in `.env` are wrong."""
-    return Row(node.name, "left out", _joined(node.name, node.problems), is_as_wanted=False, problems=node.problems)
+    """Return the row of a node that was not examined because its keys in `.env` are invalid."""
+    return Row(
+        node.name, "left out", _join_problems(node.name, node.problems), is_as_wanted=False, problems=node.problems
+    )
 
 
-def _cores(config: VmConfig) -> int | None:
-    """Cores times sockets; Proxmox' default for both is 1."""
-    cores, sockets = (config.values.get(key, "1") for key in ("cores", "sockets"))
+def _count_cores(config: VmConfig) -> int | None:
+    """Return cores times sockets. Proxmox defaults both to 1."""
+    cores = config.values.get("cores", "1")
+    sockets = config.values.get("sockets", "1")
     return int(cores) * int(sockets) if cores.isdecimal() and sockets.isdecimal() else None
 
 
-def _tagged_role(config: VmConfig) -> Role | None:
-    return Role.SERVER if TAG_SERVER in config.tags else Role.AGENT if TAG_AGENT in config.tags else None
+def _tagged_role(vm: VmFacts | None) -> Role | None:
+    if vm is None:
+        return None
+    if TAG_SERVER in vm.config.tags:
+        return Role.SERVER
+    return Role.AGENT if TAG_AGENT in vm.config.tags else None
 
 
-def state_of(node: NodeFacts, member: K3sNode | None, k3s: K3sFacts) -> str:
-    """The state in a few words, with the VM's node and its name in k3s if these are not the expected ones."""
+def state_of(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts) -> str:
+    """Return a short state, including the VM's Proxmox node and k3s name if they are not the expected ones."""
     if node.vm is None:
         state = {Verdict.ABSENT: "no VM", Verdict.UNREACHABLE: "not reached"}.get(node.verdict, "unknown")
-        return f"{state}, but Ready" if member and member.is_ready else state
+        return f"{state}, but Ready" if k3s_node and k3s_node.is_ready else state
     where = f" on {node.vm.node}" if node.vm.node != node.name else ""
     if not node.vm.is_running:
         return f"{node.vm.status.qmpstatus or node.vm.status.status}{where}"
-    if member is None:
+    if k3s_node is None:
         return f"running{where}{', not in k3s' if k3s.is_known else ''}"
-    name = f" as {member.name}" if member.name != node.vm.config.name.lower() else ""
-    cordoned = ", cordoned" if member.is_cordoned else ""
-    return f"{'Ready' if member.is_ready else NOT_READY}{name}{where}{cordoned}"
+    name = f" as {k3s_node.name}" if k3s_node.name != node.vm.config.name.lower() else ""
+    cordoned = ", cordoned" if k3s_node.is_cordoned else ""
+    return f"{'Ready' if k3s_node.is_ready else NOT_READY}{name}{where}{cordoned}"
 
 
 def _would_join(plan: NodePlan) -> bool:
     return plan.action is Action.KEEP and plan.facts.verdict is Verdict.JOINING
 
 
-def _is_as_wanted(plan: NodePlan, k3s: K3sFacts) -> bool:
-    """Would a run change nothing and report no problem? A VM that the user keeps stopped is as wanted."""
+def _is_in_desired_state(plan: NodePlan, k3s: K3sFacts) -> bool:
+    """Return True if a run would change nothing and report no problem, as for a VM that the user keeps stopped."""
     is_membership_unknown = k3s.problem is not None and plan.ends_running
     is_changed = plan.is_write or plan.labels or plan.old_disks or _would_join(plan)
     return not (is_changed or plan.problem or is_membership_unknown)
 
 
 def next_run(plan: NodePlan, k3s: K3sFacts) -> str:
-    """What a run would do with the node, or the problems that prevent it."""
+    """Describe what a run would do with the node, or the problems that prevent it."""
     if plan.action is Action.CREATE:
         return f"a run would {WORK[plan.action]}"
     if plan.is_write:
         note = f" ({plan.note})" if plan.note else ""
         return f"a run would {WORK[plan.action]}: {plan.reason}{note}"
     if plan.problem:
-        return _joined(plan.name, plan.problems)
+        return _join_problems(plan.name, plan.problems)
     if k3s.problem and plan.ends_running:
         return f"{NOTHING_TO_DO} until k3s can be asked"
     if _would_join(plan):
@@ -296,11 +308,11 @@ def next_run(plan: NodePlan, k3s: K3sFacts) -> str:
         return f"a run would set the labels {', '.join(plan.labels)}"
     if plan.old_disks:
         return f"a run would delete {' and '.join(map(disk_title, plan.old_disks))}"
-    is_by_choice = plan.action is Action.NOTHING or plan.facts.is_down
-    return f"{NOTHING_TO_DO}: {plan.reason}" if is_by_choice else NOTHING_TO_DO
+    is_intentional = plan.action is Action.NOTHING or plan.facts.is_down
+    return f"{NOTHING_TO_DO}: {plan.reason}" if is_intentional else NOTHING_TO_DO
 
 
-def _joined(node: str, problems: Sequence[Problem]) -> str:
+def _join_problems(node: str, problems: Sequence[Problem]) -> str:
     return "; ".join(without_name(str(problem), node) for problem in problems)
 
 
@@ -308,29 +320,28 @@ def _joined(node: str, problems: Sequence[Problem]) -> str:
 
 
 class Newer(NamedTuple):
-    """Releases of k3s, each with the words of the command that brings it, and by VM how many days its image is older.
-
-    The exit code does not depend on them.
-    """
+    """The available updates. They do not affect the exit code."""
 
     k3s: Mapping[str, str] = {}
+    """Maps each newer k3s release to the arguments of the homelab command that installs it."""
     images: Mapping[str, int] = {}
+    """Maps a VM name to the number of days by which its image is older than the latest one."""
     setup_scripts: Sequence[OutdatedScript] = ()
 
 
-def newer_than(plan: Plan, told: Published) -> Newer:
-    """What the home could have of what is published."""
+def newer_than(plan: Plan, published: Published) -> Newer:
+    """Return the published k3s releases and images that are newer than those in use."""
     k3s: Mapping[str, str] = {}
     servers = [node.version for node in plan.k3s.nodes if node.is_server]
-    if servers and told.releases:
-        with suppress(HomelabError):  # a version that is not one of k3s
-            k3s = offers([node.version for node in plan.k3s.nodes], servers, told.releases)
+    if servers and published.releases:
+        with suppress(HomelabError):  # not a k3s version string
+            k3s = offers([node.version for node in plan.k3s.nodes], servers, published.releases)
     images = {}
     for node in plan.nodes:
-        made_from = node.facts.past.image if node.facts.vm else None
-        if made_from and made_from.published_at and told.image and told.image.published_at:
-            days = round((told.image.published_at - made_from.published_at) / DAY_S)
-            if days > 0 and not told.image.sha256.startswith(made_from.sha256):
+        current_image = node.facts.past.image if node.facts.vm else None
+        if current_image and current_image.published_at and published.image and published.image.published_at:
+            days = round((published.image.published_at - current_image.published_at) / DAY_S)
+            if days > 0 and not published.image.sha256.startswith(current_image.sha256):
                 images[node.config.vm_name] = days
     return Newer(k3s, images)
 
@@ -339,7 +350,7 @@ def newer_lines(newer: Newer) -> list[str]:
     """Describe newer k3s releases, newer images and changed setup scripts."""
     lines = []
     if newer.k3s:
-        first, *others = (f"{release}{{}}: {command(words)}" for release, words in newer.k3s.items())
+        first, *others = (f"{release}{{}}: {command(arguments)}" for release, arguments in newer.k3s.items())
         lines.append("; ".join([f"k3s {first.format(' is there')}", *(other.format("") for other in others)]))
     if newer.images:
         days = max(newer.images.values())
@@ -369,7 +380,7 @@ class Status(NamedTuple):
 
 
 def as_json(status: Status) -> dict[str, object]:
-    """The same data as the table, with exact times and sizes."""
+    """Return the same data as the table, with exact times and sizes."""
     problem = status.k3s.problem
     backups = backup_status.as_json(status.backups)
     return {
@@ -380,9 +391,11 @@ def as_json(status: Status) -> dict[str, object]:
         "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
         "warnings": list(status.warnings),
         "newer": {
-            "k3s": [{"release": release, "command": command(words)} for release, words in status.newer.k3s.items()],
+            "k3s": [
+                {"release": release, "command": command(arguments)} for release, arguments in status.newer.k3s.items()
+            ],
             "images": [{"vm": vm, "days_older": days} for vm, days in status.newer.images.items()],
-            "setup_scripts": [{"vm": one.vm, "has_run": one.has_run} for one in status.newer.setup_scripts],
+            "setup_scripts": [{"vm": script.vm, "has_run": script.has_run} for script in status.newer.setup_scripts],
         },
     }
 
@@ -404,9 +417,9 @@ def _row_as_json(row: Row) -> dict[str, object]:
         "role": row.role.value if row.role else None,
         "k3s_version": row.k3s_version,
         "is_ready": row.is_ready,
-        "not_ready_since": _stamp_or_none(row.not_ready_since),
-        "image_published_at": _stamp_or_none(row.image_published_at),
-        "vm_created_at": _stamp_or_none(row.vm_created_at),
+        "not_ready_since": _format_optional_time(row.not_ready_since),
+        "image_published_at": _format_optional_time(row.image_published_at),
+        "vm_created_at": _format_optional_time(row.vm_created_at),
         "old_systems": [_disk_as_json(disk) for disk in row.old_systems],
     }
 
@@ -424,7 +437,7 @@ def _disk_as_json(disk: KeptDisk) -> dict[str, object]:
     }
 
 
-def _stamp_or_none(at: float | None) -> str | None:
+def _format_optional_time(at: float | None) -> str | None:
     return None if at is None else stamp(at)
 
 
@@ -433,43 +446,43 @@ def _stamp_or_none(at: float | None) -> str | None:
 
 HEADER = ("node", "VM", "address", "CPU", "memory", "k3s", "image", "state")
 DISPENSABLE = ("image", "CPU", "memory")
-"""Left out in this order where the lines are too short."""
+"""The columns that are dropped, in this order, if the terminal is too narrow."""
 
 
 def show(status: Status, report: Report) -> None:
     """Print the table of nodes, and below it what a run would do."""
     table = [HEADER, *(cells(row, status.k3s, status.now) for row in status.rows)]
     for dispensable in DISPENSABLE:
-        if sum(_widths(table)) + 2 * len(table[0]) - 2 > report.columns:
-            place = table[0].index(dispensable)
-            table = [(*line[:place], *line[place + 1 :]) for line in table]
-    widths = _widths(table)
-    styles = ["bold", *map(_style, status.rows)]
+        if sum(_column_widths(table)) + 2 * len(table[0]) - 2 > report.columns:
+            column = table[0].index(dispensable)
+            table = [(*line[:column], *line[column + 1 :]) for line in table]
+    widths = _column_widths(table)
+    styles = ["bold", *map(_row_style, status.rows)]
     for line, style in zip(table, styles, strict=True):
-        *before, state = (f"{text:<{width}}  " for text, width in zip(line, widths, strict=True))
-        report.say_row(*((text, "bold" if line is table[0] else "") for text in before), (state.rstrip(), style))
+        *leading_cells, state = (f"{text:<{width}}  " for text, width in zip(line, widths, strict=True))
+        report.say_row(*((text, "bold" if line is table[0] else "") for text in leading_cells), (state.rstrip(), style))
     report.say("")
     for nodes, text, cures in next_steps(status):
-        _say_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
+        _print_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
     for row in status.rows:
         for text in old_system_lines(row, status.now):
             report.say(f"{row.node}: {text}")
-    of_cluster = [status.cluster_backup.finding(status.now)] if status.cluster_backup else []
-    for text, cure in (*backup_status.findings(status.backups, status.now), *of_cluster):
-        _say_with_cures(report, "backup: ", text, [cure] if cure else [])
+    cluster_findings = [status.cluster_backup.finding(status.now)] if status.cluster_backup else []
+    for text, cure in (*backup_status.findings(status.backups, status.now), *cluster_findings):
+        _print_with_cures(report, "backup: ", text, [cure] if cure else [])
     for text in newer_lines(status.newer):
         report.say(text)
 
 
-def _say_with_cures(report: Report, label: str, text: str, cures: Sequence[str]) -> None:
-    """The text is wrapped; the cures are not, so that their commands can be pasted."""
+def _print_with_cures(report: Report, label: str, text: str, cures: Sequence[str]) -> None:
+    """Print the text with wrapping, and the cures without it so that their commands can be pasted."""
     report.say_row((label, ""), (text, ""))
     for cure in cures:
         report.say(f"{'':<{len(label)}}try: {cure}")
 
 
 def old_system_lines(row: Row, now: float) -> list[str]:
-    """For each old system disk its age and size, and how to use or to delete it."""
+    """Return a line for each old system disk, with its age, its size and the commands to use or delete it."""
     lines = []
     for disk in row.old_systems:
         use = f"{command(f'undo {row.vm}')} uses it again; " if disk.is_next else ""
@@ -480,12 +493,12 @@ def old_system_lines(row: Row, now: float) -> list[str]:
     return lines
 
 
-def _widths(table: Sequence[Sequence[str]]) -> list[int]:
+def _column_widths(table: Sequence[Sequence[str]]) -> list[int]:
     return [max(map(len, column)) for column in zip(*table, strict=True)]
 
 
 def cells(row: Row, k3s: K3sFacts, now: float) -> tuple[str, ...]:
-    """The cells of a row: `-` for what does not exist, `?` for what is not known."""
+    """Return the cells of a row, with `-` for a value that does not exist and `?` for an unknown one."""
     no_vm = "-" if row.verdict is Verdict.ABSENT else "?"
     is_not_member = not k3s.is_wanted or (k3s.is_known and row.vmid is not None)
     no_k3s = "-" if is_not_member else no_vm
@@ -494,40 +507,45 @@ def cells(row: Row, k3s: K3sFacts, now: float) -> tuple[str, ...]:
         row.vm or no_vm,
         row.address or no_vm,
         f"{row.cores or no_vm:>{len('CPU')}}",
-        f"{_gib(row.memory_mib) or no_vm:>{len('memory')}}",
+        f"{_format_gib(row.memory_mib) or no_vm:>{len('memory')}}",
         " ".join(filter(None, (row.role and row.role.value, row.k3s_version))) or no_k3s,
         image_age(row, now) or no_vm,
         row.state if row.not_ready_since is None else _with_not_ready(row.state, duration(now - row.not_ready_since)),
     )
 
 
-def _gib(memory_mib: int | None) -> str:
+def _format_gib(memory_mib: int | None) -> str:
     return f"{round(memory_mib * MIB / GIB, 1):g} GiB" if memory_mib else ""
 
 
-def _with_not_ready(state: str, how_long: str) -> str:
-    """Add how long the Node is not Ready, as in `not Ready 5min` or `stopped, not Ready 2d`."""
-    return f"{state} {how_long}" if state.startswith(NOT_READY) else f"{state}, {NOT_READY} {how_long}"
+def _with_not_ready(state: str, elapsed: str) -> str:
+    """Append how long the Node has not been Ready, as in `not Ready 5min` or `stopped, not Ready 2d`."""
+    return f"{state} {elapsed}" if state.startswith(NOT_READY) else f"{state}, {NOT_READY} {elapsed}"
 
 
 def image_age(row: Row, now: float) -> str:
-    """The age of the VM's image; `>` and the VM's age if the VM's notes lack it; empty if neither is known."""
+    """Return the age of the VM's image.
+
+    If the VM's notes do not record it, return `>` and the age of the VM. Return an empty string if both are unknown.
+    """
     if row.image_published_at is not None:
         return duration(now - row.image_published_at)
     return f">{duration(now - row.vm_created_at)}" if row.vm_created_at is not None else ""
 
 
-def _style(row: Row) -> str:
-    return "green" if row.is_as_wanted else "bold red" if row.problems else "yellow"
+def _row_style(row: Row) -> str:
+    if row.is_as_wanted:
+        return "green"
+    return "bold red" if row.problems else "yellow"
 
 
 def next_steps(status: Status) -> list[tuple[list[str], str, tuple[str, ...]]]:
-    """Nodes, what a run would do with them, and what the user can do. Nodes with the same text are merged."""
-    shared: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    """Return (nodes, what a run would do, cures) tuples. Nodes with the same text and cures are merged."""
+    nodes_by_step: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for row in status.rows:
         cures = tuple(dict.fromkeys(problem.cure for problem in row.problems if problem.cure))
-        shared.setdefault((row.next_run, cures), []).append(row.node)
-    steps = [(nodes, text, cures) for (text, cures), nodes in shared.items()]
+        nodes_by_step.setdefault((row.next_run, cures), []).append(row.node)
+    steps = [(nodes, text, cures) for (text, cures), nodes in nodes_by_step.items()]
     if problem := status.k3s.problem:
         steps.append((["k3s"], str(problem).removeprefix("k3s "), (problem.cure,)))
     elif not status.k3s.is_wanted:

@@ -1,4 +1,4 @@
-"""What is published now: releases of k3s, and the image of the system. Asked once a day, and never waited for long."""
+"""Looks up the latest k3s releases and OS image. The lookup runs once a day and is only waited for briefly."""
 
 from __future__ import annotations
 
@@ -23,65 +23,71 @@ from homelab.runtime.clock import Clock, start_thread
 from homelab.runtime.thread_pool import Workers
 
 PATIENCE_S = 2.0
-"""So long is the answer waited for when all else is done."""
+"""How long to wait for the lookup after all other work is done."""
 AFTER_FAILURE_S = 3600
 CHANNELS_OF_ALL = "update.k3s.io"
 
 
 class Published(NamedTuple):
-    """`releases` has the newest k3s of each line, oldest first. What is not known is empty."""
+    """The latest published versions. A field is empty if it is unknown."""
 
     releases: Mapping[str, str] = {}
+    """The newest k3s release of each minor version, oldest first."""
     image: KnownImage | None = None
 
 
 def ask(config: Config, clock: Clock) -> Callable[[], Published]:
-    """Ask in the background, unless the last answer is of today; what is returned waits for the answer."""
-    questions = _questions(config, clock)
+    """Start the lookup in the background, unless the cached result is still valid.
+
+    Return a function that waits briefly for the result, caches it and returns it.
+    """
+    lookups = _select_lookups(config, clock)
     cache = DownloadCache(cache_folder(), lambda *_: None)
-    addresses = f"{config.k3s.channel_url} {config.image.url} {config.image.sums_url} {sorted(questions)}"
+    addresses = f"{config.k3s.channel_url} {config.image.url} {config.image.sums_url} {sorted(lookups)}"
     name = f"{hashlib.sha256(addresses.encode()).hexdigest()[:12]}-published.json"
-    known, until = _read(cache.text(name))
-    if not questions or 0 <= until - clock.now() <= DAY_S:
-        return lambda: known
-    found: dict[str, Any] = {}
+    cached, expires_at = _parse_cache(cache.text(name))
+    if not lookups or 0 <= expires_at - clock.now() <= DAY_S:
+        return lambda: cached
+    results: dict[str, Any] = {}
 
-    def note(key: str) -> None:
+    def run_lookup(key: str) -> None:
         with suppress(HomelabError):
-            found[key] = questions[key]()
+            results[key] = lookups[key]()
 
-    def note_all() -> None:
+    def run_all_lookups() -> None:
         with Workers() as pool:
-            list(pool.map(note, questions))
+            list(pool.map(run_lookup, lookups))
 
-    ended = start_thread(note_all, "published")
+    finished = start_thread(run_all_lookups, "published")
 
-    def answer() -> Published:
-        ended.wait(PATIENCE_S)
-        answers = dict(found)
-        told = Published(releases=answers.get("releases", known.releases), image=answers.get("image", known.image))
-        is_whole = answers.keys() == questions.keys()
-        until = clock.now() + (DAY_S if is_whole else AFTER_FAILURE_S)
-        cache.keep_text(name, json.dumps(to_json(told, until)))
-        return told
+    def wait_for_result() -> Published:
+        finished.wait(PATIENCE_S)
+        snapshot = dict(results)
+        published = Published(
+            releases=snapshot.get("releases", cached.releases), image=snapshot.get("image", cached.image)
+        )
+        is_complete = snapshot.keys() == lookups.keys()
+        expires_at = clock.now() + (DAY_S if is_complete else AFTER_FAILURE_S)
+        cache.keep_text(name, json.dumps(to_json(published, expires_at)))
+        return published
 
-    return answer
+    return wait_for_result
 
 
-def _questions(config: Config, clock: Clock) -> Mapping[str, Callable[[], object]]:
-    """Those whose answer says what the home could have: nothing is newer than what its owner has chosen."""
-    found: dict[str, Callable[[], object]] = {}
-    if config.request.only is not None:  # a person looks at one node, not at the home
-        return found
+def _select_lookups(config: Config, clock: Clock) -> Mapping[str, Callable[[], object]]:
+    """Return the lookups that apply to this setup. A version that the user has pinned needs no lookup."""
+    lookups: dict[str, Callable[[], object]] = {}
+    if config.request.only is not None:  # the user selected nodes, not the whole setup
+        return lookups
     if _follows_channels(config.k3s):
-        found["releases"] = lambda: _releases(config.k3s.channel_url, clock)
+        lookups["releases"] = lambda: _fetch_releases(config.k3s.channel_url, clock)
     if _follows_publisher(config.image):
-        found["image"] = lambda: published_checksum(config.image, clock, attempts=1)
-    return found
+        lookups["image"] = lambda: published_checksum(config.image, clock, attempts=1)
+    return lookups
 
 
 def _follows_channels(k3s: K3sConfig) -> bool:
-    """Not with a release of its owner's choice, nor with a mirror that has no list of what it holds."""
+    """Return True if k3s is enabled, its version is not pinned, and any mirror has its own channel list."""
     is_mirrored = k3s.artifact_url is not None and urlsplit(k3s.channel_url).hostname == CHANNELS_OF_ALL
     return k3s.is_join_wanted and k3s.version is None and not is_mirrored
 
@@ -90,30 +96,30 @@ def _follows_publisher(image: ImageConfig) -> bool:
     return not image.sha256 and not image.is_unverified
 
 
-def _releases(url: str, clock: Clock) -> Mapping[str, str]:
+def _fetch_releases(url: str, clock: Clock) -> Mapping[str, str]:
     text = http.fetch_small(url, clock=clock, setting="K3S_CHANNEL_URL", attempts=1).content
     return newest_releases(url, text.decode("utf-8", "replace"))
 
 
-def _read(text: str) -> tuple[Published, float]:
-    """The last answer, and until when it counts. Nothing, and 0, if it is not as it was written."""
+def _parse_cache(text: str) -> tuple[Published, float]:
+    """Parse the cache and return the result and its expiry time. Return an empty result and 0 if it is invalid."""
     try:
         return from_json(safe_json.read(text))
     except (HomelabError, ValueError, KeyError, TypeError, AttributeError):
         return Published(), 0.0
 
 
-def to_json(published: Published, until: float) -> dict[str, object]:
+def to_json(published: Published, expires_at: float) -> dict[str, object]:
     image = published.image
     return {
-        "until": until,
+        "until": expires_at,
         "releases": dict(published.releases),
         "image": [image.sha256, image.published_at] if image else None,
     }
 
 
 def from_json(stored: Any) -> tuple[Published, float]:
-    releases = {str(line): str(release) for line, release in stored["releases"].items()}
+    releases = {str(minor_version): str(release) for minor_version, release in stored["releases"].items()}
     for release in releases.values():
         parse_version(release)
     sha256, published_at = stored["image"] or ("", None)

@@ -12,10 +12,11 @@ from homelab.state import vm_notes
 
 
 class OutdatedScript(NamedTuple):
-    """`has_run`: the VM's OS ran an older version, rather than no script at all."""
+    """A VM that has not run the current version of its setup scripts."""
 
     vm: str
     has_run: bool
+    """True if the OS ran an older version, and False if it ran no script at all."""
 
 
 def find(nodes: Iterable[NodeFacts]) -> tuple[list[OutdatedScript], list[str]]:
@@ -40,6 +41,6 @@ def describe(outdated: Sequence[OutdatedScript]) -> list[str]:
     """Return one line for the VMs with an older script, and one for those that ran none."""
     lines = []
     for has_run, text in ((True, "an older version of the setup script ran on"), (False, "no setup script has run on")):
-        if names := [one.vm for one in outdated if one.has_run is has_run]:
+        if names := [script.vm for script in outdated if script.has_run is has_run]:
             lines.append(f"{text} {', '.join(names)}; to rebuild with the current one: {command('renew', *names)}")
     return lines
