@@ -102,7 +102,7 @@ def write_journal(path: Path) -> None:
         raise TaskFailed("start")
 
 
-def status_of(disk: status_command.KeptDisk) -> status_command.Status:
+def status_of(disk: status_command.KeptDisk) -> status_command.StatusSnapshot:
     row = status_command.Row(
         "pve1",
         "stopped",
@@ -124,7 +124,7 @@ def status_of(disk: status_command.KeptDisk) -> status_command.Status:
         NOW - 3,
         (disk,),
     )
-    return status_command.Status((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
+    return status_command.StatusSnapshot((row,), K3sFacts(is_wanted=True, problem=PROBLEM), ("a warning",), NOW)
 
 
 def failing_backup(path: Path) -> Any:
@@ -315,7 +315,7 @@ def test_failed_backup_is_recorded_and_read_as_before(tmp_path: Path, monkeypatc
     monkeypatch.setattr(backup, "K3sManager", Mock())
     for _ in range(2):
         with pytest.raises(HomelabError) as raised:
-            backup._make_unless_failed(failing_backup(tmp_path / "journal"))
+            backup._create_unless_recently_failed(failing_backup(tmp_path / "journal"))
         assert raised.value.problem == PROBLEM
     assert make.call_count == 1
     assert entries_in(tmp_path / "journal") == [OLD_BACKUP_FAILURE]

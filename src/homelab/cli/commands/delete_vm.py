@@ -154,9 +154,8 @@ def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
     no_terminal_error = NodeFailed(title, NO_TERMINAL, "add --yes to delete it without being asked")
     label = "name" if vm.config.name else "VMID"
     expected = vm.config.name or str(vm.vmid)
-    return (
-        typed(f"Delete VM {vm.vmid} with its disks? Type its {label} to confirm: ", ask, no_terminal_error) == expected
-    )
+    answer = typed(f"Delete VM {vm.vmid} with its disks? Type its {label} to confirm: ", ask, no_terminal_error)
+    return answer == expected
 
 
 def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool) -> tuple[NodeConfig, int | None]:

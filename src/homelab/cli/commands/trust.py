@@ -102,11 +102,9 @@ class IdentityChecks:
         previous = self.store.certificate(host, port, is_confirmed=ca_bundle is not None)
         if previous is None:
             return Standing.NEW, ca_error, ""
-        return (
-            (Standing.TRUSTED, KNOWN, "")
-            if previous == fingerprint
-            else (Standing.CHANGED, f"before: {previous}", previous)
-        )
+        if previous == fingerprint:
+            return Standing.TRUSTED, KNOWN, ""
+        return Standing.CHANGED, f"before: {previous}", previous
 
     def host_key(self, shell: Shell) -> Shown:
         """Fetch and assess the host key of a machine. May raise Unreachable."""
@@ -133,7 +131,9 @@ def _assess_host_key(checked: CheckedKey) -> tuple[Standing, str, str]:
     previous = ", ".join(
         f"{key.kind} {key.fingerprint}" for key in checked.shown.known if key.kind == checked.shown.key.kind
     )
-    return (Standing.CHANGED, f"before: {previous}", previous) if previous else (Standing.NEW, "not in known_hosts", "")
+    if previous:
+        return Standing.CHANGED, f"before: {previous}", previous
+    return Standing.NEW, "not in known_hosts", ""
 
 
 # --- the command ------------------------------------------------------------------------------------------------------

@@ -91,7 +91,7 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     plan = plan._replace(warnings=(*plan.warnings, *script_warnings))
     newer = newer_than(plan, wait_for_published())._replace(setup_scripts=outdated)
     sorted_rows = tuple(rows[number] for number in sorted(rows))
-    status = Status(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
+    status = StatusSnapshot(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
@@ -362,7 +362,7 @@ def newer_lines(newer: Newer) -> list[str]:
 # --- all nodes --------------------------------------------------------------------------------------------------------
 
 
-class Status(NamedTuple):
+class StatusSnapshot(NamedTuple):
     """The state of all nodes at the time `now`, in Unix seconds."""
 
     rows: tuple[Row, ...]
@@ -379,7 +379,7 @@ class Status(NamedTuple):
         return ExitCode.OK if is_as_wanted else ExitCode.FAILED
 
 
-def as_json(status: Status) -> dict[str, object]:
+def as_json(status: StatusSnapshot) -> dict[str, object]:
     """Return the same data as the table, with exact times and sizes."""
     problem = status.k3s.problem
     backups = backup_status.as_json(status.backups)
@@ -449,7 +449,7 @@ DISPENSABLE = ("image", "CPU", "memory")
 """The columns that are dropped, in this order, if the terminal is too narrow."""
 
 
-def show(status: Status, report: Report) -> None:
+def show(status: StatusSnapshot, report: Report) -> None:
     """Print the table of nodes, and below it what a run would do."""
     table = [HEADER, *(cells(row, status.k3s, status.now) for row in status.rows)]
     for dispensable in DISPENSABLE:
@@ -539,7 +539,7 @@ def _row_style(row: Row) -> str:
     return "bold red" if row.problems else "yellow"
 
 
-def next_steps(status: Status) -> list[tuple[list[str], str, tuple[str, ...]]]:
+def next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[str, ...]]]:
     """Return (nodes, what a run would do, cures) tuples. Nodes with the same text and cures are merged."""
     nodes_by_step: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for row in status.rows:
