@@ -1,4 +1,4 @@
-"""Finds each node's VM and judges it: does it run, is it in the cluster, what is at stake with it? Read-only."""
+"""Finds each node's VM and assesses its power state, its k3s membership and the risks of changing it. Read-only."""
 
 from __future__ import annotations
 
@@ -71,27 +71,27 @@ from homelab.state.trust_store import GuestKeys
 
 NEW_VM_TASKS = {DELETE_TASK, *CREATE_TASKS}
 STOPPED_BY_BACKUP = "stopping virtual guest"
-"""In the log of a backup in stop mode. Source: PVE/VZDump.pm."""
+"""Appears in the log of a backup in stop mode. Source: PVE/VZDump.pm."""
 
 
 def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
-    """Verdict, reason and cure by the VM's power state alone, without its k3s membership."""
+    """Return the verdict, reason and cure that follow from the VM's power state, ignoring k3s."""
     status = vm.status
     if TAG_UNFINISHED in vm.config.tags and not data_disk.is_rebuild_mark_stale(vm.config):
         return Verdict.UNFINISHED, f"left unfinished by an earlier run ({status.qmpstatus})", ""
     if vm.is_running:
         return Verdict.HEALTHY, "running", ""
     if is_parked(vm) or (not status.lock and status.status == status.qmpstatus == "stopped"):
-        if (twice := next(guards.plugged_in_twice(vm), None)) and not is_parked(vm):
-            return Verdict.UNKNOWN, f"VM is stopped, and cannot start: {twice.sentence}", twice.cure
+        if (duplicate_disk := next(guards.plugged_in_twice(vm), None)) and not is_parked(vm):
+            return Verdict.UNKNOWN, f"VM is stopped, and cannot start: {duplicate_disk.sentence}", duplicate_disk.cure
         return Verdict.STOPPED, "VM is stopped", ""
     if status.lock:
         return Verdict.UNKNOWN, f"it is locked ({status.lock})", guards.unlocking(vm)
     if (status.status, status.qmpstatus) == ("running", "paused"):
         return Verdict.PAUSED, "VM is paused", ""
     if status.qmpstatus == "io-error":
-        disks = sorted({drive.volume.partition(":")[0] for drive in vm.config.drives if not drive.is_cdrom})
-        cure = f"free space on {' and '.join(disks)} (pvesm status shows it), then on {vm.node}: qm resume {vm.vmid}"
+        storages = sorted({drive.volume.partition(":")[0] for drive in vm.config.drives if not drive.is_cdrom})
+        cure = f"free space on {' and '.join(storages)} (pvesm status shows it), then on {vm.node}: qm resume {vm.vmid}"
         return Verdict.UNKNOWN, "its state is io-error: it was paused when it could not write to its disk", cure
     restart = f"if nothing is working on it, restart it: qm stop {vm.vmid}; qm start {vm.vmid}"
     cure = f"on {vm.node}: qm status {vm.vmid} --verbose shows more; {restart}"
@@ -103,7 +103,7 @@ def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
 
 PARALLEL_READS = 64
 RESTARTED_S = 300
-"""k3s may have been away if a VM has been up for less than this: Nodes may be Ready from before."""
+"""If a VM has been up for less than this, k3s may have been down and a Ready status may be stale."""
 NO_QUORUM = Problem(
     "the Proxmox cluster has no quorum",
     "nothing may be written until most of its members are back",
@@ -118,7 +118,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
         self._k3s = k3s
-        self._stakes = StakesReader(context, k3s)
+        self._assessor = StakesReader(context, k3s)
         self._pve = context.pve
         self._config = context.config
         self._cluster = context.cluster
@@ -132,21 +132,23 @@ class VMHealthChecker(DeprecatedHealthMethods):
             self._context.report.at_work(text="looking at the VMs and the k3s cluster"),
             Workers(PARALLEL_READS) as pool,
         ):
-            asked = pool.submit(self._k3s.observe)
+            k3s_future = pool.submit(self._k3s.observe)
             inventory = self.inventory()
-            seen = list(pool.map(lambda node: self.observe_node(node, inventory), self._config.nodes))
-            seen = [
-                _unless_changed(node._replace(past=self._past_of(node), test_vms=_leftover_test_vms(node, inventory)))
-                for node in seen
+            observed = list(pool.map(lambda node: self.observe_node(node, inventory), self._config.nodes))
+            observed = [
+                _drop_stale_start_failure(
+                    node._replace(past=self._history_of(node), test_vms=_leftover_test_vms(node, inventory))
+                )
+                for node in observed
             ]
             k3s_facts = wait_for_node_status(
-                self._context, self._k3s, asked.result(), lambda facts: self._seemingly_ready(seen, facts)
+                self._context, self._k3s, k3s_future.result(), lambda facts: self._stale_ready_nodes(observed, facts)
             )
-            judged = list(pool.map(lambda node: self._judge(node, k3s_facts, inventory), seen))
+            judged = list(pool.map(lambda node: self._judge(node, k3s_facts, inventory), observed))
         self._context.marker.note_pools(inventory.pools)
         return Facts(tuple(judged), k3s_facts)
 
-    def _past_of(self, node: NodeFacts) -> Past:
+    def _history_of(self, node: NodeFacts) -> Past:
         config = node.vm.config if node.vm else None
         past = past_of(self._context.journal, node.config.vm_name, config)
         if config is None or past.data_disk or data_disk.drive_of(config):
@@ -156,7 +158,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
     # --- which VMs are there ---------------------------------------------------------------------------------
 
     def inventory(self) -> Inventory:
-        """All VMs of the cluster; names still missing in the cluster's list are read from the configs."""
+        """Return all VMs in the cluster. Names that the cluster's list still lacks are read from the VM configs."""
         try:
             resources = self._pve.resources()
         except HomelabError as error:
@@ -175,7 +177,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
     # --- one node --------------------------------------------------------------------------------------------
 
     def observe_node(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
-        """The node's VM and whether it runs, without asking k3s."""
+        """Return the node's VM and its power state, without querying k3s."""
         if problem := self._unreached.get(node.name):
             is_off = node.is_often_off and node.name in self._silent
             reason = f"the node is off, as {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)
@@ -193,16 +195,17 @@ class VMHealthChecker(DeprecatedHealthMethods):
             return _unknown(node, error.problem)
 
     def _vm_elsewhere(self, node: NodeConfig, inventory: Inventory) -> VmFacts | None:
-        """The VM of a node that is not reached, if it has been migrated to one that is."""
+        """Return the VM of an unreachable node, if it has been migrated to a reachable one."""
         row = vm_of_node(node, inventory)
         if row is None or row.node in self._unreached:
             return None
         return VmFacts(row.node, row.vmid, *self._status_and_config(row), row.pool)
 
     def _observe_absence(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
-        """A VM that is not listed counts as absent only if the list is complete and the cluster has quorum.
+        """Return the facts for a node whose VM is not listed.
 
-        A VM that is being created has no name yet, and may be this one.
+        The VM counts as absent only if the list is complete and the cluster has quorum. A VM that is being created has
+        no name yet, and may be this one.
         """
         if not self._is_quorate():
             return _unknown(node, NO_QUORUM)
@@ -210,10 +213,10 @@ class VMHealthChecker(DeprecatedHealthMethods):
             return _unknown(node, inventory.unread)
         if not self._pve.sees_all_vms():
             return _unknown(node, _token_problem(self._config.api.token))
-        if making := creation_task(self._pve, node.name, inventory.rows):
-            return _unknown(node, _being_made(*making))
-        if self._is_cut_off(node):  # last, since an error of the node itself tells more
-            return _unknown(node, _cut_off(node))
+        if creation := creation_task(self._pve, node.name, inventory.rows):
+            return _unknown(node, _creation_in_progress_problem(*creation))
+        if self._is_cut_off(node):  # checked last, because the node's own error is more informative
+            return _unknown(node, _cut_off_problem(node))
         return NodeFacts(node, Verdict.ABSENT, f"no VM named {node.vm_name} in Proxmox")
 
     def _observe_vm(self, node: NodeConfig, row: VmRow) -> NodeFacts:
@@ -229,7 +232,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         return self._observe_for_change(facts, vm)
 
     def _status_and_config(self, row: VmRow) -> tuple[VmStatus, VmConfig]:
-        """At the same time where each takes seconds; else one connection is enough."""
+        """Read the VM's status and config, in parallel only if requests are slow."""
         if not self._pve.is_slow():
             return self._pve.vm_status(row.node, row.vmid), self._pve.vm_config(row.node, row.vmid)
         with Workers() as pool:
@@ -245,43 +248,47 @@ class VMHealthChecker(DeprecatedHealthMethods):
             reason = f"a Proxmox task is running on it ({running[0].kind})"
             cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --vmid {vm.vmid} --source active"
             return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
-        if facts.verdict not in (Verdict.PAUSED, Verdict.UNKNOWN) and (lost := missing_storage.trouble(self._pve, vm)):
-            return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}, but {lost}", cure=lost.cure)
+        if facts.verdict not in (Verdict.PAUSED, Verdict.UNKNOWN) and (
+            storage_problem := missing_storage.trouble(self._pve, vm)
+        ):
+            return facts._replace(
+                verdict=Verdict.UNKNOWN, reason=f"{facts.reason}, but {storage_problem}", cure=storage_problem.cure
+            )
         return facts._replace(power=self.power_history(vm), is_changeable=True)
 
     def _is_replacement_requested(self, node: NodeConfig) -> bool:
-        """Is the node named by --replace or --force-replace?"""
+        """Return whether the user requested an operation on this node's VM, for example with --replace."""
         return self._config.request.for_vm(node.number).has_operation
 
     def _is_quorate(self) -> bool:
         return self._cluster is not None and self._cluster.is_quorate
 
     def _is_cut_off(self, node: NodeConfig) -> bool:
-        """Does the cluster call a node offline that answers us?"""
+        """Return whether the Proxmox cluster reports this node as offline although it answers."""
         members = self._cluster.members if self._cluster else ()
         return any(member.name == node.name and not member.is_online for member in members)
 
     def power_history(self, vm: VmFacts) -> PowerHistory:
-        """Raises HomelabError if the host's tasks cannot be read."""
+        """Return what the host knows about the VM's starts and stops. Raise HomelabError if its tasks are unreadable."""
         with Workers() as pool:
             uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
             clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
             tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
         uptime_s = uptime.result()
-        now = clock.result()
-        our_now = self._context.clock.now()
-        started = last_start(vm, now, tasks)
-        booted_at = boot_time(now, uptime_s, our_now)
-        trouble = clock_trouble(vm, tasks, now, booted_at, our_now)
+        host_now = clock.result()
+        local_now = self._context.clock.now()
+        started = last_start(vm, host_now, tasks)
+        booted_at = boot_time(host_now, uptime_s, local_now)
+        clock_problem = clock_trouble(vm, tasks, host_now, booted_at, local_now)
         return PowerHistory(
             host_uptime_s=uptime_s,
             host_boot_time=booted_at,
             last_vm_start_time=started,
-            has_never_run=started is None and not trouble and has_complete_task_list(vm, tasks),
+            has_never_run=started is None and not clock_problem and has_complete_task_list(vm, tasks),
             last_power_task=self._started_by_backup(vm.node, last_power_task(vm, tasks)),
             is_unused=started is None and any(task.succeeded and task.kind in NEW_VM_TASKS for task in tasks),
-            start_failure=self._start_failure(vm.node, None if trouble else failed_start(vm, tasks, booted_at)),
-            clock_trouble=trouble,
+            start_failure=self._start_failure(vm.node, None if clock_problem else failed_start(vm, tasks, booted_at)),
+            clock_trouble=clock_problem,
             has_old_disks=has_old_disks(tasks, started),
         )
 
@@ -295,27 +302,33 @@ class VMHealthChecker(DeprecatedHealthMethods):
         return StartFailure(why, is_unclear or is_outside_vm(why))
 
     def _started_by_backup(self, node: str, task: TaskRow | None) -> TaskRow | None:
-        """A backup in stop mode stops the VM, and starts it again without a task: then that start is the last task."""
+        """Return the last power task, turned into a start if it is a shutdown by a backup.
+
+        A backup in stop mode shuts the VM down and then starts it again without a task of its own.
+        """
         if task is None or (task.kind, task.user, task.token_id) != ("qmshutdown", "root@pam", ""):
             return task
         backups = self._pve.tasks(node, kind=BACKUP_TASK, limit=PAST_TASKS)
-        is_of_backup = any(
-            one.start_time <= task.start_time <= (one.end_time or 0)
-            and one.vmid in ("", task.vmid)
-            and self._has_stopped_vms(node, one)
-            for one in backups
+        is_from_backup = any(
+            backup.start_time <= task.start_time <= (backup.end_time or 0)
+            and backup.vmid in ("", task.vmid)
+            and self._is_stop_mode_backup(node, backup)
+            for backup in backups
         )
-        return task._replace(kind="qmstart") if is_of_backup else task
+        return task._replace(kind="qmstart") if is_from_backup else task
 
-    def _has_stopped_vms(self, node: str, backup: TaskRow) -> bool:
-        """Was it in stop mode? Somebody may switch a VM off during any other. False if its log cannot be read."""
+    def _is_stop_mode_backup(self, node: str, backup: TaskRow) -> bool:
+        """Return whether the backup ran in stop mode, or False if its log cannot be read.
+
+        A shutdown during any other backup was requested by someone else.
+        """
         log = or_none(lambda: self._pve.task_log(node, backup.upid)) or ()
         return any(STOPPED_BY_BACKUP in line for line in log)
 
-    # --- with what k3s says ----------------------------------------------------------------------------------
+    # --- k3s membership --------------------------------------------------------------------------------------
 
     def _live_copy(self, node: NodeFacts, k3s: K3sFacts) -> str:
-        """See live_copy; empty also for a VM that this run will neither start nor replace."""
+        """Return the result of `live_copy`, or "" for a VM that this run will neither start nor replace."""
         if not node.is_down or not node.config.is_enabled or not self._may_delete(node):
             return ""
         is_named = self._is_replacement_requested(node.config)
@@ -323,43 +336,49 @@ class VMHealthChecker(DeprecatedHealthMethods):
             return ""
         return live_copy(node.found, k3s)
 
-    def _seemingly_ready(self, nodes: Sequence[NodeFacts], k3s: K3sFacts) -> list[str]:
-        """The Nodes that are Ready although their VM is off, or hangs since the VMs were restarted."""
+    def _stale_ready_nodes(self, nodes: Sequence[NodeFacts], k3s: K3sFacts) -> list[str]:
+        """Return the Nodes that are Ready although their VM is off, or has been unresponsive since a restart."""
         running = [node.vm for node in nodes if node.vm and node.vm.is_running]
         uuids = {vm.config.uuid for vm in running} - {""}
         is_restarted = any(vm.status.uptime_s < RESTARTED_S for vm in running)
-        ready = [one.name for one in k3s.nodes if is_restarted and one.is_ready and one.system_uuid in uuids]
+        ready = [
+            k3s_node.name
+            for k3s_node in k3s.nodes
+            if is_restarted and k3s_node.is_ready and k3s_node.system_uuid in uuids
+        ]
         silent = [name for name in ready if self._is_silent(name)]
         return [*(self._live_copy(node, k3s) for node in nodes), *silent]
 
     def _is_silent(self, name: str) -> bool:
-        """Has the Node's machine stopped reporting to k3s? False if unknown."""
+        """Return whether the Node's machine has stopped reporting to k3s, or False if that is unknown."""
         with suppress(HomelabError, ValueError):
             return self._k3s.servers.is_silent(name)
         return False
 
     def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
+        """Return the node's facts with its final verdict, taking k3s into account."""
         if copy := self._live_copy(node, k3s):
             reason = f"{node.reason}, but its Node is Ready: it went off just now, or a copy of it runs elsewhere"
             cure = f"run again in a minute; if it stays so, kubectl get node {copy} -o wide shows where the copy runs"
             return node._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure, is_changeable=False)
         if node.vm and node.past.data_disk and data_disk.came_back(node.vm.config, node.past.data_disk, None):
             node = node._replace(has_stale_etcd_data=k3s.is_shared_by(node.vm))
-        if node.vm and node.past.data_disk and (problem := self._trouble_with_data(node, node.past.data_disk, k3s)):
+        if node.vm and node.past.data_disk and (problem := self._data_disk_problem(node, node.past.data_disk, k3s)):
             return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure)
         if node.verdict is Verdict.HEALTHY and (reason := why_not_member(node.found, k3s)):
             node = node._replace(verdict=Verdict.JOINING, reason=reason)
         if node.verdict is Verdict.ABSENT and self._may_create(node):
             return self._judge_absent(node, k3s, inventory)
         if node.vm and self._may_delete(node):
-            node = self._stakes.of_node(node, k3s)
+            node = self._assessor.of_node(node, k3s)
             return node._replace(stakes=node.stakes and node.stakes._replace(unread_names=inventory.unread))
         return node
 
-    def _trouble_with_data(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
-        """See data_disk.trouble; None for a VM that this run has to rebuild, and for one whose k3s is well again.
+    def _data_disk_problem(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
+        """Return the problem with the VM's data disk, if there is one to report.
 
-        Unless that one came back without its data disk: untold, it would be kept off after its next stop.
+        Return None for a VM that this run must rebuild, and for one whose k3s is healthy again. A healthy VM that was
+        restored without its data disk is still reported, because it would be kept off after its next stop.
         """
         vm = node.found
         is_shared = k3s.is_shared_by(node.found)
@@ -367,33 +386,33 @@ class VMHealthChecker(DeprecatedHealthMethods):
         is_resumed = node.verdict is Verdict.UNFINISHED and (node.past.rebuild or not node.has_stale_etcd_data)
         if is_resumed or is_named or self._config.request.for_vm(node.config.number).force:
             return None
-        is_well = vm.is_running and not why_not_member(vm, k3s) and not is_shared
-        has_trouble = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None
-        if not has_trouble or (is_well and data_disk.drive_of(vm.config)):
+        is_healthy = vm.is_running and not why_not_member(vm, k3s) and not is_shared
+        has_problem = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None
+        if not has_problem or (is_healthy and data_disk.drive_of(vm.config)):
             return None
         tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)) or ()
-        restored_at = max((one.start_time for one in tasks if one.kind in RESTORING_TASKS), default=None)
-        if is_well and not data_disk.came_back(vm.config, known, restored_at):
+        restored_at = max((task.start_time for task in tasks if task.kind in RESTORING_TASKS), default=None)
+        if is_healthy and not data_disk.came_back(vm.config, known, restored_at):
             return None
         return data_disk.trouble(vm, known, restored_at, is_shared=is_shared)
 
     def _judge_absent(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
-        """Unless the node has a VM of homelab under another name, or `.env` has another name for the node."""
+        """Confirm that the VM is absent, unless it exists under another name or `.env` misnames the node."""
         try:
-            found = self._misnamed_vm(node, k3s, inventory)
+            misnamed_vm = self._misnamed_vm(node, k3s, inventory)
         except HomelabError as error:
             return node._replace(verdict=Verdict.UNKNOWN, reason=str(error), cure=error.cure)
-        if found is None:
+        if misnamed_vm is None:
             is_new = node.past.replacing is None and k3s.node(node.config.vm_name) is None
             misspelled = misspelled_node_problem(node.config) if is_new else None
             return _unknown(node.config, misspelled) if misspelled else node
-        problem = wrong_name_problem(node.config, found, k3s)
-        return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure, vm=found)
+        problem = wrong_name_problem(node.config, misnamed_vm, k3s)
+        return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure, vm=misnamed_vm)
 
     def _misnamed_vm(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> VmFacts | None:
-        """A VM of homelab on the node whose name is not in `.env`.
+        """Return a managed VM on the node whose name is not in `.env`.
 
-        If a replacement is to be resumed, only the VM to be replaced: somebody may have renamed it.
+        If a replacement is being resumed, only the VM being replaced counts, since someone may have renamed it.
         """
         replaced = node.past.replacing
         for row in unassigned_vms(node.name, self._config.nodes, inventory):
@@ -409,10 +428,10 @@ class VMHealthChecker(DeprecatedHealthMethods):
         return None
 
     def _may_create(self, node: NodeFacts) -> bool:
-        """Could this run create a VM here without following a VMID_n?"""
-        wanted = node.config
-        is_meant = wanted.is_enabled and self._config.request.is_worked_on(wanted.number)
-        return is_meant and wanted.vmid is None
+        """Return whether this run could create a VM on the node without a configured VMID_n."""
+        node_config = node.config
+        is_selected = node_config.is_enabled and self._config.request.is_worked_on(node_config.number)
+        return is_selected and node_config.vmid is None
 
     def _may_delete(self, node: NodeFacts) -> bool:
         if not self._config.request.is_worked_on(node.config.number):
@@ -424,8 +443,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
         )
 
 
-def _unless_changed(node: NodeFacts) -> NodeFacts:
-    """Forget that the VM did not start if somebody has changed its configuration since, perhaps to repair it."""
+def _drop_stale_start_failure(node: NodeFacts) -> NodeFacts:
+    """Drop a recorded start failure if the VM's config has changed since, because that may have fixed it."""
     failed_with = node.past.config_not_started
     if not failed_with or node.vm is None or node.vm.config.digest == failed_with:
         return node
@@ -437,28 +456,34 @@ def _leftover_test_vms(node: NodeFacts, inventory: Inventory) -> tuple[int, ...]
 
 
 def live_copy(vm: VmFacts, k3s: K3sFacts) -> str:
-    """The Ready Node of a VM that is off: a copy of it runs elsewhere. Restored backups keep the system UUID."""
+    """Return the name of a stopped VM's Node if it is Ready, which means that a copy runs elsewhere, or "".
+
+    A copy has the same Node because a restored backup keeps the system UUID.
+    """
     nodes = () if vm.is_running else k3s.nodes
-    return next((one.name for one in nodes if one.is_ready and one.system_uuid == vm.config.uuid != ""), "")
+    return next((node.name for node in nodes if node.is_ready and node.system_uuid == vm.config.uuid != ""), "")
 
 
 def wait_for_node_status(
     context: Context, k3s: K3sManager, facts: K3sFacts, seemingly_ready: Callable[[K3sFacts], Sequence[str]]
 ) -> K3sFacts:
-    """The facts when k3s has noticed which VMs are down: for up to a minute their Nodes are still Ready."""
+    """Wait until k3s has noticed which VMs are down, and return its facts.
+
+    The Node of a stopped VM stays Ready for up to a minute.
+    """
     deadline = context.clock.now() + NOTICED_WITHIN_S
-    told: list[str] = []
-    while (seen := sorted(filter(None, seemingly_ready(facts)))) and context.clock.now() < deadline:
-        if seen != told:
-            context.report.progress(f"waiting until k3s has noticed the state of {' and '.join(seen)}")
-            told = seen
+    reported: list[str] = []
+    while (stale_nodes := sorted(filter(None, seemingly_ready(facts)))) and context.clock.now() < deadline:
+        if stale_nodes != reported:
+            context.report.progress(f"waiting until k3s has noticed the state of {' and '.join(stale_nodes)}")
+            reported = stale_nodes
         context.clock.sleep(10.0)
         facts = k3s.observe()
     return facts
 
 
 def why_not_member(vm: VmFacts, k3s: K3sFacts) -> str:
-    """Why a running VM is not a Ready Node; empty if it is one, by its UUID, or if no cluster is configured."""
+    """Return why a running VM is not a Ready Node, matched by UUID. Return "" if it is, or k3s is not configured."""
     if not k3s.is_wanted:
         return ""
     if k3s.problem:
@@ -471,18 +496,18 @@ def why_not_member(vm: VmFacts, k3s: K3sFacts) -> str:
     return "" if node.is_ready else f"running; its Node {node.name} is not Ready"
 
 
-def _on_another_node(facts: NodeFacts, where: str) -> NodeFacts:
-    reason = f"{facts.reason}, but it is on {where}, not on {facts.name}: left alone"
+def _on_another_node(facts: NodeFacts, actual_host: str) -> NodeFacts:
+    reason = f"{facts.reason}, but it is on {actual_host}, not on {facts.name}: left alone"
     online = " --online" if facts.found.status.status == "running" else ""
-    move = f"on {where}, qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
-    system = facts.found.config.system_drive
+    move = f"on {actual_host}, qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
+    os_drive = facts.found.config.system_drive
     storage = facts.config.disk_storage
-    move += f" --targetstorage {storage}" if system and not system.volume.startswith(f"{storage}:") else ""
+    move += f" --targetstorage {storage}" if os_drive and not os_drive.volume.startswith(f"{storage}:") else ""
     cure = f"move it back ({move}){'' if online else ' or start it there'}"
     return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
 
 
-def _cut_off(node: NodeConfig) -> Problem:
+def _cut_off_problem(node: NodeConfig) -> Problem:
     return Problem(
         f"{node.name} has lost the Proxmox cluster",
         "it answers, but the cluster calls it offline; a VM made there now would not belong to the cluster",
@@ -491,11 +516,11 @@ def _cut_off(node: NodeConfig) -> Problem:
     )
 
 
-def _being_made(place: str, task: TaskRow) -> Problem:
+def _creation_in_progress_problem(host: str, task: TaskRow) -> Problem:
     return Problem(
-        f"a VM is being created on {place}",
+        f"a VM is being created on {host}",
         f"task {task.kind} of VM {task.vmid}, which may be this node's VM",
-        f"wait for it to end: pvesh get /nodes/{place}/tasks --source active; then run again",
+        f"wait for it to end: pvesh get /nodes/{host}/tasks --source active; then run again",
     )
 
 

@@ -1,4 +1,4 @@
-"""Finds out whether a VM's disks are on a storage that Proxmox no longer has, and under which name they are now."""
+"""Detects VM disks on a storage that Proxmox no longer has, and looks for that storage under a new name."""
 
 from __future__ import annotations
 
@@ -14,30 +14,32 @@ from homelab.runtime.invocation import command
 
 
 def trouble(pve: Proxmox, vm: VmFacts) -> Problem | None:
-    """Why the VM cannot start, if a storage was renamed or removed. None unless Proxmox says so itself.
+    """Return why the VM cannot start if one of its storages was renamed or removed.
 
-    Unused disks do not keep a VM from starting.
+    Return None unless Proxmox itself reports the storage as unknown. Unused disks do not prevent a start.
     """
-    own = [drive for drive in vm.config.drives if f"vm-{vm.vmid}-" in drive.volume and ":" in drive.volume]
-    needed = sorted({_storage(drive) for drive in own if drive not in vm.config.unused_drives})
-    gone = next((storage for storage in needed if _is_gone(pve, vm, storage)), None)
-    if gone is None:
+    vm_drives = [drive for drive in vm.config.drives if f"vm-{vm.vmid}-" in drive.volume and ":" in drive.volume]
+    needed = sorted({_storage(drive) for drive in vm_drives if drive not in vm.config.unused_drives})
+    missing = next((storage for storage in needed if _is_gone(pve, vm, storage)), None)
+    if missing is None:
         return None
-    drives = [drive for drive in own if _storage(drive) == gone]
+    drives = [drive for drive in vm_drives if _storage(drive) == missing]
     slots = ", ".join(drive.key for drive in drives)
-    what = f"it has disks on the storage {gone} ({slots}), and Proxmox has no storage of that name any more"
+    what = f"it has disks on the storage {missing} ({slots}), and Proxmox has no storage of that name any more"
     disks = [drive for drive in drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
     if not disks and (system := vm.config.system_drive):  # Proxmox fills a new cloud-init drive at the next start
-        new = {drive.key: f"{_storage(system)}:cloudinit" for drive in drives if drive.is_cdrom}
-        return Problem(what, "", _setting(vm, new))
-    for storage, held in _other_disks(pve, vm).items():
-        found = [drive for drive in drives if drive.volume.replace(f"{gone}:", f"{storage}:", 1) in held]
-        if all(disk in found for disk in disks):
-            texts = {drive.key: vm.config.values[drive.key].replace(f"{gone}:", f"{storage}:", 1) for drive in found}
-            cure = f"if {gone} is called {storage} now, {_setting(vm, texts)}"
+        cloud_init_drives = {drive.key: f"{_storage(system)}:cloudinit" for drive in drives if drive.is_cdrom}
+        return Problem(what, "", _qm_set_hint(vm, cloud_init_drives))
+    for storage, volumes in _unreferenced_volumes(pve, vm).items():
+        matching = [drive for drive in drives if drive.volume.replace(f"{missing}:", f"{storage}:", 1) in volumes]
+        if all(disk in matching for disk in disks):
+            settings = {
+                drive.key: vm.config.values[drive.key].replace(f"{missing}:", f"{storage}:", 1) for drive in matching
+            }
+            cure = f"if {missing} is called {storage} now, {_qm_set_hint(vm, settings)}"
             return Problem(what, f"{storage} has disks of the same names", cure)
     delete = command(f"delete-vm {vm.node} {vm.vmid} --force")
-    cure = f"add {gone} again (Datacenter > Storage); if these disks are lost for good: {delete}, then run again"
+    cure = f"add {missing} again (Datacenter > Storage); if these disks are lost for good: {delete}, then run again"
     return Problem(what, "", cure)
 
 
@@ -53,18 +55,18 @@ def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:
     return False
 
 
-def _other_disks(pve: Proxmox, vm: VmFacts) -> dict[str, set[str]]:
-    """By storage, as far as they can be read: the volumes with the VM's number that its config does not name."""
-    named = {drive.volume for drive in vm.config.drives}
-    found = {}
+def _unreferenced_volumes(pve: Proxmox, vm: VmFacts) -> dict[str, set[str]]:
+    """Return, for each readable storage, the volumes with the VM's VMID that its config does not list."""
+    referenced = {drive.volume for drive in vm.config.drives}
+    by_storage = {}
     with suppress(HomelabError):
         for storage in pve.storages(vm.node):
             if "images" in storage.content and storage.is_active:
                 rows = pve.disks_of_vm(vm.node, storage.name, vm.vmid) or ()
-                found[storage.name] = {row.volume for row in rows} - named
-    return found
+                by_storage[storage.name] = {row.volume for row in rows} - referenced
+    return by_storage
 
 
-def _setting(vm: VmFacts, values: Mapping[str, str]) -> str:
-    words = [word for key, text in values.items() for word in (f"--{key}", text)]
-    return f"on {vm.node}, while the VM is off: qm set {vm.vmid} {join(words)}"
+def _qm_set_hint(vm: VmFacts, values: Mapping[str, str]) -> str:
+    argv = [arg for key, text in values.items() for arg in (f"--{key}", text)]
+    return f"on {vm.node}, while the VM is off: qm set {vm.vmid} {join(argv)}"

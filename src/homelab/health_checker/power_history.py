@@ -1,4 +1,4 @@
-"""What a node's task list says about a VM that is down: when it last ran, who stopped it, whether it starts. Pure."""
+"""Pure functions that read from a node's task list when a VM last ran, who stopped it, and whether it starts."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from homelab.model import (
 CREATED_WITHIN_S = 60
 """Largest difference between a VM's creation time and the start of the task that created it."""
 PAST_TASKS = 500
-"""How many tasks of a VM are read to find its last start and stop: snapshots and backups add some each day."""
+"""How many tasks are read to find a VM's last start and stop. Snapshots and backups add several each day."""
 SAME_CAUSE_S = 3600
-"""If another VM did not start on the same host either, so shortly before or after, that is the host's fault."""
+"""If another VM on the host failed to start within this time, the host is at fault."""
 CHANGES_NOTHING = frozenset({BACKUP_TASK, *CONSOLE_TASKS, *STOP_TASKS})
-"""After such a task, a VM that did not start would not start now."""
+"""Tasks that cannot have fixed a VM that failed to start."""
 
 
 def boot_time(now: int | None, uptime_s: int | None, our_now: float) -> int | None:
-    """When the host booted, by its own clock. None if unknown.
+    """Return when the host booted, by its own clock, or None if that is unknown.
 
-    That is so too if its clock is days off: one without a battery may begin each boot with the same date.
+    It is also unknown if the clock is days off, because a clock without a battery may start each boot at the same date.
     """
     if now is None or uptime_s is None or abs(now - our_now) > DAY_S:
         return None
@@ -45,10 +45,10 @@ def boot_time(now: int | None, uptime_s: int | None, our_now: float) -> int | No
 def clock_trouble(
     vm: VmFacts, tasks: Sequence[TaskRow], now: int | None, host_boot_time: int | None, our_now: float
 ) -> str:
-    """Why the times on a host do not tell what happened first; empty if they do, or could not be read.
+    """Return why the host's timestamps cannot order events, or "" if they can or the clock was unreadable.
 
-    A host may boot with the time of a hardware clock that is wrong, or in local time, and set it right later.
-    `now` is its present time, `our_now` that of this machine.
+    A host may boot with a hardware clock that is wrong or in local time, and correct it later. `now` is the host's
+    current time, and `our_now` is this machine's.
     """
     if now is None:
         return ""
@@ -64,34 +64,37 @@ def clock_trouble(
     return ""
 
 
-def _got_its_vmid_at(vm: VmFacts, tasks: Sequence[TaskRow]) -> int:
-    """Earlier tasks belong to another VM. A clone has the creation time of its original, so deletions count too."""
+def _vmid_assigned_at(vm: VmFacts, tasks: Sequence[TaskRow]) -> int:
+    """Return when the VM got its VMID. Earlier tasks belong to another VM.
+
+    Deletions count too, because a clone inherits the creation time of its original.
+    """
     deletions = (task.start_time for task in tasks if task.kind == DELETE_TASK and task.succeeded)
     return max([vm.config.created_at, *deletions])
 
 
 def last_start(vm: VmFacts, now: int | None, tasks: Sequence[TaskRow]) -> int | None:
-    """When the VM was last started, since it was created or restored, in the host's Unix time; None if unknown."""
+    """Return the host's Unix time of the VM's last start since it was created or restored, or None if unknown."""
     if vm.status.status == "running":
         return None if now is None else now - vm.status.uptime_s
-    made_at = max([_got_its_vmid_at(vm, tasks), *(task.start_time for task in tasks if task.kind == RESTORE_TASK)])
+    created_at = max([_vmid_assigned_at(vm, tasks), *(task.start_time for task in tasks if task.kind == RESTORE_TASK)])
     starts = (task for task in tasks if task.kind == START_TASK and task.succeeded)
-    return max((task.start_time for task in starts if task.start_time >= made_at), default=None)
+    return max((task.start_time for task in starts if task.start_time >= created_at), default=None)
 
 
 def has_old_disks(tasks: Sequence[TaskRow], since: int | None) -> bool:
-    """Has the VM come back from a backup or snapshot since this time, such as that of its last start? None: ever."""
+    """Return whether the VM was restored from a backup or snapshot after `since`, or ever if that is None."""
     return any(task.kind in RESTORING_TASKS and task.start_time >= (since or 0) for task in tasks)
 
 
 def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | None) -> TaskRow | None:
-    """The VM's last start, if it failed and nobody has changed the VM since.
+    """Return the VM's last start task, if it failed and nobody has changed the VM since.
 
-    A start that failed while the host was coming up does not count: its storages or bridges may have been late.
+    A start that failed while the host was booting does not count, because storages or bridges may not have been ready.
     """
     if vm.status.status == "running" or host_boot_time is None:
         return None
-    since = max(_got_its_vmid_at(vm, tasks), host_boot_time + GRACE_AFTER_BOOT_S)
+    since = max(_vmid_assigned_at(vm, tasks), host_boot_time + GRACE_AFTER_BOOT_S)
     ended = (task for task in tasks if task.end_time is not None and task.start_time >= since)
     newest = _newest(task for task in ended if task.kind not in CHANGES_NOTHING)
     if newest is None or newest.kind != START_TASK or newest.succeeded or "already running" in newest.exit_status:
@@ -100,7 +103,10 @@ def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | No
 
 
 def is_fault_of_host(failed: TaskRow, starts: Sequence[TaskRow]) -> bool:
-    """Did another VM not start on the same host either, at about that time? `starts` are those of all its VMs."""
+    """Return whether another VM on the host failed to start at about the same time.
+
+    `starts` are the start tasks of all VMs on the host.
+    """
     others = [task for task in starts if task.vmid != failed.vmid and task.end_time is not None]
     nearest = min(others, key=lambda task: abs(task.start_time - failed.start_time), default=None)
     if nearest is None or nearest.succeeded:
@@ -109,22 +115,24 @@ def is_fault_of_host(failed: TaskRow, starts: Sequence[TaskRow]) -> bool:
 
 
 def has_complete_task_list(vm: VmFacts, tasks: Sequence[TaskRow]) -> bool:
-    """Does the node's task list go back to the VM's creation, without a migration or restore since?"""
-    is_made_here = any(is_creation_of(vm, task) for task in tasks)
-    made_at = vm.config.created_at
-    is_other = any(task.kind in ("qmigrate", RESTORE_TASK) and task.start_time > made_at for task in tasks)
-    return is_made_here and not is_other
+    """Return whether the node's task list goes back to the VM's creation, with no migration or restore since."""
+    was_created_here = any(is_creation_of(vm, task) for task in tasks)
+    created_at = vm.config.created_at
+    was_moved_or_restored = any(
+        task.kind in ("qmigrate", RESTORE_TASK) and task.start_time > created_at for task in tasks
+    )
+    return was_created_here and not was_moved_or_restored
 
 
 def is_creation_of(vm: VmFacts, task: TaskRow) -> bool:
-    """Did the task make the VM, by the time of creation in its configuration? `task` is one of its VMID."""
+    """Return whether this task of the VM's VMID created it, judging by the creation time in its config."""
     return task.kind in CREATE_TASKS and abs(task.start_time - vm.config.created_at) <= CREATED_WITHIN_S
 
 
 def last_power_task(vm: VmFacts, tasks: Sequence[TaskRow]) -> TaskRow | None:
-    """The newest finished task that started or stopped this VM, whether or not it succeeded."""
+    """Return the newest finished task that started or stopped this VM, whether or not it succeeded."""
     ended = (task for task in tasks if task.kind in POWER_TASKS and task.end_time is not None)
-    since = _got_its_vmid_at(vm, tasks)
+    since = _vmid_assigned_at(vm, tasks)
     return _newest(task for task in ended if task.start_time >= since)
 
 

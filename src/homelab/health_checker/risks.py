@@ -1,4 +1,4 @@
-"""Finds out what is at stake if a VM is deleted or gets another system. Read-only; guards judges it."""
+"""Assesses what deleting or rebuilding a VM would affect. Read-only. The guards judge the result."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from homelab.state.journal import past_of, vm_of_new_cluster
 
 
 class StakesReader:
-    """For the plan, and once more just before a VM is changed."""
+    """Assesses the risks for the plan, and again just before a VM is changed."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
@@ -44,40 +44,43 @@ class StakesReader:
         self._k3s = k3s
 
     def of_node(self, node: NodeFacts, cluster: K3sFacts) -> NodeFacts:
-        """The node with its stakes: a VM that was never finished would be deleted, any other get a new system."""
+        """Return the node with its risk assessment: for deletion if the VM was never finished, otherwise for a rebuild."""
         if node.is_half_made:
-            return node._replace(stakes=self._of_deleting(node.found, node.config.vm_name, cluster))
+            return node._replace(stakes=self._assess_deletion(node.found, node.config.vm_name, cluster))
         moves_data = self._may_move_data(node, cluster)
-        stakes = self._of_new_system(node.found, node.config, cluster, moves_data=moves_data)
+        stakes = self._assess_rebuild(node.found, node.config, cluster, moves_data=moves_data)
         return node._replace(stakes=stakes, data_migration=DataMigration.LIVE if moves_data else DataMigration.NONE)
 
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, cluster: K3sFacts) -> tuple[Guard, ...]:
-        """The guards of Proxmox and k3s that no command-line option overrides."""
+        """Return the guards against deleting the VM that the command-line options do not override."""
         consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {expected_name}")
-        stakes = self._of_deleting(vm, expected_name, cluster)
-        number = next((one.number for one in self._context.config.nodes if one.vm_name == expected_name), None)
-        found = guards.against_deleting(vm, expected_name, cluster, stakes, consent)
-        return guards.not_overridden(found, self._request.for_vm(number))
+        stakes = self._assess_deletion(vm, expected_name, cluster)
+        number = next((node.number for node in self._context.config.nodes if node.vm_name == expected_name), None)
+        applicable = guards.against_deleting(vm, expected_name, cluster, stakes, consent)
+        return guards.not_overridden(applicable, self._request.for_vm(number))
 
     def reasons_against_rebuilding(
         self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool = False
     ) -> tuple[Guard, ...]:
-        """Likewise; see NodeFacts for `moves_data`."""
-        stakes = self._of_new_system(vm, node, cluster, moves_data=moves_data)
+        """Return the guards against rebuilding the VM that the command-line options do not override.
+
+        `moves_data` means that the k3s data of a single-disk VM will be moved to a data disk.
+        """
+        stakes = self._assess_rebuild(vm, node, cluster, moves_data=moves_data)
         request = self._request.for_vm(node.number)
-        found = guards.against_new_system(vm, node, cluster, stakes, request)
-        return guards.not_overridden(found, request)
+        applicable = guards.against_new_system(vm, node, cluster, stakes, request)
+        return guards.not_overridden(applicable, request)
 
     # --- the VM ----------------------------------------------------------------------------------------------
 
-    def _of_deleting(self, vm: VmFacts, name: str, cluster: K3sFacts) -> Stakes:
-        is_begun = self._is_begun(vm, name)
+    def _assess_deletion(self, vm: VmFacts, name: str, cluster: K3sFacts) -> Stakes:
+        is_begun = self._is_resumed(vm, name)
         with Workers() as pool:
             snapshots = pool.submit(or_none, lambda: self._pve.has_snapshots(vm.node, vm.vmid))
             firewall = pool.submit(or_none, lambda: self._pve.own_firewall(vm.node, vm.vmid))
             acl_paths = pool.submit(or_none, lambda: self._pve.vm_acl_paths(vm.vmid))
             jobs = pool.submit(or_none, lambda: self._pve.replication_jobs(vm.node, vm.vmid))
-            attached = self._attached(vm, is_begun=is_begun)
+            attached = self._read_attachments(vm, is_begun=is_begun)
         attached = replace(
             attached,
             has_snapshots=snapshots.result(),
@@ -88,10 +91,10 @@ class StakesReader:
         risks = self._k3s.risks.of_deleting(vm, cluster)
         return Stakes(attached, risks, is_begun=is_begun, has_new_cluster=self._has_new_cluster(vm, cluster))
 
-    def _of_new_system(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> Stakes:
-        is_begun = self._is_begun(vm, node.vm_name)
+    def _assess_rebuild(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> Stakes:
+        is_begun = self._is_resumed(vm, node.vm_name)
         has_new_cluster = self._has_new_cluster(vm, cluster)
-        attached = self._attached(vm, is_begun=is_begun)
+        attached = self._read_attachments(vm, is_begun=is_begun)
         keeps_member = moves_data or self.stays_member(node, vm)
         may_read = keeps_member and attached.missing_disks == () and self._may_read_old_disk(vm, node)
         if is_in_use(vm.config) or (moves_data and not has_new_cluster):
@@ -105,8 +108,8 @@ class StakesReader:
         may_plug = config.takes_disks_while_running and not (config.is_protected or config.has_unusual_hardware)
         return may_plug and is_in_use(config) and self._request.for_vm(node.number).operation is not Operation.UNDO
 
-    def _attached(self, vm: VmFacts, *, is_begun: bool) -> Attachments:
-        """The VM's disks and its config without pending changes."""
+    def _read_attachments(self, vm: VmFacts, *, is_begun: bool) -> Attachments:
+        """Read which of the VM's disks are missing, and its config without pending changes."""
         with Workers() as pool:
             current = pool.submit(or_none, lambda: self._pve.vm_config(vm.node, vm.vmid, is_current=True))
             missing_disks = pool.submit(or_none, lambda: () if is_begun else self._missing_disks(vm))
@@ -117,32 +120,33 @@ class StakesReader:
         )
 
     def _missing_disks(self, vm: VmFacts) -> tuple[str, ...] | None:
-        """The disks that their storage does not list; none for a VM that was never finished, None if unknown."""
+        """Return the disks that their storage does not list, or None if unknown. An unfinished VM has none."""
         if TAG_UNFINISHED in vm.config.tags:
             return ()
         volumes = [drive.volume for drive in vm.config.drives if not drive.is_cdrom and ":" in drive.volume]
-        on_storages = [volume for volume in volumes if not volume.startswith("/")]  # else it is a disk of the host
+        on_storages = [volume for volume in volumes if not volume.startswith("/")]  # a path is a passed-through disk
         return self._pve.missing_disks(vm.node, vm.vmid, on_storages)
 
-    def _is_begun(self, vm: VmFacts, name: str) -> bool:
-        past = past_of(self._context.journal, name, vm.config)
-        begun = past.replacing
-        return past.rebuild is not None or (begun is not None and begun.uuid == vm.config.uuid)
+    def _is_resumed(self, vm: VmFacts, name: str) -> bool:
+        history = past_of(self._context.journal, name, vm.config)
+        replacement = history.replacing
+        return history.rebuild is not None or (replacement is not None and replacement.uuid == vm.config.uuid)
 
     def _has_new_cluster(self, vm: VmFacts, cluster: K3sFacts) -> bool:
         return not cluster.is_wanted and vm.config.uuid == vm_of_new_cluster(self._context.journal) != ""
 
-    # --- its member ------------------------------------------------------------------------------------------
+    # --- membership ------------------------------------------------------------------------------------------
 
     def stays_member(self, node: NodeConfig, vm: VmFacts) -> bool:
-        """Does the VM go on as the member that it is when it gets another system? That takes a data disk."""
-        return is_in_use(vm.config) and self._keeps_its_place(node, vm)
+        """Return whether the VM remains the same k3s node after a rebuild, which requires a data disk."""
+        return is_in_use(vm.config) and self._can_keep_identity(node, vm)
 
     def _may_move_data(self, node: NodeFacts, cluster: K3sFacts) -> bool:
-        """Has the VM one disk, and could it go on as the member that it is if its data got another?
+        """Return whether a single-disk VM could remain the same k3s node if its data moved to a data disk.
 
-        Not if an earlier run has begun to make a new member, or --force-replace asks for one that lacks nothing. A
-        server whose disk is from a backup is not started once more: it would undo what the others have written since.
+        It cannot if an earlier run has started to replace it with a new node, or if --force-replace asks for a new node
+        and there is no data to save. A server whose disk was restored from a backup is not started again, because it
+        would undo what the other servers have written since.
         """
         vm = node.found
         number = node.config.number
@@ -154,44 +158,50 @@ class StakesReader:
         if self._request.for_vm(number).force and not self._has_data_to_save(node, cluster):
             return False
         may_be_shared = cluster.is_shared_by(vm) or not (cluster.is_known or cluster.known_servers)
-        has_old_data = may_be_shared and (node.power.has_old_disks or self._may_have_gone_back(vm, cluster))
-        return not has_old_data and self._keeps_its_place(node.config, vm)
+        has_old_data = may_be_shared and (node.power.has_old_disks or self._may_be_restored(vm, cluster))
+        return not has_old_data and self._can_keep_identity(node.config, vm)
 
     def _may_be_silent_server(self, node: NodeFacts, cluster: K3sFacts) -> bool:
-        """May it be because of this VM that k3s does not answer?
+        """Return whether this VM may be the reason that k3s does not answer.
 
-        If no run has ever seen the cluster, that may be so of a VM that shows no life, and that its owner has named.
+        If no run has ever seen the cluster, this includes an unresponsive VM that the user requested by name.
         """
         vm = node.found
         if cluster.problem is None:
             return False
         if node.is_down or node.past.is_due:
             return cluster.knows_as_server(vm) or (node.past.is_due and not cluster.known_servers)
-        may_be_one = cluster.knows_as_server(vm) or not (cluster.known_servers or cluster.role_tag(vm) == TAG_AGENT)
+        may_be_server = cluster.knows_as_server(vm) or not (cluster.known_servers or cluster.role_tag(vm) == TAG_AGENT)
         is_requested = self._request.for_vm(node.config.number).has_operation
-        return may_be_one and is_requested and not does_agent_answer(self._pve, vm)
+        return may_be_server and is_requested and not does_agent_answer(self._pve, vm)
 
     def _has_data_to_save(self, node: NodeFacts, cluster: K3sFacts) -> bool:
-        """Have pods data on the VM's disk that nobody has given up, and may the VM be started to fetch it?"""
+        """Return whether the VM's disk has pod data whose loss was not accepted, and the VM may be started for it."""
         if node.is_kept_off or self._request.for_vm(node.config.number).allow_data_loss:
             return False
         has_data = self._k3s.risks.of_deleting(node.found, cluster).data != ()
-        return has_data and not self._attached(node.found, is_begun=False).missing_disks
+        return has_data and not self._read_attachments(node.found, is_begun=False).missing_disks
 
-    def _may_have_gone_back(self, vm: VmFacts, cluster: K3sFacts) -> bool:
-        """Was the VM restored or rolled back since its Node last reported, even if somebody has started it since?"""
-        member = cluster.node(vm.config.name.lower())
-        if not cluster.problem and (member is None or member.is_ready):
+    def _may_be_restored(self, vm: VmFacts, cluster: K3sFacts) -> bool:
+        """Return whether the VM may have been restored or rolled back since its Node last reported.
+
+        This holds even if someone has started the VM since.
+        """
+        k3s_node = cluster.node(vm.config.name.lower())
+        if not cluster.problem and (k3s_node is None or k3s_node.is_ready):
             return False
         tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS))
-        reported_at = ((member.not_ready_since if member else None) or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
+        reported_at = (
+            ((k3s_node.not_ready_since if k3s_node else None) or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
+        )
         return tasks is None or has_old_disks(tasks, int(reported_at))
 
-    def _keeps_its_place(self, node: NodeConfig, vm: VmFacts) -> bool:
-        """Would the cluster take the VM back on another system, if that had its k3s data?
+    def _can_keep_identity(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Return whether the cluster would accept the VM as the same node on a new OS with its k3s data.
 
-        It joins anew if `.env` gives it another role. So does a server whose address changes, which etcd would not let
-        back in, or whose data is from a backup, which would undo what the others have written since.
+        It joins as a new node if `.env` gives it another role. So does a server whose address changes, because etcd
+        would reject it, and a server whose data is from a backup, because that would undo what the others have written
+        since.
         """
         cluster = self._k3s.last_facts
         tag = cluster.role_tag(vm) or (TAG_AGENT if cluster.has_member(vm) else "")
@@ -201,14 +211,14 @@ class StakesReader:
         if role is not Role.SERVER:
             return True
         has_old_data = is_restored(vm.config) and self._k3s.observe().is_shared_by(vm)
-        return not (has_old_data or self._has_moved(node, vm))
+        return not (has_old_data or self._has_new_address(node, vm))
 
-    def _has_moved(self, node: NodeConfig, vm: VmFacts) -> bool:
-        """Has a server another address than its Node, or will it have one? False if that is unknown."""
+    def _has_new_address(self, node: NodeConfig, vm: VmFacts) -> bool:
+        """Return whether a server's address differs, or will differ, from its Node's. Return False if unknown."""
         if own_address(node, vm.config) != static_address(node.ip_config):
             return True
         with suppress(HomelabError):
-            member = self._k3s.servers.node_of(vm.config.uuid)
+            k3s_node = self._k3s.servers.node_of(vm.config.uuid)
             address = known_address(self._pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
-            return member is not None and address not in ("", *member.addresses)
+            return k3s_node is not None and address not in ("", *k3s_node.addresses)
         return False

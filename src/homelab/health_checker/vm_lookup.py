@@ -1,4 +1,4 @@
-"""Which VM of the Proxmox cluster belongs to which node of `.env`."""
+"""Matches the VMs of the Proxmox cluster to the nodes in `.env`."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from homelab.model.settings import NodeConfig, is_address
 
 
 class Inventory(NamedTuple):
-    """All VMs of the cluster, or the `problem` of listing them.
-
-    `unread` says why some of their names are empty. `pools` are the ids of the visible resource pools.
-    """
+    """All VMs of the Proxmox cluster."""
 
     rows: tuple[VmRow, ...]
     problem: Problem | None = None
+    """Why the VMs could not be listed."""
     unread: Problem | None = None
+    """Why the names of some VMs are empty."""
     pools: frozenset[str] = frozenset()
+    """The IDs of the visible resource pools."""
 
     def named(self, name: str) -> tuple[VmRow, ...]:
-        """Ignores case: older VMs may have capitals in their names, Nodes never do."""
+        """Return the VMs with this name, ignoring case. Older VMs may have capitals in their names, unlike Nodes."""
         return tuple(row for row in self.rows if row.name.lower() == name and not row.is_container)
 
     def numbered(self, vmid: int) -> VmRow | None:
@@ -32,14 +32,14 @@ class Inventory(NamedTuple):
 
 
 def vm_of_node(node: NodeConfig, inventory: Inventory) -> VmRow | None:
-    """The one VM that belongs to this node: by VMID_n (whose name must match), else by name."""
+    """Return the node's VM, found by VMID_n if that is set and otherwise by name. The name must match either way."""
     named = inventory.named(node.vm_name)
     if node.vmid is not None:
         return _vm_by_vmid(node, node.vmid, inventory, named)
     if len(named) > 1:
         raise NodeFailed(
             f"{node.vm_name} is not unique",
-            f"VMs with that name are {_places(named)}",
+            f"VMs with that name are {_format_locations(named)}",
             f"rename the wrong one, or set {node.key('VMID')} to the right one",
         )
     return named[0] if named else None
@@ -52,7 +52,7 @@ def _vm_by_vmid(node: NodeConfig, vmid: int, inventory: Inventory, named: tuple[
     if row is None and named:
         raise NodeFailed(
             f"{node.key('VMID')}={vmid} does not exist",
-            f"{node.vm_name} is VM {_places(named)}",
+            f"{node.vm_name} is VM {_format_locations(named)}",
             f"set {node.key('VMID')}={named[0].vmid}, or rename that VM",
         )
     if row and (row.is_container or row.name.lower() != node.vm_name):
@@ -65,31 +65,37 @@ def _vm_by_vmid(node: NodeConfig, vmid: int, inventory: Inventory, named: tuple[
     return row
 
 
-def _places(rows: tuple[VmRow, ...]) -> str:
+def _format_locations(rows: tuple[VmRow, ...]) -> str:
     return ", ".join(f"{row.vmid} on {row.node}" for row in rows)
 
 
 def unassigned_vms(node: str, nodes: Sequence[NodeConfig], inventory: Inventory) -> tuple[VmRow, ...]:
-    """The VMs on a Proxmox node whose name belongs to no node of `.env`."""
+    """Return the VMs on a Proxmox node whose names belong to no node in `.env`."""
     claimed = {other.vm_name for other in nodes}
     rows = (row for row in inventory.rows if row.node == node and not row.is_container)
     return tuple(row for row in rows if row.name.lower() not in claimed)
 
 
 def is_from_homelab(config: VmConfig) -> bool:
-    """Did homelab create it or join it to k3s? The small VM of a start test has neither tag."""
+    """Return whether homelab created the VM or joined it to k3s. The start probe's test VM has neither tag."""
     return bool(config.tags & {TAG, *MEMBER_TAGS}) and not config.is_template
 
 
 def is_parked(vm: VmFacts) -> bool:
-    """Is it off and tagged homelab-keep? Then the node may get another VM. To back it up, Proxmox starts it paused."""
+    """Return whether the VM is off and tagged homelab-keep, in which case the node may get another VM.
+
+    Proxmox starts a stopped VM in a paused state to back it up, which still counts as off.
+    """
     is_backed_up = (vm.status.qmpstatus, vm.status.lock) == ("prelaunch", "backup")
     return TAG_KEEP in vm.config.tags and (vm.status.status == "stopped" or is_backed_up)
 
 
 def misspelled_node_problem(node: NodeConfig) -> Problem | None:
-    """That a new VM would get the name of a node that is called otherwise. Once that is corrected, it would not fit."""
-    if not node.vm_named_after or is_address(node.vm_named_after) or _name_after(node) == node.vm_name:
+    """Return a problem if a new VM would be named after a wrong node name in `.env`.
+
+    The VM's name would no longer match once `.env` is corrected.
+    """
+    if not node.vm_named_after or is_address(node.vm_named_after) or _corrected_vm_name(node) == node.vm_name:
         return None
     problem = _misnamed_node_problem(node)
     cure = f"{problem.cure}; or, if the VM is to be called {node.vm_name}: {node.key('VM_NAME')}={node.vm_name}"
@@ -97,13 +103,16 @@ def misspelled_node_problem(node: NodeConfig) -> Problem | None:
 
 
 def wrong_name_problem(node: NodeConfig, vm: VmFacts, k3s: K3sFacts) -> Problem:
-    """The node has a VM of homelab under another name than `.env` gives, so no second one is created."""
-    member = next((one.name for one in k3s.nodes if one.system_uuid == vm.config.uuid), "")
-    name = member or vm.config.name.lower()
-    if node.vm_named_after and name == vm.config.name.lower() == _name_after(node):
+    """Return the problem for a managed VM whose name differs from `.env`, which blocks creating a second VM."""
+    k3s_name = next((k3s_node.name for k3s_node in k3s.nodes if k3s_node.system_uuid == vm.config.uuid), "")
+    name = k3s_name or vm.config.name.lower()
+    if node.vm_named_after and name == vm.config.name.lower() == _corrected_vm_name(node):
         return _misnamed_node_problem(node)
-    cures = [f"on {node.name}: qm set {vm.vmid} --name {name}"] if name != vm.config.name.lower() else []
-    cures += [f"set {node.key('VM_NAME')}={name}"] if name != node.vm_name else []
+    cures = []
+    if name != vm.config.name.lower():
+        cures.append(f"on {node.name}: qm set {vm.vmid} --name {name}")
+    if name != node.vm_name:
+        cures.append(f"set {node.key('VM_NAME')}={name}")
     return Problem(
         f"{node.name} should have {node.vm_name}, and no second VM is created beside this one",
         "",
@@ -117,8 +126,8 @@ def _misnamed_node_problem(node: NodeConfig) -> Problem:
     return Problem(what, "", f"set {node.key('NODE')}={node.name}{host}")
 
 
-def _name_after(node: NodeConfig) -> str:
-    """The VM's name if `.env` had the node's name in Proxmox."""
+def _corrected_vm_name(node: NodeConfig) -> str:
+    """Return the name that the VM would have if `.env` used the node's name in Proxmox."""
     written = node.vm_named_after
     label = re.sub("[.:%]", "-", written) if is_address(written) else written.partition(".")[0]
     return node.vm_name.replace(label.lower().replace("_", "-"), node.name.lower())

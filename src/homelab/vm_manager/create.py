@@ -1,4 +1,4 @@
-"""Makes the VM of a node that has none, and finishes or makes again one that an earlier run left half made."""
+"""Creates a node's VM, and finishes or recreates a VM that an earlier run left half created."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from homelab.vm_manager.start_probe import require_start
 
 
 class Maker:
-    """Makes at most MAX_PARALLEL VMs at a time."""
+    """Creates VMs, at most MAX_PARALLEL at a time."""
 
     def __init__(self, context: Context, images: ImageManager, k3s: K3sManager) -> None:
         self.context = context
@@ -58,8 +58,9 @@ class Maker:
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
 
     def reserve_vmids(self, plan: Plan) -> None:
-        """Reserve VMIDs in the order of n; where that fails, the node tries again later."""
-        self.vmids.exclude(vmid for node in (*plan.others, *(one.facts for one in plan.nodes)) for vmid in _vmids(node))
+        """Reserve VMIDs in node order. If that fails for a node, its VMID is chosen when the VM is created."""
+        all_facts = (*plan.others, *(node.facts for node in plan.nodes))
+        self.vmids.exclude(vmid for facts in all_facts for vmid in _claimed_vmids(facts))
         for node in plan.nodes:
             if node.action is Action.CREATE and node.config.vmid is None and carried_over(node) is None:
                 with suppress(HomelabError):
@@ -70,35 +71,35 @@ class Maker:
         spec = self.spec(node, image)
         is_replacement = spec.carried is not None and not spec.carried.is_unfinished
         what = "recreated (an earlier run had begun to replace it)" if is_replacement else "created"
-        return self._make(node, spec, image, what)
+        return self._create_and_start(node, spec, image, what)
 
     def spec(self, node: NodePlan, image: ImageOnNode) -> VmSpec:
         size = require_resources(self.context, self.images, node, image.disk_bytes)
         return build_spec(self.pve, self.config, node, size)
 
-    def _make(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> Result:
-        left = leftover_disks(self.pve, spec)
+    def _create_and_start(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> Result:
+        leftovers = leftover_disks(self.pve, spec)
         with self.slots:
             self.say(f"{node.name}: creating VM {spec.name}")
             vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
         vm = self.pve.vm(node.name, vmid)
         what = f"{what}: {spec.cores} core{'s' * (spec.cores > 1)}, {spec.memory_mib} MiB"
-        lines = (
+        outcomes = (
             Outcome(node.name, Status.CHANGED, f"{vm.title} {what}, running"),
-            *Outcome.noted(node.name, left),
-            *Outcome.noted(node.name, _missing_pool(vm, missing_pool)),
+            *Outcome.noted(node.name, leftovers),
+            *Outcome.noted(node.name, _missing_pool_problem(vm, missing_pool)),
         )
-        return Result(lines, vm)
+        return Result(outcomes, vm)
 
     def make_again(self, node: NodePlan) -> Result:
-        """Delete a VM that has never run, and make it anew."""
+        """Delete a VM that has never run, and create it again."""
         vm = node.facts.found
         image = self.images.ensure(node.config)
         spec = self.spec(node, image)
         require_start(self.pve, self.journal, spec, self.vmids.next_free(node.name))
         self.say(f"{node.name}: deleting {node.facts.vm_title}, which has never run")
         if vm.is_locked_by_creation:
-            vm = self._unlocked(node)
+            vm = self._unlock(node)
         refuse_duplicate(self.pve, spec)
         if spec.carried and spec.carried != node.facts.past.replacing:
             journal.note_deleting(self.journal, spec.name, node.name, spec.carried)
@@ -110,11 +111,11 @@ class Maker:
 
         check_guards()
         delete_vm(self.pve, vm, self.k3s, check_guards)
-        return self._make(node, spec, image, f"deleted ({node.reason}) and recreated")
+        return self._create_and_start(node, spec, image, f"deleted ({node.reason}) and recreated")
 
     def finish(self, node: NodePlan) -> Result:
-        """Go on with a VM that an earlier run had made, and not finished."""
-        vm = self._unlocked(node) if node.facts.found.status.lock else node.facts.found
+        """Finish a VM that an earlier run created but did not complete."""
+        vm = self._unlock(node) if node.facts.found.status.lock else node.facts.found
         if vm.status.status == "stopped" and node.facts.power.last_vm_start_time is None:
             size_bytes = size_of_system(vm.config, node.config.disk_bytes)
             prepare_first_start(self.pve, self.config.guest, vm.node, vm.vmid, size_bytes)
@@ -126,8 +127,8 @@ class Maker:
             return Result((Outcome(node.name, Status.OK, what),), self.pve.vm(vm.node, vm.vmid))
         return report_started(node, self.pve.vm(vm.node, vm.vmid), "started: an earlier run had left it unfinished")
 
-    def _unlocked(self, node: NodePlan) -> VmFacts:
-        """Remove the lock of an interrupted creation; raises NodeFailed if a task still works on the VM."""
+    def _unlock(self, node: NodePlan) -> VmFacts:
+        """Remove the lock of an interrupted creation and return the VM. Raise NodeFailed if a task still runs on it."""
         vm = node.facts.found
         title = f"{node.facts.vm_title} is not finished"
         why = f"it is locked ({vm.status.lock})"
@@ -142,13 +143,13 @@ class Maker:
         return self.pve.vm(vm.node, vm.vmid)
 
 
-def _vmids(node: NodeFacts) -> tuple[int, ...]:
-    """The VMIDs that are the node's by `.env`, by its VM, and by a replacement that an earlier run began."""
+def _claimed_vmids(node: NodeFacts) -> tuple[int, ...]:
+    """Return the VMIDs that belong to the node: from `.env`, from its VM, and from an unfinished replacement."""
     old = node.past.replacing
     return tuple(filter(None, (node.config.vmid, node.vm and node.vm.vmid, old and old.vmid)))
 
 
-def _missing_pool(vm: VmFacts, pool: str) -> Problem | None:
+def _missing_pool_problem(vm: VmFacts, pool: str) -> Problem | None:
     if not pool:
         return None
     return Problem(

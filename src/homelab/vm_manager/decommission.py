@@ -1,4 +1,4 @@
-"""Deletes a VM that may be a member of k3s, without the cluster being lost: for `delete-vm` and `destroy`."""
+"""Deletes a VM that may be a k3s node without breaking the cluster. Used by `delete-vm` and `destroy`."""
 
 from __future__ import annotations
 
@@ -21,51 +21,60 @@ UNCORDONED_WITHIN_S = 180
 
 
 class Membership(NamedTuple):
-    """What deleting a VM means for k3s. No option overrides `guards`. `leaves_first`: it leaves etcd while it runs."""
+    """What deleting a VM means for k3s."""
 
     k3s: K3sManager
     cluster: K3sFacts
     risks: DeletionRisks
     guards: tuple[Guard, ...]
+    """Reasons against the deletion that no option overrides."""
     leaves_first: bool
+    """The VM must leave etcd while it is still running."""
 
 
 def read_membership(context: Context, k3s: K3sManager, vm: VmFacts, known: Sequence[VmFacts] = ()) -> Membership:
-    """Among the `known` VMs, servers are found that have another name than their Node. Raises HomelabError."""
+    """Return what deleting the VM means for k3s. Raises HomelabError.
+
+    `known` VMs are used to find servers whose VM name differs from their Node name.
+    """
     cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [live_copy(vm, facts)])
     risks = k3s.risks.of_deleting(vm, cluster)
-    now = cluster
+    adjusted = cluster
     if any(node.is_server and node.system_uuid == vm.config.uuid for node in cluster.nodes):
-        now = with_machines_off(context, cluster, _vms_of_servers(context, cluster, known))
-    found = guards.loss_guards(vm, now, risks)
+        adjusted = with_machines_off(context, cluster, _vms_of_servers(context, cluster, known))
+    blockers = guards.loss_guards(vm, adjusted, risks)
     if copy := live_copy(vm, cluster):
         cure = f"to delete this one alone, with all its disks, on {vm.node}: qm destroy {vm.vmid}"
-        found += (
+        blockers += (
             Guard(f"it is off, but its Node {copy} is Ready: a copy of it runs elsewhere", cure, is_absolute=True),
         )
-    return Membership(k3s, cluster, risks, found, guards.must_leave_etcd_before_stop(vm, now, risks))
+    return Membership(k3s, cluster, risks, blockers, guards.must_leave_etcd_before_stop(vm, adjusted, risks))
 
 
 def with_machines_off(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts]) -> K3sFacts:
-    """With no Node Ready whose VM is off, or on a Proxmox node that is away: k3s notices that only a minute later.
+    """Return the cluster with a Node marked not Ready if its VM or host is down. Raises HomelabError.
 
-    `vms` have just been read; the others are known by name from Proxmox' list, which is some seconds old. A VM that
-    runs may have a copy that is off. Raises HomelabError.
+    k3s takes a minute to notice that. `vms` have just been read. Other VMs are matched by name in the Proxmox VM list,
+    which is a few seconds old. A running VM may have a stopped copy, which does not count.
     """
-    away = {member.name for member in context.pve.members() if not member.is_online} | context.unreached.keys()
-    read = {vm.vmid for vm in vms}
-    rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in read]
-    up = [vm.config for vm in vms if vm.is_running and vm.node not in away]
-    off = {vm.config.uuid for vm in vms} | {row.name.lower() for row in rows if row.node in away or not row.is_running}
-    off -= {"", *(config.uuid for config in up), *(config.name.lower() for config in up)}
-    nodes = (one._replace(is_ready=False) if {one.system_uuid, one.name} & off else one for one in cluster.nodes)
+    down_hosts = {member.name for member in context.pve.members() if not member.is_online} | context.unreached.keys()
+    fresh_vmids = {vm.vmid for vm in vms}
+    rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in fresh_vmids]
+    running = [vm.config for vm in vms if vm.is_running and vm.node not in down_hosts]
+    stopped = {vm.config.uuid for vm in vms} | {
+        row.name.lower() for row in rows if row.node in down_hosts or not row.is_running
+    }
+    stopped -= {"", *(config.uuid for config in running), *(config.name.lower() for config in running)}
+    nodes = (
+        node._replace(is_ready=False) if {node.system_uuid, node.name} & stopped else node for node in cluster.nodes
+    )
     return cluster._replace(nodes=tuple(nodes))
 
 
 def _vms_of_servers(context: Context, cluster: K3sFacts, known: Sequence[VmFacts]) -> list[VmFacts]:
-    """Those that can be read now: of one whose node has just failed, Proxmox' list tells."""
+    """Return the server VMs that can be read now. The Proxmox VM list covers those whose host has just failed."""
     pve = context.pve
-    found = []
+    vms = []
     servers = {node.system_uuid: node.name for node in cluster.nodes if node.is_server}
     vmids = {vm.vmid for vm in known if vm.config.uuid in servers}
     for row in pve.cluster_vms():
@@ -73,8 +82,8 @@ def _vms_of_servers(context: Context, cluster: K3sFacts, known: Sequence[VmFacts
             with suppress(HomelabError):
                 status = pve.vm_status(row.node, row.vmid)
                 config = pve.vm_config(row.node, row.vmid)
-                found.append(VmFacts(row.node, row.vmid, status, config))
-    return found
+                vms.append(VmFacts(row.node, row.vmid, status, config))
+    return vms
 
 
 def delete_member(
@@ -85,7 +94,10 @@ def delete_member(
     *,
     keeps_added_disks: bool = False,
 ) -> VmConfig | None:
-    """As delete_vm. Without `member`, k3s is left as it is. A VM that is still a member afterwards runs on."""
+    """Delete the VM as `delete_vm` does. If `member` is None, k3s is left unchanged.
+
+    If the VM could not be removed from the cluster, it is started again.
+    """
     pve = context.pve
     k3s = member.k3s if member else None
     leaves_first = bool(member and member.leaves_first)
@@ -101,7 +113,9 @@ def delete_member(
         what = f"VM {vm.config.name} leaves etcd while it still runs"
         context.report.warn(f"{what}: with it down the others have no quorum")
     try:
-        left = delete_vm(pve, vm, k3s, look_again, leaves_first=leaves_first, keeps_added_disks=keeps_added_disks)
+        leftover_config = delete_vm(
+            pve, vm, k3s, look_again, leaves_first=leaves_first, keeps_added_disks=keeps_added_disks
+        )
     except HomelabError as error:
         if isinstance(error, StillMember) and vm.is_running and not leaves_first:  # then etcd still has it
             with suppress(HomelabError):
@@ -110,12 +124,12 @@ def delete_member(
             _uncordon(context, k3s, vm)
         raise
     if vm.config.uuid == vm_of_new_cluster(context.journal) != "":
-        end_cluster_creation(context.journal)  # given up: create-cluster looks for other clusters again
-    return left
+        end_cluster_creation(context.journal)  # so that create-cluster checks for other clusters again
+    return leftover_config
 
 
 def _uncordon(context: Context, k3s: K3sManager, vm: VmFacts) -> None:
-    """Uncordon the Node of a VM that stays, if homelab has cordoned it, as soon as k3s answers; else warn."""
+    """Uncordon the Node of a VM that was not deleted, if homelab cordoned it. Warn if k3s does not answer in time."""
     name = vm.config.name.lower()
     uuid = vm.config.uuid
 

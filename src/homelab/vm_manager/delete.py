@@ -34,14 +34,15 @@ def delete_vm(
     leaves_first: bool = False,
     keeps_added_disks: bool = False,
 ) -> VmConfig | None:
-    """Delete the VM and its disks; returns once Proxmox reports it gone.
+    """Delete the VM and its disks, and wait until Proxmox reports it gone.
 
-    It is stopped before it is removed from k3s, so that it cannot register again; `leaves_first` reverses that. Without
-    `members` its Node stays in the cluster. `look_again` raises NodeFailed if a guard applies by now. With
-    `keeps_added_disks` see delete_all_but_added_disks, which returns the config of a VM that stays with them.
+    The VM is stopped before it is removed from k3s, so that it cannot register again. `leaves_first` reverses that
+    order. If `members` is None, its Node stays in the cluster. `look_again` must raise NodeFailed if a guard now
+    applies. With `keeps_added_disks`, the disks that the user added are kept in a leftover VM, whose config is
+    returned.
 
-    Raises StillMember while the VM is still a member, though it may be off by then, and NodeFailed if it has changed
-    since `vm` was read.
+    Raises StillMember if the VM is still in the cluster, although it may be off by then. Raises NodeFailed if it has
+    changed since `vm` was read.
     """
     name = vm.config.name.lower()
     uuid = vm.config.uuid
@@ -63,7 +64,7 @@ def delete_vm(
     return None
 
 
-# --- the disks that a person has added --------------------------------------------------------------------------------
+# --- disks that the user has added ------------------------------------------------------------------------------------
 
 
 DISKS_OF = "disks-of-"
@@ -74,11 +75,11 @@ FOR_FIRST_BOOT = re.compile(
 
 
 def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
-    """Delete a VM that is off, but no disk that a person has added. Returns None if nothing of it is left.
+    """Delete a stopped VM, except for disks that the user added. Return the remaining config, or None.
 
-    Proxmox deletes a VM's own disks with it, unplugged ones too, and can only give them to another VM, which not every
-    storage allows. So the VM stays with them, under another name and without all else; then its config is returned. If
-    this is interrupted, it can be repeated: the VM's notes call its own disks old system disks meanwhile.
+    Proxmox deletes all of a VM's disks with it, even detached ones. It can only reassign them to another VM, which not
+    every storage allows. The VM therefore remains to hold them, renamed and stripped of everything else. If this is
+    interrupted it can be repeated, because the notes list homelab's disks as old OS disks in the meantime.
     """
     node = vm.node
     vmid = vm.vmid
@@ -86,56 +87,62 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     added = guards.data_drives(config)
     volumes = {drive.volume for drive in added}
     config = vm_notes.save(pve, vm, _without_old_disks(vm_notes.read(config), volumes)).config
-    if plugged := _plugged(added):
-        config = pve.set_vm(node, vmid, {}, delete=plugged, digest=config.digest)
+    if attached := _attached_slots(added):
+        config = pve.set_vm(node, vmid, {}, delete=attached, digest=config.digest)
     if not any(drive.volume in volumes for drive in config.drives):
         pve.delete_vm(node, vmid)
         return None
-    if plugged := _plugged(_own_drives(config)):
-        noted = _with_old_disks(vm_notes.read(config), [drive for drive in _own_drives(config) if drive.key in plugged])
-        config = vm_notes.save(pve, vm, noted).config
-        config = pve.set_vm(node, vmid, {}, delete=plugged, digest=config.digest)
-    if unused := [drive.key for drive in _own_drives(config)]:
+    if attached := _attached_slots(_managed_drives(config)):
+        record = _with_old_disks(
+            vm_notes.read(config), [drive for drive in _managed_drives(config) if drive.key in attached]
+        )
+        config = vm_notes.save(pve, vm, record).config
+        config = pve.set_vm(node, vmid, {}, delete=attached, digest=config.digest)
+    if unused := [drive.key for drive in _managed_drives(config)]:
         config = pve.set_vm(node, vmid, {}, delete=unused, digest=config.digest)
     values = {
         "name": f"{DISKS_OF}{config.name}"[:MAX_NAME].rstrip("-."),
         "tags": ";".join(sorted(config.tags - MEMBER_TAGS - {TAG, TAG_UNFINISHED})),
-        "description": _notes_beside_disks(vm, config, users_of_disks(pve, config, vmid)),
+        "description": _leftover_vm_notes(vm, config, users_of_disks(pve, config, vmid)),
     }
     return pve.set_vm(node, vmid, values, delete=list(filter(FOR_FIRST_BOOT.fullmatch, config.values)))
 
 
-def _plugged(drives: Iterable[Drive]) -> list[str]:
+def _attached_slots(drives: Iterable[Drive]) -> list[str]:
     return [drive.key for drive in drives if not drive.key.startswith("unused")]
 
 
-def _own_drives(config: VmConfig) -> list[Drive]:
+def _managed_drives(config: VmConfig) -> list[Drive]:
     added = guards.data_drives(config)
     return [drive for drive in config.drives if drive not in added]
 
 
 def _without_old_disks(record: VmRecord, volumes: Collection[str]) -> VmRecord:
-    """Call none of these an old system disk: a new disk may have the name of a deleted one."""
-    left = record.without_old_systems(volumes)
-    return left._replace(rebuild=None) if left.rebuild and left.rebuild.old_system.volume in volumes else left
+    """Remove these volumes from the record's old OS disks, because a new disk may reuse a deleted one's name."""
+    updated = record.without_old_systems(volumes)
+    return (
+        updated._replace(rebuild=None) if updated.rebuild and updated.rebuild.old_system.volume in volumes else updated
+    )
 
 
 def _with_old_disks(record: VmRecord, drives: Iterable[Drive]) -> VmRecord:
-    """Name these disks as guards.data_drives has to find them once they are unplugged."""
-    olds = (OldSystem(drive.volume, drive.options.get("size", "?"), 0) for drive in drives if not drive.is_cdrom)
-    return record._replace(replaced_systems=(*record.replaced_systems, *olds))
+    """Record these drives as old OS disks, so that they do not count as user disks once they are detached."""
+    old_systems = (OldSystem(drive.volume, drive.options.get("size", "?"), 0) for drive in drives if not drive.is_cdrom)
+    return record._replace(replaced_systems=(*record.replaced_systems, *old_systems))
 
 
 def without_own_notes(text: str) -> str:
-    """A VM's notes without what homelab has written there."""
+    """Return a VM's notes without the text that homelab wrote."""
     return vm_notes.without_record(text).replace(DESCRIPTION, "").strip()
 
 
 def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
-    """The other VMs that have a disk of this one too, or may have it, by volume. Raises HomelabError."""
+    """Return, by volume, the other VMs that also use or may use a disk of this VM. Raises HomelabError."""
     volumes = [drive.volume for drive in config.drives if not drive.is_cdrom]
-    found: dict[str, str] = {}
-    for row in pve.cluster_vms() if volumes else ():
+    users: dict[str, str] = {}
+    if not volumes:
+        return users
+    for row in pve.cluster_vms():
         if row.is_container or row.vmid == vmid:
             continue
         title = f"VM {row.name or '(no name)'} (vmid={row.vmid}) on {row.node}"
@@ -146,31 +153,31 @@ def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
         except HomelabError:
             used = set(volumes)
             title = f"perhaps {title}, which cannot be read,"
-        found |= {volume: title for volume in volumes if volume in used}
-    return found
+        users |= {volume: title for volume in volumes if volume in used}
+    return users
 
 
-def _notes_beside_disks(vm: VmFacts, config: VmConfig, users: Mapping[str, str]) -> str:
-    """What its owner wrote, and what the VM is for now."""
-    own = without_own_notes(config.notes)
+def _leftover_vm_notes(vm: VmFacts, config: VmConfig, users: Mapping[str, str]) -> str:
+    """Return the notes for the leftover VM: the user's own text, and what the VM is now for."""
+    user_notes = without_own_notes(config.notes)
     what = f"homelab has deleted the VM {vm.config.name}. What is left are the disks that somebody had added to it."
-    return "\n\n".join([*filter(None, [own]), what, *next_steps(vm, config, users)])
+    return "\n\n".join([*filter(None, [user_notes]), what, *next_steps(vm, config, users)])
 
 
 def next_steps(vm: VmFacts, left: VmConfig, users: Mapping[str, str]) -> Iterator[str]:
-    """What to do with the disks that delete_all_but_added_disks has `left` in a VM; `users`: see users_of_disks.
+    """Yield advice on the disks that remain in the VM config `left`. `users` is the result of `users_of_disks`.
 
-    A disk gets another name when it is given to a VM, and is gone after `qm destroy`: both would take it from its user.
+    Reassigning a disk renames it, and `qm destroy` deletes it. Neither is suggested for a disk that another VM uses.
     """
-    free = next((drive.key for drive in left.unused_drives if drive.volume not in users), "")
-    if free:
-        move = f"qm disk move {vm.vmid} {free} --target-vmid VMID --target-disk scsi1"
+    unshared_slot = next((drive.key for drive in left.unused_drives if drive.volume not in users), "")
+    if unshared_slot:
+        move = f"qm disk move {vm.vmid} {unshared_slot} --target-vmid VMID --target-disk scsi1"
         yield f"To give one to another VM, on {vm.node}: {move}"
     for volume, user in users.items():
         yield f"Do not delete VM {vm.vmid}: {user} uses {volume}"
     if not users:
-        is_it = f"qm config {vm.vmid} | grep -q '^name: {DISKS_OF}'"  # Proxmox gives its VMID to another VM later
-        yield f"To delete them, on {vm.node}: {is_it} && qm destroy {vm.vmid}"
+        name_check = f"qm config {vm.vmid} | grep -q '^name: {DISKS_OF}'"  # Proxmox reuses VMIDs
+        yield f"To delete them, on {vm.node}: {name_check} && qm destroy {vm.vmid}"
 
 
 # --- checks before each step ------------------------------------------------------------------------------------------
@@ -188,21 +195,26 @@ def _power_off(pve: Proxmox, vm: VmFacts) -> VmFacts:
     if vm.status.status != "running":
         return vm
     status = pve.stop_vm(vm.node, vm.vmid)
-    off = VmFacts(vm.node, vm.vmid, status, pve.vm_config(vm.node, vm.vmid), vm.pool)
-    if (off.config.name, off.config.uuid, off.config.tags) != (vm.config.name, vm.config.uuid, vm.config.tags):
-        raise _changed(vm, off)
-    return off
+    stopped = VmFacts(vm.node, vm.vmid, status, pve.vm_config(vm.node, vm.vmid), vm.pool)
+    if (stopped.config.name, stopped.config.uuid, stopped.config.tags) != (
+        vm.config.name,
+        vm.config.uuid,
+        vm.config.tags,
+    ):
+        raise _changed_error(vm, stopped)
+    return stopped
 
 
 def check_unchanged(pve: Proxmox, seen: VmFacts, done: str = "deleted") -> None:
-    """Raise InUse if the VM has changed since the decision that it is to be `done`, or if a task works on it.
+    """Raise InUse if the VM has changed since it was read, or if a task is running on it.
 
-    HA and replication are not part of the VM's config, so its digest does not cover them.
+    `done` names the planned operation in messages. HA and replication are checked separately, because they are not part
+    of the VM's config and its digest does not cover them.
     """
-    now = pve.vm(seen.node, seen.vmid)
-    digests = {seen.config.digest, now.config.digest} - {""}
-    if _identity_and_state(seen) != _identity_and_state(now) or len(digests) > 1:
-        raise _changed(seen, now, done)
+    current = pve.vm(seen.node, seen.vmid)
+    digests = {seen.config.digest, current.config.digest} - {""}
+    if _identity_and_state(seen) != _identity_and_state(current) or len(digests) > 1:
+        raise _changed_error(seen, current, done)
     if done == "deleted" and (jobs := pve.replication_jobs(seen.node, seen.vmid)):
         raise NodeFailed(
             f"{seen.title} is not deleted",
@@ -223,10 +235,10 @@ def _identity_and_state(vm: VmFacts) -> tuple[object, ...]:
     )
 
 
-def _changed(seen: VmFacts, now: VmFacts, done: str = "deleted") -> InUse:
+def _changed_error(expected: VmFacts, current: VmFacts, done: str = "deleted") -> InUse:
     return InUse(
-        f"{seen.title} is not {done}",
-        f"it has changed since it was checked (it is {now.status.qmpstatus} now)",
+        f"{expected.title} is not {done}",
+        f"it has changed since it was checked (it is {current.status.qmpstatus} now)",
         "run again",
     )
 

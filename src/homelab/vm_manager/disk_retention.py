@@ -1,7 +1,7 @@
-"""Old system disks that were kept long enough: which ones they are, and how they are deleted.
+"""Finds and deletes old OS disks whose retention period has ended.
 
-Proxmox gives the name of a deleted disk to the next one. So a disk is only taken for the one that the VM's notes name
-if it has that size, and was there when the new system came; where a storage does not tell this, it stays.
+Proxmox reuses the name of a deleted disk. A volume therefore only counts as the disk in the VM's notes if it has the
+recorded size and already existed at the time of the rebuild. If the storage does not report this, the disk is kept.
 """
 
 from __future__ import annotations
@@ -33,37 +33,37 @@ from homelab.state import vm_notes
 from homelab.vm_manager.delete import users_of_disks
 
 SHUTDOWN_S = 3_600
-"""Of a file a storage tells when it was last written, which the old system did until it was off."""
+"""For a file, a storage reports the last write, and the old OS kept writing until it had shut down."""
 EXTENT_MIB = 4
 """LVM rounds a volume up to whole extents, while the VM's config has the size that was asked for."""
 
 
 def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tuple[OldSystem, ...]:
-    """The old systems of which the VM's own config says that they may go. `keep_days` is None if all are kept.
+    """Return the old OS disks that may be deleted according to the VM's config. `keep_days` is None to keep all.
 
-    A disk goes only if a scan made after its OS last ran found nothing that exists only there. Never one of a VM
-    that somebody else made, or that once had one disk, since it may have volumes of that time. A snapshot may need any.
+    A disk qualifies only if a scan made after its OS last ran found nothing that exists only there. All disks are kept
+    if someone else created the VM, if it once had a single disk that may still hold volumes, or if it has a snapshot.
     """
     record = vm_notes.read(config)
     data = record.data_disk
     unused = {drive.volume for drive in config.unused_drives}
-    is_as_left = data_disk.is_in_use(config) and not (record.rebuild or data_disk.is_restored(config))
+    is_settled = data_disk.is_in_use(config) and not (record.rebuild or data_disk.is_restored(config))
     had_one_disk = data is not None and data.since - config.created_at > DAY_S
-    is_held = had_one_disk or DESCRIPTION not in config.notes or config.is_protected or "parent" in config.values
-    if keep_days is None or data is None or is_held or not is_as_left:
+    must_keep = had_one_disk or DESCRIPTION not in config.notes or config.is_protected or "parent" in config.values
+    if keep_days is None or data is None or must_keep or not is_settled:
         return ()
-    olds = (old for old in record.old_systems if old.volume in unused and record.is_redundant(old))
-    return tuple(old for old in olds if now - old.replaced_at >= keep_days * DAY_S)
+    redundant = (old for old in record.old_systems if old.volume in unused and record.is_redundant(old))
+    return tuple(old for old in redundant if now - old.replaced_at >= keep_days * DAY_S)
 
 
 def with_expired(context: Context, plan: Plan) -> Plan:
-    """Add to the VMs that are well the old system disks that the run deletes. Nothing is read if none is old enough."""
+    """Return the plan with the expired OS disks of healthy VMs. Nothing is read if no disk is old enough."""
     return plan._replace(nodes=tuple(_with_expired(context, node, plan.k3s) for node in plan.nodes))
 
 
 def _with_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> NodePlan:
-    is_well = node.action is Action.KEEP and node.facts.verdict is Verdict.HEALTHY and not node.problems
-    if not (is_well and k3s.has_ready(node.facts.found)):
+    is_healthy = node.action is Action.KEEP and node.facts.verdict is Verdict.HEALTHY and not node.problems
+    if not (is_healthy and k3s.has_ready(node.facts.found)):
         return node
     try:
         return node._replace(old_disks=tuple(old for old, _ in _expired(context, node.facts.found)))
@@ -72,26 +72,28 @@ def _with_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> NodePlan:
 
 
 def _expired(context: Context, vm: VmFacts) -> list[tuple[OldSystem, Drive]]:
-    """The old systems that may go, with their disks. Raises HomelabError."""
+    """Return the old OS disks that may be deleted, each with its drive. Raises HomelabError."""
     pve = context.pve
     keep_days = context.config.policy.keep_old_disk_days
     if vm.status.uptime_s < DAY_S or not kept_long_enough(vm.config, context.clock.now(), keep_days):
         return []
-    # Both clocks have to say so: one without a battery can be years off.
-    olds = kept_long_enough(vm.config, min(context.clock.now(), pve.host_time(vm.node)), keep_days)
-    users = users_of_disks(pve, vm.config, vm.vmid) if olds else {}
+    # Both clocks must agree, because a clock without a battery can be years off.
+    candidates = kept_long_enough(vm.config, min(context.clock.now(), pve.host_time(vm.node)), keep_days)
+    users = users_of_disks(pve, vm.config, vm.vmid) if candidates else {}
     drives = {drive.volume: drive for drive in vm.config.unused_drives}
-    return [(old, drives[old.volume]) for old in olds if old.volume not in users and _is_there(context, vm, old)]
+    return [
+        (old, drives[old.volume]) for old in candidates if old.volume not in users and _is_same_disk(context, vm, old)
+    ]
 
 
-def _is_there(context: Context, vm: VmFacts, old: OldSystem) -> bool:
-    """Is the volume that has this name still the disk of the old system?"""
+def _is_same_disk(context: Context, vm: VmFacts, old: OldSystem) -> bool:
+    """Return whether the volume of this name is still the old OS disk."""
     rows = context.pve.disks_of_vm(vm.node, old.volume.partition(":")[0], vm.vmid) or ()
     return any(is_disk_of(old, row) for row in rows)
 
 
 def is_disk_of(old: OldSystem, row: VolumeRow) -> bool:
-    """Has the volume the name and size of the old system's disk, and is it old enough to be that disk?"""
+    """Return whether the volume has the name and size of the old OS disk, and is old enough to be that disk."""
     if row.volume != old.volume or row.changed_at is None:
         return False
     is_file = "/" in old.volume
@@ -100,22 +102,24 @@ def is_disk_of(old: OldSystem, row: VolumeRow) -> bool:
 
 
 def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Outcome]:
-    """Delete the disks of the plan that may still go, after a look at the VM as it is now. Errors become outcomes.
+    """Read the VM again and delete the planned disks that still qualify. Errors become outcomes.
 
-    What somebody has put to use again is taken out of the notes, so that it never counts as an old system.
+    A disk that the user has attached again is removed from the notes, so that it never counts as an old OS disk.
     """
-    if not (node.old_disks or _reused(vm.config)):
+    if not (node.old_disks or _reattached_disks(vm.config)):
         return
     title = node.facts.vm_title
     pve = context.pve
     try:
-        now = vm._replace(config=pve.vm_config(vm.node, vm.vmid))
-        if reused := _reused(now.config):
-            now = vm_notes.save(pve, now, vm_notes.read(now.config).without_old_disks(reused))
-        for old, drive in _expired(context, now) if node.old_disks else ():
-            if old in node.old_disks and now.config.uuid == node.facts.found.config.uuid:
-                now = vm_notes.save(
-                    pve, now, vm_notes.read(now.config).without_old_disks({old.volume}), delete=[drive.key]
+        current = vm._replace(config=pve.vm_config(vm.node, vm.vmid))
+        if reused := _reattached_disks(current.config):
+            current = vm_notes.save(pve, current, vm_notes.read(current.config).without_old_disks(reused))
+        if not node.old_disks:
+            return
+        for old, drive in _expired(context, current):
+            if old in node.old_disks and current.config.uuid == node.facts.found.config.uuid:
+                current = vm_notes.save(
+                    pve, current, vm_notes.read(current.config).without_old_disks({old.volume}), delete=[drive.key]
                 )
                 yield Outcome(node.name, Status.CHANGED, f"{title}: deleted {vm_notes.disk_title(old)}")
     except Interrupted:
@@ -124,8 +128,8 @@ def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Ou
         yield Outcome(node.name, Status.SKIPPED, f"{title} keeps its old system disk", str(error), error.cure)
 
 
-def _reused(config: VmConfig) -> set[str]:
-    """The disks of old systems that are plugged in again."""
+def _reattached_disks(config: VmConfig) -> set[str]:
+    """Return the old OS disks that are attached again."""
     record = vm_notes.read(config)
     if record.rebuild:
         return set()

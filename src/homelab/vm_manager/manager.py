@@ -1,4 +1,4 @@
-"""Carries out the plan of each node: creates, starts, replaces and finishes its VM, or keeps it."""
+"""Applies the plan of each node: creates, starts, rebuilds, finishes or keeps its VM."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from homelab.vm_manager.start_probe import remove_test_vm
 
 
 class VmManager:
-    """What is changed in one run."""
+    """Makes the changes to VMs during one run."""
 
     def __init__(self, context: Context, health: VMHealthChecker, images: ImageManager, k3s: K3sManager) -> None:
         self.context = context
@@ -53,15 +53,15 @@ class VmManager:
 
     def apply(self, node: NodePlan) -> Result:
         """Carry out the node's plan. Errors become outcomes."""
-        left: tuple[Outcome, ...] = ()
+        snippet_outcomes: tuple[Outcome, ...] = ()
         try:
             if node.facts.vm and node.action is not Action.NOTHING:
-                vm, left = remove_old_snippet(self.pve, node.name, settle_restored(self.pve, node.facts.vm))
+                vm, snippet_outcomes = remove_old_snippet(self.pve, node.name, settle_restored(self.pve, node.facts.vm))
                 node = node._replace(facts=node.facts._replace(vm=vm))
             result = self._apply(node)
             if result.running:
                 journal.end_replacement(self.context.journal, node.config.vm_name, result.running.config)
-            return result._replace(outcomes=(*result.outcomes, *left))
+            return result._replace(outcomes=(*result.outcomes, *snippet_outcomes))
         except HomelabError as error:
             return Result((Outcome.failed(node.name, error.problem),))
 
@@ -76,8 +76,8 @@ class VmManager:
             case Action.START:
                 return self.starter.start(node)
             case Action.FINISH:
-                begun = node.facts.past.rebuild
-                return self.replacer.finish(node, begun) if begun else self.maker.finish(node)
+                pending_rebuild = node.facts.past.rebuild
+                return self.replacer.finish(node, pending_rebuild) if pending_rebuild else self.maker.finish(node)
             case Action.UNDO:
                 return self.replacer.undo(node)
             case Action.MOVE_DATA:
@@ -99,7 +99,7 @@ class VmManager:
         return Result((outcome,), self.pve.vm(vm.node, vm.vmid))
 
     def delete_old_disks(self, node: NodePlan, vm: VmFacts) -> Iterable[Outcome]:
-        """Delete the disks of earlier systems that the plan names."""
+        """Delete the old OS disks that the plan lists."""
         if self.context.config.policy.keep_old_disk_days is None:
             return ()
         return disk_retention.delete_expired(self.context, node, vm)

@@ -1,4 +1,4 @@
-"""Installs the updates of a VM's packages, and restarts it if they need that."""
+"""Installs package updates in a VM, and reboots it if they require that."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ REBOOT_S = 600
 
 
 def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcome:
-    """Update the packages of a VM that runs, and note that in the VM. Raises HomelabError."""
+    """Update the packages of a running VM, and record the time in its notes. Raises HomelabError."""
     vm = node.facts.found
     title = node.facts.vm_title
     pve = context.pve
@@ -33,21 +33,24 @@ def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcom
 
 
 def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
-    """From inside, so that Proxmox goes on calling it running. Raises HomelabError if it does not come back."""
+    """Reboot from inside the VM, so that Proxmox keeps reporting it as running.
+
+    Raises HomelabError if it does not come back.
+    """
     vm = node.facts.found
     title = node.facts.vm_title
     context.report.progress(f"{node.name}: restarting {title}, as its updates need")
     shell = k3s.data_disks.ensure_mounted(node.config, vm)
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         power.stop_k3s(context, k3s, node)
-        before = os_update.reboot(shell)
+        old_boot_id = os_update.reboot(shell)
         context.report.progress(f"{node.name}: waiting until {title} has restarted")
 
         def has_booted() -> bool:
-            """Is it up again, and its Node too, if it has one? That may still look Ready from before."""
+            """Return whether the VM, and its Node if any, has a new boot ID. Ready may date from before."""
             with suppress(HomelabError):
-                now = os_update.boot_id(shell)
-                return now != before and k3s.servers.boot_id(vm.config.uuid) in ("", now)
+                boot_id = os_update.boot_id(shell)
+                return boot_id != old_boot_id and k3s.servers.boot_id(vm.config.uuid) in ("", boot_id)
             return False
 
         cure = f"look at its console, on {vm.node}: qm terminal {vm.vmid}"

@@ -21,7 +21,7 @@ def for_each_node(
     An unexpected exception is reported as a failure of its node and does not stop the others.
     """
     report = context.report
-    in_turn = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
+    rolling_nodes = [node for node in nodes if node.action is Action.REPLACE and node.facts.found.is_running]
 
     def guarded(node: NodePlan, job: Callable[[], None]) -> None:
         try:
@@ -33,8 +33,8 @@ def for_each_node(
         with report.at_work(node.name):
             guarded(node, partial(work, node))
 
-    started = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in in_turn]
-    if in_turn:
-        turns = partial(replace_in_turn, context, vms, in_turn, work_on)
-        started.append(start_thread(partial(guarded, in_turn[0], turns), in_turn[0].name))
-    context.journal.interruption.wait_for(started, report.on_interrupt)
+    threads = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in rolling_nodes]
+    if rolling_nodes:
+        rolling_rebuild = partial(replace_in_turn, context, vms, rolling_nodes, work_on)
+        threads.append(start_thread(partial(guarded, rolling_nodes[0], rolling_rebuild), rolling_nodes[0].name))
+    context.journal.interruption.wait_for(threads, report.on_interrupt)

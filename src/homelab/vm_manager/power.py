@@ -13,7 +13,7 @@ from homelab.model import (
 
 
 def power_on(context: Context, vm: VmFacts) -> None:
-    """Start a VM that is stopped, resume one that is paused. Raises HomelabError."""
+    """Start a stopped VM or resume a paused one. Raises HomelabError."""
     if vm.status.status == "running":
         context.pve.resume_vm(vm.node, vm.vmid)
     else:
@@ -21,12 +21,12 @@ def power_on(context: Context, vm: VmFacts) -> None:
 
 
 def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
-    """Stop k3s and the pods of a Ready member that is about to shut down. If that fails, it only takes longer."""
+    """Stop k3s and its pods on a Ready node that is about to shut down. A failure only slows the shutdown."""
     vm = plan.facts.found
     if not k3s.last_facts.has_ready(vm):
         return
     try:
-        # nothing is mounted in a system that is about to end, nor noted of it
+        # Use a plain connection: an OS that is about to shut down needs nothing mounted or recorded.
         shell = k3s.guests.connect(plan.config, vm)
         stop_for_shutdown(shell, vm.title)
     except Interrupted:

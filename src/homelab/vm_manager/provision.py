@@ -1,4 +1,4 @@
-"""Creates a VM from the cloud image: its specification, its VMID, its first start."""
+"""Creates a VM from the cloud image: builds its specification, chooses its VMID and starts it."""
 
 from __future__ import annotations
 
@@ -43,42 +43,42 @@ class VmidPool:
     """Chooses free VMIDs, so that no two VMs of a run get the same one."""
 
     pve: Proxmox
-    _given: set[int] = field(default_factory=set)
+    _allocated: set[int] = field(default_factory=set)
     _reserved: dict[str, int] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def exclude(self, vmids: Iterable[int]) -> None:
-        """VMIDs that other nodes are to get."""
-        self._given.update(vmids)
+        """Exclude VMIDs that are meant for other nodes."""
+        self._allocated.update(vmids)
 
     def reserve(self, node: str) -> None:
         """Choose a node's VMID before the nodes are worked on in parallel, so that VMIDs follow the order of n."""
         self._reserved[node] = self._lowest_free(node)
 
     def next_free(self, node: str) -> int:
-        """The VMID reserved for the node, the first time; then the lowest free one."""
+        """Return the VMID reserved for the node on the first call, and the lowest free VMID after that."""
         return self._reserved.pop(node, 0) or self._lowest_free(node)
 
     def _lowest_free(self, node: str) -> int:
-        """Skips VMIDs for which volumes of deleted VMs are left on the node."""
+        """Allocate the lowest free VMID, skipping any for which a deleted VM left volumes on the node."""
         with self._lock:
             vmid = self.pve.next_vmid()
-            taken = {row.vmid for row in self.pve.cluster_vms()} | self._given
-            storages = [one.name for one in self.pve.storages(node) if takes_disks(one)]
-            left: set[str] = set()
+            taken = {row.vmid for row in self.pve.cluster_vms()} | self._allocated
+            storages = [storage.name for storage in self.pve.storages(node) if takes_disks(storage)]
+            blocking_storages: set[str] = set()
             for candidate in range(vmid, vmid + len(taken) + VMID_TRIES):
                 if candidate in taken:
                     continue
-                bearing = {name for name in storages if self.pve.disks_of_vm(node, name, candidate)}
-                if not bearing:
-                    self._given.add(candidate)
+                with_leftovers = {name for name in storages if self.pve.disks_of_vm(node, name, candidate)}
+                if not with_leftovers:
+                    self._allocated.add(candidate)
                     return candidate
-                left |= bearing
-        where = ", ".join(sorted(left))
+                blocking_storages |= with_leftovers
+        where = ", ".join(sorted(blocking_storages))
         raise NodeFailed(
             f"{node}: no VMID without leftover volumes",
             f"volumes of deleted VMs are left on {where}, from VMID {vmid} on",
-            f"set VMID_n to a number above those in: pvesm list {min(left, default='STORAGE')}; or, if no other host "
+            f"set VMID_n to a number above those in: pvesm list {min(blocking_storages, default='STORAGE')}; or, if no other host "
             "uses them either: pvesm free VOLUME",
         )
 
@@ -87,24 +87,24 @@ class VmidPool:
 
 
 def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: Size) -> VmSpec:
-    """The VM to be created on this node. Raises HomelabError."""
-    wanted = node.config
+    """Return the specification of the VM to create on this node. Raises HomelabError."""
+    node_config = node.config
     facts = node.facts
-    kept = None if facts.is_half_made else facts.vm
+    existing_vm = None if facts.is_half_made else facts.vm
     sizes = data_disk.shared(size.disk_bytes)
     return VmSpec(
-        name=wanted.vm_name,
+        name=node_config.vm_name,
         node=node.name,
         vmid=vm_spec.vmid_for(pve.cluster_vms, node),
         cores=size.cores,
         memory_mib=size.memory_mib,
         cpu_type=config.guest.cpu_type,
-        bridges=network_validator.with_vlans(pve, wanted).bridges,
-        disk_storage=wanted.disk_storage,
-        disk_bytes=data_disk.size_of_system(kept.config, size.disk_bytes) if kept else sizes.system_bytes,
-        ip_config=wanted.ip_config,
+        bridges=network_validator.with_vlans(pve, node_config).bridges,
+        disk_storage=node_config.disk_storage,
+        disk_bytes=data_disk.size_of_system(existing_vm.config, size.disk_bytes) if existing_vm else sizes.system_bytes,
+        ip_config=node_config.ip_config,
         carried=vm_spec.carried_over(node),
-        data_gib=0 if kept else sizes.data_gib,
+        data_gib=0 if existing_vm else sizes.data_gib,
     )
 
 
@@ -114,7 +114,7 @@ def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: Size) -> VmSp
 logger = logging.getLogger(__name__)
 
 DEFINITE_FAILURES = (Refused, TaskFailed, NodeFailed)
-"""After these errors Proxmox does not go on by itself, so what was begun can be removed."""
+"""After these errors Proxmox has stopped working on the request, so a partial VM can be removed."""
 
 
 def create_vm(
@@ -140,7 +140,7 @@ def create_vm(
 def prepare_first_start(
     pve: Proxmox, guest: GuestConfig, node: str, vmid: int, disk_bytes: int, *, drive: str = "scsi0"
 ) -> None:
-    """Resize the system disk and set the password. Can be repeated."""
+    """Resize the OS disk and set the password. Safe to repeat."""
     pve.resize_disk(node, vmid, drive, disk_bytes)
     if guest.password:
         pve.set_password(node, vmid, guest.password)
@@ -149,7 +149,10 @@ def prepare_first_start(
 def _create(
     pve: Proxmox, journal: Journal, guest: GuestConfig, spec: VmSpec, image: ImageOnNode, vmids: VmidPool
 ) -> tuple[VmSpec, str]:
-    """The specification with the VMID that was used. Another VMID is tried if somebody takes the first one."""
+    """Create the VM, and try another VMID if someone else takes the chosen one.
+
+    Return the specification with the VMID that was used, and the name of its resource pool if that no longer exists.
+    """
     for _ in range(VMID_TRIES):
         numbered = spec if spec.vmid else spec._replace(vmid=vmids.next_free(spec.node))
         refuse_duplicate(pve, spec)
@@ -165,7 +168,7 @@ def _create(
 
 
 def _first_record(config: VmConfig, spec: VmSpec, image: ImageOnNode, journal: Journal) -> VmRecord:
-    """That of a new VM, whose `config` may have the notes of the one before it."""
+    """Return the record for a new VM. `config` may carry the notes of the VM that it replaces."""
     record = vm_notes.read(config)
     is_replacement = spec.carried is not None and not spec.carried.is_unfinished
     return record.for_next_vm()._replace(
@@ -180,7 +183,10 @@ def _first_record(config: VmConfig, spec: VmSpec, image: ImageOnNode, journal: J
 def create_recorded(
     pve: Proxmox, journal: Journal, node: str, storage: str, parameters: dict[str, str], import_path: str | None = None
 ) -> str:
-    """Create a VM in its resource pool; if that no longer exists, in none, and return the pool's name."""
+    """Create a VM, after recording the attempt in the journal.
+
+    If its resource pool no longer exists, create it outside any pool and return the pool's name. Otherwise return "".
+    """
     pool = parameters.get("pool", "")
     creation = note_new_disk(pve, journal, node, int(parameters["vmid"]), storage)
     try:
@@ -198,31 +204,31 @@ def create_recorded(
 
 
 def note_new_disk(pve: Proxmox, journal: Journal, node: str, vmid: int, storage: str) -> Creation:
-    """Record the disks that the VMID has on a storage, so that of a creation that fails only its own are removed."""
-    there = pve.disks_of_vm(node, storage, vmid)
-    creation = Creation(node, vmid, storage, None if there is None else tuple(row.volume for row in there))
+    """Record the VMID's existing disks on a storage, so that cleaning up a failed creation removes only new ones."""
+    existing = pve.disks_of_vm(node, storage, vmid)
+    creation = Creation(node, vmid, storage, None if existing is None else tuple(row.volume for row in existing))
     note_creating(journal, creation)
     return creation
 
 
 def refuse_duplicate(pve: Proxmox, spec: VmSpec) -> None:
-    """Raise NodeFailed if another VM has this name, or if any is being created on the node: it has no name yet.
+    """Raise NodeFailed if another VM has this name, or if a VM that has no name yet is being created on the node.
 
-    On other nodes, this run itself is creating VMs.
+    Creations on other nodes are ignored, because this run is creating VMs there itself.
     """
     rows = (row for row in (*pve.vms(spec.node), *pve.cluster_vms()) if row.vmid != spec.vmid and not row.is_container)
     offline: OfflineVms = {}
-    found = next((row for row in rows if with_name(pve, row, offline).name.lower() == spec.name), None)
-    if found or creation_task(pve, spec.node):
+    duplicate = next((row for row in rows if with_name(pve, row, offline).name.lower() == spec.name), None)
+    if duplicate or creation_task(pve, spec.node):
         raise NodeFailed(
             f"{spec.node}: VM {spec.name} is not created a second time",
-            f"VM {found.vmid} now has that name" if found else "another VM is being created there",
+            f"VM {duplicate.vmid} now has that name" if duplicate else "another VM is being created there",
             "run again when that has finished",
         )
 
 
 def _delete_failed(pve: Proxmox, spec: VmSpec) -> None:
-    """Remove a VM that never ran; if that fails, the next run continues with it."""
+    """Remove a VM that never ran. If that fails, the next run continues with it."""
     try:
         config = pve.vm_config(spec.node, spec.vmid)
         status = pve.vm_status(spec.node, spec.vmid)
@@ -233,14 +239,14 @@ def _delete_failed(pve: Proxmox, spec: VmSpec) -> None:
 
 
 def leftover_disks(pve: Proxmox, spec: VmSpec) -> Problem | None:
-    """Names the disks that the old VM left behind when it was deleted; storages that cannot be read are skipped."""
+    """Return a warning that lists the disks left behind by the deleted VM. Unreadable storages are skipped."""
     old = spec.carried
     if old is None or any(row.vmid == old.vmid for row in pve.cluster_vms()):
         return None
-    found: set[str] = set()
+    existing: set[str] = set()
     for storage in {volume.partition(":")[0] for volume in old.volumes}:
         with suppress(HomelabError):
-            found |= {row.volume for row in pve.storage_content(spec.node, storage)}
-    left = [volume for volume in old.volumes if volume in found]
-    cure = f"look at them, then on {spec.node}: " + "; ".join(f"pvesm free {volume}" for volume in left)
-    return Problem(f"VM {spec.name}: disks of the old VM are left", ", ".join(left), cure) if left else None
+            existing |= {row.volume for row in pve.storage_content(spec.node, storage)}
+    leftovers = [volume for volume in old.volumes if volume in existing]
+    cure = f"look at them, then on {spec.node}: " + "; ".join(f"pvesm free {volume}" for volume in leftovers)
+    return Problem(f"VM {spec.name}: disks of the old VM are left", ", ".join(leftovers), cure) if leftovers else None

@@ -26,17 +26,17 @@ def settle_earlier_runs(context: Context) -> None:
 
 
 def finish_earlier_writes(context: Context) -> None:
-    """Wait for writes that are still going on, and clean up after interrupted ones, on the nodes of this run.
+    """Wait for writes that are still running on this run's nodes, and clean up after interrupted ones.
 
-    A write that cannot be finished, for example since the node does not answer, is left for the next run.
+    A write that cannot be finished, for example because the node does not answer, is left for the next run.
     """
     config = context.config
     report = context.report
     nodes = {node.name for node in config.nodes_in_run}
-    due = [intent for intent in context.journal.unfinished() if intent.node in nodes]
-    if due:
+    pending = [intent for intent in context.journal.unfinished() if intent.node in nodes]
+    if pending:
         context.marker.acquire()
-    for intent in due:
+    for intent in pending:
         try:
             _finish(context, intent)
         except HomelabError as error:
@@ -47,29 +47,29 @@ def finish_earlier_writes(context: Context) -> None:
 
 
 def check_run_allowed(context: Context) -> None:
-    """Raise HomelabError during a `restore` or `destroy`, and after a `destroy` that is complete.
+    """Raise HomelabError during a `restore` or `destroy`, and after a completed `destroy`.
 
-    In the last case the user can say on a terminal that the VMs are to be made anew.
+    In the last case, a user at a terminal is asked whether to create the VMs again.
     """
     refusal = refusal_of_runs(context)
     if refusal is None:
         return
     questions = Questions(context.report)
-    is_broken_off = is_being_destroyed(context.journal) or restore_progress.unfinished_file(context.journal)
-    may_ask = questions.can_be_asked and not context.is_dry_run and not is_broken_off
-    if not (may_ask and questions.agreed([f"{refusal.why}."], "Make them anew?")):
+    is_interrupted = is_being_destroyed(context.journal) or restore_progress.unfinished_file(context.journal)
+    can_prompt = questions.can_be_asked and not context.is_dry_run and not is_interrupted
+    if not (can_prompt and questions.agreed([f"{refusal.why}."], "Make them anew?")):
         raise HomelabError(*refusal)
     destroyed.forget(context.folder)
 
 
 def refusal_of_runs(context: Context) -> Problem | None:
-    """Why runs do nothing since a `restore` or `destroy`; None if they work."""
+    """Return why runs are blocked by a `restore` or `destroy`, or None if they are allowed."""
     if is_being_destroyed(context.journal):
         cure = f"to go on with it: {command('destroy')}; to keep what is left: {command('destroy --keep-rest')}"
         return Problem("nothing was done", "an earlier homelab destroy was broken off", cure)
     if (file := restore_progress.unfinished_file(context.journal)) and not context.config.request.is_restore:
-        go_on = command("restore", shlex.quote(file))
-        cure = f"to go on with it: {go_on}; only to give that cluster up: {command('forget-cluster')}"
+        resume_command = command("restore", shlex.quote(file))
+        cure = f"to go on with it: {resume_command}; only to give that cluster up: {command('forget-cluster')}"
         return Problem("nothing was done", "an earlier homelab restore is not finished", cure)
     if destroyed.is_noted(context.folder):
         cure = f"to begin anew: {command('init')}"
@@ -86,7 +86,7 @@ logger = logging.getLogger(__name__)
 
 WAIT_S = 900
 LEAST_WAIT_S = 60.0
-"""For a task that is older than WAIT_S: one that hangs for days delays each run by no more."""
+"""The wait for a task older than WAIT_S, so that a task stuck for days delays each run only this long."""
 CREATION = re.compile(r"POST /nodes/[^/]+/qemu")
 ANOTHER_DISK = re.compile(r"POST /nodes/[^/]+/qemu/\d+/config")
 FILE = re.compile(r"upload of (?P<volume>\S+)")
@@ -101,17 +101,17 @@ def _finish(context: Context, intent: Intent) -> None:
     pve.link(intent.node)
     _wait(context, intent)
     if CREATION.fullmatch(intent.what):
-        _clean(pve, intent.node, pve.remove_key_files)
+        _remove_files(pve, intent.node, pve.remove_key_files)
         _remove_failed_creation(context, intent)
     elif ANOTHER_DISK.fullmatch(intent.what):
-        _remove_cut_off_import(context, intent)
+        _remove_interrupted_import(context, intent)
     elif file := FILE.fullmatch(intent.what):
-        _clean(pve, intent.node, lambda node: pve.remove_parts(node, file["volume"]))
+        _remove_files(pve, intent.node, lambda node: pve.remove_parts(node, file["volume"]))
     context.journal.end(intent.number, "looked after")
 
 
 def _wait(context: Context, intent: Intent) -> None:
-    """Wait until no Proxmox task of this write is running; raises TimedOut."""
+    """Wait until no Proxmox task of this write is running. Raises TimedOut."""
     if not is_busy(context.pve, intent):
         return
     context.report.progress(f"{intent.node}: waiting for {describe(intent)}, begun by an earlier run")
@@ -123,8 +123,8 @@ def _wait_s(context: Context, intent: Intent) -> float:
     return max(LEAST_WAIT_S, intent.at + WAIT_S - context.journal.now)
 
 
-def _clean(pve: Proxmox, node: str, remove: Callable[[str], None]) -> None:
-    """Remove leftover files, which only root can do over SSH; skipped if the node does not answer there."""
+def _remove_files(pve: Proxmox, node: str, remove: Callable[[str], None]) -> None:
+    """Remove leftover files as root over SSH. Do nothing if the node is unreachable over SSH."""
     try:
         pve.root(node)
     except Unreachable:
@@ -135,7 +135,7 @@ def _clean(pve: Proxmox, node: str, remove: Callable[[str], None]) -> None:
 def _remove_failed_creation(context: Context, intent: Intent) -> None:
     """Remove a half-created VM and its volumes.
 
-    Only if the node's task list proves that this write created it: the VMID may have been reused since.
+    The node's task list must prove that this write created the VM, because the VMID may have been reused since.
     """
     pve = context.pve
     node = intent.node
@@ -152,29 +152,29 @@ def _remove_failed_creation(context: Context, intent: Intent) -> None:
         free_volumes(pve, creation)
 
 
-def _remove_cut_off_import(context: Context, intent: Intent) -> None:
-    """Remove the volume of a new system disk whose import was cut off, as when its host went down: no VM names it."""
+def _remove_interrupted_import(context: Context, intent: Intent) -> None:
+    """Remove the orphaned volume of an OS disk whose import was interrupted, for example by a host crash."""
     pve = context.pve
     node = intent.node
     vmid = intent.vmid
     creation = creation_of(context.journal, node, vmid)
-    if creation is None or pve.has_snapshots(node, vmid) or not _unnamed_disks(pve, creation):
+    if creation is None or pve.has_snapshots(node, vmid) or not _orphaned_volumes(pve, creation):
         return
     pve.wait_while(lambda: pve.is_being_changed(node, vmid), f"{describe(intent)} on {node}", _wait_s(context, intent))
-    for volume in _unnamed_disks(pve, creation):
+    for volume in _orphaned_volumes(pve, creation):
         context.report.progress(f"{node}: removing {volume}, a system disk that is only half written")
         pve.free_volume(node, volume)
 
 
-def _unnamed_disks(pve: Proxmox, creation: Creation) -> list[str]:
-    """The new volumes that the VM's config does not name: an import names its volume only when it has ended."""
+def _orphaned_volumes(pve: Proxmox, creation: Creation) -> list[str]:
+    """Return the new volumes that the VM's config does not list. An import adds its volume only when it ends."""
     configs = [pve.vm_config(creation.node, creation.vmid, is_current=is_current) for is_current in (False, True)]
-    named = {drive.volume for config in configs for drive in config.drives}
-    return [volume for volume in _own_disks(pve, creation) if volume not in named]
+    referenced = {drive.volume for config in configs for drive in config.drives}
+    return [volume for volume in _created_volumes(pve, creation) if volume not in referenced]
 
 
 def is_busy(pve: Proxmox, intent: Intent) -> bool:
-    """Is a task still running that belongs to this write?"""
+    """Return whether a task that belongs to this write is still running."""
     if intent.upid and pve.is_running(intent.node, intent.upid):
         return True
     if intent.vmid:
@@ -184,7 +184,7 @@ def is_busy(pve: Proxmox, intent: Intent) -> bool:
 
 
 def is_created_by(pve: Proxmox, intent: Intent) -> bool:
-    """Did this write create the VM that has the VMID now? The newest creation task of that VMID tells."""
+    """Return whether this write created the VM that now has the VMID, judging by the newest creation task."""
     tasks = [task for task in pve.tasks(intent.node, vmid=intent.vmid) if task.kind in CREATE_TASKS]
     newest = max(tasks, key=lambda task: task.start_time, default=None)
     if newest is None or newest.kind != CREATE_TASK:
@@ -193,16 +193,16 @@ def is_created_by(pve: Proxmox, intent: Intent) -> bool:
 
 
 def began_with(task: TaskRow, intent: Intent) -> bool:
-    """Did the task start at the time of the write, within MAX_CLOCK_DIFFERENCE_S?"""
+    """Return whether the task started within MAX_CLOCK_DIFFERENCE_S of the write."""
     return abs(task.start_time - intent.at) <= MAX_CLOCK_DIFFERENCE_S
 
 
 CHANGES = {"qemu": "creation", "start": "start", "stop": "stop", "shutdown": "shutdown", "download-url": "download"}
-"""What is done to a VM or storage by a request whose path ends so."""
+"""The name of the operation, by the last segment of the request's path."""
 
 
 def describe(intent: Intent) -> str:
-    """The write in words, such as "creation of VM 100"."""
+    """Describe the write, for example as "creation of VM 100"."""
     method, _, path = intent.what.partition(" ")
     if not path.startswith("/"):
         return intent.what
@@ -211,7 +211,7 @@ def describe(intent: Intent) -> str:
 
 
 def is_half_created(pve: Proxmox, node: str, vmid: int) -> bool:
-    """Does the VM's config contain only the creation lock? That is left if the node goes down during the creation."""
+    """Return whether the VM's config holds only the creation lock, as after a host crash during creation."""
     try:
         return _has_only_lock(pve.vm_config(node, vmid))
     except NotThere:
@@ -239,7 +239,7 @@ def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
             return
     except Unreachable as error:
         why = f"only root over SSH can unlock it: {error}"
-    # by the time that somebody types this, the VMID may be that of another VM
+    # The command checks the lock first, because the VMID may belong to another VM by the time someone runs it.
     delete = f"qm config {vmid} | grep -q '^lock: create' && qm unlock {vmid} && qm destroy {vmid}"
     raise NodeFailed(
         f"{node}: VM {vmid} is only half created",
@@ -254,27 +254,28 @@ def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
 def warn_of_removed_nodes(
     pve: Proxmox, journal: Journal, warn: Callable[[str], None], configured: Collection[str]
 ) -> None:
-    """Warn of unfinished writes on nodes that are not among the `configured` ones. Changes nothing in Proxmox.
+    """Warn about unfinished writes on nodes that are no longer `configured`. Changes nothing in Proxmox.
 
-    Warns in every run until nothing is left; of a file only once, since the API does not list partial files.
+    The warning repeats in every run until nothing is left, and the write is then closed in the journal. A partial file
+    is reported only once, because the API does not list such files.
     """
     for intent in journal.unfinished():
         if intent.node in configured:
             continue
         try:
-            is_member = intent.node in pve.member_names()
-            left = _leftovers(pve, journal, intent) if is_member else ""
+            is_in_cluster = intent.node in pve.member_names()
+            leftovers = _describe_leftovers(pve, journal, intent) if is_in_cluster else ""
         except HomelabError as error:
-            left = f"it cannot be checked: {error}; this ends when the node answers, or has left the cluster"
-        if left:
+            leftovers = f"it cannot be checked: {error}; this ends when the node answers, or has left the cluster"
+        if leftovers:
             what = f"an earlier run did not finish {describe(intent)}, and the node is no longer in .env"
-            warn(f"{intent.node}: {what}: {left}")
-        if not left or FILE.fullmatch(intent.what):
+            warn(f"{intent.node}: {what}: {leftovers}")
+        if not leftovers or FILE.fullmatch(intent.what):
             journal.end(intent.number, "no node of ours any more")
 
 
-def _leftovers(pve: Proxmox, journal: Journal, intent: Intent) -> str:
-    """What the write left on the node, with the command to remove it; empty if nothing."""
+def _describe_leftovers(pve: Proxmox, journal: Journal, intent: Intent) -> str:
+    """Describe what the write left on the node and how to remove it. Return "" if it left nothing."""
     node = intent.node
     vmid = intent.vmid
     if file := FILE.fullmatch(intent.what):
@@ -287,18 +288,20 @@ def _leftovers(pve: Proxmox, journal: Journal, intent: Intent) -> str:
     try:
         config = pve.vm_config(node, vmid)
     except NotThere:
-        return _leftover_volumes(pve, journal, intent)
+        return _describe_leftover_volumes(pve, journal, intent)
     if config.values.get("lock") == "create" or TAG_UNFINISHED in config.tags:
         return f"the VM is not finished; set NODE_n={node} and run again"  # it may be a member of k3s already
     return ""
 
 
-def _leftover_volumes(pve: Proxmox, journal: Journal, intent: Intent) -> str:
+def _describe_leftover_volumes(pve: Proxmox, journal: Journal, intent: Intent) -> str:
     creation = creation_of(journal, intent.node, intent.vmid)
     if creation is None or not CREATION.fullmatch(intent.what):
         return ""
-    left = _own_disks(pve, creation)
-    return f"it left disks; on {intent.node}: " + "; ".join(f"pvesm free {one}" for one in left) if left else ""
+    volumes = _created_volumes(pve, creation)
+    if not volumes:
+        return ""
+    return f"it left disks; on {intent.node}: " + "; ".join(f"pvesm free {volume}" for volume in volumes)
 
 
 def free_volumes(pve: Proxmox, creation: Creation) -> None:
@@ -306,7 +309,7 @@ def free_volumes(pve: Proxmox, creation: Creation) -> None:
     try:
         if any(row.vmid == creation.vmid for row in pve.cluster_vms()):
             return
-        for volume in _own_disks(pve, creation):
+        for volume in _created_volumes(pve, creation):
             pve.free_volume(creation.node, volume)
     except HomelabError as error:
         logger.warning(
@@ -315,7 +318,7 @@ def free_volumes(pve: Proxmox, creation: Creation) -> None:
         )  # fmt: skip
 
 
-def _own_disks(pve: Proxmox, creation: Creation) -> list[str]:
-    """What is left of the creation on its storage; none if it is unknown what was there before."""
+def _created_volumes(pve: Proxmox, creation: Creation) -> list[str]:
+    """Return the volumes that the creation added to its storage, or none if the earlier contents are unknown."""
     rows = pve.disks_of_vm(creation.node, creation.storage, creation.vmid) or ()
     return [row.volume for row in rows if creation.found is not None and row.volume not in creation.found]

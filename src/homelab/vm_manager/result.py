@@ -1,4 +1,4 @@
-"""What came of the plan of one node."""
+"""The result of applying one node's plan."""
 
 from __future__ import annotations
 
@@ -15,18 +15,17 @@ from homelab.model import (
 
 
 class Result(NamedTuple):
-    """The report lines of one node, and its VM if that is running.
-
-    `cluster` is k3s as it was when the VM last went off, if the VM has run since the plan was made.
-    """
+    """The result of applying one node's plan."""
 
     outcomes: tuple[Outcome, ...]
     running: VmFacts | None = None
+    """The node's VM, if it is running."""
     cluster: K3sFacts | None = None
+    """The state of k3s when the VM last went off, if the VM has run since the plan was made."""
 
 
 def report_kept(node: NodePlan) -> Result:
-    """For a VM that stays as it is."""
+    """Return the result for a VM that is left unchanged."""
     running = node.facts.vm if node.ends_running else None
     if node.problem:
         outcomes = tuple(Outcome.failed(node.name, problem) for problem in node.problems)
@@ -37,10 +36,15 @@ def report_kept(node: NodePlan) -> Result:
 
 
 def _running_title(node: NodePlan, vm: VmFacts) -> str:
-    remarks = [] if vm.is_ours else ["not created by homelab"]
-    remarks += [f"locked: {vm.status.lock}"] if vm.status.lock else []
-    remarks += [node.note] if node.note else []
-    remarks += [] if vm.node == node.name else [f"on {vm.node}, not on {node.name}: kept there"]
+    remarks = []
+    if not vm.is_ours:
+        remarks.append("not created by homelab")
+    if vm.status.lock:
+        remarks.append(f"locked: {vm.status.lock}")
+    if node.note:
+        remarks.append(node.note)
+    if vm.node != node.name:
+        remarks.append(f"on {vm.node}, not on {node.name}: kept there")
     note = f" ({'; '.join(remarks)})" if remarks else ""
     if node.facts.verdict is Verdict.HEALTHY:
         return f"{node.facts.vm_title} is healthy, skipping.{note}"
@@ -48,6 +52,6 @@ def _running_title(node: NodePlan, vm: VmFacts) -> str:
 
 
 def report_started(node: NodePlan, now: VmFacts, what: str) -> Result:
-    """For a VM that was down, and runs `now`."""
+    """Return the result for a VM that was down and has been started. `now` is its current state."""
     cure = "; ".join(problem.cure for problem in node.problems)
     return Result((Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title} {what}", cure=cure),), now)

@@ -1,4 +1,4 @@
-"""Starts a VM that is down, and says what the next run does if it does not start."""
+"""Starts a VM that is down. If that fails, the error says what the next run will do."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from homelab.vm_manager.start_probe import CannotStartVms
 
 
 class Starter:
-    """Raises NodeFailed for a VM that does not start."""
+    """Starts VMs, and raises NodeFailed for a VM that does not start."""
 
     def __init__(self, context: Context, health: VMHealthChecker) -> None:
         self.context = context
@@ -40,7 +40,7 @@ class Starter:
         try:
             power.power_on(self.context, vm)
         except (TaskFailed, TimedOut, Undecided) as error:
-            raise self._start_failed(node, error) from error
+            raise self._start_error(node, error) from error
         if node.rule is Rule.UNATTENDED_START:  # if it is down again within 24 h, it will be replaced
             journal.note_unattended_start(self.journal, node.config.vm_name, vm.config.uuid)
         return report_started(node, self.pve.vm(vm.node, vm.vmid), f"started ({node.reason})")
@@ -55,24 +55,24 @@ class Starter:
             if isinstance(reason, TakenBack) and isinstance(error, NodeFailed) and error.why in reason.why:
                 why = f"{error.why}; nor did it with a new system disk"
                 raise NodeFailed(error.what, why, error.cure) from error
-            raise _both(reason, "nor does it start", error) from error
+            raise _combine_errors(reason, "nor does it start", error) from error
 
-    def _start_failed(self, node: NodePlan, error: TaskFailed | TimedOut | Undecided) -> NodeFailed:
-        """Why it does not start, and what the next run does about it."""
+    def _start_error(self, node: NodePlan, error: TaskFailed | TimedOut | Undecided) -> NodeFailed:
+        """Return the error that says why the VM does not start and what the next run will do about it."""
         why = error.why if isinstance(error, TaskFailed) else str(error)
         cure = error.cure
-        missing = next((guard for guard in node.facts.guards if guard.is_missing_disk), None)
-        if missing:  # Proxmox may say no more than that the start takes long
-            why = f"{why}; {missing.sentence}"
-            cure = missing.cure
+        missing_disk = next((guard for guard in node.facts.guards if guard.is_missing_disk), None)
+        if missing_disk:  # Proxmox itself may only report a timeout
+            why = f"{why}; {missing_disk.sentence}"
+            cure = missing_disk.cure
         elif isinstance(error, TaskFailed) and (node.problem is None or node.rule is Rule.HELD):
-            by_name = f"or make the VM anew: {command(f'--replace {node.facts.found.config.name}')}"
-            next_run = "else the next run by hand makes the VM anew" if self._is_replaced_next(node) else by_name
+            replace_hint = f"or make the VM anew: {command(f'--replace {node.facts.found.config.name}')}"
+            next_run = "else the next run by hand makes the VM anew" if self._is_replaced_next(node) else replace_hint
             cure = f"{cure}; {next_run}"
         return NodeFailed(f"{node.facts.vm_title} does not start", why, cure)
 
     def _is_replaced_next(self, node: NodePlan) -> bool:
-        """Does the next plan made by hand say so, now that the task list shows a failed start?"""
+        """Record the failed start, and return whether the next manual run will rebuild the VM."""
         vm = node.facts.found
         try:
             history = self.health.power_history(vm)
@@ -82,7 +82,7 @@ class Starter:
         return is_replaced_next(node.facts._replace(power=history), self.config)
 
 
-def _both(first: HomelabError, then: str, second: HomelabError) -> NodeFailed:
-    """One error for two steps that failed, often for one reason, so that no cure is lost."""
+def _combine_errors(first: HomelabError, then: str, second: HomelabError) -> NodeFailed:
+    """Combine the errors of two failed steps, which often share a cause, without losing either cure."""
     why = f"{first.why}; {then}" if second.why in first.why else f"{first.why}; {then}: {second}"
     return NodeFailed(first.what, why, "; ".join(dict.fromkeys((first.cure, second.cure))))

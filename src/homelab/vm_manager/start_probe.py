@@ -1,7 +1,8 @@
-"""Tests that a host can start a VM, before one is deleted there to be replaced.
+"""Tests that a host can start a VM, before a VM on it is taken down to be replaced.
 
-On a host that cannot (no KVM, a dead system service, a half-done upgrade) the old VM could not be replaced. The test
-starts and removes a small VM. The host's task list is no proof: its starts may all date from before the fault.
+A host may be unable to start VMs because of missing KVM, a dead system service or a half-finished upgrade. The test
+starts and removes a small VM. The host's task list proves nothing, because all its successful starts may date from
+before the fault.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ class CannotStartVms(NodeFailed):
 
 
 def require_start(pve: Proxmox, journal: Journal, wanted: VmSpec, vmid: int) -> None:
-    """Start a small VM without a disk, otherwise like the wanted one, under the free `vmid`; then remove it.
+    """Start and remove a small diskless VM that otherwise resembles `wanted`, using the free `vmid`.
 
-    Raises CannotStartVms if it does not start, another NodeFailed if the test itself fails.
+    Raises CannotStartVms if it does not start, and another NodeFailed if the test itself fails.
     """
     host = wanted.node
     kept = f"VM {wanted.name} (vmid={wanted.vmid}) is kept"
@@ -48,8 +49,8 @@ def require_start(pve: Proxmox, journal: Journal, wanted: VmSpec, vmid: int) -> 
 
 
 def remove_test_vm(pve: Proxmox, node: str, vmid: int) -> None:
-    """Remove it, unless the VMID belongs to another VM by now. After two failures it is left to the next run."""
-    for is_last in (False, True):
+    """Remove the test VM, unless its VMID now belongs to another VM. After two failures, leave it to the next run."""
+    for is_last_attempt in (False, True):
         try:
             if _is_test_vm(pve.vm_config(node, vmid)):
                 pve.stop_vm(node, vmid)
@@ -58,7 +59,7 @@ def remove_test_vm(pve: Proxmox, node: str, vmid: int) -> None:
         except NotThere:
             return
         except HomelabError as error:
-            if is_last:
+            if is_last_attempt:
                 logger.warning("%s: VM %s (%s) is left for the next run: %s", node, vmid, START_TEST_VM, error)
 
 
@@ -67,29 +68,29 @@ def _is_test_vm(config: VmConfig) -> bool:
     return config.name == START_TEST_VM and TAG_UNFINISHED in config.tags and not has_disk
 
 
-def _create(pve: Proxmox, journal: Journal, wanted: VmSpec, vmid: int) -> None:
-    """With a cloud-init drive, which also tests that the storage takes a new volume."""
+def _create(pve: Proxmox, journal: Journal, spec: VmSpec, vmid: int) -> None:
+    """Create the test VM with a cloud-init drive, which also tests that the storage accepts a new volume."""
     parameters = {
         "vmid": str(vmid),
         "name": START_TEST_VM,
         "cores": "1",
         "memory": str(MEMORY_MIB),
-        "cpu": wanted.cpu_type,
+        "cpu": spec.cpu_type,
         "ostype": "l26",
-        "ide2": f"{wanted.disk_storage}:cloudinit",
+        "ide2": f"{spec.disk_storage}:cloudinit",
         "tags": TAG_UNFINISHED,
         "description": NOTES,
     }
-    carried = wanted.carried or CarriedOver(0)
-    cards = networks(wanted.bridges, carried._replace(macs={}))
-    parameters |= {key: f"{card},link_down=1" for key, card in cards.items()}
-    if carried.pool:
-        parameters["pool"] = carried.pool
-    create_recorded(pve, journal, wanted.node, wanted.disk_storage, parameters)
+    preserved = spec.carried or CarriedOver(0)
+    nics = networks(spec.bridges, preserved._replace(macs={}))
+    parameters |= {key: f"{card},link_down=1" for key, card in nics.items()}
+    if preserved.pool:
+        parameters["pool"] = preserved.pool
+    create_recorded(pve, journal, spec.node, spec.disk_storage, parameters)
 
 
 def _start(pve: Proxmox, node: str, vmid: int) -> str:
-    """Why it does not start; empty if it does. Removes it in either case."""
+    """Start the test VM and then remove it. Return why it did not start, or "" if it did."""
     try:
         pve.start_vm(node, vmid, is_patient=False)
     except TaskFailed as error:

@@ -1,1 +1,1 @@
-"""Checks before a VM is created on a node: all problems at once, each with its cure. Read-only."""
+"""Read-only checks that run before a VM is created. They report all problems at once, each with its cure."""

@@ -1,4 +1,4 @@
-"""Checks that the address of a new VM is free, has a route, and can be found out. Read-only."""
+"""Checks that the address of a new VM is free, has a route, and can be discovered. Read-only."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class Guest(NamedTuple):
 def check_address(pve: Proxmox, node: NodePlan, k3s: K3sFacts, ssh_port: int) -> None:
     """Raise NodeFailed if another machine has the static address, or will have it once it is started.
 
-    `ssh_port` is that of VMs. Machines whose settings cannot be read are skipped.
+    `ssh_port` is the SSH port of the VMs. Machines whose settings cannot be read are skipped.
     """
-    own = node.facts.vm
+    current_vm = node.facts.vm
     for address in fixed_addresses(node.config.ip_config):
         holder = (
-            _member(address, node, k3s)
-            or _host(address, pve)
-            or holder_of(address, pve, node.name, ssh_port, all_guests(pve), own)
+            _k3s_node_at(address, node, k3s)
+            or _proxmox_node_at(address, pve)
+            or holder_of(address, pve, node.name, ssh_port, all_guests(pve), current_vm)
         )
         if holder:
             raise NodeFailed(
@@ -70,13 +70,14 @@ def check_default_route(node: NodePlan) -> None:
 
 
 def check_way_to_vm(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
-    """Raise NodeFailed if homelab could not find out the address of a new VM, and so not join it to k3s.
+    """Raise NodeFailed if homelab could not discover the address of a new VM, and so could not join it to k3s.
 
-    With DHCP that takes SSH to its node, in the VM's own network, or a guest agent, which Ubuntu's own images lack.
+    With DHCP, discovery needs either SSH access to a host in the VM's network, or a guest agent. Ubuntu's official
+    images have no guest agent.
     """
     node = plan.config
-    is_published = "-cloudimg-" in image.url and image.sha256 is None and not image.is_unverified
-    if static_address(node.ip_config) or not is_published:
+    is_official_image = "-cloudimg-" in image.url and image.sha256 is None and not image.is_unverified
+    if static_address(node.ip_config) or not is_official_image:
         return
     try:
         if tag := vlan(plan):
@@ -92,34 +93,41 @@ def check_way_to_vm(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
         ) from error
 
 
-def _member(address: str, node: NodePlan, k3s: K3sFacts) -> str:
-    """A k3s member with this address, except the VM to be replaced and one of the same name that is not Ready."""
-    own = {vm.config.uuid for vm in (node.facts.vm,) if vm} | {old.uuid for old in (node.facts.past.replacing,) if old}
-    for member in k3s.nodes:
-        is_lost = member.name == node.config.vm_name and not member.is_ready
-        if address in member.addresses and member.system_uuid not in own and not is_lost:
-            return f"the k3s {'server' if member.is_server else 'agent'} {member.name}"
+def _k3s_node_at(address: str, node: NodePlan, k3s: K3sFacts) -> str:
+    """Describe the k3s node that has this address, or return "".
+
+    The VM being replaced does not count, and neither does a node of the same name that is not Ready.
+    """
+    own_uuids = set()
+    if node.facts.vm:
+        own_uuids.add(node.facts.vm.config.uuid)
+    if node.facts.past.replacing:
+        own_uuids.add(node.facts.past.replacing.uuid)
+    for k3s_node in k3s.nodes:
+        is_lost = k3s_node.name == node.config.vm_name and not k3s_node.is_ready
+        if address in k3s_node.addresses and k3s_node.system_uuid not in own_uuids and not is_lost:
+            return f"the k3s {'server' if k3s_node.is_server else 'agent'} {k3s_node.name}"
     return ""
 
 
-def _host(address: str, pve: Proxmox) -> str:
+def _proxmox_node_at(address: str, pve: Proxmox) -> str:
     return next((f"the Proxmox node {host.name}" for host in pve.members() if host.address == address), "")
 
 
 def holder_of(
     address: str, pve: Proxmox, node: str, ssh_port: int, guests: Sequence[Guest], own: VmFacts | None = None
 ) -> str:
-    """The guest that has the address in its config, else the machine that answers there; empty: none.
+    """Describe the guest that is configured with the address, or otherwise the machine that answers on it.
 
-    The VM `own` does not count.
+    Return "" if the address is free. The VM `own` does not count.
     """
     guests = [guest for guest in guests if own is None or guest.row.vmid != own.vmid]
     if holder := next((guest for guest in guests if address in guest.addresses), None):
         return str(holder)
     macs = _answering_macs(address, pve, node, ssh_port)
     if own and own.is_running:
-        is_set = address in fixed_addresses(own.config.values.get("ipconfig0", ""))
-        macs = tuple(mac for mac in macs if mac not in own.config.macs.values() and not (is_set and not mac))
+        is_configured = address in fixed_addresses(own.config.values.get("ipconfig0", ""))
+        macs = tuple(mac for mac in macs if mac not in own.config.macs.values() and not (is_configured and not mac))
     if not macs:
         return ""
     by_mac = next((guest for guest in guests if guest.macs & set(macs)), None)
@@ -128,7 +136,7 @@ def holder_of(
 
 
 def all_guests(pve: Proxmox) -> list[Guest]:
-    """All VMs and containers of the cluster whose settings can be read, without templates."""
+    """Return all VMs and containers in the cluster whose settings can be read, except templates."""
 
     def read(row: VmRow) -> Guest | None:
         try:
@@ -142,15 +150,15 @@ def all_guests(pve: Proxmox) -> list[Guest]:
 
 
 def neighbours(pve: Proxmox, node: str) -> frozenset[str]:
-    """The addresses in a node's neighbour table; the machines may be off now. Source: ip-neighbour(8)."""
+    """Return the addresses in a node's neighbour table. The machines may be off by now. Source: ip-neighbour(8)."""
     lines = output(pve.root(node), ["ip", "neigh"]).splitlines()
     return frozenset(line.split()[0] for line in lines if " lladdr " in line)
 
 
 def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tuple[str, ...]:
-    """The MAC addresses that answer the node there; an empty string for a machine behind a router.
+    """Return the MAC addresses that answer the node at this address, with "" for a machine behind a router.
 
-    If SSH to the node fails, this machine tests whether SSH answers at the address. Source: ip-neighbour(8).
+    If SSH to the node fails, probe the address's SSH port from this machine instead. Source: ip-neighbour(8).
     """
     try:
         root = pve.root(node)
@@ -162,13 +170,13 @@ def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tup
         probes.wait_until(probes.all_done)
         return ("",) if probes.is_open((address, ssh_port)) else ()
     macs = [mac.upper() for line in lines if is_answering or ANSWERED & set(line.split()) for mac in MAC.findall(line)]
-    return tuple(macs) or (("",) if is_answering else ())
+    return ("",) if is_answering and not macs else tuple(macs)
 
 
 def _agent_reports(pve: Proxmox, guest: Guest, address: str) -> bool:
-    """Does the VM's guest agent report the address?"""
+    """Return whether the VM's guest agent reports the address."""
     try:
-        seen = pve.agent_interfaces(guest.row.node, guest.row.vmid) if guest.row.is_running else ()
+        interfaces = pve.agent_interfaces(guest.row.node, guest.row.vmid) if guest.row.is_running else ()
     except HomelabError:
         return False
-    return any(address in one.addresses for one in seen)
+    return any(address in interface.addresses for interface in interfaces)

@@ -1,4 +1,4 @@
-"""What a new VM needs: one list, which the plan, the run and `doctor` ask. Read-only."""
+"""The single list of checks for a new VM, shared by the plan, the run and `doctor`. Read-only."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ BridgeCheck = Callable[[Proxmox, NodeConfig], tuple[Problem, ...]]
 
 
 class Asker(IntEnum):
-    """Each also asks all that those before it do."""
+    """How thorough the checks are. Each level includes the checks of the levels before it."""
 
     RUN = 1
-    """Once more just before the VM is made, for what may change in the hours that the image may take."""
+    """Repeated just before the VM is created, because fetching the image can take hours."""
     PLAN = 2
     DOCTOR = 3
-    """Also for what a run can work around."""
+    """Also reports problems that a run can work around."""
 
 
 def examine(
@@ -57,48 +57,51 @@ def examine(
     *,
     check_bridges: BridgeCheck = network_validator.check,
 ) -> Survey:
-    """Check all needs that are the asker's, see Survey.ask. `image_bytes` is the image's virtual size, 0 if unknown."""
+    """Run all checks up to the given level, and return their findings.
+
+    `image_bytes` is the virtual size of the image, or 0 if unknown.
+    """
     pve = context.pve
     config = context.config
     name = node.name
-    at = Survey(context, images, _in_vlans(pve, node))
-    at.ask(lambda: _privileges(at))
-    if at.rights.problem and pve.link(name).switch_to_ssh(at.rights.problem):
-        at = Survey(context, images, _in_vlans(pve, node))  # as root, who sees and may do more
-    wanted = at.wanted
-    vm = at.rebuilt_vm
-    joins = config.k3s.are_members_wanted
+    preflight = Survey(context, images, _with_vlans(pve, node))
+    preflight.ask(lambda: _check_token_privileges(preflight))
+    if preflight.rights.problem and pve.link(name).switch_to_ssh(preflight.rights.problem):
+        preflight = Survey(context, images, _with_vlans(pve, node))  # start again as root, who has all privileges
+    node_config = preflight.wanted
+    vm = preflight.rebuilt_vm
+    joins_k3s = config.k3s.are_members_wanted
     run, plan, doctor = Asker
-    needs: tuple[tuple[Asker, Callable[[], object]], ...] = (
+    checks: tuple[tuple[Asker, Callable[[], object]], ...] = (
         (run, lambda: host.check_keys(name, config.guest, config.ssh.key_path)),
-        (run, lambda: _room_for_disks(at, image_bytes)),
-        (run, lambda: at.cores),
-        (run, lambda: at.memory_mib),
-        (run, lambda: vm_config.check_balloon(wanted, vm, at.size) if vm else None),
-        (run, lambda: vm_config.check_vcpus(wanted, vm, at.size) if vm else None),
-        (run, lambda: vm_config.check_sockets(wanted, vm, at.size, at.host) if vm else None),
+        (run, lambda: _check_disk_space(preflight, image_bytes)),
+        (run, lambda: preflight.cores),
+        (run, lambda: preflight.memory_mib),
+        (run, lambda: vm_config.check_balloon(node_config, vm, preflight.size) if vm else None),
+        (run, lambda: vm_config.check_vcpus(node_config, vm, preflight.size) if vm else None),
+        (run, lambda: vm_config.check_sockets(node_config, vm, preflight.size, preflight.host) if vm else None),
         (plan, lambda: refuse_if_half_created(pve, context.journal, name)),
         (plan, lambda: host.check_user(name, config.guest, config.image.url)),
-        (plan, lambda: host.check_release(name, at.host)),
-        (plan, lambda: host.check_clock(pve, name, context.clock) if at.host else None),
-        (plan, lambda: _vmid_without_volumes(at)),
-        (plan, lambda: host.check_name_server(pve, wanted, config.guest)),
-        (plan, lambda: _network(at, check_bridges)),
-        (plan, lambda: addresses.check_address(pve, at.node, k3s, config.ssh.guest_port)),
-        (plan, lambda: host.check_login(name, config.guest, _login_keys(at)) if joins else None),
-        (plan, lambda: addresses.check_default_route(at.node) if joins else None),
-        (plan, lambda: _own_cloud_init_files(at, vm) if vm else None),
+        (plan, lambda: host.check_release(name, preflight.host)),
+        (plan, lambda: host.check_clock(pve, name, context.clock) if preflight.host else None),
+        (plan, lambda: _check_leftover_volumes(preflight)),
+        (plan, lambda: host.check_name_server(pve, node_config, config.guest)),
+        (plan, lambda: _check_network(preflight, check_bridges)),
+        (plan, lambda: addresses.check_address(pve, preflight.node, k3s, config.ssh.guest_port)),
+        (plan, lambda: host.check_login(name, config.guest, _login_keys(preflight)) if joins_k3s else None),
+        (plan, lambda: addresses.check_default_route(preflight.node) if joins_k3s else None),
+        (plan, lambda: _check_cloud_init_files(preflight, vm) if vm else None),
         (plan, lambda: check_setup_scripts(context, node)),
-        (plan, lambda: _image(at)),
-        (doctor, lambda: _root_over_ssh(at)),
-        (doctor, lambda: _image_within_reach(at) if at.has_image else None),
-        (doctor, lambda: _room_for_upload(at) if at.has_image else None),
-        (plan, lambda: at.add(taken_name(context, at.node, k3s))),
+        (plan, lambda: _check_image(preflight)),
+        (doctor, lambda: _check_root_ssh(preflight)),
+        (doctor, lambda: _check_image_reachable(preflight) if preflight.has_image else None),
+        (doctor, lambda: _check_upload_space(preflight) if preflight.has_image else None),
+        (plan, lambda: preflight.add(taken_name(context, preflight.node, k3s))),
     )
-    for first_asker, check in needs:
-        if first_asker <= asker:
-            at.ask(check)
-    return at
+    for min_level, check in checks:
+        if min_level <= asker:
+            preflight.ask(check)
+    return preflight
 
 
 def check_setup_scripts(context: Context, node: NodePlan) -> None:
@@ -110,126 +113,140 @@ def check_setup_scripts(context: Context, node: NodePlan) -> None:
 # --- access -----------------------------------------------------------------------------------------------------------
 
 
-def _privileges(at: Survey) -> Problem | None:
-    """They are asked for beforehand, since refusals come too late or not at all.
+def _check_token_privileges(preflight: Survey) -> Problem | None:
+    """Check the API token's privileges in advance, because Proxmox refuses too late or not at all.
 
-    Proxmox refuses a new system disk only when the VM is off, and the tag of a role only when the VM has joined. It
-    lists storages and bridges that the token may not use as missing.
+    Proxmox refuses a new OS disk only once the VM is off, and a role tag only once the VM has joined. Storages and
+    bridges that the token may not use simply appear to be missing.
     """
-    shown: tuple[StorageState, ...] = ()
-    with suppress(HomelabError):  # they may be refused for what the token lacks
-        shown = at.storages
-    at.rights = check_privileges(at.pve, at.config, at.node, shown)
-    at.add(at.rights.problem)
-    return at.rights.warning
+    visible_storages: tuple[StorageState, ...] = ()
+    with suppress(HomelabError):  # the token may lack the privilege to list them
+        visible_storages = preflight.storages
+    preflight.rights = check_privileges(preflight.pve, preflight.config, preflight.node, visible_storages)
+    preflight.add(preflight.rights.problem)
+    return preflight.rights.warning
 
 
-def _root_over_ssh(at: Survey) -> Problem | None:
-    """Warns if that does not work, unless another finding says so already."""
+def _check_root_ssh(preflight: Survey) -> Problem | None:
+    """Return a warning if root SSH access does not work, unless another finding already reports that."""
     try:
-        if not at.pve.uses_ssh(at.name):
-            at.pve.root(at.name)
+        if not preflight.pve.uses_ssh(preflight.name):
+            preflight.pve.root(preflight.name)
     except HomelabError as error:
-        if not at.has_told(error):
-            return Problem(f"{at.name}: {error.what} does not work", error.why, error.cure)
+        if not preflight.has_told(error):
+            return Problem(f"{preflight.name}: {error.what} does not work", error.why, error.cure)
     return None
 
 
-def _login_keys(at: Survey) -> LoginKeys:
-    return login_keys(at.config.guest.user, vm_spec.static_address(at.wanted.ip_config), at.config.ssh.key_path)
+def _login_keys(preflight: Survey) -> LoginKeys:
+    return login_keys(
+        preflight.config.guest.user, vm_spec.static_address(preflight.wanted.ip_config), preflight.config.ssh.key_path
+    )
 
 
-def _own_cloud_init_files(at: Survey, vm: VmFacts) -> None:
-    """One that cannot be read only gives a warning: it may be right, and else the old system is put back."""
+def _check_cloud_init_files(preflight: Survey, vm: VmFacts) -> None:
+    """Check the VM's custom cloud-init files.
+
+    An unreadable file is only a warning: it may be correct, and otherwise the rebuild is rolled back.
+    """
 
     def check(kind: str, volume: str) -> None:
-        keys = _login_keys(at)
-        known = keys.public if keys.is_complete else ()
-        with at.reading(f"the VM's own cloud-init file (cicustom: {kind}={volume})"):
-            vm_config.check_own_file(at.pve, at.wanted, vm, kind, at.config.guest.user, known)
+        keys = _login_keys(preflight)
+        public_keys = keys.public if keys.is_complete else ()
+        with preflight.reading(f"the VM's own cloud-init file (cicustom: {kind}={volume})"):
+            vm_config.check_own_file(
+                preflight.pve, preflight.wanted, vm, kind, preflight.config.guest.user, public_keys
+            )
 
     for kind, volume in vm_config.own_files(vm).items():
-        at.ask(partial(check, kind, volume), unread=Severity.WARNING)
+        preflight.ask(partial(check, kind, volume), unread=Severity.WARNING)
 
 
 # --- storages and the image -------------------------------------------------------------------------------------------
 
 
-def _room_for_disks(at: Survey, image_bytes: int) -> Problem | None:
-    if at.hides_storage(at.wanted.disk_storage):
+def _check_disk_space(preflight: Survey, image_bytes: int) -> Problem | None:
+    if preflight.hides_storage(preflight.wanted.disk_storage):
         return None
-    storage = check_storage(at.wanted, at.storages, _content_commands(at))
-    facts = at.node.facts
-    if facts.past.rebuild:  # its new disk may be there already
+    storage = check_storage(preflight.wanted, preflight.storages, _content_commands(preflight))
+    facts = preflight.node.facts
+    if facts.past.rebuild:  # its new disk may already exist
         return None
     deleted = facts.vm if facts.is_half_made else None
-    return check_space(at.pve, at.wanted, storage, deleted, image_bytes, rebuilt=at.rebuilt_vm)
+    return check_space(preflight.pve, preflight.wanted, storage, deleted, image_bytes, rebuilt=preflight.rebuilt_vm)
 
 
-def _vmid_without_volumes(at: Survey) -> Problem | None:
-    vmid = at.wanted.vmid
-    facts = at.node.facts
+def _check_leftover_volumes(preflight: Survey) -> Problem | None:
+    vmid = preflight.wanted.vmid
+    facts = preflight.node.facts
     is_new = facts.vm is None and facts.past.replacing is None
-    return check_vmid(at.pve, at.wanted, vmid, at.storages) if vmid and is_new else None
+    return check_vmid(preflight.pve, preflight.wanted, vmid, preflight.storages) if vmid and is_new else None
 
 
-def _content_commands(at: Survey) -> dict[str, str]:
+def _content_commands(preflight: Survey) -> dict[str, str]:
     version = ""
     with suppress(HomelabError):
-        version = at.host.version
-    return content_commands(at.storages, at.config.nodes, version)
+        version = preflight.host.version
+    return content_commands(preflight.storages, preflight.config.nodes, version)
 
 
-def _image(at: Survey) -> None:
-    """It is verified, and a storage takes it."""
-    is_verified = at.ask(at.images.check_source, unread=Severity.ERROR)
-    if not at.hides_storage(image_storage(at.pve, at.wanted, at.storages)):
-        check_image_storage(at.pve, at.wanted, at.storages, _content_commands(at))
-        at.images.check_place(at.wanted, at.storages)
-        at.has_image = is_verified
+def _check_image(preflight: Survey) -> None:
+    """Check that the image can be verified and that a storage accepts it."""
+    is_verified = preflight.ask(preflight.images.check_source, unread=Severity.ERROR)
+    if not preflight.hides_storage(image_storage(preflight.pve, preflight.wanted, preflight.storages)):
+        check_image_storage(preflight.pve, preflight.wanted, preflight.storages, _content_commands(preflight))
+        preflight.images.check_place(preflight.wanted, preflight.storages)
+        preflight.has_image = is_verified
 
 
-def _image_within_reach(at: Survey) -> Problem | None:
-    """Warns if the node cannot download it. If the token may not even ask, it is uploaded without a warning."""
+def _check_image_reachable(preflight: Survey) -> Problem | None:
+    """Return a warning if the node cannot download the image.
+
+    If the token may not even test the URL, the image is uploaded without a warning.
+    """
     try:
-        at.pve.check_url(at.name, at.images.image.url)
+        preflight.pve.check_url(preflight.name, preflight.images.image.url)
     except HomelabError as error:
         if not is_forbidden(error):
-            cure = f"let {at.name} reach it (DNS, route, proxy), or leave it so: it is uploaded from this machine"
-            return Problem(f"{at.name}: the node does not reach the image itself", str(error), cure)
+            cure = (
+                f"let {preflight.name} reach it (DNS, route, proxy), or leave it so: it is uploaded from this machine"
+            )
+            return Problem(f"{preflight.name}: the node does not reach the image itself", str(error), cure)
     return None
 
 
-def _room_for_upload(at: Survey) -> Problem | None:
-    """Warns if /var/tmp on the node, where the API stores uploads, has no room for the image."""
-    free_bytes = at.host.root_free_bytes
-    size_bytes = at.images.size_bytes()
-    if free_bytes is None or free_bytes >= size_bytes or at.pve.uses_ssh(at.name):
+def _check_upload_space(preflight: Survey) -> Problem | None:
+    """Return a warning if /var/tmp on the node, where the API stores uploads, has no room for the image."""
+    free_bytes = preflight.host.root_free_bytes
+    size_bytes = preflight.images.size_bytes()
+    if free_bytes is None or free_bytes >= size_bytes or preflight.pve.uses_ssh(preflight.name):
         return None
     return Problem(
-        f"{at.name}: its root file system has no room for an upload of the image",
+        f"{preflight.name}: its root file system has no room for an upload of the image",
         f"it passes through /var/tmp: {size_bytes / MIB:.1f} MiB are needed, {free_bytes / MIB:.1f} MiB free",
-        f"on {at.name}: du -xh / | sort -h | tail shows what takes the room",
+        f"on {preflight.name}: du -xh / | sort -h | tail shows what takes the room",
     )
 
 
 # --- the network ------------------------------------------------------------------------------------------------------
 
 
-def _in_vlans(pve: Proxmox, node: NodePlan) -> NodePlan:
-    """See network_validator.with_vlans; if the bridges cannot be read, their check says so."""
+def _with_vlans(pve: Proxmox, node: NodePlan) -> NodePlan:
+    """Return the plan with VLAN tags added to its bridges. If they cannot be read, the bridge check reports it."""
     with suppress(HomelabError):
         return node._replace(facts=node.facts._replace(config=network_validator.with_vlans(pve, node.config)))
     return node
 
 
-def _network(at: Survey, check_bridges: BridgeCheck) -> None:
-    """Its bridges are up, as far as the token may see them, and homelab can find a VM on them."""
+def _check_network(preflight: Survey, check_bridges: BridgeCheck) -> None:
+    """Check that the bridges visible to the token are up, and that homelab can find a VM on them."""
     zone = "/sdn/zones/localnetwork"
-    shown = tuple(one for one in at.wanted.bridges if f"{zone}/{as_path(one)}" not in at.rights.hidden)
-    with at.reading("its bridges"):
-        problems = check_bridges(at.pve, at.wanted._replace(bridges=shown))
+    visible_bridges = tuple(
+        bridge for bridge in preflight.wanted.bridges if f"{zone}/{as_path(bridge)}" not in preflight.rights.hidden
+    )
+    with preflight.reading("its bridges"):
+        problems = check_bridges(preflight.pve, preflight.wanted._replace(bridges=visible_bridges))
     for problem in problems:
-        at.add(problem)
-    if not problems and at.config.k3s.are_members_wanted:
-        addresses.check_way_to_vm(at.pve, at.node, at.config.image)
+        preflight.add(problem)
+    if not problems and preflight.config.k3s.are_members_wanted:
+        addresses.check_way_to_vm(preflight.pve, preflight.node, preflight.config.image)

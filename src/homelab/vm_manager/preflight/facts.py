@@ -1,4 +1,4 @@
-"""One look at a node as the place for a new VM: the facts that several checks share, and what the checks find."""
+"""The facts about a node that several preflight checks share, and the findings of those checks."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ Fact = TypeVar("Fact")
 
 
 class Survey:
-    """Each fact is read once, when it is first asked for.
+    """The preflight state of one node. Each fact is read once, on first use.
 
-    One that cannot be had raises the same error for every check that needs it, which is told once. So no check has to
-    know which others have failed.
+    A fact that cannot be read raises the same error in every check that needs it, and that error is reported once. No
+    check therefore has to know which other checks have failed.
     """
 
     def __init__(self, context: Context, images: ImageManager, node: NodePlan) -> None:
@@ -34,9 +34,9 @@ class Survey:
         self.wanted = node.config
         self.findings: list[Finding] = []
         self.rights = PrivilegeCheck()
-        """What the API token lacks, once that is checked."""
+        """The privileges that the API token lacks. Empty until they are checked."""
         self.has_image = False
-        """Is the image verified, and has the node a storage for it? False until that is checked."""
+        """The image is verified and the node has a storage for it. False until that is checked."""
         self._facts: dict[str, object] = {}
 
     # --- facts -----------------------------------------------------------------------------------------------
@@ -44,12 +44,12 @@ class Survey:
     @property
     def storages(self) -> tuple[StorageState, ...]:
         with self.reading("its storages"):
-            return self._once("storages", lambda: self.pve.storages(self.name))
+            return self._cached("storages", lambda: self.pve.storages(self.name))
 
     @property
     def host(self) -> HostStatus:
         with self.reading("its status"):
-            return self._once("host", lambda: self.pve.host(self.name))
+            return self._cached("host", lambda: self.pve.host(self.name))
 
     @property
     def cores(self) -> int:
@@ -57,7 +57,7 @@ class Survey:
 
     @property
     def memory_mib(self) -> int:
-        return self._once("memory", lambda: host.memory_mib(self.pve, self.config.policy, self.node, self.host))
+        return self._cached("memory", lambda: host.memory_mib(self.pve, self.config.policy, self.node, self.host))
 
     @property
     def size(self) -> Size:
@@ -65,27 +65,27 @@ class Survey:
 
     @property
     def rebuilt_vm(self) -> VmFacts | None:
-        """The VM that stays, with all its settings, when the node gets a new system; None once that has begun."""
+        """The VM that will be rebuilt and keeps its settings, or None once the rebuild has started."""
         facts = self.node.facts
         return None if facts.is_half_made or facts.past.rebuild else facts.vm
 
     def hides_storage(self, name: str) -> bool:
-        """May Proxmox have omitted this storage from its list, since the token lacks privileges on it?"""
-        return all(one.name != name for one in self.storages) and f"/storage/{name}" in self.rights.hidden
+        """Return whether Proxmox may have omitted this storage because the token lacks privileges on it."""
+        return all(storage.name != name for storage in self.storages) and f"/storage/{name}" in self.rights.hidden
 
-    def _once(self, name: str, read: Callable[[], Fact]) -> Fact:
+    def _cached(self, name: str, read: Callable[[], Fact]) -> Fact:
         if name not in self._facts:
             try:
                 self._facts[name] = read()
             except HomelabError as error:
                 self._facts[name] = error
-        if isinstance(found := self._facts[name], HomelabError):
-            raise found
-        return cast(Fact, found)
+        if isinstance(value := self._facts[name], HomelabError):
+            raise value
+        return cast(Fact, value)
 
     @contextmanager
     def reading(self, what: str) -> Iterator[None]:
-        """Have errors of the block name what cannot be read."""
+        """Reword errors raised in the block so that they name what could not be read."""
         try:
             yield
         except (Interrupted, NodeFailed):
@@ -97,7 +97,7 @@ class Survey:
 
     @property
     def obstacles(self) -> tuple[Problem, ...]:
-        """What prevents the VM, or may do so."""
+        """The problems that block the VM, or may block it."""
         return tuple(finding.problem for finding in self.findings if finding.severity is not Severity.WARNING)
 
     def add(self, problem: Problem | None, severity: Severity = Severity.ERROR) -> None:
@@ -105,10 +105,10 @@ class Survey:
             self.findings.append(finding)
 
     def ask(self, check: Callable[[], object], unread: Severity = Severity.UNKNOWN) -> bool:
-        """Add what a check finds, unless it follows from what is told already; returns whether it has passed.
+        """Run a check, record its finding unless it follows from an earlier one, and return whether it passed.
 
-        A check raises NodeFailed for what prevents the VM, and returns a Problem to warn. Any other error means that it
-        cannot tell, which has the severity `unread`.
+        A check raises NodeFailed for a blocker and returns a Problem for a warning. Any other error means that the
+        result is unknown, and is recorded with the severity `unread`.
         """
         try:
             if isinstance(warning := check(), Problem):
@@ -125,7 +125,7 @@ class Survey:
         return False
 
     def has_told(self, error: HomelabError) -> bool:
-        """Does a problem that prevents the VM give this error as its reason already?"""
+        """Return whether a recorded blocker already gives this error as its reason."""
         return any(str(error) in problem.why for problem in self.obstacles)
 
 

@@ -20,44 +20,44 @@ from homelab.runtime.clock import Clock
 OLDEST = (8, 2)
 NEWEST = (9, 2)
 MOST_SKEW_S = 60
-"""More than this makes logs misleading, and certificates and tokens invalid."""
+"""A larger clock difference makes logs misleading, and certificates and tokens invalid."""
 
 
 def check_release(node: str, host: HostStatus) -> Problem | None:
-    """Warns of an unknown release; raises NodeFailed if it is too old."""
+    """Return a warning for an unknown Proxmox VE release. Raise NodeFailed if it is too old."""
     release = re.match(r"(\d+)\.(\d+)", host.version)
-    found = (int(release[1]), int(release[2])) if release else None
-    supported = f"{_dotted(OLDEST)} to {_dotted(NEWEST)}"
-    if found is None:
+    version = (int(release[1]), int(release[2])) if release else None
+    supported = f"{_format_release(OLDEST)} to {_format_release(NEWEST)}"
+    if version is None:
         return Problem(
             f"{node}: unknown release of Proxmox VE",
             f"the node reports {host.version!r}",
             "pveversion on the node shows it",
         )
-    if found < OLDEST:
+    if version < OLDEST:
         raise NodeFailed(
             f"{node}: Proxmox VE {host.version} is too old",
             f"{supported} are supported",
             "upgrade it (https://pve.proxmox.com/wiki/Category:Upgrade), or leave it out of .env",
         )
-    if found > NEWEST:
+    if version > NEWEST:
         return Problem(
             f"{node}: Proxmox VE {host.version} is newer than homelab knows",
             f"{supported} are known to work",
-            f"update homelab; until then it treats the node like {_dotted(NEWEST)}",
+            f"update homelab; until then it treats the node like {_format_release(NEWEST)}",
         )
     return None
 
 
-def _dotted(release: tuple[int, int]) -> str:
+def _format_release(release: tuple[int, int]) -> str:
     return ".".join(map(str, release))
 
 
 def check_clock(pve: Proxmox, node: str, clock: Clock) -> Problem | None:
-    """Warns if the host's clock differs from this machine's by MOST_SKEW_S or more."""
+    """Return a warning if the host's clock differs from this machine's by MOST_SKEW_S or more."""
     before = clock.now()
-    theirs = pve.host_time(node)
-    ahead_s = max(theirs - clock.now(), 0.0) + min(theirs + 1 - before, 0.0)
+    host_time = pve.host_time(node)
+    ahead_s = max(host_time - clock.now(), 0.0) + min(host_time + 1 - before, 0.0)
     if abs(ahead_s) < MOST_SKEW_S:
         return None
     return Problem(
@@ -69,7 +69,7 @@ def check_clock(pve: Proxmox, node: str, clock: Clock) -> Problem | None:
 
 
 def memory_mib(pve: Proxmox, policy: Policy, node: NodePlan, host: HostStatus) -> int:
-    """See vm_spec.memory_mib."""
+    """Return the memory size for the node's VM, given the host's other guests. See `vm_spec.memory_mib`."""
     old = node.facts.vm
     return vm_spec.memory_mib(
         node.config,
@@ -81,15 +81,15 @@ def memory_mib(pve: Proxmox, policy: Policy, node: NodePlan, host: HostStatus) -
 
 
 def promised_bytes(pve: Proxmox, node: str, except_vmid: int) -> int:
-    """The maximum memory of the node's guests, except `except_vmid`, that run or start with the host.
+    """Return the total maximum memory of the node's guests that run or start on boot, except `except_vmid`.
 
-    A guest that is off counts if its config cannot be read.
+    A stopped guest is counted if its config cannot be read.
     """
     guests = (row for row in pve.cluster_vms() if row.node == node and row.vmid != except_vmid)
-    return sum(row.memory_bytes if row.is_running else _promised_to(pve, row) for row in guests)
+    return sum(row.memory_bytes if row.is_running else _committed_to_stopped_guest(pve, row) for row in guests)
 
 
-def _promised_to(pve: Proxmox, row: VmRow) -> int:
+def _committed_to_stopped_guest(pve: Proxmox, row: VmRow) -> int:
     try:
         return pve.memory_from_boot(row)
     except NotThere:
@@ -102,9 +102,9 @@ TAILSCALE = "100.100.100.100"
 
 
 def check_name_server(pve: Proxmox, node: NodeConfig, guest: GuestConfig) -> None:
-    """Raise NodeFailed if a VM with a static address would ask a name server that answers on the node alone.
+    """Raise NodeFailed if a VM with a static address would inherit a name server that only answers on the node.
 
-    With DHCP it learns of others. A token need not be allowed to see those of the node.
+    A VM that uses DHCP gets its own name servers. The check is skipped if the token may not read the node's.
     """
     if guest.nameserver or vm_spec.static_address(node.ip_config) is None:
         return
@@ -112,7 +112,7 @@ def check_name_server(pve: Proxmox, node: NodeConfig, guest: GuestConfig) -> Non
         servers = pve.name_servers(node.name)
     except HomelabError:
         return
-    if servers and all(one == TAILSCALE or one.startswith("127.") or one == "::1" for one in servers):
+    if servers and all(server == TAILSCALE or server.startswith("127.") or server == "::1" for server in servers):
         raise NodeFailed(
             f"{node.name}: a new VM could look up no names",
             f"it would ask the name server of the node, {' and '.join(servers)}, which answers only there",
@@ -124,23 +124,23 @@ def check_name_server(pve: Proxmox, node: NodeConfig, guest: GuestConfig) -> Non
 
 
 def check_login(node: str, guest: GuestConfig, keys: LoginKeys) -> Problem | None:
-    """Raises NodeFailed if no SSH key of this machine fits the VM's public keys; only warns if not all keys are known.
+    """Raise NodeFailed if no SSH key of this machine matches the VM's public keys.
 
-    Keys of certificate authorities are not checked.
+    Only return a warning if some of this machine's keys are unknown. CA keys are not checked.
     """
     accepted = guest.public_keys.split()
     if not accepted or keys.public & set(accepted) or any("cert-authority" in word for word in accepted):
         return None
     private = ", ".join(map(str, keys.files)) or "any key of this machine"
     why = f"{guest.public_keys_file} does not hold the public key of {private}"
-    cure = _cure(guest, keys)
+    cure = _add_key_command(guest, keys)
     if keys.is_complete:
         raise NodeFailed(f"{node}: this machine could not log in to the VM", why, cure)
     return Problem(f"{node}: this machine may be unable to log in to the VM", why, cure)
 
 
-def _cure(guest: GuestConfig, keys: LoginKeys) -> str:
-    """The command that adds the missing key to the file, whose last line an editor may have left without its end."""
+def _add_key_command(guest: GuestConfig, keys: LoginKeys) -> str:
+    """Return the command that appends the missing key to the file, whose last line may lack a newline."""
     target = shlex.quote(str(guest.public_keys_file))
     if keys.files:
         key = keys.files[0]
@@ -152,7 +152,7 @@ def _cure(guest: GuestConfig, keys: LoginKeys) -> str:
 
 
 def check_user(node: str, guest: GuestConfig, image_url: str) -> None:
-    """Raise NodeFailed if cloud-init could not make the VM's user, so that nobody could log in."""
+    """Raise NodeFailed if cloud-init could not create the VM's user, so that nobody could log in."""
     if guest.user == "admin" and "-cloudimg-" in image_url:
         why = "Ubuntu's images have a group of that name, so that cloud-init makes no such user"
         raise NodeFailed(f"{node}: no user {guest.user} could be made in the VM", why, "set CLOUD_USER to another name")

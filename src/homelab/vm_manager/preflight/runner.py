@@ -1,4 +1,4 @@
-"""Asks what a new VM needs, and decides what follows for the plan and for the run. Read-only."""
+"""Runs the checks for new VMs and applies their results to the plan and the run. Read-only."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from homelab.vm_manager.preflight.facts import Survey
 
 
 def refuse_changed_identity(pve: Proxmox, node: str) -> None:
-    """Raise ChangedIdentity if the node's SSH host key has changed: then nothing may be written there, even by the API.
+    """Raise ChangedIdentity if the node's SSH host key has changed. It is not an error if SSH does not answer.
 
-    It is no error if SSH does not answer.
+    Nothing may be written to such a node, not even through the API.
     """
     try:
         pve.root(node)
@@ -38,13 +38,13 @@ class Preflight:
         self.report = context.report
 
     def check(self, plan: Plan) -> Plan:
-        """The plan with the sizes of new VMs; a node on which none can be created is dropped, with all reasons."""
+        """Return the plan with the sizes of new VMs. A node that cannot get its VM is dropped, with all reasons."""
         with self.report.at_work(text="checking what new VMs need"), Workers(max(1, len(plan.nodes))) as pool:
-            checked = list(pool.map(lambda node: self._checked(node, plan.k3s), plan.nodes))
+            checked = list(pool.map(lambda node: self._check_node_plan(node, plan.k3s), plan.nodes))
         new_warnings = tuple(warning for _, warnings in checked for warning in warnings)
         return plan._replace(nodes=tuple(node for node, _ in checked), warnings=(*plan.warnings, *new_warnings))
 
-    def _checked(self, node: NodePlan, k3s: K3sFacts) -> tuple[NodePlan, tuple[str, ...]]:
+    def _check_node_plan(self, node: NodePlan, k3s: K3sFacts) -> tuple[NodePlan, tuple[str, ...]]:
         if node.makes_vm:
             checked = self.check_node(node, k3s)
             if checked.obstacles:
@@ -64,24 +64,22 @@ class Preflight:
         return node, ()
 
     def check_node(self, node: NodePlan, k3s: K3sFacts, asker: Asker = Asker.PLAN) -> Survey:
-        """Check everything that a new VM needs; of a node that may be another machine nothing else is said."""
+        """Check everything that a new VM needs. If the node's host key has changed, report only that."""
         identity = Survey(self.context, self.images, node)
         is_known = identity.ask(lambda: refuse_changed_identity(self.pve, node.name))
-        return (
-            examine(self.context, self.images, node, k3s, asker, check_bridges=self.check_bridges)
-            if is_known
-            else identity
-        )
+        if not is_known:
+            return identity
+        return examine(self.context, self.images, node, k3s, asker, check_bridges=self.check_bridges)
 
 
 def require_resources(context: Context, images: ImageManager, node: NodePlan, image_bytes: int) -> Size:
-    """The size of the node's new VM. Raises HomelabError if the node no longer has all that it takes.
+    """Return the size of the node's new VM. Raise HomelabError if the node no longer has what the VM needs.
 
-    For the moment before the VM is made, when the virtual size of the image is known. What cannot be read again
-    prevents a replacement, but not a node's first VM.
+    Call this just before the VM is created, when the virtual size of the image is known. A check that cannot be
+    repeated blocks a replacement, but not a node's first VM.
     """
-    found = examine(context, images, node, K3sFacts(is_wanted=False), Asker.RUN, image_bytes)
-    is_refused = any(one.severity is Severity.ERROR for one in found.findings)
-    if is_refused or (found.obstacles and vm_spec.carried_over(node)):
-        raise NodeFailed(*found.obstacles[0])
-    return found.size
+    preflight = examine(context, images, node, K3sFacts(is_wanted=False), Asker.RUN, image_bytes)
+    is_refused = any(finding.severity is Severity.ERROR for finding in preflight.findings)
+    if is_refused or (preflight.obstacles and vm_spec.carried_over(node)):
+        raise NodeFailed(*preflight.obstacles[0])
+    return preflight.size

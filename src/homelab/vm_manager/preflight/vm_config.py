@@ -1,4 +1,4 @@
-"""Finds the settings that somebody has given a VM in Proxmox, and with which a new system in it would fail."""
+"""Finds settings that the user has given a VM in Proxmox and that would make a rebuild fail."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ DEFAULT_USER = "ubuntu"
 
 
 def check_balloon(node: NodeConfig, vm: VmFacts, size: Size) -> None:
-    """Raise NodeFailed if Proxmox would refuse the new memory, since the VM's minimum is more."""
-    least_mib = _number(vm, "balloon")
-    if least_mib > size.memory_mib:
+    """Raise NodeFailed if Proxmox would refuse the new memory size because it is below the VM's minimum."""
+    minimum_mib = _int_setting(vm, "balloon")
+    if minimum_mib > size.memory_mib:
         raise NodeFailed(
             f"{node.name}: the VM cannot have {size.memory_mib} MiB",
-            f"its minimum of memory is more (balloon: {least_mib})",
+            f"its minimum of memory is more (balloon: {minimum_mib})",
             f"on {vm.node}: qm set {vm.vmid} --balloon {size.memory_mib}; "
-            f"or set {node.key('VM_MEMORY')} to {least_mib} or more",
+            f"or set {node.key('VM_MEMORY')} to {minimum_mib} or more",
         )
 
 
 def check_sockets(node: NodeConfig, vm: VmFacts, size: Size, host: HostStatus) -> None:
-    """Raise NodeFailed if the VM would not start, since it gets the new cores in each of its sockets."""
-    sockets = _number(vm, "sockets")
+    """Raise NodeFailed if the VM would not start because sockets times cores exceeds the host's threads."""
+    sockets = _int_setting(vm, "sockets")
     if sockets * size.cores > host.threads:
         raise NodeFailed(
             f"{node.name}: the VM cannot have {size.cores} cores",
@@ -41,10 +41,10 @@ def check_sockets(node: NodeConfig, vm: VmFacts, size: Size, host: HostStatus) -
 
 
 def check_vcpus(node: NodeConfig, vm: VmFacts, size: Size) -> None:
-    """Raise NodeFailed if the VM would not start, since it is to begin with more processors than it gets."""
-    vcpus = _number(vm, "vcpus")
-    most = size.cores * (_number(vm, "sockets") or 1)
-    if vcpus > most:
+    """Raise NodeFailed if the VM would not start because its `vcpus` setting exceeds its new number of cores."""
+    vcpus = _int_setting(vm, "vcpus")
+    max_vcpus = size.cores * (_int_setting(vm, "sockets") or 1)
+    if vcpus > max_vcpus:
         raise NodeFailed(
             f"{node.name}: the VM cannot have {size.cores} core{'s' * (size.cores > 1)}",
             f"it is set to start with more (vcpus: {vcpus})",
@@ -52,25 +52,28 @@ def check_vcpus(node: NodeConfig, vm: VmFacts, size: Size) -> None:
         )
 
 
-def _number(vm: VmFacts, key: str) -> int:
+def _int_setting(vm: VmFacts, key: str) -> int:
     text = vm.config.values.get(key, "")
     return int(text) if text.isdecimal() else 0
 
 
-# --- cloud-init files in place of those that Proxmox makes ------------------------------------------------------------
+# --- custom cloud-init files (cicustom) -------------------------------------------------------------------------------
 
 
 def own_files(vm: VmFacts) -> dict[str, str]:
-    """The volumes by their kind, such as `user`; without the snippet of earlier versions, which a run removes."""
-    named = vm.config.values.get("cicustom", "")
-    return {} if OLD_SNIPPET.fullmatch(named) else property_string(named)
+    """Return the VM's `cicustom` volumes by kind, such as `user`.
+
+    The snippet that earlier versions of homelab installed is left out, because a run removes it.
+    """
+    cicustom = vm.config.values.get("cicustom", "")
+    return {} if OLD_SNIPPET.fullmatch(cicustom) else property_string(cicustom)
 
 
 def check_own_file(pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user: str, keys: Collection[str]) -> None:
-    """Raise NodeFailed if a new system could not be used with this one of `own_files`.
+    """Raise NodeFailed if the custom cloud-init file of this kind would make a new OS unusable.
 
-    `keys` are those with which this machine logs in, in base64; none if that is not known. Raises another HomelabError
-    if the file cannot be read, which takes root over SSH.
+    `keys` are this machine's login keys in base64, or empty if they are unknown. Reading the file needs root SSH
+    access. Raises another HomelabError if it cannot be read.
     """
     volume = own_files(vm)[kind]
     root = pve.root(vm.node)
@@ -80,41 +83,47 @@ def check_own_file(pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user:
     except Refused as error:
         if "No such file" not in error.why:
             raise
-        raise _unusable(
+        raise _unusable_file_error(
             vm, kind, f"{volume} does not exist, so that the VM does not start", f"restore {path}"
         ) from error
     address = vm_spec.static_address(node.ip_config)
     if kind == "network" and address and address not in text:
         why = f"{volume} lacks the address {address} of {node.key('CLOUD_IP_CONFIG')}"
-        raise _unusable(vm, kind, why, f"put it into {path}")
-    is_alone = "vendor" not in own_files(vm)  # which may have what this one lacks
-    if kind == "user" and is_alone and (lacking := _lacking_for_login(text, user, keys)):
-        why = f"{volume} lacks {lacking}, so that homelab could not log in"
-        raise _unusable(vm, kind, why, f"add that to {path}")
+        raise _unusable_file_error(vm, kind, why, f"put it into {path}")
+    has_no_vendor_data = "vendor" not in own_files(vm)  # vendor data may supply what the user data lacks
+    if kind == "user" and has_no_vendor_data and (missing := _missing_for_login(text, user, keys)):
+        why = f"{volume} lacks {missing}, so that homelab could not log in"
+        raise _unusable_file_error(vm, kind, why, f"add that to {path}")
 
 
-def _lacking_for_login(user_data: str, user: str, keys: Collection[str]) -> str:
-    """Empty if nothing is, or if that cannot be told: scripts and imports may bring both user and key."""
+def _missing_for_login(user_data: str, user: str, keys: Collection[str]) -> str:
+    """Describe what the user data lacks for homelab to log in.
+
+    Return "" if nothing is missing, or if that is unknown because a script or an import may add the user and key.
+    """
     try:
         settings = yaml.safe_load(user_data) if user_data.startswith("#cloud-config") else None
     except yaml.YAMLError:
         return ""
     if not isinstance(settings, dict) or any(
-        word in user_data for word in ("ssh_import_id", "ssh-import-id", "useradd")
+        marker in user_data for marker in ("ssh_import_id", "ssh-import-id", "useradd")
     ):
         return ""
     is_default = user == DEFAULT_USER and "default" in str(settings.get("users", "default"))
-    named = str([settings.get(key) for key in ("user", "users", "system_info")])
-    lacking = [] if is_default or user in named else [f"the user {user}"]
-    lacking += ["the SSH key of this machine"] if keys and not any(key in user_data for key in keys) else []
-    return " and ".join(lacking)
+    user_settings = str([settings.get(key) for key in ("user", "users", "system_info")])
+    missing = []
+    if not is_default and user not in user_settings:
+        missing.append(f"the user {user}")
+    if keys and not any(key in user_data for key in keys):
+        missing.append("the SSH key of this machine")
+    return " and ".join(missing)
 
 
-def _unusable(vm: VmFacts, kind: str, why: str, mend: str) -> NodeFailed:
+def _unusable_file_error(vm: VmFacts, kind: str, why: str, fix: str) -> NodeFailed:
     others = ",".join(f"{name}={volume}" for name, volume in own_files(vm).items() if name != kind)
-    without = f"--cicustom {others}" if others else "--delete cicustom"
+    removal_option = f"--cicustom {others}" if others else "--delete cicustom"
     return NodeFailed(
         f"{vm.node}: the VM has a cloud-init file of its own (cicustom)",
         why,
-        f"{mend}; or do without it, on {vm.node}: qm set {vm.vmid} {without}",
+        f"{fix}; or do without it, on {vm.node}: qm set {vm.vmid} {removal_option}",
     )
