@@ -182,7 +182,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
             is_off = node.is_often_off and node.name in self._silent
             reason = f"the node is off, as {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)
             vm = or_none(lambda: self._vm_elsewhere(node, inventory))
-            reason += f"; its VM {'runs' if vm.is_running else 'is down'} on {vm.node}" if vm else ""
+            if vm:
+                reason += f"; its VM {'runs' if vm.is_running else 'is down'} on {vm.node}"
             return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, vm, may_be_off=is_off)
         if inventory.problem:
             return _unknown(node, Problem("the VMs cannot be listed", str(inventory.problem), inventory.problem.cure))
@@ -269,7 +270,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         return any(member.name == node.name and not member.is_online for member in members)
 
     def power_history(self, vm: VmFacts) -> PowerHistory:
-        """Return what the host knows about the VM's starts and stops. Raise HomelabError if its tasks are unreadable."""
+        """Return the history of the VM's starts and stops. Raise HomelabError if the host's tasks cannot be read."""
         with Workers() as pool:
             uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
             clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
@@ -502,7 +503,8 @@ def _on_another_node(facts: NodeFacts, actual_host: str) -> NodeFacts:
     move = f"on {actual_host}, qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
     os_drive = facts.found.config.system_drive
     storage = facts.config.disk_storage
-    move += f" --targetstorage {storage}" if os_drive and not os_drive.volume.startswith(f"{storage}:") else ""
+    if os_drive and not os_drive.volume.startswith(f"{storage}:"):
+        move += f" --targetstorage {storage}"
     cure = f"move it back ({move}){'' if online else ' or start it there'}"
     return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
 

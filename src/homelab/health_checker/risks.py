@@ -44,7 +44,7 @@ class StakesReader:
         self._k3s = k3s
 
     def of_node(self, node: NodeFacts, cluster: K3sFacts) -> NodeFacts:
-        """Return the node with its risk assessment: for deletion if the VM was never finished, otherwise for a rebuild."""
+        """Return the node with the risks of deleting its VM if that was never finished, or otherwise of a rebuild."""
         if node.is_half_made:
             return node._replace(stakes=self._assess_deletion(node.found, node.config.vm_name, cluster))
         moves_data = self._may_move_data(node, cluster)

@@ -252,6 +252,6 @@ def refuse_if_busy(pve: Proxmox, vm: VmFacts, done: str = "deleted") -> None:
         )
 
 
-def refuse_if_guarded(vm: VmFacts, found: tuple[Guard, ...], done: str = "deleted") -> None:
-    if found:
-        raise NodeFailed(f"{vm.title} is not {done}", *guards.combined(found))
+def refuse_if_guarded(vm: VmFacts, blockers: tuple[Guard, ...], done: str = "deleted") -> None:
+    if blockers:
+        raise NodeFailed(f"{vm.title} is not {done}", *guards.combined(blockers))

@@ -75,10 +75,11 @@ class VmidPool:
                     return candidate
                 blocking_storages |= with_leftovers
         where = ", ".join(sorted(blocking_storages))
+        example = min(blocking_storages, default="STORAGE")
         raise NodeFailed(
             f"{node}: no VMID without leftover volumes",
             f"volumes of deleted VMs are left on {where}, from VMID {vmid} on",
-            f"set VMID_n to a number above those in: pvesm list {min(blocking_storages, default='STORAGE')}; or, if no other host "
+            f"set VMID_n to a number above those in: pvesm list {example}; or, if no other host "
             "uses them either: pvesm free VOLUME",
         )
 
@@ -120,11 +121,11 @@ DEFINITE_FAILURES = (Refused, TaskFailed, NodeFailed)
 def create_vm(
     pve: Proxmox, journal: Journal, guest: GuestConfig, spec: VmSpec, image: ImageOnNode, vmids: VmidPool
 ) -> tuple[int, str]:
-    """Create the VM, resize its disk and start it. Returns once Proxmox reports it running, before its first boot ends.
+    """Create the VM, resize its disk and start it. Return once Proxmox reports it running.
 
-    Returns its VMID, and the resource pool that it should be in if that no longer exists. After a definite failure the
-    VM is removed with its disks. If the outcome is uncertain, or somebody is changing the VM, it stays with the tag
-    homelab-unfinished, and the next run continues with it.
+    Return its VMID, and the name of its resource pool if that no longer exists. The first boot is still in progress.
+    After a definite failure, the VM is removed with its disks. If the outcome is unknown, or someone is changing the
+    VM, it keeps the tag homelab-unfinished and the next run continues with it.
     """
     spec, missing_pool = _create(pve, journal, guest, spec, image, vmids)
     try:

@@ -132,7 +132,10 @@ def holder_of(
         return ""
     by_mac = next((guest for guest in guests if guest.macs & set(macs)), None)
     holder = by_mac or next((guest for guest in guests if _agent_reports(pve, guest, address)), None)
-    return str(holder) if holder else f"a machine that answers there{f' ({macs[0]})' if macs[0] else ''}"
+    if holder:
+        return str(holder)
+    mac_hint = f" ({macs[0]})" if macs[0] else ""
+    return f"a machine that answers there{mac_hint}"
 
 
 def all_guests(pve: Proxmox) -> list[Guest]:
@@ -170,7 +173,9 @@ def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tup
         probes.wait_until(probes.all_done)
         return ("",) if probes.is_open((address, ssh_port)) else ()
     macs = [mac.upper() for line in lines if is_answering or ANSWERED & set(line.split()) for mac in MAC.findall(line)]
-    return ("",) if is_answering and not macs else tuple(macs)
+    if is_answering and not macs:
+        return ("",)
+    return tuple(macs)
 
 
 def _agent_reports(pve: Proxmox, guest: Guest, address: str) -> bool:

@@ -142,11 +142,11 @@ def check_space(
     if deleted:
         free_bytes += _reclaimed_bytes(pve, storage, deleted, is_thin=is_sparse)
     if free_bytes < needed_bytes:
-        shrink_hint = "" if is_sparse else f"set {node.key('VM_DISK_SIZE')} to less, "
+        hint = "" if is_sparse else f"set {node.key('VM_DISK_SIZE')} to less, "
         raise NodeFailed(
             f"{node.name}: storage {storage.name} has too little space",
             f"{needed_bytes / GIB:.1f} GiB are needed, {free_bytes / GIB:.1f} GiB are free",
-            f"{shrink_hint}free some space on it, or set {node.key('IMG_STORAGE')} (or {node.key('STORAGE')}) to another",
+            f"{hint}free some space on it, or set {node.key('IMG_STORAGE')} (or {node.key('STORAGE')}) to another",
         )
     used_bytes = storage.total_bytes - free_bytes + needed_bytes
     if rebuilt and is_sparse and storage.kind in THIN_POOLS and used_bytes > MOST_USED * storage.total_bytes > 0:

@@ -1,4 +1,4 @@
-"""Brings the k3s data of a VM that has one disk to a data disk."""
+"""Adds a data disk to a single-disk VM and moves its k3s data there."""
 
 from __future__ import annotations
 
@@ -18,32 +18,31 @@ from homelab.vm_manager.preflight.storage import check_space, is_thin, takes_dis
 from homelab.vm_manager.provision import note_new_disk
 
 ROOM_TO_GROW = 1.3
-"""How much larger than the present data the disk is at least."""
+"""The minimum size of the disk, as a multiple of the current data."""
 LEAST_FREE_BYTES = 2 * GIB
-"""On a storage where the disk takes only what is written."""
+"""The extra free space required on a thin-provisioned storage."""
 
 
 def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outcome:
-    """Give the VM a data disk and bring its k3s data there. Raises HomelabError.
+    """Give the VM a data disk and move its k3s data there. Raises HomelabError.
 
-    The VM goes on meanwhile, with one short stop of k3s, unless it sees the disk only after a restart.
+    The VM keeps running, and k3s is stopped once, briefly. The VM is only restarted if the disk cannot be hot-plugged.
     """
     size_bytes = size_of_data(k3s, node)
     vm = with_data_disk(context, node, size_bytes)
     if data_disk.drive_of(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
-        vm = _restarted(context, k3s, node, vm)
+        vm = _restart(context, k3s, node, vm)
     k3s.data_disks.mount_again(node.config, vm)  # it may have been restarted
-    Mover(
-        k3s.data_disks.ensure_mounted(node.config, vm), node.facts.vm_title, context.clock, context.report.progress
-    ).move(size_bytes)
+    shell = k3s.data_disks.ensure_mounted(node.config, vm)
+    Mover(shell, node.facts.vm_title, context.clock, context.report.progress).move(size_bytes)
     k3s.data_disks.mount_again(node.config, vm)
     what = f"{node.facts.vm_title} has its k3s data on a disk of its own"
-    left = "what was copied stays on the system disk, until the VM gets a new one"
-    return Outcome(node.name, Status.CHANGED, what, left)
+    detail = "what was copied stays on the system disk, until the VM gets a new one"
+    return Outcome(node.name, Status.CHANGED, what, detail)
 
 
 def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
-    """In bytes, what a VM that runs would have on a data disk. Raises HomelabError, also if it cannot be there."""
+    """Return the size in bytes of a running VM's k3s data. Raise HomelabError if it is unknown or cannot be moved."""
     if k3s.servers.config.is_join_wanted:
         check_data_folder(node.config.vm_name, k3s.servers.node(node.config.vm_name))
     shell = k3s.data_disks.ensure_mounted(node.config, node.facts.found)
@@ -52,13 +51,13 @@ def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
 
 
 def check_room_with_new_system(context: Context, k3s: K3sManager, node: NodePlan) -> None:
-    """Raise NodeFailed unless the storage takes both the copy of the VM's k3s data and a new system disk after it."""
+    """Raise NodeFailed unless the storage has room for both the copy of the k3s data and a new OS disk."""
     vm = node.facts.found
     pve = context.pve
-    if data_disk.drive_of(vm.config) is None:  # else an earlier run has begun to copy
+    if data_disk.drive_of(vm.config) is None:  # otherwise an earlier run has started the copy
         used_bytes = size_of_data(k3s, node)
         size_gib = _size_gib(node, used_bytes)
-        storage = _storage(
+        storage = _require_storage(
             pve,
             node,
             node.config.disk_storage,
@@ -75,9 +74,9 @@ def _size_gib(node: NodePlan, used_bytes: int) -> int:
 
 
 def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts:
-    """Add a data disk if the VM has none.
+    """Add a data disk if the VM has none, and return the updated VM.
 
-    Its notes say first that the disk is empty: otherwise k3s would be thought to be on it.
+    The notes first record that the disk is empty. Otherwise a later run would assume that k3s is already on it.
     """
     vm = node.facts.found
     pve = context.pve
@@ -85,7 +84,7 @@ def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts
     if data_disk.drive_of(config) is None:
         size_gib = _size_gib(node, used_bytes)
         name = context.config.request.data_storage or node.config.disk_storage
-        storage = _storage(pve, node, name, size_gib, used_bytes, "name another with --storage").name
+        storage = _require_storage(pve, node, name, size_gib, used_bytes, "name another with --storage").name
         config = vm_notes.save(pve, vm, vm_notes.read(config)._replace(data_disk=None, is_data_disk_new=True)).config
         note_new_disk(pve, context.journal, vm.node, vm.vmid, storage)
         slot = data_disk.free_slot(config)
@@ -93,8 +92,8 @@ def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts
     return vm._replace(config=config)
 
 
-def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> VmFacts:
-    """So that the VM sees a disk that Proxmox could not plug in while it ran."""
+def _restart(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> VmFacts:
+    """Restart the VM so that it sees a disk that Proxmox could not hot-plug, and return the updated VM."""
     pve = context.pve
     pve.wait_for_backup(vm.node, vm.vmid)
     context.report.progress(f"{node.name}: restarting {node.facts.vm_title}, so that it sees its data disk")
@@ -105,21 +104,23 @@ def _restarted(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -
     return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
 
-def _storage(pve: Proxmox, node: NodePlan, name: str, size_gib: int, used_bytes: int, other_way: str) -> StorageState:
-    """The storage of this name; raises NodeFailed if it cannot take the disk. `other_way` is how to choose another."""
+def _require_storage(
+    pve: Proxmox, node: NodePlan, name: str, size_gib: int, used_bytes: int, alternative: str
+) -> StorageState:
+    """Return the named storage. Raise NodeFailed if it cannot hold the disk, with `alternative` as the cure."""
     listed = pve.storages(node.facts.found.node)
-    there = {one.name: one for one in listed if takes_disks(one)}
-    storage = there.get(name)
-    others = ", ".join(sorted(there.keys() - {name})) or "none"
-    cure = f"{other_way}; others there: {others}"
+    usable = {candidate.name: candidate for candidate in listed if takes_disks(candidate)}
+    storage = usable.get(name)
+    others = ", ".join(sorted(usable.keys() - {name})) or "none"
+    cure = f"{alternative}; others there: {others}"
     title = f"{node.facts.vm_title} gets no data disk"
     if storage is None:
-        may_be_hidden = all(one.name != name for one in listed) and not pve.uses_ssh(node.facts.found.node)
+        may_be_hidden = all(candidate.name != name for candidate in listed) and not pve.uses_ssh(node.facts.found.node)
         hidden = f", or the API token lacks Datastore.AllocateSpace on /storage/{name}" if may_be_hidden else ""
         raise NodeFailed(title, f"{name} takes no disks of VMs there{hidden}", cure)
-    written_first = int(used_bytes * ROOM_TO_GROW) + LEAST_FREE_BYTES
-    needed = written_first if is_thin(pve, node.facts.found.node, storage) else size_gib * GIB
-    if storage.free_bytes < needed:
-        why = f"{needed / GIB:.1f} GiB are needed on {name}, {storage.free_bytes / GIB:.1f} GiB are free"
+    initial_bytes = int(used_bytes * ROOM_TO_GROW) + LEAST_FREE_BYTES
+    needed_bytes = initial_bytes if is_thin(pve, node.facts.found.node, storage) else size_gib * GIB
+    if storage.free_bytes < needed_bytes:
+        why = f"{needed_bytes / GIB:.1f} GiB are needed on {name}, {storage.free_bytes / GIB:.1f} GiB are free"
         raise NodeFailed(title, why, f"free some space on it, or {cure}")
     return storage

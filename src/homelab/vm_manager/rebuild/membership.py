@@ -1,7 +1,7 @@
-"""What happens to a VM's member of k3s while the VM gets another system: it pauses, and goes on there.
+"""Handles a VM's k3s membership during a rebuild. Normally the node pauses and then resumes on the new OS.
 
-Only a VM that cannot keep its place, or whose data cannot come along, makes a new member. Its old one leaves as that of
-a VM that is deleted, once the other system answers; the run then joins it as it joins a new VM.
+The VM only becomes a new k3s node if it cannot keep its identity or its data cannot be preserved. Once the new OS
+answers, the old node is removed like that of a deleted VM. The run then joins the VM like a new one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from homelab.vm_manager.rebuild.disk_swap import HalfRebuilt, Rebuilder, SystemD
 
 
 class SystemChanges:
-    """Changes the system of one VM at a time. `turn` is held while a member is away."""
+    """Changes the OS of one VM at a time. The lock `turn` is held while a k3s node is down."""
 
     def __init__(self, context: Context, k3s: K3sManager, rebuilder: Rebuilder) -> None:
         self._context = context
@@ -39,70 +39,73 @@ class SystemChanges:
         self.turn = threading.Lock()
 
     def change(self, node: NodePlan, disk: SystemDisk, check_guards: Callable[[], object]) -> VmFacts:
-        """Have the VM boot from another disk, or go on with that if an earlier run began it; returns it then.
+        """Boot the VM from another disk, or resume an earlier run's attempt to do so. Return the updated VM.
 
-        If it fails, raises TakenBack, or HalfRebuilt if the next run has to go on; anything else is raised before the
-        VM is changed. `check_guards` raises NodeFailed if the VM has to stay as it is.
+        On failure, raises TakenBack after a rollback, or HalfRebuilt if the next run must resume. Any other error is
+        raised before the VM is changed. `check_guards` must raise NodeFailed if the VM has to stay as it is.
         """
         vm = node.facts.found
-        begun = node.facts.past.rebuild
-        runs_old_system = vm.is_running and (begun is None or not self._rebuilder.has_new_disk(vm, begun))
+        pending = node.facts.past.rebuild
+        runs_old_system = vm.is_running and (pending is None or not self._rebuilder.has_new_disk(vm, pending))
 
         def check() -> None:
-            if begun is None:
+            if pending is None:
                 check_unchanged(self._pve, vm, "rebuilt")
                 check_guards()
                 if runs_old_system and has_backup(self._pve, vm.node, vm.vmid):
                     cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --source active; then run again"
                     raise InUse(f"{vm.title} is not rebuilt", f"a backup has begun on {vm.node}", cure)
 
-        if runs_old_system:  # or the backup may lock it while it is off
+        if runs_old_system:  # otherwise a backup could lock the VM while it is off
             self._pve.wait_for_backup(vm.node, vm.vmid)
         with self.turn:
-            stays = self.stays_member(node, is_new=disk.is_new)
-            if not stays:
+            keeps_identity = self.stays_member(node, is_new=disk.is_new)
+            if not keeps_identity:
                 self._k3s.keep_away_from(node.config.vm_name)  # another node's check may have chosen this VM meanwhile
             check()
-            away = self._k3s.changes.paused if stays else self._k3s.changes.prepared
-            with away(vm.config.uuid, is_running=runs_old_system or _may_run_old_disk(vm, begun)) as took_time:
-                if took_time:
+            downtime = self._k3s.changes.paused if keeps_identity else self._k3s.changes.prepared
+            with downtime(
+                vm.config.uuid, is_running=runs_old_system or _may_run_old_disk(vm, pending)
+            ) as needs_recheck:
+                if needs_recheck:
                     check()
-                copies_folders = begun is None and self._hand_over(node, disk)
-                boot_id = "" if stays else self._k3s.servers.boot_id(vm.config.uuid)
+                copies_folders = pending is None and self._preserve_host_paths(node, disk)
+                boot_id = "" if keeps_identity else self._k3s.servers.boot_id(vm.config.uuid)
                 rebuild = self._rebuilder.begin(node, disk, boot_id, copies_folders=copies_folders)
                 with self._rebuilder.taken_back_on_errors(vm, rebuild):
-                    go_on = self._as_new_member if rebuild.boot_id else self._as_same_member
-                    return go_on(node, rebuild, disk)
+                    proceed = self._boot_as_new_node if rebuild.boot_id else self._boot_as_same_node
+                    return proceed(node, rebuild, disk)
 
     def stays_member(self, node: NodePlan, *, is_new: bool = True) -> bool:
-        """Does the VM's k3s go on as the member that it is? A rebuild that has begun goes on as it began.
+        """Return whether the VM remains the same k3s node. A resumed rebuild keeps its original decision.
 
-        On a system that is not new, it does whatever `.env` says: k3s starts there as soon as it has its data.
+        For an undo, `.env` makes no difference, because k3s starts on the previous OS as soon as it has its data.
         """
         vm = node.facts.found
-        begun = node.facts.past.rebuild
-        if begun is None and is_new:
+        pending = node.facts.past.rebuild
+        if pending is None and is_new:
             reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
             return reads_old_disk or StakesReader(self._context, self._k3s).stays_member(node.config, vm)
-        return bool(begun and begun.copies_data) or (is_in_use(vm.config) and not (begun and begun.boot_id))
+        if pending is None:
+            return is_in_use(vm.config)
+        return pending.copies_data or (is_in_use(vm.config) and not pending.boot_id)
 
-    def _hand_over(self, node: NodePlan, disk: SystemDisk) -> bool:
-        """See host_paths.hand_over."""
+    def _preserve_host_paths(self, node: NodePlan, disk: SystemDisk) -> bool:
+        """Migrate pod directories before the swap, and return whether the new OS must read the old disk."""
         if disk.disk in vm_notes.read(node.facts.found.config).only_copies:
             host_paths.leave_folders(self._context, self._k3s, node)
             return False
         may_read = disk.is_new and node.facts.stakes is not None and node.facts.stakes.may_read_old_disk
         return host_paths.hand_over(self._context, self._k3s, node, may_read_old_disk=may_read)
 
-    def _as_same_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        now = self._rebuilder.come_up(node, rebuild, disk)
-        if is_in_use(now.config):
-            self._start_k3s(node, rebuild, now)
-        return now
+    def _boot_as_same_node(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
+        vm = self._rebuilder.come_up(node, rebuild, disk)
+        if is_in_use(vm.config):
+            self._start_k3s(node, rebuild, vm)
+        return vm
 
     def _start_k3s(self, node: NodePlan, rebuild: Rebuild, vm: VmFacts) -> None:
         """Start k3s. Raise NodeFailed if a new OS cannot run it and the old OS can still be restored."""
-        # The code that works inside a VM is imported late, because a run that changes nothing does not need it.
         shell = self._k3s.data_disks.ensure_mounted(node.config, vm)
         name = node.config.vm_name
         can_roll_back = rebuild.is_new and not (rebuild.is_lost or rebuild.copies_data)
@@ -119,8 +122,8 @@ class SystemChanges:
             )
             raise NodeFailed("k3s cannot start", f"it keeps exiting{LOG}{log}", cure)
 
-    def _as_new_member(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        """Once the old member has left, the old system is no way back any more: the next run goes on."""
+    def _boot_as_new_node(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
+        """Swap the disk and remove the old k3s node. After the removal, a failure is resumed and not rolled back."""
         vm = node.facts.found
         k3s = self._k3s
         name = node.config.vm_name
@@ -130,25 +133,25 @@ class SystemChanges:
                 why = "with it down k3s would stop"
                 self._context.report.progress(f"{node.name}: taking the VM out of etcd while it runs: {why}")
                 k3s.changes.remove(name, vm.config.uuid, is_off=False)
-            now = self._rebuilder.come_up(node, rebuild, disk)
+            updated_vm = self._rebuilder.come_up(node, rebuild, disk)
             boot_id = k3s.servers.boot_id(vm.config.uuid)
             if boot_id == rebuild.boot_id:
                 may_have_left = True
                 k3s.changes.remove(name, vm.config.uuid)
-            if boot_id in ("", rebuild.boot_id) and is_in_use(now.config):
-                leave_k3s(k3s.data_disks.ensure_mounted(node.config, now), node.facts.vm_title)
-            return now
+            if boot_id in ("", rebuild.boot_id) and is_in_use(updated_vm.config):
+                leave_k3s(k3s.data_disks.ensure_mounted(node.config, updated_vm), node.facts.vm_title)
+            return updated_vm
         except (Interrupted, InUse, StillMember):
             raise
         except HomelabError as error:
             if not may_have_left or or_none(lambda: self._has_left(vm, rebuild)) is False:
                 raise
-            back = f"to have its earlier system back: {command('undo', vm.config.name)}"
-            cure = f"{error.cure or 'run again'}; or, {back}"
+            undo_hint = f"to have its earlier system back: {command('undo', vm.config.name)}"
+            cure = f"{error.cure or 'run again'}; or, {undo_hint}"
             raise HalfRebuilt(f"{vm.title} is not in the cluster yet", str(error), cure) from error
 
     def _must_leave_first(self, vm: VmFacts, rebuild: Rebuild) -> bool:
-        """Is it one of two etcd voters, which runs with its old system?"""
+        """Return whether the VM is one of two etcd voters and is still running its old OS."""
         if not vm.is_running or self._rebuilder.has_new_disk(vm, rebuild):
             return False
         cluster = self._k3s.observe()
@@ -161,7 +164,7 @@ class SystemChanges:
         return has_new_disk and rebuild.boot_id != self._k3s.servers.boot_id(vm.config.uuid)
 
 
-def _may_run_old_disk(vm: VmFacts, begun: Rebuild | None) -> bool:
-    """Is that plugged in to be read? Then the old system may have come up, as after a power cut during the copy."""
+def _may_run_old_disk(vm: VmFacts, pending: Rebuild | None) -> bool:
+    """Return whether the old disk is attached for reading, so that the old OS may have booted after a power cut."""
     in_use = (drive.volume for drive in vm.config.drives if drive not in vm.config.unused_drives)
-    return vm.is_running and begun is not None and begun.reads_old_disk and begun.volume in in_use
+    return vm.is_running and pending is not None and pending.reads_old_disk and pending.volume in in_use

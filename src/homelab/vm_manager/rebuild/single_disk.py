@@ -1,4 +1,4 @@
-"""Before a member with one disk gets a new system, its old one runs once more, and its data moves to a data disk."""
+"""Prepares a single-disk k3s node for a rebuild: its old OS runs once more, and its data moves to a data disk."""
 
 from __future__ import annotations
 
@@ -23,22 +23,24 @@ from homelab.vm_manager.rebuild.add_data_disk import check_room_with_new_system,
 
 PACE = Pace(first_s=2, longest_s=5)
 MOST_UNATTENDED_BYTES = 15 * GIB
-"""What a single hard disk copies in 10 minutes, at 25 MiB a second."""
+"""What a single hard disk copies in 10 minutes, at 25 MiB per second."""
 
 
 class TooLong(NodeFailed):
-    """The copy is left to a run by hand."""
+    """The copy would take too long for a scheduled run, and is left to a manual one."""
 
 
 def note_due(context: Context, vm: VmFacts) -> None:
-    """Have any later run go on: to that one the VM may look well. Raises HomelabError."""
-    vm_notes.save(
-        context.pve, vm, vm_notes.read(vm.config)._replace(due=Due(context.journal.now, vm.config.generation))
-    )
+    """Record that a rebuild is due, so that a later run resumes it even if the VM looks healthy.
+
+    Raises HomelabError.
+    """
+    due = Due(context.journal.now, vm.config.generation)
+    vm_notes.save(context.pve, vm, vm_notes.read(vm.config)._replace(due=due))
 
 
 def no_longer_due(context: Context, vm: VmFacts) -> VmFacts:
-    """Take that back, if it is noted; returns the VM as it is then. If this fails, the next run tries once more."""
+    """Clear the record that a rebuild is due, and return the updated VM. If this fails, the next run retries."""
     record = vm_notes.read(vm.config)
     if record.is_due(context.journal.now):
         with suppress(HomelabError):
@@ -47,19 +49,19 @@ def no_longer_due(context: Context, vm: VmFacts) -> VmFacts:
 
 
 def as_new_member(node: NodePlan) -> str:
-    """How to have the VM join anew on a new system."""
+    """Return the advice for rebuilding the VM as a new k3s node."""
     return f"make a new member, and leave that data on the old disk: {command('--force-replace', node.config.vm_name)}"
 
 
 def check_unattended(context: Context, node: NodePlan, size_bytes: int) -> None:
-    """Raise TooLong if so much is more than a scheduled run copies."""
+    """Raise TooLong if the data is more than a scheduled run may copy."""
     if context.config.request.is_unattended and size_bytes > MOST_UNATTENDED_BYTES:
         why = f"its {size_bytes / GIB:.0f} GiB of k3s data may take more than 10 minutes to copy"
         raise TooLong(f"{node.facts.vm_title} is not replaced", why, command(f"--replace {node.config.vm_name}"))
 
 
 def check_may_plug(vm: VmFacts) -> None:
-    """Raise NodeFailed if Proxmox would not let a disk come and go while the VM runs."""
+    """Raise NodeFailed if Proxmox would not allow attaching and detaching a disk while the VM runs."""
     if vm.config.is_protected:
         why = "its protection is on"
         setting = "--protection 0"
@@ -73,64 +75,65 @@ def check_may_plug(vm: VmFacts) -> None:
 
 
 class Preparation:
-    """Finds the way by which a member with one disk comes along. `turn` is held while its k3s is stopped."""
+    """Chooses how to preserve the data of a single-disk k3s node. The lock `turn` is held while its k3s is stopped."""
 
     def __init__(self, context: Context, k3s: K3sManager, turn: threading.Lock) -> None:
         self._context = context
         self._k3s = k3s
         self._turn = turn
-        self._stakes = StakesReader(context, k3s)
+        self._assessor = StakesReader(context, k3s)
         self._report = context.report
         self._request = context.config.request
 
     def prepare(self, node: NodePlan) -> tuple[NodePlan, K3sFacts]:
-        """The plan for the VM's new system, and the cluster before that. Raises HomelabError if it keeps its system.
+        """Move the data if possible, and return the updated plan and the cluster's state before the rebuild.
 
-        If the old system does not start or lets nobody in, the new one is to copy the data from the old disk.
+        If the old OS does not start or allows no login, the plan has the new OS copy the data from the old disk. Raises
+        HomelabError if the VM must keep its OS.
         """
         vm = node.facts.found
         cluster = self._k3s.observe()
         check_unchanged(self._context.pve, vm, "rebuilt")
         note_due(self._context, vm)
-        unusable = self._started(node)
-        node = self._as_it_is(node)
-        if unusable is None:
-            cluster = cluster if cluster.has_ready(vm) else self._when_back(node)
-            node = self._as_it_is(node)
-            unusable = self._shut_out(node, cluster)
-        obstacle = unusable or self._moved(node, cluster)
-        node = self._as_it_is(node)
-        if obstacle is None:
+        os_error = self._try_start(node)
+        node = self._reread_vm(node)
+        if os_error is None:
+            cluster = cluster if cluster.has_ready(vm) else self._wait_until_ready(node)
+            node = self._reread_vm(node)
+            os_error = self._try_login(node, cluster)
+        blocker = os_error or self._try_move(node, cluster)
+        node = self._reread_vm(node)
+        if blocker is None:
             return node, cluster
         request = self._request.for_vm(node.config.number)
         if request.force:
             node = node._replace(facts=node.facts._replace(data_migration=DataMigration.DISCARD))
-        now = self._k3s.observe()
-        guards = self._stakes.reasons_against_rebuilding(node.facts.found, node.config, now)
+        latest = self._k3s.observe()
+        guards = self._assessor.reasons_against_rebuilding(node.facts.found, node.config, latest)
         guards = respected_by_allow_data_loss(guards) if request.force else guards
-        why = f"its k3s data cannot come along: {obstacle}"
-        if request.operation is Operation.RENEW:  # it is well, and only has an older image
-            raise _kept(node, why, obstacle.cure, guards) from obstacle
+        why = f"its k3s data cannot come along: {blocker}"
+        if request.operation is Operation.RENEW:  # the VM is healthy, and only has an older image
+            raise _not_rebuilt_error(node, why, blocker.cure, guards) from blocker
         if self._may_join_anew(node) and not guards:
-            left = ", ".join(self._k3s.risks.of_deleting(node.facts.found, now).data or ())
-            self._report.note(f"{vm.config.name} joins anew, since {why}{left and f'; its old disk keeps {left}'}")
+            lost = ", ".join(self._k3s.risks.of_deleting(node.facts.found, latest).data or ())
+            self._report.note(f"{vm.config.name} joins anew, since {why}{lost and f'; its old disk keeps {lost}'}")
             return node, cluster
-        if unusable:
-            return self._with_copy(node, unusable), cluster
-        raise _kept(node, why, obstacle.cure, guards) from obstacle
+        if os_error:
+            return self._plan_copy_from_old_disk(node, os_error), cluster
+        raise _not_rebuilt_error(node, why, blocker.cure, guards) from blocker
 
     def _may_join_anew(self, node: NodePlan) -> bool:
-        """Has its owner given its data up? Or has it hardware with which the copy was never tried?"""
+        """Return whether the user accepted losing the data, or the VM has hardware that the copy is untested with."""
         request = self._request.for_vm(node.config.number)
-        is_given_up = request.force or request.allow_data_loss
-        return is_given_up or node.facts.found.config.has_unusual_hardware
+        is_loss_accepted = request.force or request.allow_data_loss
+        return is_loss_accepted or node.facts.found.config.has_unusual_hardware
 
-    def _as_it_is(self, node: NodePlan) -> NodePlan:
+    def _reread_vm(self, node: NodePlan) -> NodePlan:
         vm = node.facts.found
         return node._replace(facts=node.facts._replace(vm=self._context.pve.vm(vm.node, vm.vmid)))
 
-    def _started(self, node: NodePlan) -> HomelabError | None:
-        """Have the VM run; returns why it does not."""
+    def _try_start(self, node: NodePlan) -> HomelabError | None:
+        """Start the VM if necessary. Return the error if it does not start."""
         if not node.facts.found.is_running:
             self._report.progress(f"{node.name}: starting {node.facts.vm_title}, so that its k3s data can come along")
             try:
@@ -139,40 +142,46 @@ class Preparation:
                 return error
         return None
 
-    def _when_back(self, node: NodePlan) -> K3sFacts:
-        """The cluster once the VM's Node is Ready, or when the VM has run for VM_START_TIMEOUT."""
+    def _wait_until_ready(self, node: NodePlan) -> K3sFacts:
+        """Wait until the VM's Node is Ready or the VM has run for VM_START_TIMEOUT, and return the cluster's state."""
         self._report.progress(f"{node.config.vm_name}: waiting for its old system to come up")
         limit_s = self._context.config.guest.start_timeout_s
-        left_s = limit_s if node.facts.is_down else max(limit_s - node.facts.found.status.uptime_s, 0)
+        remaining_s = limit_s if node.facts.is_down else max(limit_s - node.facts.found.status.uptime_s, 0)
         with suppress(TimedOut):
-            wait = Wait("", left_s, self._context.clock, pace=PACE)
-            return wait_for(self._k3s.observe, lambda seen: seen.has_ready(node.facts.found), wait)
+            wait = Wait("", remaining_s, self._context.clock, pace=PACE)
+            return wait_for(self._k3s.observe, lambda cluster: cluster.has_ready(node.facts.found), wait)
         return self._k3s.observe()
 
-    def _shut_out(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
-        """Why nobody can log in to a VM that runs. Raises if k3s does not answer, unless that is since the VM hangs."""
+    def _try_login(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
+        """Log in to the running VM, and return the error if that fails.
+
+        Raises NodeFailed if k3s does not answer, unless the reason is that this VM is unresponsive.
+        """
         vm = node.facts.found
-        trouble = None
+        login_error = None
         try:
             self._k3s.data_disks.ensure_mounted(node.config, vm)
         except Interrupted:
             raise
         except HomelabError as error:
-            trouble = error
+            login_error = error
         if cluster.problem and vm.config.uuid not in self._k3s.guests.hanging:
             raise NodeFailed(*cluster.problem)
-        return trouble
+        return login_error
 
-    def _with_copy(self, node: NodePlan, trouble: HomelabError) -> NodePlan:
-        """Have the new system copy the k3s data from the old disk. Raises NodeFailed if it could not."""
+    def _plan_copy_from_old_disk(self, node: NodePlan, reason: HomelabError) -> NodePlan:
+        """Return a plan in which the new OS copies the k3s data from the old disk. Raise NodeFailed if it could not."""
         check_may_plug(node.facts.found)
-        self._report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {trouble}")
+        self._report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {reason}")
         return node._replace(facts=node.facts._replace(data_migration=DataMigration.FROM_OLD_DISK))
 
-    def _moved(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
-        """Have the k3s data of a VM that runs on a data disk; returns why it is not. Raises if the VM has to stay."""
+    def _try_move(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
+        """Move a running VM's k3s data to a data disk, and return the error if that fails.
+
+        Raises instead if the VM must not be rebuilt.
+        """
         vm = node.facts.found
-        guards = self._stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=True)
+        guards = self._assessor.reasons_against_rebuilding(vm, node.config, cluster, moves_data=True)
         refuse_if_guarded(vm, guards, "rebuilt")
         try:
             with self._turn:
@@ -184,7 +193,7 @@ class Preparation:
         return None
 
     def _move(self, node: NodePlan) -> None:
-        """Bring the k3s data of a VM that runs to a data disk, if a new system has room too. Raises HomelabError."""
+        """Move a running VM's k3s data to a data disk, provided that a new OS disk fits too. Raises HomelabError."""
         context = self._context
         k3s = self._k3s
         if self._request.is_unattended:
@@ -196,13 +205,13 @@ class Preparation:
             move_to_data_disk(context, k3s, node)
         except Interrupted:
             raise
-        except HomelabError as error:  # a k3s that is broken in this system does not start on its data disk either
+        except HomelabError as error:  # a k3s that is broken in this OS fails on the data disk too
             if not self._has_moved(node):
                 raise
             self._report.progress(f"{node.config.vm_name}: its data has moved, but {error}")
 
     def _has_moved(self, node: NodePlan) -> bool:
-        """A login notes that the data disk is in use, if it is. False if that cannot be seen."""
+        """Log in again, which records whether the data disk is in use, and return that. Return False if unknown."""
         vm = node.facts.found
         pve = self._context.pve
         with suppress(HomelabError):
@@ -211,11 +220,13 @@ class Preparation:
         return False
 
 
-def _kept(node: NodePlan, why: str, cure: str, guards: tuple[Guard, ...]) -> NodeFailed:
-    """For a VM whose data cannot come along; `guards` are the reasons against a new member."""
-    lasting = respected_by_allow_data_loss(guards)
-    cures = (cure, combined(lasting)[1] if lasting else as_new_member(node))
-    whys = (why, combined(guards)[0])
+def _not_rebuilt_error(node: NodePlan, why: str, cure: str, guards: tuple[Guard, ...]) -> NodeFailed:
+    """Return the error for a VM whose data cannot be preserved. `guards` are the reasons against a new k3s node."""
+    persistent = respected_by_allow_data_loss(guards)
+    cures = (cure, combined(persistent)[1] if persistent else as_new_member(node))
+    reasons = (why, combined(guards)[0])
     return NodeFailed(
-        f"{node.facts.vm_title} is not replaced", "; and ".join(filter(None, whys)), "; or ".join(filter(None, cures))
+        f"{node.facts.vm_title} is not replaced",
+        "; and ".join(filter(None, reasons)),
+        "; or ".join(filter(None, cures)),
     )

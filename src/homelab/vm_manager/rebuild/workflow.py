@@ -1,4 +1,4 @@
-"""Gives a VM a new system, or the one before, and reports it; one that cannot get it is started if it is down."""
+"""Rebuilds a VM or undoes a rebuild, and reports the result. A down VM that cannot be rebuilt is started instead."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from homelab.vm_manager.start_probe import require_start
 
 
 class Replacer:
-    """`maker` knows what a new system is made of."""
+    """Runs rebuilds and undos. The image and the specification come from the object that creates VMs."""
 
     def __init__(self, context: Context, k3s: K3sManager, maker: Maker, starter: Starter) -> None:
         self.context = context
@@ -62,29 +62,31 @@ class Replacer:
         self.changes = SystemChanges(context, k3s, self.rebuilder)
 
     def replace(self, node: NodePlan) -> Result:
-        """Give the VM a new system, or go on with that if an earlier run began it."""
+        """Rebuild the VM, or resume a rebuild that an earlier run started."""
         if node.facts.moves_data:
-            return self._replace_with_member(node)
-        return self._change_system(node, self._new_system)
+            return self._rebuild_single_disk_vm(node)
+        return self._switch_os(node, self._prepare_new_disk)
 
-    def _replace_with_member(self, node: NodePlan) -> Result:
-        """Give a member with one disk a data disk, then a new system."""
+    def _rebuild_single_disk_vm(self, node: NodePlan) -> Result:
+        """Give a single-disk k3s node a data disk, and then rebuild it."""
         try:
             self.maker.images.ensure(node.config)
             node, cluster = single_disk.Preparation(self.context, self.k3s, self.changes.turn).prepare(node)
         except Interrupted:
             raise
         except HomelabError as error:
-            return self._not_replaced(node, error)
-        result = self._change_system(node, self._new_system)
+            return self._keep_old_os(node, error)
+        result = self._switch_os(node, self._prepare_new_disk)
         return result._replace(cluster=cluster) if node.name in self.rebuilder.begun else result
 
     def undo(self, node: NodePlan) -> Result:
-        """Have the VM boot from the system disk that it had before."""
-        if begun := node.facts.past.rebuild:
-            is_half_made = begun.is_new and not begun.boot_id  # of the member that it is; nothing has left the cluster
-            if is_half_made or not self.rebuilder.has_new_disk(node.facts.found, begun):
-                return self._as_it_was(node, begun)
+        """Boot the VM from its previous OS disk."""
+        if pending_rebuild := node.facts.past.rebuild:
+            is_identity_kept = (
+                pending_rebuild.is_new and not pending_rebuild.boot_id
+            )  # same k3s node, so nothing has left the cluster
+            if is_identity_kept or not self.rebuilder.has_new_disk(node.facts.found, pending_rebuild):
+                return self._abandon(node, pending_rebuild)
             vm = self.rebuilder.accept(node.facts.found)
             node = node._replace(facts=node.facts._replace(vm=vm, past=replace(node.facts.past, rebuild=None)))
         old = vm_notes.read(node.facts.found.config).previous_system
@@ -92,72 +94,75 @@ class Replacer:
             cure = f"{command('status')} lists those that are left"
             raise NodeFailed(f"{node.facts.vm_title} has no earlier system", "its disk is gone", cure)
         what = f"has the system back that it had until {stamp(old.replaced_at)}"
-        return self._change_system(node, partial(self._old_system, old.volume), what)
+        return self._switch_os(node, partial(self._find_old_disk, old.volume), what)
 
     def finish(self, node: NodePlan, begun: Rebuild) -> Result:
-        """Go on with what an earlier run began: a new system, or the return of an earlier one.
+        """Resume a rebuild or undo that an earlier run started.
 
-        A VM that runs with the disk that it had is left so: nothing has happened, or somebody has started it.
+        A VM that is running on its original disk is left alone, because either nothing has happened yet or someone has
+        started it.
         """
         vm = node.facts.found
         has_new_disk = self.rebuilder.has_new_disk(node.facts.found, begun)
         if begun.is_new and (has_new_disk or not vm.is_running):
             result = self.replace(node)
-            if vm.is_running:  # only k3s' part is left, which has lines of its own; --cron would tell this each time
-                lines = (
-                    one._replace(status=Status.OK) if one.status is Status.CHANGED else one for one in result.outcomes
+            if vm.is_running:
+                # Only the k3s steps remain, and they are reported separately. A change would notify on every run.
+                outcomes = tuple(
+                    outcome._replace(status=Status.OK) if outcome.status is Status.CHANGED else outcome
+                    for outcome in result.outcomes
                 )
-                return result._replace(outcomes=tuple(lines))
+                return result._replace(outcomes=outcomes)
             return result
         if has_new_disk:
-            present = self.pve.vm_config(vm.node, vm.vmid, is_current=True).volume(begun.drive)
-            now = self.changes.change(node, SystemDisk(present), lambda: None)
-            return self._rebuilt(node, now, f"has its earlier system back ({node.reason})")
-        return self._as_it_was(node, begun)
+            current_volume = self.pve.vm_config(vm.node, vm.vmid, is_current=True).volume(begun.drive)
+            updated_vm = self.changes.change(node, SystemDisk(current_volume), lambda: None)
+            return self._report_rebuilt(node, updated_vm, f"has its earlier system back ({node.reason})")
+        return self._abandon(node, begun)
 
-    def _as_it_was(self, node: NodePlan, begun: Rebuild) -> Result:
-        """Give up a rebuild that has not changed the VM yet, or only its system disk."""
+    def _abandon(self, node: NodePlan, pending_rebuild: Rebuild) -> Result:
+        """Abandon a rebuild that has changed nothing yet, or only the OS disk."""
         vm = node.facts.found
-        self.rebuilder.set_back(vm, begun)
-        now = self.pve.vm(vm.node, vm.vmid)
+        self.rebuilder.set_back(vm, pending_rebuild)
+        updated_vm = self.pve.vm(vm.node, vm.vmid)
         what = f"{node.facts.vm_title} keeps the system that it had: {node.reason}, which is given up now"
-        return Result((Outcome(node.name, Status.OK, what),), now if now.is_running else None)
+        return Result((Outcome(node.name, Status.OK, what),), updated_vm if updated_vm.is_running else None)
 
-    def _change_system(self, node: NodePlan, find_disk: Callable[[NodePlan], SystemDisk], what: str = "") -> Result:
-        """Have the VM boot from another disk if all is there that this needs; else it stays, and is started if down."""
-        begun = node.facts.past.rebuild
+    def _switch_os(self, node: NodePlan, find_disk: Callable[[NodePlan], SystemDisk], what: str = "") -> Result:
+        """Boot the VM from another disk. If a precondition fails, keep the VM and start it if it is down."""
+        pending_rebuild = node.facts.past.rebuild
         try:
             disk = find_disk(node)
-            now = self.changes.change(node, disk, lambda: self._refuse_if_guarded(node))
-            return self._rebuilt(node, now, what)
+            updated_vm = self.changes.change(node, disk, lambda: self._refuse_if_guarded(node))
+            return self._report_rebuilt(node, updated_vm, what)
         except (Interrupted, HalfRebuilt):
             raise
         except HomelabError as error:
-            if begun and not isinstance(error, TakenBack):
-                self.rebuilder.give_up(node.facts.found, begun, error)
-            return self._not_replaced(node, error)
+            if pending_rebuild and not isinstance(error, TakenBack):
+                self.rebuilder.give_up(node.facts.found, pending_rebuild, error)
+            return self._keep_old_os(node, error)
 
-    def _new_system(self, node: NodePlan) -> SystemDisk:
-        """Raises HomelabError if anything is missing that the new system needs."""
+    def _prepare_new_disk(self, node: NodePlan) -> SystemDisk:
+        """Check the preconditions for a new OS, fetch its image and return its disk. Raises HomelabError."""
         vm = node.facts.found
-        begun = node.facts.past.rebuild
+        pending_rebuild = node.facts.past.rebuild
         self.journal.interruption.check()
         check = check_same_member if self.changes.stays_member(node) else check_replaceable
         check(self.context, self.k3s, node.config.vm_name)
-        has_disk = begun is not None and self.rebuilder.has_new_disk(vm, begun)
+        has_disk = pending_rebuild is not None and self.rebuilder.has_new_disk(vm, pending_rebuild)
         image = ImageOnNode("", needs_root=False) if has_disk else self.maker.images.ensure(node.config)
         spec = self.maker.spec(node, image)
-        if vm.status.status == "running" and begun is None and node.facts.verdict is not Verdict.STOPPED:
+        if vm.status.status == "running" and pending_rebuild is None and node.facts.verdict is not Verdict.STOPPED:
             self.say(f"{node.name}: testing whether the host can start VMs")
             require_start(self.pve, self.journal, spec, self.maker.vmids.next_free(node.name))
         return new_system(spec, image, self.config.guest, vm)
 
-    def _old_system(self, volume: str, node: NodePlan) -> SystemDisk:
-        """Raises NodeFailed if the volume is gone, before the VM is shut down for it."""
+    def _find_old_disk(self, volume: str, node: NodePlan) -> SystemDisk:
+        """Return the previous OS disk. Raise NodeFailed if its volume is gone, before the VM is shut down."""
         vm = node.facts.found
         storage = volume.partition(":")[0]
-        there = self.pve.disks_of_vm(vm.node, storage, vm.vmid)
-        if there is not None and volume not in {row.volume for row in there}:
+        existing = self.pve.disks_of_vm(vm.node, storage, vm.vmid)
+        if existing is not None and volume not in {row.volume for row in existing}:
             raise NodeFailed(
                 f"{node.facts.vm_title} cannot go back",
                 f"the disk of its earlier system is missing from its storage ({volume})",
@@ -166,58 +171,59 @@ class Replacer:
         return SystemDisk(volume)
 
     def _refuse_if_guarded(self, node: NodePlan) -> None:
-        """Check the guards again; raises NodeFailed."""
+        """Check the guards again, and raise NodeFailed if one applies."""
         vm = node.facts.found
         cluster = self.k3s.observe()
         reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
-        found = self.stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=reads_old_disk)
+        guards = self.stakes.reasons_against_rebuilding(vm, node.config, cluster, moves_data=reads_old_disk)
         if node.facts.data_migration is DataMigration.DISCARD:
-            found = respected_by_allow_data_loss(found)
-        refuse_if_guarded(vm, found, "rebuilt")
+            guards = respected_by_allow_data_loss(guards)
+        refuse_if_guarded(vm, guards, "rebuilt")
 
-    def _rebuilt(self, node: NodePlan, now: VmFacts, what: str = "") -> Result:
-        """Report the change of a VM's system, with the way back if the old disk is not lost."""
+    def _report_rebuilt(self, node: NodePlan, vm: VmFacts, what: str = "") -> Result:
+        """Report the change of OS, with the command to undo it if the old disk is still usable."""
         text = f"{node.facts.vm_title} {what or f'recreated ({node.reason})'}"
-        rebuild = vm_notes.read(now.config).rebuild
-        had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(now.config)  # else it is no way back
+        rebuild = vm_notes.read(vm.config).rebuild
+        had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(vm.config)  # required for undo
         if rebuild and not (rebuild.is_lost or rebuild.copies_data) and had_data_disk:
             text += f"; to take that back: {command(f'undo {node.config.vm_name}')}"
         remarks = []
-        forget = "" if is_in_use(now.config) else self.k3s.guests.forgetting_key(now)  # a data disk has the keys too
-        if forget:
-            remarks.append(f"has another SSH host key now; if your ssh refuses it: {forget}")
-        if rebuild and rebuild.is_new and not rebuild.is_lost and (node.facts.moves_data or not is_in_use(now.config)):
+        # A data disk preserves the host keys.
+        forget_command = "" if is_in_use(vm.config) else self.k3s.guests.forgetting_key(vm)
+        if forget_command:
+            remarks.append(f"has another SSH host key now; if your ssh refuses it: {forget_command}")
+        if rebuild and rebuild.is_new and not rebuild.is_lost and (node.facts.moves_data or not is_in_use(vm.config)):
             old = rebuild.old_system
-            deleting = f"{command('status')} says how to delete it"
+            hint = f"{command('status')} says how to delete it"
             remarks.append(
-                f"keeps its old disk ({old.volume}, {old.size}), which may hold the only copy of something; {deleting}"
+                f"keeps its old disk ({old.volume}, {old.size}), which may hold the only copy of something; {hint}"
             )
-        told = (Outcome(node.name, Status.OK, f"{node.facts.vm_title} {remark}") for remark in remarks)
-        return Result((Outcome(node.name, Status.CHANGED, text), *told), now)
+        remark_outcomes = (Outcome(node.name, Status.OK, f"{node.facts.vm_title} {remark}") for remark in remarks)
+        return Result((Outcome(node.name, Status.CHANGED, text), *remark_outcomes), vm)
 
-    def _not_replaced(self, node: NodePlan, error: HomelabError) -> Result:
-        """The VM has the system that it had. If it is down, it is started instead, unless it is kept off or in use."""
+    def _keep_old_os(self, node: NodePlan, error: HomelabError) -> Result:
+        """Report that the VM kept its OS. If it is down, start it instead, unless it is kept off or in use."""
         title = node.facts.vm_title
         vm = node.facts.found
-        now = single_disk.no_longer_due(self.context, self.pve.vm(vm.node, vm.vmid))
+        current = single_disk.no_longer_due(self.context, self.pve.vm(vm.node, vm.vmid))
         why = error.why if error.what.startswith(title) else str(error)
-        if node.action is Action.FINISH:  # what an earlier run had begun is over, and the VM like any that is down
+        if node.action is Action.FINISH:  # the earlier rebuild is over, so treat the VM like any that is down
             node = node._replace(action=Action.REPLACE, facts=node.facts._replace(verdict=Verdict.STOPPED))
-        is_told = isinstance(error, TakenBack | StillMember)
+        has_own_message = isinstance(error, TakenBack | StillMember)
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
-        problem = error.problem if is_told else Problem(f"{title} {result}", why, error.cure)
+        problem = error.problem if has_own_message else Problem(f"{title} {result}", why, error.cure)
         reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
         if reads_old_disk and not isinstance(error.__cause__, single_disk.TooLong):
-            left = self.stakes.reasons_against_rebuilding(now, node.config, self.k3s.observe())
-            if not respected_by_allow_data_loss(left):  # else etcd may need this server
+            guards = self.stakes.reasons_against_rebuilding(current, node.config, self.k3s.observe())
+            if not respected_by_allow_data_loss(guards):  # otherwise etcd may need this server
                 problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {single_disk.as_new_member(node)}")
-        instead = node._replace(facts=node.facts._replace(vm=now)).dropped(problem)
-        is_free = not (isinstance(error, InUse) or now.status.lock or now.status.is_ha_managed)
-        may_start = instead.action is Action.START and is_free
-        instead = instead._replace(reason=f"not replaced, since {why}")
-        is_started = may_start and node.facts.moves_data and now.is_running  # for its data
+        fallback = node._replace(facts=node.facts._replace(vm=current)).dropped(problem)
+        is_free = not (isinstance(error, InUse) or current.status.lock or current.status.is_ha_managed)
+        may_start = fallback.action is Action.START and is_free
+        fallback = fallback._replace(reason=f"not replaced, since {why}")
+        is_started = may_start and node.facts.moves_data and current.is_running  # started to migrate its data
         if is_started and vm.config.uuid not in self.k3s.guests.hanging:
-            return report_started(instead, now, f"started ({instead.reason})")
-        if now.is_running or not may_start:
-            return Result((Outcome.failed(node.name, problem),), now if now.is_running else None)
-        return self.starter.start_instead(instead, error)
+            return report_started(fallback, current, f"started ({fallback.reason})")
+        if current.is_running or not may_start:
+            return Result((Outcome.failed(node.name, problem),), current if current.is_running else None)
+        return self.starter.start_instead(fallback, error)
