@@ -1,4 +1,4 @@
-"""`init` beside a `.env` that is there: it adds the nodes that the Proxmox cluster has got since."""
+"""`init` with an existing `.env`: adds the nodes that have joined the Proxmox cluster since it was written."""
 
 from __future__ import annotations
 
@@ -36,14 +36,15 @@ from homelab.runtime.invocation import command
 from homelab.state.vm_notes import stamp
 
 SHARED_WITH_OTHERS = (SERVERS, *(key for key in CONNECTION_KEYS if key != "PROXMOX_CA_BUNDLE"))
-"""Settings that also hold for a machine outside the Proxmox cluster, whose CA is another one."""
+"""Settings that also apply to a machine outside the Proxmox cluster, which has a different CA."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExistingFile:
-    """The settings that are there. `path` is None if all of them come from the environment."""
+    """The existing settings."""
 
     path: Path | None
+    """None if all settings come from the environment."""
     written: writer.Written
     config: Config
     via: Via
@@ -54,23 +55,23 @@ class ExistingFile:
 
     @property
     def command_of_run(self) -> str:
-        """The command for a run with these settings."""
+        """The command that starts a run with these settings."""
         return command(*(("--via", "ssh") if self.via is Via.SSH else ()))
 
     @property
     def path_for_nodes(self) -> Path | None:
-        """The file, unless nodes are set in the environment, so that further ones belong there too."""
-        is_elsewhere = any(writer.is_in_environment(node.key("NODE")) for node in self.config.nodes)
-        return None if is_elsewhere else self.path
+        """The file to add nodes to. None if nodes are set in the environment, where new ones belong too."""
+        uses_environment = any(writer.is_in_environment(node.key("NODE")) for node in self.config.nodes)
+        return None if uses_environment else self.path
 
 
-def read_existing(named: Path | None) -> ExistingFile | None:
-    """The settings that a run would use; None if they name no node. Raises ConfigError if they cannot be used.
+def read_existing(env_file: Path | None) -> ExistingFile | None:
+    """Return the settings that a run would use, or None if they name no node.
 
-    Without an API token they are for --via ssh.
+    Settings without an API token are loaded for --via ssh. Raise ConfigError if the settings are invalid.
     """
-    path = writer.existing_file(named)
-    if path is None and named:
+    path = writer.existing_file(env_file)
+    if path is None and env_file:
         return None
     written = writer.written(path)
     if not any(key.startswith("NODE_") and key.removeprefix("NODE_").isdigit() for key in written.values):
@@ -79,11 +80,11 @@ def read_existing(named: Path | None) -> ExistingFile | None:
     return ExistingFile(path, written, config.load(path, via), via)
 
 
-def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock) -> list[str]:
-    """Show the lines for new members of the cluster, and write them if the user agrees. Returns the nodes' names.
+def add_new_nodes(file: ExistingFile, address: str, prompts: Prompts, clock: Clock) -> list[str]:
+    """Show the settings for new Proxmox hosts, append them if the user agrees, and return the hosts' names.
 
-    `given` is the address of a machine that the user expects to be new; empty for none. Raises NotWanted if there are
-    new nodes and nothing was written, and other HomelabErrors.
+    `address` is a machine that the user expects to be new, or empty. A deleted API token is recreated first, after
+    confirmation. Raise NotWanted if there are new nodes and nothing was written, or another HomelabError on failure.
     """
     report = prompts.questions.report
     report.secrets = lifecycle.secrets_in(file.config, report)
@@ -92,19 +93,23 @@ def add_new_nodes(file: ExistingFile, given: str, prompts: Prompts, clock: Clock
     identities = Identities(lifecycle.trust_store(report), None if prompts.takes_defaults else prompts.questions)
     with lifecycle.shells_for(file.config, identities) as shells:
         search = partial(find_nodes, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities)
-        if lost := api_token.find_lost(file.config, lambda: search(file.config, via=Via.SSH)):
-            api_token.make_again(lost, prompts, backup_suffix(clock))
+        if lost_token := api_token.find_lost(file.config, lambda: search(file.config, via=Via.SSH)):
+            api_token.make_again(lost_token, prompts, backup_suffix(clock))
             file = replace(file, config=config.load(file.path, file.via))
-        found = search(file.config, via=file.via)
-        if found.status is None or not found.links:
-            what, why, cure = next(iter(found.problems.values()))
-            another = f"or, if that file is not for this home, have another one written: {command('--env FILE init')}"
-            raise NodeFailed(f"{file.place} leads to no Proxmox node: {what}", why, f"{cure}; {another}")
-        host = _host_of_given(file, given, found, Connection(_silent(prompts), file.config, shells, identities, clock))
-        blocks = _proposed(file, found, host, prompts, shells, clock)
+        discovery = search(file.config, via=file.via)
+        if discovery.status is None or not discovery.links:
+            what, why, cure = next(iter(discovery.problems.values()))
+            alternative = (
+                f"or, if that file is not for this home, have another one written: {command('--env FILE init')}"
+            )
+            raise NodeFailed(f"{file.place} leads to no Proxmox node: {what}", why, f"{cure}; {alternative}")
+        host_overrides = _host_of_given(
+            file, address, discovery, Connection(_silent(prompts), file.config, shells, identities, clock)
+        )
+        blocks = _proposed(file, discovery, host_overrides, prompts, shells, clock)
     if not blocks:
         return []
-    _show_and_write(file, blocks, given, prompts, clock)
+    _show_and_write(file, blocks, address, prompts, clock)
     return [block[0].value for block in blocks]
 
 
@@ -113,124 +118,136 @@ def backup_suffix(clock: Clock) -> str:
 
 
 def _silent(prompts: Prompts) -> Prompts:
-    """For a connection that either comes about or fails: other addresses are not asked for."""
+    """Return non-interactive prompts, so that a failed connection does not prompt for another address."""
     return Prompts(prompts.questions, takes_defaults=True)
 
 
 # --- the machine that the user names ----------------------------------------------------------------------------------
 
 
-def _host_of_given(file: ExistingFile, given: str, found: FoundNodes, connection: Connection) -> dict[str, str]:
-    """The address that the user gave, by the name of its node, if the cluster has another one for that.
+def _host_of_given(file: ExistingFile, address: str, discovery: FoundNodes, connection: Connection) -> dict[str, str]:
+    """Return {node name: host} for the user's address, or {} if the cluster already lists that address.
 
-    Raises CannotBegin if the machine is not in the cluster. It may have the name of one that is, so it is asked.
+    Raise CannotBegin if the machine is not in the cluster. It may share its name with a cluster host, so it is queried.
     """
-    if not given or found.status is None:
+    if not address or discovery.status is None:
         return {}
-    host, _ = host_and_port(given_address(given))
-    members = found.status.members
+    host, _ = host_and_port(given_address(address))
+    members = discovery.status.members
     if any(host == member.address for member in members):
         return {}
     try:
-        node = connection.first_node(given)
+        node = connection.first_node(address)
     except Refused as refused:
-        is_token_good = any(not link.uses_ssh for link in found.links.values())
-        if refused.status != UNAUTHORIZED or not is_token_good:
+        is_token_valid = any(not link.uses_ssh for link in discovery.links.values())
+        if refused.status != UNAUTHORIZED or not is_token_valid:
             raise
-        raise _outside(file, given, "", found) from refused
+        raise _outside(file, address, "", discovery) from refused
     except (UnknownHostKey, UnknownCertificate, ChangedIdentity):
         raise
     except Unreachable as error:
         if any(host.lower() == member.name.lower() for member in members):
             return {}
         cure = f"correct the address; or leave it out, which finds all nodes of your cluster: {command('init')}"
-        raise NodeFailed(f"no Proxmox node answers at {given}", error.why, cure) from error
-    if not is_in(found.status, next((one for one in node.members if one.is_local), None)):
-        raise _outside(file, given, node.name, found)
+        raise NodeFailed(f"no Proxmox node answers at {address}", error.why, cure) from error
+    if not is_in(discovery.status, next((member for member in node.members if member.is_local), None)):
+        raise _outside(file, address, node.name, discovery)
     return {node.name: node.host}
 
 
-def _outside(file: ExistingFile, given: str, name: str, found: FoundNodes) -> CannotBegin:
-    """The error that a machine is in another cluster than the nodes of the file, or in none.
+def _outside(file: ExistingFile, address: str, name: str, discovery: FoundNodes) -> CannotBegin:
+    """Build the error for a machine that is standalone or in a different cluster than the nodes in `.env`.
 
-    `name` is empty if it did not say how it is called.
+    `name` is empty if the machine did not report its name.
     """
-    members = ", ".join(sorted(one.name for one in found.status.members)) if found.status else ""
+    members = ", ".join(sorted(member.name for member in discovery.status.members)) if discovery.status else ""
     new_file = (file.path or Path(".env")).with_name(f".env.{name or 'other'}")
     shared = {key: file.written.values[key] for key in SHARED_WITH_OTHERS if key in file.written.values}
-    own = [
+    own_command = [
         *(f"{key}={shlex.quote(value)}" for key, value in shared.items()),
-        command("--env", shlex.quote(str(new_file)), "init", shlex.quote(given)),
+        command("--env", shlex.quote(str(new_file)), "init", shlex.quote(address)),
     ]
     return CannotBegin(
-        f"{f'{name} at ' if name else ''}{given} is not in the Proxmox cluster of {file.place}",
+        f"{f'{name} at ' if name else ''}{address} is not in the Proxmox cluster of {file.place}",
         f"that has {members}, and one .env serves one cluster",
         "make it a member of that cluster before it has VMs (in Proxmox: Datacenter, Cluster), and run init again; or "
-        f"have an .env of its own written: {' '.join(own)}",
+        f"have an .env of its own written: {' '.join(own_command)}",
     )
 
 
-# --- the lines --------------------------------------------------------------------------------------------------------
+# --- new settings -----------------------------------------------------------------------------------------------------
 
 
 class NewMembers(NamedTuple):
-    """Members of the Proxmox cluster that `.env` does not have; `commented_out` are the keys of those behind a #."""
+    """The hosts of the Proxmox cluster that are not in `.env`."""
 
     members: tuple[Member, ...]
     commented_out: Mapping[str, str]
+    """The key of each host that is commented out, by host name."""
 
 
 def new_members(members: Iterable[Member], known: Collection[str], commented_out: Mapping[str, str]) -> NewMembers:
-    """`known` are the nodes that `.env` has, by name or address; `commented_out` are the values behind a #, by key."""
-    named = {name for text in known for name in _names(text)}
-    skipped = {
+    """Return the hosts that are missing from `.env`, separating those that are commented out.
+
+    `known` has the names or addresses of the nodes in `.env`. `commented_out` has the commented-out values by key.
+    """
+    known_names = {name for text in known for name in _names(text)}
+    commented_keys = {
         name: key
         for key, text in commented_out.items()
         if re.fullmatch(r"NODE_(HOST_)?\d+", key)
         for name in _names(text)
     }
     unknown = sorted(
-        (one for one in members if not named & {one.name.lower(), one.address}), key=lambda member: member.name
+        (member for member in members if not known_names & {member.name.lower(), member.address}),
+        key=lambda member: member.name,
     )
-    found = {one.name: skipped.get(one.name.lower()) or skipped.get(one.address, "") for one in unknown}
+    key_by_host = {
+        member.name: commented_keys.get(member.name.lower()) or commented_keys.get(member.address, "")
+        for member in unknown
+    }
     return NewMembers(
-        tuple(one for one in unknown if not found[one.name]), {name: key for name, key in found.items() if key}
+        tuple(member for member in unknown if not key_by_host[member.name]),
+        {name: key for name, key in key_by_host.items() if key},
     )
 
 
 def _names(text: str) -> set[str]:
-    """What a node is called if `.env` has this text for it: pve1.lan is pve1 too."""
+    """Return the names that a node value in `.env` matches. For example, pve1.lan also matches pve1."""
     name = text.lower()
     return {name, name if is_address(name) else name.partition(".")[0]} - {""}
 
 
 def _proposed(
-    file: ExistingFile, found: FoundNodes, hosts: dict[str, str], prompts: Prompts, shells: Shells, clock: Clock
+    file: ExistingFile, discovery: FoundNodes, hosts: dict[str, str], prompts: Prompts, shells: Shells, clock: Clock
 ) -> list[Block]:
-    """The lines for each new node, with the next free numbers. Raises NotWanted if none of them can be used yet."""
+    """Return a block of settings for each new node, using the next free numbers.
+
+    Raise NotWanted if none of the new nodes is usable yet.
+    """
     members = [
         member._replace(is_online=member.is_online or member.is_local, is_local=False)  # a new one may have answered
-        for member in (found.status.members if found.status else ())
+        for member in (discovery.status.members if discovery.status else ())
     ]
-    known = {node.name for node in found.config.nodes} | {node.name for node in found.config.dropped}
+    known = {node.name for node in discovery.config.nodes} | {node.name for node in discovery.config.dropped}
     new = new_members(members, known, file.written.commented_out)
     for name, key in new.commented_out.items():
         prompts.say(f"{name} is left out: its line {key} in {file.place} begins with #.")
     if not new.members:
         return []
     prompts.say(f"Not in {file.place} yet: {', '.join(member.name for member in new.members)}.")
-    name, link = next(iter(found.links.items()))
-    pve = Proxmox(found.links, clock)
+    name, link = next(iter(discovery.links.items()))
+    pve = Proxmox(discovery.links, clock)
     root = link.root if pve.has_root(name) else None
     inventory = Inventory(prompts, file.config, shells, FirstNode(name, "", tuple(members), pve, root))
     nodes = [node._replace(host=hosts.get(node.name, node.host)) for node in inventory.examined(new.members)]
     if not nodes:
         raise NotWanted(f"{file.place} stays as it is")
-    return inventory.blocks(nodes, OtherNodes(found.config, file.written.values, file.written.commented_out))
+    return inventory.blocks(nodes, OtherNodes(discovery.config, file.written.values, file.written.commented_out))
 
 
-def _show_and_write(file: ExistingFile, blocks: Sequence[Block], given: str, prompts: Prompts, clock: Clock) -> None:
-    """Raises NotWanted unless the lines are in the file afterwards."""
+def _show_and_write(file: ExistingFile, blocks: Sequence[Block], address: str, prompts: Prompts, clock: Clock) -> None:
+    """Show the new lines and append them to `.env` after confirmation. Raise NotWanted if they are not written."""
     report = prompts.questions.report
     lines = [f"# Added by homelab init on {day_of(clock.now())}"]
     lines += [line for block in blocks for line in ("", *env_lines(block))][1:]
@@ -240,8 +257,8 @@ def _show_and_write(file: ExistingFile, blocks: Sequence[Block], given: str, pro
             report.say(line)
         if path is None:
             raise NotWanted("Your nodes are set in the environment: add these settings there, too.")
-        words = ["init", *([shlex.quote(given)] if given else []), "--yes"]
-        raise NotWanted(f"{file.place} is as it was. To have these lines added at its end: {command(*words)}")
+        argv = ["init", *([shlex.quote(address)] if address else []), "--yes"]
+        raise NotWanted(f"{file.place} is as it was. To have these lines added at its end: {command(*argv)}")
     prompts.show(f"At the end of {file.place} there will be:", lines)
     prompts.confirm("Add these lines?")
     try:

@@ -1,4 +1,4 @@
-"""The API token that `init` makes: for a new `.env`, and again if Proxmox no longer has it, as after `destroy`."""
+"""Creates the API token for a new `.env`, and recreates it if Proxmox no longer has it, as after `destroy`."""
 
 from __future__ import annotations
 
@@ -25,26 +25,26 @@ KEY = "API_TOKEN"
 
 
 def make_and_write(root: Root, name: str, write: Callable[[ApiToken], None], report: Report) -> None:
-    """Create a token as root and have it written down. Removes it if that fails or is interrupted.
+    """Create a token as root and pass it to `write`.
 
-    Raises HomelabError.
+    If that fails or is interrupted, remove the token again. Raise HomelabError on failure.
     """
     interruption = Interruption()
 
-    def work() -> None:
+    def create_and_write() -> None:
         try:
             token = api_token.add(root, name)
             report.hide(token.secret)
             interruption.check()
             write(token)
-        except Refused:  # by Proxmox, so there is no token
+        except Refused:  # Proxmox refused, so there is no token to remove
             raise
         except Exception:
             _remove(root, name, report)
             raise
 
     try:
-        interruption.run_to_its_end(work, report.on_interrupt)
+        interruption.run_to_its_end(create_and_write, report.on_interrupt)
     except KeyboardInterrupt:
         report.warn(f"the API token may be left; {how_to_remove(name)}")
         raise
@@ -55,7 +55,7 @@ def how_to_remove(name: str) -> str:
 
 
 def _remove(root: Root, name: str, report: Report) -> None:
-    """If its creation was interrupted, it may not exist, which is no error."""
+    """Remove the token, and warn on failure. It may not exist if its creation was interrupted."""
     try:
         output(root, api_token.removal(name))
     except HomelabError as error:
@@ -64,7 +64,7 @@ def _remove(root: Root, name: str, report: Report) -> None:
 
 
 class LostToken(NamedTuple):
-    """The token as `env_file` has it, and root on a node."""
+    """A token that is in `env_file` but no longer in Proxmox, and a root connection for recreating it."""
 
     token: ApiToken
     env_file: Path
@@ -72,7 +72,7 @@ class LostToken(NamedTuple):
 
 
 def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
-    """The token that `init` has made for this file, if root on a node sees none of its name."""
+    """Return the token that `init` created for this file, if a check as root shows that it no longer exists."""
     token = config.api.token
     env_file = config.file
     if not (token and env_file) or writer.is_in_environment(KEY) or not is_made_by_init(config):
@@ -85,7 +85,7 @@ def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostTo
 
 
 def make_again(lost: LostToken, prompts: Prompts, backup_suffix: str) -> None:
-    """Make a token of the same name and write it into the file, if the user agrees. Raises HomelabError."""
+    """Recreate the token under the same name and write it to `.env`, if the user agrees. Raise HomelabError."""
     report = prompts.questions.report
     env_file = lost.env_file
     name = f"{lost.token.user}!{lost.token.token_id}"

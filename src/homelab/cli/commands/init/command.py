@@ -1,6 +1,6 @@
-"""`init [ADDRESS]`: examines a Proxmox cluster, asks for what it cannot find out, and writes the first `.env`.
+"""`homelab init [ADDRESS]`: inspects a Proxmox cluster, prompts for the remaining settings, and writes `.env`.
 
-Beside a `.env` that is there it adds the nodes that the cluster has got since.
+If `.env` already exists, it adds the nodes that have joined the cluster since.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ or the file that is there is wrong; 130 interrupted"""
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What the command line asks for."""
+    """The parsed command-line options."""
 
     address: str
     env_file: Path | None
@@ -96,13 +96,13 @@ def run(args: argparse.Namespace, app: App) -> int:
     if options.is_example:
         report.say(config.example().rstrip())
         return ExitCode.OK
-    if_interrupted = "interrupted: nothing was written"
+    interrupt_message = "interrupted: nothing was written"
     try:
         with ended_like_ctrl_c():
             if existing := read_existing(options.env_file):
                 with report.details():
                     names = add_new_nodes(existing, options.address, prompts_for(options, report), clock)
-                if_interrupted = "interrupted"
+                interrupt_message = "interrupted"
                 if begin_anew(existing.config):
                     run_doctor(existing.path, report, clock, existing.via)
                     report.say(next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
@@ -110,16 +110,16 @@ def run(args: argparse.Namespace, app: App) -> int:
                     end_with_new_nodes(existing, names, report, clock)
                 return ExitCode.OK
             with report.details():
-                path, is_joining, is_found = write_first_file(options, report, clock)
+                path, is_joining, has_managed_vms = write_first_file(options, report, clock)
             report.say(f"{path} is written.")
             with suppress(ConfigError):  # doctor reports it
                 begin_anew(config.load(path, Via.AUTO))
-            if_interrupted = "interrupted"
+            interrupt_message = "interrupted"
             if report.result.is_interrupted:
                 return ExitCode.INTERRUPTED
             with reading(None if config.is_found_by_itself(path) else path):
                 run_doctor(path, report, clock)
-                report.say(next_step(is_joining=is_joining, is_found=is_found))
+                report.say(next_step(is_joining=is_joining, is_found=has_managed_vms))
             return ExitCode.OK
     except ConfigError as error:
         for problem in error.problems:
@@ -127,7 +127,7 @@ def run(args: argparse.Namespace, app: App) -> int:
         return ExitCode.CONFIGURATION
     except (KeyboardInterrupt, Interrupted):
         report.progress("")
-        report.warn(if_interrupted)
+        report.warn(interrupt_message)
         return ExitCode.INTERRUPTED
     except NotWanted as error:
         report.progress(error.what)
@@ -137,54 +137,54 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 
 def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Path, bool, bool]:
-    """Examine the cluster, ask the questions, and write the file the user agrees to.
+    """Inspect the cluster, prompt for settings, and write `.env` after confirmation.
 
-    Returns its path, whether the VMs are to join an existing k3s cluster, and whether homelab has made VMs before.
+    Return its path, whether the VMs will join an existing k3s cluster, and whether homelab has created VMs before.
     """
     path = config.path_for_new(options.env_file)
     prompts = prompts_for(options, report)
     if not prompts.can_go_on:
-        given = shlex.quote(options.address) if options.address else "ADDRESS"
-        cure = f"to take every default: {command('init', given, '--yes')}"
+        address = shlex.quote(options.address) if options.address else "ADDRESS"
+        cure = f"to take every default: {command('init', address, '--yes')}"
         raise CannotBegin("init cannot ask its questions", "there is no terminal", cure)
-    general, environment = config.without_file()
-    report.secrets = lifecycle.secrets_in(general, report)
+    base_config, environment = config.without_file()
+    report.secrets = lifecycle.secrets_in(base_config, report)
     identities = Identities(lifecycle.trust_store(report), None if options.takes_defaults else prompts.questions)
     prompts.explain(
         f"This writes {path}, from your answers and what it finds on your Proxmox nodes.",
         "Enter accepts the default in [brackets]. Ctrl-C stops, and nothing is written.",
     )
-    with lifecycle.shells_for(general, identities) as shells:
-        first = Connection(prompts, general, shells, identities, clock).first_node(options.address)
-        inventory = Inventory(prompts, general, shells, first)
-        nodes = inventory.nodes(first.members)
-        if len(first.members) == 1:
+    with lifecycle.shells_for(base_config, identities) as shells:
+        first_node = Connection(prompts, base_config, shells, identities, clock).first_node(options.address)
+        inventory = Inventory(prompts, base_config, shells, first_node)
+        nodes = inventory.nodes(first_node.members)
+        if len(first_node.members) == 1:
             prompts.say(
                 f"  {nodes[0].name} is in no Proxmox cluster with others. To have VMs on further machines,\n"
                 "  join them to it (Datacenter, Cluster), which Proxmox allows until they have VMs, and run\n"
                 "  init again; or give each an .env of its own, with the same k3s server:\n"
                 f"  {command('--env FILE init ADDRESS')}"
             )
-        of_nodes = inventory.blocks(nodes, OtherNodes(general))
-        found = "" if environment.get(SERVERS) else inventory.servers_of_homelab(identities.store)
-        servers = inventory.servers(nodes, environment.get(SERVERS, ""), found)
+        node_blocks = inventory.blocks(nodes, OtherNodes(base_config))
+        managed_servers = "" if environment.get(SERVERS) else inventory.servers_of_homelab(identities.store)
+        servers = inventory.servers(nodes, environment.get(SERVERS, ""), managed_servers)
         blocks = [
             connection_block(environment),
             servers_block(servers),
-            *of_nodes,
-            own_vm_name(nodes[0], first.pve.cluster_vms()) if servers and len(first.members) == 1 else [],
+            *node_blocks,
+            own_vm_name(nodes[0], first_node.pve.cluster_vms()) if servers and len(first_node.members) == 1 else [],
         ]
         file = FirstFile(prompts, path, day_of(clock.now()), blocks, only_in_environment(environment))
-        file.confirm_and_write(first, general)
-    return path, bool(servers), bool(servers and found)
+        file.confirm_and_write(first_node, base_config)
+    return path, bool(servers), bool(servers and managed_servers)
 
 
 def begin_anew(settings: Config) -> bool:
-    """Let runs make VMs again after a `destroy`; returns whether there was one."""
-    folder = lifecycle.state_folder(settings)
-    if not destroyed.is_noted(folder):
+    """Clear the marker that `destroy` left, so that runs create VMs again. Return whether there was one."""
+    state_dir = lifecycle.state_folder(settings)
+    if not destroyed.is_noted(state_dir):
         return False
-    destroyed.forget(folder)
+    destroyed.forget(state_dir)
     return True
 
 
@@ -193,7 +193,7 @@ def prompts_for(options: Options, report: Report) -> Prompts:
 
 
 def end_with_new_nodes(existing: ExistingFile, names: Sequence[str], report: Report, clock: Clock) -> None:
-    """Say what doctor finds on the nodes that were added, and the command to run next."""
+    """Print doctor's findings for the added nodes, and the command to run next."""
     if not names:
         report.say(f"Nothing to add: {existing.place} has every node of your Proxmox cluster, or leaves it out.")
         report.say(f"For a machine that is in no cluster with them:\n  {command('init ADDRESS')}")
@@ -201,14 +201,13 @@ def end_with_new_nodes(existing: ExistingFile, names: Sequence[str], report: Rep
         return
     run_doctor(existing.path, report, clock, existing.via, names)
     vms = "VM" if len(names) == 1 else "VMs"
-    joining = (
-        f", which join{'s' if len(names) == 1 else ''} your k3s cluster" if existing.config.k3s.is_join_wanted else ""
-    )
+    verb_ending = "s" if len(names) == 1 else ""
+    joining = f", which join{verb_ending} your k3s cluster" if existing.config.k3s.is_join_wanted else ""
     report.say(f"Next, this makes the new {vms}{joining}:\n  {existing.command_of_run}")
 
 
 def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.AUTO, nodes: Sequence[str] = ()) -> None:
-    """Run doctor with the new file, for all `nodes` if none are named. Its findings do not change the exit code."""
+    """Run doctor with the new file for `nodes`, or for all nodes if empty. Findings do not affect the exit code."""
     report.say("This is what doctor finds with it:")
     try:
         doctor.check(config.with_request(config.load(path, via), RequestByName(tuple(nodes))), via, report, clock)
@@ -217,7 +216,7 @@ def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.A
 
 
 def next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) -> str:
-    """A sentence with the command to run next."""
+    """Return a sentence that names the command to run next."""
     options = ("--via", "ssh") if via is Via.SSH else ()
     if is_found:
         return f"homelab has VMs here already. Next, this shows them and what a run would do:\n  {command('status')}"

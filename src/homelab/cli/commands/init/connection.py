@@ -1,4 +1,4 @@
-"""Connects `init` to the first Proxmox node, as root over SSH or else with an API token."""
+"""Connects `init` to the first Proxmox node, as root over SSH or otherwise with an API token."""
 
 from __future__ import annotations
 
@@ -30,45 +30,45 @@ USUAL_NAMES = ("pve", "pve.local", "proxmox", "proxmox.local")
 LOOK_UP_S = 3.0
 AGAIN = "again"
 TOKEN = "token"
-"""Answers."""
+"""AGAIN and TOKEN are the possible answers after a failed SSH login."""
 UNAUTHORIZED = 401
 
 
 class FirstNode(NamedTuple):
-    """The node that `init` is connected to; `host` is its NODE_HOST_n, `pve` a client for its whole cluster.
-
-    `root` is None if the API is used; `token` is the one that the user entered, if any.
-    """
+    """The node that `init` is connected to."""
 
     name: str
     host: str
+    """The value for its NODE_HOST_n."""
     members: tuple[Member, ...]
     pve: Proxmox
+    """A client for its whole cluster."""
     root: Ssh | None
+    """None if the API is used."""
     token: ApiToken | None = None
+    """The token that the user entered, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Finds the first node and connects to it. `config` has the ports, keys and users of the environment.
-
-    `again` is how messages tell the user to repeat the command.
-    """
+    """Finds the first node and connects to it."""
 
     prompts: Prompts
     config: Config
+    """Supplies the ports, keys and users that are set in the environment."""
     shells: Shells
     identities: Identities
     clock: Clock
     again: str = "run init again"
+    """The phrase with which messages ask the user to repeat the command."""
 
-    def first_node(self, given: str) -> FirstNode:
-        """Connect to the `given` address, or ask for one if that is empty or fails."""
-        resolved = "" if given else tcp_probe.first_resolvable(USUAL_NAMES, LOOK_UP_S)
-        if self.prompts.takes_defaults and not (given or resolved):
+    def first_node(self, node_address: str) -> FirstNode:
+        """Connect to `node_address`. Prompt for an address if it is empty or the connection fails."""
+        resolved = "" if node_address else tcp_probe.first_resolvable(USUAL_NAMES, LOOK_UP_S)
+        if self.prompts.takes_defaults and not (node_address or resolved):
             why = f"none of {', '.join(USUAL_NAMES)} is known here"
             raise CannotBegin("no Proxmox node is named", why, f"give its address: {command('init ADDRESS --yes')}")
-        host = given_address(given) if given else self._ask_address(resolved)
+        host = given_address(node_address) if node_address else self._ask_address(resolved)
         while True:
             try:
                 return self._connect(host)
@@ -84,7 +84,7 @@ class Connection:
         return self.prompts.ask("Address of one of your Proxmox nodes", default, address)
 
     def _connect(self, host: str) -> FirstNode:
-        """Connect by SSH, and if that is impossible by the API."""
+        """Connect over SSH, and fall back to the API."""
         name, port = host_and_port(host)
         host = name if port == self.config.api_port else host
         shell = self.shells.node(name, self.config.ssh_port)
@@ -117,7 +117,7 @@ class Connection:
         return self._first_node(host, status, root)
 
     def confirm_host_key(self, host: str) -> None:
-        """Log in to a further node, which asks about an unknown or changed host key. Raises one that is not trusted."""
+        """Log in to another node, prompting for an unknown or changed host key. Raise if the key is not trusted."""
         shell = self.shells.node(host, self.config.ssh_port)
         try:
             shell.connect()
@@ -130,7 +130,10 @@ class Connection:
             self.prompts.show_error(error)
 
     def accepts(self, token: ApiToken, first: FirstNode) -> bool:
-        """Does that node know the token? One of the same name proves nothing. Raises HomelabError if it cannot say."""
+        """Return whether the node accepts the token. Raise HomelabError if that cannot be determined.
+
+        The token is tried, because a token with the same name may have a different secret.
+        """
         name, port = host_and_port(first.host)
         try:
             self._api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
@@ -141,26 +144,26 @@ class Connection:
         return True
 
     def _accepts_new_key(self, shell: Shell) -> bool:
-        """Ask whether a changed host key is right, as after a new installation, and if so remember it."""
+        """Ask the user to confirm a changed host key, as after a reinstall. If confirmed, store it and return True."""
         if self.prompts.takes_defaults:
             return False
-        shown = IdentityChecks(self.config, self.identities.store).host_key(shell)
-        if not self.prompts.questions.agreed(shown.lines, KEEP):
+        key_check = IdentityChecks(self.config, self.identities.store).host_key(shell)
+        if not self.prompts.questions.agreed(key_check.lines, KEEP):
             return False
-        shown.keep()
+        key_check.keep()
         return True
 
     def _wants_ssh_again(self, host: str, error: Unreachable) -> bool:
-        """Explain how to enable the SSH login, and ask whether to try it again (True) or to use an API token.
+        """Explain how to enable the SSH login. Return True to retry SSH, or False to use an API token.
 
-        Raises `error` if nobody can be asked, and another one if the API does not answer either.
+        Raise `error` if prompting is disabled, or Unreachable if the API does not respond either.
         """
         endpoint = (host, self.config.api_port)
-        api = tcp_probe.Probes()
-        api.start([endpoint])
-        api.wait_until(api.all_done)
-        if not api.is_open(endpoint):
-            raise _no_proxmox(endpoint, error, api.trouble(endpoint))
+        probes = tcp_probe.Probes()
+        probes.start([endpoint])
+        probes.wait_until(probes.all_done)
+        if not probes.is_open(endpoint):
+            raise _no_proxmox(endpoint, error, probes.trouble(endpoint))
         if self.prompts.takes_defaults:
             raise error
         if isinstance(error, KeyRefused):
@@ -172,9 +175,9 @@ class Connection:
         return self.prompts.ask(question, AGAIN, _is_again)
 
     def _by_token(self, host: str) -> FirstNode:
-        """Connect by the API, with the token from the environment or one that the user creates and enters."""
-        name, own_port = host_and_port(host)
-        port = own_port or self.config.api_port
+        """Connect through the API, with the token from the environment or one that the user creates and enters."""
+        name, explicit_port = host_and_port(host)
+        port = explicit_port or self.config.api_port
         if token := self.config.api.token:
             return self._with_token(host, name, port, token)
         self.prompts.explain(
@@ -208,19 +211,21 @@ class Connection:
         return self._first_node(host, status, api)
 
     def _first_node(self, host: str, status: ClusterStatus, connection: Api | Ssh) -> FirstNode:
-        local, address = next(((one.name, one.address) for one in status.members if one.is_local), ("", ""))
+        local_name, address = next(
+            ((member.name, member.address) for member in status.members if member.is_local), ("", "")
+        )
         name, port = host_and_port(host)
         if address and not is_address(name) and not tcp_probe.first_resolvable([name], LOOK_UP_S):
-            host = with_port(address, port)  # only ssh_config knows the name, which the API needs as well
+            host = with_port(address, port)  # only ssh_config resolves the name, so the API could not use it
         on_fallback = self.prompts.questions.report.fallback
         root = connection if isinstance(connection, Ssh) else None
         api = connection if isinstance(connection, Api) else None
-        link = Link(local, api, root, Via.SSH if root else Via.API, on_fallback)
-        return FirstNode(local, host, status.members, Proxmox({local: link}, self.clock), root)
+        link = Link(local_name, api, root, Via.SSH if root else Via.API, on_fallback)
+        return FirstNode(local_name, host, status.members, Proxmox({local_name: link}, self.clock), root)
 
 
 def _no_proxmox(api: tcp_probe.Endpoint, error: Unreachable, why: str) -> Unreachable:
-    """The error that a machine answers neither by its API nor by SSH, or is another machine than was meant."""
+    """Build the error for a machine that responds to neither the API nor SSH, or is not the intended machine."""
     host, port = api
     cure = f"give the address at which a browser shows Proxmox: https://ADDRESS:{port}"
     if isinstance(error, LoginRefused):
@@ -241,7 +246,7 @@ def address(text: str) -> str:
 
 
 def given_address(text: str) -> str:
-    """Parse the ADDRESS of the command line. Raises CannotBegin."""
+    """Parse the ADDRESS argument. Raise CannotBegin if it is invalid."""
     try:
         return address(text)
     except BadValue as bad:
@@ -249,7 +254,7 @@ def given_address(text: str) -> str:
 
 
 def typed_token(text: str) -> ApiToken:
-    """Parse a whole token, USER!ID=SECRET, or the secret of a token with the user and ID that were proposed."""
+    """Parse a full token (USER!ID=SECRET), or only the secret of a token with the suggested user and ID."""
     return api_token(text if "!" in text else f"{USER}!{NAME}={text}")
 
 

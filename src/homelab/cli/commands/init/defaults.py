@@ -1,4 +1,4 @@
-"""What `init` proposes: a storage, a bridge and an address for each VM, and the text of the first `.env`. Pure."""
+"""The defaults that `init` proposes for each VM (storage, bridge, address), and the text of `.env`. Pure functions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from homelab.vm_manager.preflight.storage import FOLDERS, takes_disks
 
 USUAL_BRIDGE = "vmbr0"
 INSTALLED_NAMES = ("pve", "proxmox")
-"""What many leave a machine to be called when they install Proxmox."""
+"""Host names that many people keep when they install Proxmox."""
 MIN_DISK_BYTES = 16 * GIB
 SPARE_OS_DISKS = 2
 """A rebuild creates an OS disk and keeps the old one, which may still exist at the next rebuild."""
@@ -28,40 +28,40 @@ ZFS_OVERHEAD = 1.1
 
 
 class FoundNode(NamedTuple):
-    """An online node. `host` is where this machine reaches it, `address` is its address in the Proxmox cluster.
-
-    `storage` is the one for the VM's disk, the best of its `storages`. `thick_storages` names those that reserve the
-    whole size of a disk.
-    """
+    """An online Proxmox node."""
 
     name: str
     host: str
+    """The address at which this machine reaches the node."""
     address: str
+    """Its address within the Proxmox cluster."""
     storage: StorageState
+    """The best of `storages` for the VM's disk."""
     bridges: tuple[BridgeState, ...]
     storages: tuple[StorageState, ...] = ()
     thick_storages: frozenset[str] = frozenset()
+    """The names of the storages that reserve the full size of a disk."""
 
     @property
     def bridge(self) -> BridgeState | None:
-        """The bridge with the node's own address, else one with a gateway, else vmbr0 or the first active one."""
-        by_name = sorted(self.bridges, key=lambda one: (one.name != USUAL_BRIDGE, one.name))
-        up = [one for one in by_name if one.is_active and not one.is_vnet]
-        own = [one for one in up if self.has_own_address(one)]
-        return next(iter([*own, *(one for one in up if one.gateway), *up]), None)
+        """The bridge with the node's address, otherwise one with a gateway, otherwise vmbr0 or the first active one."""
+        by_name = sorted(self.bridges, key=lambda bridge: (bridge.name != USUAL_BRIDGE, bridge.name))
+        active = [bridge for bridge in by_name if bridge.is_active and not bridge.is_vnet]
+        with_node_address = [bridge for bridge in active if self.has_own_address(bridge)]
+        return next(iter([*with_node_address, *(bridge for bridge in active if bridge.gateway), *active]), None)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Of the node and its bridges, and those of their gateways."""
-        of_bridges = (part for one in self.bridges for part in (one.cidr.partition("/")[0], one.gateway))
-        return (self.host, self.address, *of_bridges)
+        """The addresses of the node, its bridges and their gateways."""
+        bridge_addresses = (part for bridge in self.bridges for part in (bridge.cidr.partition("/")[0], bridge.gateway))
+        return (self.host, self.address, *bridge_addresses)
 
     def has_own_address(self, bridge: BridgeState) -> bool:
         return bridge.cidr.partition("/")[0] in (self.host, self.address)
 
     @property
     def network(self) -> ipaddress.IPv4Network | None:
-        """The network for static addresses on that bridge; None if its address or gateway is not known."""
+        """The network for static addresses on `bridge`, or None if its address or gateway is unknown."""
         try:
             interface = ipaddress.IPv4Interface(self.bridge.cidr if self.bridge else "")
             gateway = ipaddress.IPv4Address(self.bridge.gateway if self.bridge else "")
@@ -71,28 +71,32 @@ class FoundNode(NamedTuple):
 
 
 def best_storage(storages: Iterable[StorageState]) -> StorageState | None:
-    """The storage with the most free space that takes VM disks; None if there is none.
+    """Return the storage with the most free space that accepts VM disks, or None.
 
-    Shared ones come last, since etcd is slow and fragile on a NAS, and directories before them: those may be a disk for
-    backups. If none takes disks, a directory storage, for which that can be enabled.
+    Shared storages rank last, because etcd is slow and fragile on a NAS. Directory storages rank just above them,
+    because they may be backup disks. If no storage accepts disks, return a directory storage on which that can be
+    enabled.
     """
-    active = [one for one in storages if one.is_enabled and one.is_active]
-    usable = [one for one in active if takes_disks(one)] or [one for one in active if one.kind in FOLDERS]
-    local = [one for one in usable if not one.is_shared and has_room(one)]
+    active = [storage for storage in storages if storage.is_enabled and storage.is_active]
+    usable = [storage for storage in active if takes_disks(storage)] or [
+        storage for storage in active if storage.kind in FOLDERS
+    ]
+    local = [storage for storage in usable if not storage.is_shared and has_room(storage)]
     if local:
-        return max(local, key=lambda one: (one.kind not in FOLDERS, one.free_bytes, one.name))
-    return max(usable, key=lambda one: (one.free_bytes, one.name), default=None)
+        return max(local, key=lambda storage: (storage.kind not in FOLDERS, storage.free_bytes, storage.name))
+    return max(usable, key=lambda storage: (storage.free_bytes, storage.name), default=None)
 
 
 def has_room(storage: StorageState) -> bool:
-    """Is there enough free space for a small VM and its next system disk?"""
+    """Return whether there is enough free space for a small VM and its next OS disk."""
     return storage.free_bytes >= 2 * MIN_DISK_BYTES
 
 
 def disk_size(storage: StorageState, wanted_bytes: int, *, is_thick: bool = False) -> str:
-    """Return a smaller size such as 100G if the wanted one does not fit; empty if it fits or the storage is too full.
+    """Return a smaller size such as 100G if the desired size does not fit.
 
-    `is_thick`: the storage reserves the whole size of each disk, so the disks of later rebuilds need room too.
+    Return an empty string if it fits or the storage is too full. With `is_thick`, the storage reserves the full size of
+    each disk, so the disks of later rebuilds need space too.
     """
     if is_thick:
         return _thick_disk_size(storage, wanted_bytes)
@@ -123,44 +127,44 @@ def _reserved_bytes(storage: StorageState, size_bytes: int) -> int:
 
 
 MAX_PROBED = 64
-"""How many addresses of a network are tried."""
+"""The maximum number of addresses to probe in one network."""
 FindHolders = Callable[[Sequence[str]], Sequence[str]]
-"""Returns for each address the machine that uses it, empty if it is free."""
+"""Returns, for each address, the machine that uses it, or an empty string if it is free."""
 
 
 def free_addresses(
     nodes: Iterable[FoundNode], taken: Collection[str], find_holders: FindHolders, first: str = ""
 ) -> Mapping[str, str]:
-    """A free address for the VM of each node, by the node's name. A node whose network is not known gets none.
+    """Return a free address for each node's VM, by node name. Nodes whose network is unknown are omitted.
 
-    The last free addresses of the network are used, or the first ones beginning with `first`.
+    Use the highest free addresses of the network, or count upwards from `first` if it is given.
     """
     by_network: dict[ipaddress.IPv4Network, list[FoundNode]] = {}
     for node in nodes:
         if node.network:
             by_network.setdefault(node.network, []).append(node)
     used = {*taken, *(address for group in by_network.values() for node in group for address in node.addresses)}
-    found: dict[str, str] = {}
+    assigned: dict[str, str] = {}
     for network, group in by_network.items():
         start = ipaddress.IPv4Address(first) if first else None
         end = network.num_addresses - 1
         from_start = range(max(int(start) - int(network[0]), 1), end) if start and start in network else ()
-        candidates = (str(network[place]) for place in from_start or range(end - 1, 0, -1))
-        free = first_free((one for one in candidates if one not in used), len(group), find_holders)
+        candidates = (str(network[index]) for index in from_start or range(end - 1, 0, -1))
+        free = first_free((address for address in candidates if address not in used), len(group), find_holders)
         used.update(free)
-        found |= dict(zip((node.name for node in group), sorted(free, key=ipaddress.IPv4Address), strict=False))
-    return found
+        assigned |= dict(zip((node.name for node in group), sorted(free, key=ipaddress.IPv4Address), strict=False))
+    return assigned
 
 
 def ip_config(node: FoundNode, address: str) -> str:
-    """The value of CLOUD_IP_CONFIG_n for a static address."""
+    """Return the value of CLOUD_IP_CONFIG_n for a static address."""
     if node.network is None or node.bridge is None:
         return "dhcp"
     return f"ip={address}/{node.network.prefixlen},gw={node.bridge.gateway}"
 
 
 def first_free(candidates: Iterator[str], count: int, find_holders: FindHolders) -> list[str]:
-    """The first `count` of these addresses that nobody uses, or fewer: only MAX_PROBED are tried."""
+    """Return the first `count` unused addresses. There may be fewer, because at most MAX_PROBED are probed."""
     candidates = islice(candidates, MAX_PROBED)
     free: list[str] = []
     while probed := list(islice(candidates, count - len(free))):
@@ -175,15 +179,17 @@ UNQUOTED = re.compile(r"[\w./:@%+,=!~*-]*")
 
 
 class Setting(NamedTuple):
-    """A line of `.env`, with `reason` as a comment above it if there is one. Without a value it is commented out."""
+    """A line of `.env`."""
 
     key: str
     value: str
+    """If empty, the line is commented out."""
     reason: str = ""
+    """An optional comment above the line."""
 
 
 Block = Sequence[Setting]
-"""Lines without a blank line between them."""
+"""Settings that are written together, without blank lines between them."""
 
 
 def token_block(token: ApiToken, reason: str) -> Block:
@@ -191,31 +197,43 @@ def token_block(token: ApiToken, reason: str) -> Block:
 
 
 def vm_names(node: FoundNode) -> tuple[str, str]:
-    """The usual name of the node's VM, and one with the node's address."""
-    usual = f"k3s-vm-{node.name}".lower()
-    return usual, f"{usual}-{re.split('[.:]', node.address)[-1]}"
+    """Return the default name of the node's VM, and a variant that ends in the last part of the node's address."""
+    default_name = f"k3s-vm-{node.name}".lower()
+    return default_name, f"{default_name}-{re.split('[.:]', node.address)[-1]}"
 
 
 def own_vm_name(node: FoundNode, guests: Iterable[VmRow]) -> Block:
-    """A VM name with the node's address, if another machine of the home may have been installed with its name too."""
-    usual, own = vm_names(node)
-    if node.name not in INSTALLED_NAMES or not node.address or any(guest.name.lower() == usual for guest in guests):
+    """Return a setting for a unique VM name if the node has a common name that another machine may share."""
+    default_name, unique_name = vm_names(node)
+    if (
+        node.name not in INSTALLED_NAMES
+        or not node.address
+        or any(guest.name.lower() == default_name for guest in guests)
+    ):
         return []
-    return [Setting("VM_NAME_1", own, f"unique in the k3s cluster, even if another machine is called {node.name} too")]
+    return [
+        Setting(
+            "VM_NAME_1", unique_name, f"unique in the k3s cluster, even if another machine is called {node.name} too"
+        )
+    ]
 
 
 def env_text(blocks: Iterable[Block], day: str, written_by: str = "init") -> str:
-    """The text of the whole file; `day` is the date in its first line."""
-    first = f"# Written by homelab {written_by} on {day}. Every other setting: {as_called()} init --example"
-    return "\n".join([first, *(line for block in filter(None, blocks) for line in ("", *env_lines(block))), ""])
+    """Return the text of the whole file. `day` is the date in its header."""
+    header = f"# Written by homelab {written_by} on {day}. Every other setting: {as_called()} init --example"
+    lines = [header]
+    for block in filter(None, blocks):
+        lines += ["", *env_lines(block)]
+    return "\n".join([*lines, ""])
 
 
 def env_lines(block: Block) -> list[str]:
-    """The lines of a block, each setting below its reason."""
+    """Return the lines of a block, with each setting below its comment."""
     lines = []
-    for one in block:
-        lines += [f"# {one.reason}"] if one.reason else []
-        lines.append(f"{one.key}={_quoted(one.value)}" if one.value else f"# {one.key}=")
+    for setting in block:
+        if setting.reason:
+            lines.append(f"# {setting.reason}")
+        lines.append(f"{setting.key}={_quoted(setting.value)}" if setting.value else f"# {setting.key}=")
     return lines
 
 

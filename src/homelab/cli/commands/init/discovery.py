@@ -1,4 +1,4 @@
-"""The part of `init` that finds, or asks for, the nodes, an address for each VM, and the k3s cluster."""
+"""Discovers, or prompts for, the Proxmox nodes, an address for each VM, and the k3s cluster to join."""
 
 from __future__ import annotations
 
@@ -45,49 +45,52 @@ PINGS_AT_ONCE = 8
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """The Proxmox cluster and its network, as seen from the first node. `general` are the environment's settings."""
+    """Inspects the Proxmox cluster and its network through the first node."""
 
     prompts: Prompts
     general: Config
+    """The settings from the environment."""
     shells: Shells
     first: FirstNode
 
     # --- nodes -----------------------------------------------------------------------------------------------
 
     def nodes(self, members: Sequence[Member]) -> list[FoundNode]:
-        """Like `examined`, for a home that has no others. Raises NodeFailed if there are none."""
-        found = self.examined(members)
-        if not found:
+        """Return the usable nodes for a new setup. Raise NodeFailed if there are none."""
+        usable = self.examined(members)
+        if not usable:
             cure = "in Proxmox, under Datacenter, Storage, let one that the node has hold disk images"
             raise NodeFailed("no VM can be made", "no node shows a storage for its disk", cure)
-        return found
+        return usable
 
     def examined(self, members: Sequence[Member]) -> list[FoundNode]:
-        """Those of the members that are online and have a storage for a VM's disk, sorted by name.
+        """Return the hosts that are online and have a storage for a VM disk, sorted by name.
 
-        Asks about the unknown host keys of nodes, so that later runs know them.
+        Prompt for unknown host keys, so that later runs trust them.
         """
         by_name = sorted(members, key=lambda member: member.name)
         online = [member for member in by_name if member.is_online or member.is_local]
         if online:
             self.prompts.say(f"Looking at {', '.join(member.name for member in online)} ...")
         with Workers() as pool:
-            found = [node for node in pool.map(self._node, online) if node]
+            usable = [node for node in pool.map(self._node, online) if node]
         for member in by_name:
             if member not in online:
                 self.prompts.say(f"  {member.name} is off and left out. When it is back, add it: {command('init')}")
         if self.first.root and not self.prompts.takes_defaults:
-            self._confirm_host_keys([node for node in found if node.name != self.first.name])
-        return found
+            self._confirm_host_keys([node for node in usable if node.name != self.first.name])
+        return usable
 
     def _node(self, member: Member) -> FoundNode | None:
-        """Examine a node. Returns None, and says why, if it cannot be read or has no suitable storage."""
+        """Inspect a node. Print the reason and return None if it cannot be read or has no suitable storage."""
         pve = self.first.pve
         host = self.first.host if member.is_local else member.address or member.name
         try:
             storages = tuple(pve.storages(member.name))
             bridges = pve.bridges(member.name)
-            thick = frozenset(one.name for one in storages if takes_disks(one) and not is_thin(pve, member.name, one))
+            thick = frozenset(
+                storage.name for storage in storages if takes_disks(storage) and not is_thin(pve, member.name, storage)
+            )
         except HomelabError as error:
             self.prompts.say(f"  {member.name} is left out: {error}")
             return None
@@ -100,58 +103,59 @@ class Inventory:
         return FoundNode(member.name, host, member.address, storage, bridges, storages, thick)
 
     def _confirm_host_keys(self, nodes: Sequence[FoundNode]) -> None:
-        """Connect by SSH, which asks about unknown host keys. Other failures are left to doctor."""
+        """Connect over SSH to prompt for unknown host keys. Other failures are left for doctor to report."""
         for node in nodes:
             with suppress(HomelabError):
                 self.shells.node(node.host, self.general.ssh_port).connect()
 
-    # --- the lines for the nodes -----------------------------------------------------------------------------
+    # --- node settings ---------------------------------------------------------------------------------------
 
     def blocks(self, nodes: Sequence[FoundNode], others: OtherNodes) -> list[Block]:
-        """The lines for each node, with the next free numbers and an address for its VM."""
+        """Return the settings for each node, with the next free number and an address for its VM."""
         ip_configs = self._ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
         is_pinned = others.has_any("PROXMOX_FINGERPRINT")
-        return [
-            node_block(
-                number, node, others, ip_configs.get(node.name, ""), self._fingerprint(node) if is_pinned else ""
-            )
-            for number, node in zip(free_numbers((*others.values, *others.commented_out)), nodes, strict=False)
-        ]
+        numbers = free_numbers((*others.values, *others.commented_out))
+        blocks = []
+        for number, node in zip(numbers, nodes, strict=False):
+            fingerprint = self._fingerprint(node) if is_pinned else ""
+            blocks.append(node_block(number, node, others, ip_configs.get(node.name, ""), fingerprint))
+        return blocks
 
     def _fingerprint(self, node: FoundNode) -> str:
-        """That of the certificate of a node's API, as the first node knows it."""
+        """Return the fingerprint of a node's API certificate, as reported by the first node."""
         path = f"/nodes/{node.name}/certificates/info"
-        listed = rows(self.first.pve.link(self.first.name).call("GET", path), path)
-        shown = {text(row, "filename"): text(row, "fingerprint") for row in listed}
-        return next((shown[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in shown), "")
+        certificates = rows(self.first.pve.link(self.first.name).call("GET", path), path)
+        by_file = {text(row, "filename"): text(row, "fingerprint") for row in certificates}
+        return next((by_file[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in by_file), "")
 
     def _ip_configs(self, nodes: Sequence[FoundNode], others: OtherNodes) -> dict[str, str]:
-        """CLOUD_IP_CONFIG_n of each VM by the name of its node; empty for DHCP.
+        """Return CLOUD_IP_CONFIG_n for each VM by node name. An empty value means DHCP.
 
-        A VM that is there keeps its address. A new one gets the next in the row of the others; the first ones ask.
+        An existing VM keeps its address. A new VM gets the next address after those of the other VMs. If `.env` has no
+        nodes yet, prompt for the addresses.
         """
         self.prompts.say("Looking for free addresses ...")
         guests = all_guests(self.first.pve)
         by_name = {guest.row.name.lower(): guest.settings for guest in guests if not guest.row.is_container}
         vms = {node.name: by_name[name] for node in nodes for name in self._vm_names(node) if name in by_name}
-        given = {name: settings.get("ipconfig0", "") for name, settings in vms.items()}
-        found = {name: config if static_address(config) else "" for name, config in given.items()}
-        if found:
-            self.prompts.say(f"  The VMs of {', '.join(found)} are there already and keep theirs.")
+        current = {name: settings.get("ipconfig0", "") for name, settings in vms.items()}
+        ip_configs = {name: config if static_address(config) else "" for name, config in current.items()}
+        if ip_configs:
+            self.prompts.say(f"  The VMs of {', '.join(ip_configs)} are there already and keep theirs.")
         taken = others.addresses | {member.address for member in self.first.members}
         taken |= {address for guest in guests for address in guest.addresses}
         taken |= {address for node in nodes for address in node.addresses}
-        if len(found) < len(nodes):
+        if len(ip_configs) < len(nodes):
             with suppress(HomelabError):
                 taken |= neighbours(self.first.pve, self.first.name)
         find_holders = partial(self._find_holders, guests)
         if not others.nodes:
-            new = [node for node in nodes if node.name not in found]
-            return found | (self._ask_addresses(new, taken, find_holders) if new else {})
+            without_vm = [node for node in nodes if node.name not in ip_configs]
+            return ip_configs | (self._ask_addresses(without_vm, taken, find_holders) if without_vm else {})
         for node in nodes:
-            found[node.name] = found.get(node.name) or others.ip_config_for(node, taken, find_holders)
-            taken |= addresses_in([found[node.name]])
-        return found
+            ip_configs[node.name] = ip_configs.get(node.name) or others.ip_config_for(node, taken, find_holders)
+            taken |= addresses_in([ip_configs[node.name]])
+        return ip_configs
 
     def _ask_addresses(self, nodes: Sequence[FoundNode], taken: set[str], find_holders: FindHolders) -> dict[str, str]:
         proposed = free_addresses(nodes, taken, find_holders)
@@ -160,10 +164,10 @@ class Inventory:
             return {}
         default = next(iter(proposed.values()))
         width = max(map(len, proposed))
-        is_free = "nobody has" if self.first.root else "no VM has, and at which no SSH answers"
+        free_description = "nobody has" if self.first.root else "no VM has, and at which no SSH answers"
         self.prompts.explain(
             "",
-            f"A k3s server has to keep its address. For the VM of each node, here is one that {is_free}:",
+            f"A k3s server has to keep its address. For the VM of each node, here is one that {free_description}:",
             *(f"  {name:<{width}}  {address}" for name, address in proposed.items()),
             "Take them out of your router's DHCP range, so that it gives them to nobody else.",
         )
@@ -179,12 +183,12 @@ class Inventory:
         return {node.name: ip_config(node, chosen[node.name]) for node in nodes if node.name in chosen}
 
     def _vm_names(self, node: FoundNode) -> tuple[str, ...]:
-        """What its VM may be called, the usual name last; see own_vm_name."""
-        usual, own = vm_names(node)
-        return (own, usual) if len(self.first.members) == 1 else (usual,)
+        """Return the possible names of the node's VM, with the default name last. See `own_vm_name`."""
+        default_name, unique_name = vm_names(node)
+        return (unique_name, default_name) if len(self.first.members) == 1 else (default_name,)
 
     def _find_holders(self, guests: Sequence[Guest], addresses: Sequence[str]) -> list[str]:
-        """For each address the machine that uses it, as seen from the first node; empty if it is free."""
+        """Return the machine that uses each address, as seen from the first node, or an empty string if it is free."""
         pve = self.first.pve
         node = self.first.name
         port = self.general.ssh.guest_port
@@ -193,48 +197,54 @@ class Inventory:
 
     # --- the k3s cluster -------------------------------------------------------------------------------------
 
-    def servers(self, nodes: Sequence[FoundNode], given: str, own: str) -> str:
-        """Ask for K3S_EXISTING_NODE_IP; empty for a new cluster. The default is `given`, else homelab's `own`.
+    def servers(self, nodes: Sequence[FoundNode], configured: str, managed: str) -> str:
+        """Prompt for K3S_EXISTING_NODE_IP and return it. An empty string means a new cluster.
 
-        A server that refuses the SSH login must be entered a second time to confirm it.
+        The default is `configured`, or otherwise the `managed` servers that homelab created. A server that refuses the
+        SSH login must be entered a second time to confirm it.
         """
         node_names = {address: node.name for node in nodes for address in (node.host, node.address)}
 
         def parsed(answer: str) -> str:
             if answer.lower() == NEW:
                 return ""
-            found = hosts(answer)
-            if node := next((node_names[one] for one in found if one in node_names), ""):
+            addresses = hosts(answer)
+            if node := next((node_names[address] for address in addresses if address in node_names), ""):
                 raise BadValue(f"that is the Proxmox node {node}", f'a server of a k3s cluster, or "{NEW}"')
-            return ",".join(found)
+            return ",".join(addresses)
 
         self.prompts.explain("", "The VMs can form a new k3s cluster, or join one that you have.")
         question = f'Address of a server of your cluster, or "{NEW}"'
-        failed = ""
+        last_failed = ""
         while True:
-            servers = self.prompts.ask(question, given or own or NEW, parsed)
+            servers = self.prompts.ask(question, configured or managed or NEW, parsed)
             first = servers.partition(",")[0]
-            if servers in ("", failed) or self.prompts.takes_defaults or self._is_usable(first, is_own=servers == own):
+            if (
+                servers in ("", last_failed)
+                or self.prompts.takes_defaults
+                or self._is_usable(first, is_own=servers == managed)
+            ):
                 return servers
-            failed = servers
+            last_failed = servers
             self.prompts.say("  To use that address anyway, enter it again.")
 
-    def servers_of_homelab(self, trusted: TrustStore) -> str:
-        """The k3s servers that homelab made, for K3S_EXISTING_NODE_IP: running VMs whose address is known.
+    def servers_of_homelab(self, trust_store: TrustStore) -> str:
+        """Return the addresses of the running k3s servers that homelab created, for K3S_EXISTING_NODE_IP.
 
-        The host keys in their notes are `trusted` from now on, as after a run that has made them.
+        Omit servers whose address is unknown. Add the host keys in their notes to the trust store, as the run that
+        created them did.
         """
         running = [row for row in self.first.pve.cluster_vms() if row.is_running and not row.is_container]
         with Workers() as pool:
-            found = dict(pool.map(self._address_and_key, sorted(running, key=lambda row: row.name)))
-        for address, key in found.items():
+            host_keys = dict(pool.map(self._address_and_key, sorted(running, key=lambda row: row.name)))
+        for address, key in host_keys.items():
             if address and key:
                 with suppress(HomelabError, ValueError):
-                    trusted.keep_host_key(host_name(address, self.general.ssh.guest_port), str(HostKey.parse(key)))
-        return ",".join(filter(None, found))
+                    trust_store.keep_host_key(host_name(address, self.general.ssh.guest_port), str(HostKey.parse(key)))
+        return ",".join(filter(None, host_keys))
 
     def _address_and_key(self, row: VmRow) -> tuple[str, str]:
-        """Of a k3s server that homelab made; each is empty for another VM, or if it is not known."""
+        """Return the address and host key of a managed k3s server. Each is empty if unknown, or for another VM."""
         pve = self.first.pve
         with suppress(HomelabError):
             config = pve.vm_config(row.node, row.vmid)
@@ -244,9 +254,9 @@ class Inventory:
         return "", ""
 
     def _is_usable(self, server: str, *, is_own: bool) -> bool:
-        """Try an SSH login to this k3s server, which asks about an unknown host key; prints the error if it fails.
+        """Return whether an SSH login to this k3s server works. Prompt for an unknown host key, and print any error.
 
-        A VM of homelab is the right one even if it lacks this machine's key: doctor names the command that adds it.
+        A managed VM is accepted even if it lacks this machine's key, because doctor prints the command that adds it.
         """
         ssh = self.general.ssh
         user = self.general.guest.user
@@ -263,15 +273,15 @@ class Inventory:
 def _addresses_from(
     first: str, nodes: Sequence[FoundNode], taken: set[str], find_holders: FindHolders
 ) -> Mapping[str, str]:
-    """Free addresses for the VMs, beginning with `first`. Raises BadValue if that one is not free or usable."""
+    """Return free addresses for the VMs, starting at `first`. Raise BadValue if that is in use or unsuitable."""
     networks = dict.fromkeys(node.network for node in nodes if node.network)
     if not is_address(first) or not any(ip_address(first) in network for network in networks):
         why = "it is no address in the network of your nodes"
         raise BadValue(why, f"one in {' or '.join(map(str, networks))}, or {DHCP}")
-    found = free_addresses(nodes, taken - {first}, find_holders, first)
-    if first not in found.values():
+    addresses = free_addresses(nodes, taken - {first}, find_holders, first)
+    if first not in addresses.values():
         holder = find_holders([first])[0] or "a node or your router"
         raise BadValue(f"{holder} has that address", f"another one, or {DHCP}")
-    if len(found) < sum(node.network is not None for node in nodes):
+    if len(addresses) < sum(node.network is not None for node in nodes):
         raise BadValue("there are too few free ones from there on", f"a lower one, or {DHCP}")
-    return found
+    return addresses

@@ -1,4 +1,4 @@
-"""The dialogue of `init`: a question has a default and is repeated until the answer is valid."""
+"""The prompts of `init`. Each question has a default and is repeated until the answer is valid."""
 
 from __future__ import annotations
 
@@ -19,21 +19,22 @@ class NotWanted(HomelabError):
 
 @dataclass(frozen=True, slots=True)
 class Prompts:
-    """Prints texts and asks questions. With `takes_defaults` (--yes) every question is answered by its default."""
+    """Prints messages and asks questions."""
 
     questions: Questions
     takes_defaults: bool
+    """Answer every question with its default (--yes)."""
 
     @property
     def can_go_on(self) -> bool:
-        """Will questions get answers, from a terminal or by their defaults?"""
+        """Whether questions can be answered, either on a terminal or by their defaults."""
         return self.takes_defaults or self.questions.can_be_asked
 
     def say(self, text: str = "") -> None:
         self.questions.report.progress(text)
 
     def explain(self, *lines: str) -> None:
-        """Print what the user has to know for the next question, if there will be one."""
+        """Print background for the next question, unless questions are skipped."""
         if not self.takes_defaults:
             for line in lines:
                 self.say(line)
@@ -45,9 +46,10 @@ class Prompts:
             self.say(f"  try: {error.cure}")
 
     def ask(self, question: str, default: str, parse: Callable[[str], Answer], *, is_hidden: bool = False) -> Answer:
-        """Ask until `parse` accepts the answer; returns its result. `parse` raises BadValue for an invalid answer.
+        """Prompt until `parse` accepts the answer, and return the parsed value.
 
-        Raises CannotBegin if nobody can be asked and the default is invalid.
+        `parse` raises BadValue for an invalid answer. Raise CannotBegin if prompting is disabled and the default is
+        invalid.
         """
         while True:
             answer = default
@@ -66,7 +68,7 @@ class Prompts:
             raise NotWanted("nothing was written")
 
     def show(self, heading: str, lines: Iterable[str]) -> None:
-        """Print lines that are to be written."""
+        """Print a preview of the lines that will be written."""
         for line in (f"\n{heading}\n", *(f"  {line}".rstrip() for line in lines), ""):
             self.say(line)
 

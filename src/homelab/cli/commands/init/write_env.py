@@ -1,4 +1,4 @@
-"""The `.env` that `init` writes after the user has confirmed its content, if necessary with a new API token."""
+"""Writes a new `.env` after the user has confirmed its content, creating an API token if necessary."""
 
 from __future__ import annotations
 
@@ -30,28 +30,30 @@ CONNECTION_KEYS = (
 PATH_KEYS = ("SSH_KEY_PATH", "SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE")
 SERVERS = "K3S_EXISTING_NODE_IP"
 SHARED_KEY = "KUBECONFIG"
-"""It is normally set in the environment, for kubectl."""
+"""Normally set in the environment, for kubectl."""
 
 
 def connection_block(environment: Mapping[str, str]) -> Block:
-    """The lines for CONNECTION_KEYS that the environment sets, with absolute paths."""
+    """Return the CONNECTION_KEYS that the environment sets, with paths made absolute."""
 
     def value_of(key: str) -> str:
         value = environment[key]
         return str(Path(value).absolute()) if key in PATH_KEYS and not value.startswith("~") else value
 
-    found = [Setting(key, value_of(key)) for key in CONNECTION_KEYS if key in environment]
-    return [found[0]._replace(reason="how the machines are reached, from the environment"), *found[1:]] if found else []
+    settings = [Setting(key, value_of(key)) for key in CONNECTION_KEYS if key in environment]
+    if settings:
+        settings[0] = settings[0]._replace(reason="how the machines are reached, from the environment")
+    return settings
 
 
 def servers_block(servers: str) -> Block:
-    """The line for the servers of the k3s cluster, commented out if there is none yet."""
+    """Return the setting for the k3s servers, commented out if there are none yet."""
     reason = "a server of the k3s cluster" if servers else f"servers of the k3s cluster: {CREATE_CLUSTER} fills this in"
     return [Setting(SERVERS, servers, reason)]
 
 
 def only_in_environment(environment: Mapping[str, str]) -> list[str]:
-    """The keys that are not copied into the file, so that later runs need them in the environment."""
+    """Return the keys that are not copied into the file, which later runs therefore need in the environment."""
     return sorted(environment.keys() - {*CONNECTION_KEYS, SHARED_KEY, SERVERS})
 
 
@@ -63,23 +65,26 @@ REDACTED = Secret("***")
 
 @dataclass(frozen=True, slots=True)
 class FirstFile:
-    """The content of the file except for the API token. `only_in_environment` are keys that are not in it.
-
-    `secrets` are written and not shown. With a `backup_suffix` it replaces a file, of which a copy is kept.
-    """
+    """The content of a new `.env`, except for the API token."""
 
     prompts: Prompts
     path: Path
     day: str
     blocks: Sequence[Block]
     only_in_environment: Sequence[str]
+    """Keys that are set in the environment and not written to the file."""
     written_by: str = "init"
     secrets: Block = ()
+    """Settings that are written but redacted in the preview."""
     backup_suffix: str = ""
+    """If set, an existing file is replaced, and a copy with this suffix is kept."""
 
-    def confirm_and_write(self, first: FirstNode, general: Config) -> None:
-        """Write the file, with a new token if root can make one and the user has none. Raises HomelabError."""
-        if first.root and not general.api.token:
+    def confirm_and_write(self, first: FirstNode, base_config: Config) -> None:
+        """Show the file and write it after confirmation. Raise HomelabError on failure.
+
+        Create an API token if there is a root connection and the user has no token.
+        """
+        if first.root and not base_config.api.token:
             name = free_name(first.root)
             reason = f"the API token, made for this file; {api_token.how_to_remove(name)}"
             self._confirm(ApiToken(USER, name, REDACTED), reason)
@@ -92,10 +97,10 @@ class FirstFile:
             self._write(first.token, reason)
 
     def _confirm(self, token: ApiToken | None, reason: str) -> None:
-        """Show the file. Raises NotWanted unless the user agrees to it."""
+        """Show the file. Raise NotWanted unless the user confirms it."""
         say = self.prompts.say
-        hidden = [one._replace(value=REDACTED.reveal()) for one in self.secrets]
-        self.prompts.show(f"{self.path} will be:", self._text(token, reason, hidden).splitlines())
+        redacted = [setting._replace(value=REDACTED.reveal()) for setting in self.secrets]
+        self.prompts.show(f"{self.path} will be:", self._text(token, reason, redacted).splitlines())
         if self.only_in_environment:
             say(f"Not in the file, since it is set in your environment: {', '.join(self.only_in_environment)}.")
             say("Later commands need it there, too.\n")
