@@ -1,4 +1,4 @@
-"""The API token that `init` has made, which goes last, and the other tokens, which stay."""
+"""Deletes the API token that `init` created, as the last step of `destroy`. Other tokens are kept."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from homelab.model.settings import ApiToken, Config
 
 
 def is_made_by_init(config: Config) -> bool:
-    """Does `.env` say that `init` has made its token?"""
+    """Return whether the comment in `.env` says that `init` created its token."""
     token = config.api.token
     if token is None or config.file is None:
         return False
@@ -25,43 +25,43 @@ def is_made_by_init(config: Config) -> bool:
         lines = files.read_text(config.file).splitlines()
     except (OSError, UnicodeDecodeError):
         return False
-    said = f"made for this file; to remove it, on a node: {shlex.join(api_token.removal(token.token_id))}"
+    marker = f"made for this file; to remove it, on a node: {shlex.join(api_token.removal(token.token_id))}"
     return any(
-        before.startswith("#")
-        and before.endswith(said)
+        previous_line.startswith("#")
+        and previous_line.endswith(marker)
         and line.startswith(f"API_TOKEN={token.user}!{token.token_id}=")
-        for before, line in itertools.pairwise(lines)
+        for previous_line, line in itertools.pairwise(lines)
     )
 
 
 def to_delete(context: Context) -> ApiToken | None:
-    """The token of `.env`, if `init` has made it and Proxmox still has it."""
+    """Return the token in `.env` if `init` created it and it still exists in Proxmox."""
     token = context.config.api.token
-    return (
-        token if token and is_made_by_init(context.config) and token.token_id in _names(context, token.user) else None
-    )
+    if token and is_made_by_init(context.config) and token.token_id in _list_token_ids(context, token.user):
+        return token
+    return None
 
 
 def texts_of_others(context: Context) -> Iterator[str]:
-    """Tokens that an earlier `init` may have made; another `.env` may use them."""
-    given = context.config.api.token
+    """Yield a line for each other token that `init` may have created. They are kept, as another `.env` may use them."""
+    configured = context.config.api.token
     names = []
-    with suppress(HomelabError):  # only root may look
-        names = sorted(filter(api_token.is_of_init, _names(context, api_token.USER)))
+    with suppress(HomelabError):  # only root may list them
+        names = sorted(filter(api_token.is_of_init, _list_token_ids(context, api_token.USER)))
     for name in names:
-        if given is None or (given.user, given.token_id) != (api_token.USER, name):
+        if configured is None or (configured.user, configured.token_id) != (api_token.USER, name):
             remove = shlex.join(api_token.removal(name))
             yield f"STAYS: the API token {api_token.USER}!{name}, perhaps of another .env; if not, on a node: {remove}"
 
 
-def _names(context: Context, user: str) -> list[str]:
-    """The tokens that this user has in Proxmox. Raises HomelabError."""
+def _list_token_ids(context: Context, user: str) -> list[str]:
+    """Return the IDs of this user's tokens in Proxmox. Raise HomelabError on failure."""
     link = next(iter(context.pve.links.values()))
     return [text(row, "tokenid") for row in rows(link.call("GET", f"/access/users/{user}/token"), "list of API tokens")]
 
 
 def delete(context: Context, token: ApiToken) -> None:
-    """Remove a token that `init` has made, as root over SSH or by itself. Raises HomelabError."""
+    """Delete a token that `init` created, as root over SSH or with the token itself. Raise HomelabError on failure."""
     link = next(iter(context.pve.links.values()))
     removal = api_token.removal(token.token_id)
     try:

@@ -1,4 +1,4 @@
-"""`homelab destroy`: deletes all that homelab has made, and nothing that a person has added."""
+"""`homelab destroy`: deletes everything that homelab created, and nothing that a user added."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from homelab.vm_manager.decommission import Membership, delete_member, read_memb
 from homelab.vm_manager.delete import next_steps, refuse_if_guarded, users_of_disks
 
 UNAUTHORIZED = 401
-"""The status with which Proxmox refuses a token that it does not know."""
+"""The HTTP status with which Proxmox rejects an unknown token."""
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -74,53 +74,56 @@ def run(args: argparse.Namespace, app: App) -> int:
         return destroy_via(Via.SSH)
 
 
-def destroy(context: Context, given: argparse.Namespace, ask: Ask | None) -> int:
-    """The command, with its connections open."""
+def destroy(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
+    """Run the command with an open context, and return the exit code."""
     report = context.report
     k3s = K3sManager(with_known_servers(context))
-    if given.keep_rest:
+    if args.keep_rest:
         return _keep_rest(context, k3s)
-    if not given.dry_run:
+    if not args.dry_run:
         recovery.finish_earlier_writes(context)
     with report.at_work(text="looking for what homelab has made"):
-        found = take_inventory(context, k3s)
+        inventory = take_inventory(context, k3s)
         token = api_token.to_delete(context)
-    if found.is_empty and token is None:
+    if inventory.is_empty and token is None:
         report.say("Nothing that homelab has made is left in Proxmox.")
         for line in (*api_token.texts_of_others(context), *local_files.kept_backups(context.config)):
             report.say(line)
-        if given.dry_run:
+        if args.dry_run:
             return ExitCode.OK
         local_files.end_schedule(context.config.file, report)
         destroyed.note(context.folder)
         if local_files.has_snapshots(context.folder):
-            remove = f"rm -r {shlex.quote(str(context.folder))}"
-            report.say(f"STAYS: {context.folder}, with copies of etcd; to delete it: {remove}")
+            remove_command = f"rm -r {shlex.quote(str(context.folder))}"
+            report.say(f"STAYS: {context.folder}, with copies of etcd; to delete it: {remove_command}")
         else:
-            _forget(context)
+            _delete_local_state(context)
         return ExitCode.OK
-    shown = list(messages.of_inventory(found))
-    for line in (*shown, *_texts_of_rest(context, found, token)):
+    summary = list(messages.of_inventory(inventory))
+    for line in (*summary, *_describe_tokens_and_local_files(context, inventory, token)):
         report.say(line)
-    for problem in found.unread:
+    for problem in inventory.unread:
         report.problem(problem, "warning")
-    if given.dry_run:
+    if args.dry_run:
         return ExitCode.OK
-    if not found.going and (found.staying or (found.unread and not found.files)):
+    if not inventory.going and (inventory.staying or (inventory.unread and not inventory.files)):
         report.say("nothing can be deleted now")
         return ExitCode.FAILED
-    if not _is_confirmed(context.config.nodes[0].name, given.yes, ask):
+    if not _is_confirmed(context.config.nodes[0].name, args.yes, ask):
         report.say("nothing was deleted")
         return ExitCode.FAILED
-    if given.yes is None:  # the question may have been open for long
-        found = take_inventory(context, k3s)
-        if list(messages.of_inventory(found)) != shown:
+    if args.yes is None:  # the prompt may have been open for a long time
+        inventory = take_inventory(context, k3s)
+        if list(messages.of_inventory(inventory)) != summary:
             raise HomelabError("nothing was deleted", "what is there has changed since it was shown", "run again")
-    return _carry_out(context, k3s, found, token)
+    return _delete_all(context, k3s, inventory, token)
 
 
 def _keep_rest(context: Context, k3s: K3sManager) -> int:
-    """Have runs go on with what an earlier `destroy` has left. Raises HomelabError if new VMs could not join it."""
+    """Cancel an interrupted `destroy`, so that runs manage what is left.
+
+    Raise HomelabError if new VMs could not join the remaining cluster.
+    """
     if not is_being_destroyed(context.journal):
         context.report.say("No destroy was broken off: there is nothing to end.")
         return ExitCode.OK
@@ -144,144 +147,152 @@ ALONE = (
     "sudo systemctl stop k3s && sudo sed -i '/^server:/d' /etc/rancher/k3s/config.yaml && "
     "sudo k3s server --cluster-reset && sudo systemctl start k3s"
 )
-"""Has a k3s server go on by itself after the others, and with them etcd's quorum, are lost."""
+"""The commands that let a k3s server continue alone after the other servers, and so etcd's quorum, are lost."""
 
 
-def _is_confirmed(word: str, given: str | None, ask: Ask | None) -> bool:
-    """Has the user typed the word, here or after --yes? Raises CannotBegin if there is no terminal, or it is wrong."""
-    if given is not None:
-        if given != word:
-            why = f".env begins with the node {word}, not {given}: is it the right file?"
-            raise CannotBegin("nothing was deleted", why, f"if this is what is to be deleted: --yes {word}")
+def _is_confirmed(expected: str, yes_value: str | None, ask: Ask | None) -> bool:
+    """Return whether the user entered the expected word, at the prompt or with --yes.
+
+    Raise CannotBegin if the value of --yes is wrong, or if a prompt is needed and there is no terminal.
+    """
+    if yes_value is not None:
+        if yes_value != expected:
+            why = f".env begins with the node {expected}, not {yes_value}: is it the right file?"
+            raise CannotBegin("nothing was deleted", why, f"if this is what is to be deleted: --yes {expected}")
         return True
-    cure = f"to delete it without a question: {command(f'destroy --yes {word}')}"
-    nobody = CannotBegin("nothing was deleted", NO_TERMINAL, cure)
-    return typed(f"This cannot be undone. To delete it, type {word}: ", ask, nobody) == word
+    cure = f"to delete it without a question: {command(f'destroy --yes {expected}')}"
+    no_terminal_error = CannotBegin("nothing was deleted", NO_TERMINAL, cure)
+    return typed(f"This cannot be undone. To delete it, type {expected}: ", ask, no_terminal_error) == expected
 
 
 # --- deleting ---------------------------------------------------------------------------------------------------------
 
 
-def _carry_out(context: Context, k3s: K3sManager, found: Inventory, token: ApiToken | None) -> int:
-    """Delete one after the other; what fails does not stop the rest. Returns the exit code."""
+def _delete_all(context: Context, k3s: K3sManager, inventory: Inventory, token: ApiToken | None) -> int:
+    """Delete the VMs and files one at a time, continuing after failures, and return the exit code."""
     report = context.report
     interruption = context.journal.interruption
     context.marker.acquire()
     local_files.end_schedule(context.config.file, report)
-    destroyed.note(context.folder)  # for runs by hand, and those that are scheduled where it cannot be seen
-    note_destroying(
-        context.journal, [own.vm.config.uuid for own in found.going] if found.member_removal.is_whole_cluster else ()
+    destroyed.note(context.folder)  # stops manual runs, and schedules that homelab cannot see
+    ending_uuids = (
+        [managed.vm.config.uuid for managed in inventory.going] if inventory.member_removal.is_whole_cluster else []
     )
-    steps = [(own.vm.node, partial(_delete_vm, context, k3s, own.vm, found)) for own in found.going]
-    steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in found.files]
-    done = _done(context, steps)
-    if done == len(steps) and not found.member_removal.is_whole_cluster:
-        end_destroying(context.journal)  # what stays goes on as it is
-    is_complete = found.is_complete and done == len(steps)
-    if is_complete:  # else a VM of somebody else may go on as a member of homelab's cluster
-        marks = [(vm.node, partial(_remove_marks, context, vm)) for vm in found.marked]
-        is_complete = _done(context, marks) == len(marks)
+    note_destroying(context.journal, ending_uuids)
+    steps = [(managed.vm.node, partial(_delete_vm, context, k3s, managed.vm, inventory)) for managed in inventory.going]
+    steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in inventory.files]
+    succeeded = _run_steps(context, steps)
+    if succeeded == len(steps) and not inventory.member_removal.is_whole_cluster:
+        end_destroying(context.journal)  # the remaining cluster keeps running
+    is_complete = inventory.is_complete and succeeded == len(steps)
+    if is_complete:  # until then, a user's VM may still be a Node of homelab's cluster
+        unmark_steps = [(vm.node, partial(_remove_marks, context, vm)) for vm in inventory.marked]
+        is_complete = _run_steps(context, unmark_steps) == len(unmark_steps)
     if interruption.is_requested:
         report.say(f"To go on: {command('destroy')}")
         return ExitCode.INTERRUPTED
     if not is_complete:
         report.say(f"What is left needs the API token and {context.folder}, which stay. To go on: {command('destroy')}")
-        return ExitCode.PARTLY if done else ExitCode.FAILED
-    return _finish(context, found, token)
+        return ExitCode.PARTLY if succeeded else ExitCode.FAILED
+    return _finish(context, inventory, token)
 
 
-def _done(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
-    """Take the steps, each with its node, until the user interrupts it; returns how many have not failed."""
+def _run_steps(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
+    """Run the (node, step) pairs until the user interrupts, and return how many succeeded."""
     report = context.report
-    done = []
+    succeeded = []
 
-    def take(node: str, step: Callable[[], None]) -> bool:
+    def run_step(node: str, step: Callable[[], None]) -> bool:
         with report.at_work(node):
             try:
                 step()
-                done.append(step)
+                succeeded.append(step)
             except Interrupted:
                 return False
             except HomelabError as error:
                 report.problem(error.problem)
         return True
 
-    turns = [Turn(node, partial(take, node, step)) for node, step in steps]
+    turns = [Turn(node, partial(run_step, node, step)) for node, step in steps]
     context.journal.interruption.run_to_its_end(partial(take_turns, context, turns), report.on_interrupt)
-    return len(done)
+    return len(succeeded)
 
 
-def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, found: Inventory) -> None:
-    """As `delete-vm`; but disks that a person has added stay, and nobody leaves a cluster that ends."""
+def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, inventory: Inventory) -> None:
+    """Delete a VM as `delete-vm` does, but keep user-added disks, and do not leave a cluster that is ending."""
 
     def check_guards() -> Membership | None:
-        if found.member_removal.is_whole_cluster or not found.k3s.is_known:
+        if inventory.member_removal.is_whole_cluster or not inventory.k3s.is_known:
             return None
-        seen = read_membership(context, k3s, vm, [*(own.vm for own in found.own), *found.others])
-        refuse_if_guarded(vm, seen.guards)
-        return seen
+        membership = read_membership(context, k3s, vm, [*(managed.vm for managed in inventory.own), *inventory.others])
+        refuse_if_guarded(vm, membership.guards)
+        return membership
 
-    left = delete_member(context, vm, check_guards(), check_guards, keeps_added_disks=True)
-    if left is None:
+    remainder = delete_member(context, vm, check_guards(), check_guards, keeps_added_disks=True)
+    if remainder is None:
         context.report.say(f"{messages.title(vm)} is deleted")
         return
-    disks = ", ".join(drive.volume for drive in left.unused_drives)
-    users = users_of_disks(context.pve, left, vm.vmid)
-    for line in (f"{messages.title(vm)} is deleted but for {disks}, now in {left.name}", *next_steps(vm, left, users)):
+    disks = ", ".join(drive.volume for drive in remainder.unused_drives)
+    users = users_of_disks(context.pve, remainder, vm.vmid)
+    for line in (
+        f"{messages.title(vm)} is deleted but for {disks}, now in {remainder.name}",
+        *next_steps(vm, remainder, users),
+    ):
         context.report.say(line)
 
 
 def _remove_marks(context: Context, vm: VmFacts) -> None:
-    """Take homelab's tags and notes from a VM that somebody else has made."""
+    """Remove homelab's tags and notes from a VM that a user created."""
     context.pve.set_vm(vm.node, vm.vmid, without_marks(vm.config), digest=vm.config.digest)
 
 
-# --- what is needed until all else has gone ---------------------------------------------------------------------------
+# --- final cleanup ----------------------------------------------------------------------------------------------------
 
 
-def _finish(context: Context, found: Inventory, token: ApiToken | None) -> int:
-    """Remove the lock of this run, the folders here and, last of all, the token with which this works."""
+def _finish(context: Context, inventory: Inventory, token: ApiToken | None) -> int:
+    """Release the cluster lock and clean up this machine. Delete the API token last, because the rest needs it."""
     report = context.report
     env_file = context.config.file
     servers = context.config.k3s.existing_servers
-    if found.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(KEY):
+    if inventory.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(KEY):
         try:
             backup = local_files.without_servers(env_file, stamp(context.clock.now()))
             report.say(f"{env_file} names no k3s server any more, and is kept as it was in {backup.name}")
         except HomelabError as error:
             report.problem(error.problem, "warning")
-    if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).remove():
+    if inventory.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).remove():
         report.say(f"{kubeconfig.KUBECTL_FILE}, which homelab wrote, is deleted")
-    _forget(context)
+    _delete_local_state(context)
     if token:
         api_token.delete(context, token)
         report.say(f"The API token {token.user}!{token.token_id} is deleted")
     report.say("All that homelab has made is deleted.")
-    for line in local_files.kept(context.config, is_cluster_gone=found.member_removal.is_whole_cluster):
+    for line in local_files.kept(context.config, is_cluster_gone=inventory.member_removal.is_whole_cluster):
         report.say(line)
     with_token = ", with a new API token" if token else ""
     report.say(f"Runs make nothing from now on. To begin anew{with_token}: {command('init')}")
     return ExitCode.OK
 
 
-def _forget(context: Context) -> None:
+def _delete_local_state(context: Context) -> None:
+    """Release the cluster lock, and delete the cache and all state except the marker of this `destroy`."""
     context.marker.release()
     local_files.remove_folder(cache_folder())
     local_files.remove_folder(context.folder, but_for=destroyed.KEPT)
 
 
-def _texts_of_rest(context: Context, found: Inventory, token: ApiToken | None) -> Iterator[str]:
-    """The token, and what goes on this machine."""
-    given = context.config.api.token
+def _describe_tokens_and_local_files(context: Context, inventory: Inventory, token: ApiToken | None) -> Iterator[str]:
+    """Yield the summary lines for the API tokens and the files on this machine."""
+    configured = context.config.api.token
     if token:
         yield f"API token {token.user}!{token.token_id}, which init has made"
-    elif given and not api_token.is_made_by_init(context.config):
-        yield f"STAYS: the API token {given.user}!{given.token_id}, which init has not made"
+    elif configured and not api_token.is_made_by_init(context.config):
+        yield f"STAYS: the API token {configured.user}!{configured.token_id}, which init has not made"
     yield from api_token.texts_of_others(context)
     if is_scheduled(context.config.file):
         yield "On this machine: the schedule of homelab"
-    if found.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).is_ours():
+    if inventory.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).is_ours():
         yield f"On this machine: {kubeconfig.KUBECTL_FILE}, which homelab wrote"
-    saved = " with its copies of etcd" if local_files.has_snapshots(context.folder) else ""
-    yield f"On this machine: {context.folder}{saved}, {cache_folder()}"
+    snapshot_note = " with its copies of etcd" if local_files.has_snapshots(context.folder) else ""
+    yield f"On this machine: {context.folder}{snapshot_note}, {cache_folder()}"
     yield from local_files.kept_backups(context.config)

@@ -1,4 +1,4 @@
-"""Finds what homelab has made in a Proxmox cluster. Read-only."""
+"""Finds what homelab has created in a Proxmox cluster. Read-only."""
 
 from __future__ import annotations
 
@@ -32,39 +32,38 @@ from homelab.vm_manager.rebuild import os_changes
 
 
 class Inventory(NamedTuple):
-    """All that homelab has made. `others` are VMs that look like it, by tag, notes or name, and are not.
-
-    `copies` are those that a person has restored from backups of homelab's VMs: they are left as they are.
-    `hidden` are VMs with a name of `.env` on nodes that are not reached. `unread` is what could not be looked at, where
-    something may be left.
-    """
+    """Everything that homelab has created."""
 
     own: tuple[OwnVm, ...]
     others: tuple[VmFacts, ...]
+    """VMs that look managed because of their tag, notes or name, but are not."""
     copies: tuple[VmFacts, ...]
+    """VMs that a user restored from backups of managed VMs. They are left unchanged."""
     hidden: tuple[VmRow, ...]
+    """VMs on unreachable nodes that have a name from `.env`."""
     files: tuple[File, ...]
     k3s: K3sFacts
     member_removal: MemberRemoval
     has_pool: bool
     unread: tuple[Problem, ...]
+    """What could not be inspected, and so may still contain something."""
 
     @property
     def going(self) -> tuple[OwnVm, ...]:
-        return tuple(own for own in self.own if not own.reasons)
+        return tuple(managed for managed in self.own if not managed.reasons)
 
     @property
     def staying(self) -> tuple[OwnVm, ...]:
-        return tuple(own for own in self.own if own.reasons)
+        return tuple(managed for managed in self.own if managed.reasons)
 
     @property
     def marked(self) -> tuple[VmFacts, ...]:
-        """VMs of other people that have tags or notes of homelab."""
+        """Users' VMs that have homelab's tags or notes."""
         return tuple(vm for vm in self.others if plan.without_marks(vm.config))
 
     @property
     def is_complete(self) -> bool:
-        """Can all of it be deleted now?"""
+        """Whether everything can be deleted now."""
         return not (self.staying or self.unread)
 
     @property
@@ -73,69 +72,80 @@ class Inventory(NamedTuple):
 
 
 def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
-    """Look at all VMs, the storages, and the k3s cluster. Raises HomelabError if the VMs cannot be listed."""
+    """Inspect all VMs, the storages and the k3s cluster. Raise HomelabError if the VMs cannot be listed."""
     pve = context.pve
     names = {node.vm_name for node in context.config.nodes}
     resources = pve.resources()
     rows = [row for row in resources.guests if not row.is_container]
     nodes = sorted(pve.links)
     with Workers() as pool:
-        asked = pool.submit(k3s.observe)
-        read = list(pool.map(lambda row: _read(context, row), rows))
-        places = dict(zip(nodes, pool.map(lambda node: storage_files.usable(context, node), nodes), strict=True))
-        usable = {node: states for node, states in places.items() if not isinstance(states, Problem)}
+        k3s_future = pool.submit(k3s.observe)
+        vm_results = list(pool.map(lambda row: _read_vm(context, row), rows))
+        storage_results = dict(
+            zip(nodes, pool.map(lambda node: storage_files.usable(context, node), nodes), strict=True)
+        )
+        usable = {node: states for node, states in storage_results.items() if not isinstance(states, Problem)}
         files = list(storage_files.files(context, usable))
-        facts = asked.result()
-        found = [one for one in read if isinstance(one, VmFacts)]
-        made = [vm for vm in found if plan.is_made_by_homelab(vm.config, names)]
-        answers = list(pool.map(partial(_is_copy, context, found), made))
-        copies = [vm for vm, is_copy in zip(made, answers, strict=True) if is_copy]
-        vms = [vm for vm in found if vm not in copies]
-        made = [vm for vm in made if vm not in copies]
-        own = list(pool.map(partial(_examined, context, k3s, facts, found), made))
-    member_removal, own = _with_reasons_of_cluster(context, facts, plan.in_order(own, facts), vms)
-    problems = [one for one in (*read, *answers, *places.values(), *files) if isinstance(one, Problem)]
+        facts = k3s_future.result()
+        all_vms = [result for result in vm_results if isinstance(result, VmFacts)]
+        managed_vms = [vm for vm in all_vms if plan.is_made_by_homelab(vm.config, names)]
+        copy_results = list(pool.map(partial(_is_copy, context, all_vms), managed_vms))
+        copies = [vm for vm, is_copy in zip(managed_vms, copy_results, strict=True) if is_copy]
+        vms = [vm for vm in all_vms if vm not in copies]
+        managed_vms = [vm for vm in managed_vms if vm not in copies]
+        assessed = list(pool.map(partial(_assess_vm, context, k3s, facts, all_vms), managed_vms))
+    member_removal, assessed = _apply_cluster_guards(context, facts, plan.in_order(assessed, facts), vms)
+    problems = [
+        result
+        for result in (*vm_results, *copy_results, *storage_results.values(), *files)
+        if isinstance(result, Problem)
+    ]
     return Inventory(
-        own=tuple(own),
-        others=tuple(vm for vm in vms if vm not in made and plan.looks_like_homelab(vm.config, names)),
+        own=tuple(assessed),
+        others=tuple(vm for vm in vms if vm not in managed_vms and plan.looks_like_homelab(vm.config, names)),
         copies=tuple(copies),
-        hidden=tuple(one for one in read if isinstance(one, VmRow) and one.name.lower() in names),
-        files=tuple(one for one in files if isinstance(one, File)),
+        hidden=tuple(result for result in vm_results if isinstance(result, VmRow) and result.name.lower() in names),
+        files=tuple(file for file in files if isinstance(file, File)),
         k3s=facts,
         member_removal=member_removal,
         has_pool=POOL in resources.pools,
-        unread=(*_unreached(context), *dict.fromkeys(problems)),
+        unread=(*_find_visibility_problems(context), *dict.fromkeys(problems)),
     )
 
 
-def _with_reasons_of_cluster(
-    context: Context, facts: K3sFacts, own: Sequence[OwnVm], vms: Sequence[VmFacts]
+def _apply_cluster_guards(
+    context: Context, facts: K3sFacts, managed_vms: Sequence[OwnVm], vms: Sequence[VmFacts]
 ) -> tuple[MemberRemoval, list[OwnVm]]:
-    """Whether the k3s cluster ends, and homelab's VMs with the reasons that follow. `vms` are all but for copies."""
-    seen = with_machines_off(context, facts, vms) if facts.is_known else facts
+    """Decide whether the k3s cluster ends, and return that with the managed VMs and the guards that follow from it.
+
+    `vms` are all VMs except restored copies.
+    """
+    cluster_facts = with_machines_off(context, facts, vms) if facts.is_known else facts
     known = _known_cluster(context)
-    going = [one.vm for one in own if not one.reasons]
-    kept = {one.vm.config.uuid for one in own if one.reasons}
-    staying = {vm.config.name.lower() for vm in vms} - {vm.config.name.lower() for vm in going}
-    begun = vms_of_ending_cluster(context.journal)
+    to_delete = [managed.vm for managed in managed_vms if not managed.reasons]
+    kept = {managed.vm.config.uuid for managed in managed_vms if managed.reasons}
+    staying = {vm.config.name.lower() for vm in vms} - {vm.config.name.lower() for vm in to_delete}
+    pending_uuids = vms_of_ending_cluster(context.journal)
     removal = plan.member_removal(
-        seen,
-        {*(vm.config.uuid for vm in going), *set(begun) - kept},  # a VM may have got a reason to stay since
+        cluster_facts,
+        {*(vm.config.uuid for vm in to_delete), *set(pending_uuids) - kept},  # a VM may have become blocked since
         silent={node.vm_name for node in context.config.nodes_in_run if node.name in context.unreached} - staying,
         servers_off=plan.starting(vms, known.servers if known else ()),
-        has_begun=bool(begun),
+        has_begun=bool(pending_uuids),
     )
-    judged = [plan.with_obstacle(_on_unreached_node(context, one), removal, facts) for one in own]
+    assessed = [
+        plan.with_obstacle(_guard_unreachable_node(context, managed), removal, facts) for managed in managed_vms
+    ]
     if facts.is_known and not removal.is_whole_cluster:
-        judged = list(plan.as_far_as_quorum_lasts(judged, seen))
-    return removal, judged
+        assessed = list(plan.as_far_as_quorum_lasts(assessed, cluster_facts))
+    return removal, assessed
 
 
 # --- VMs --------------------------------------------------------------------------------------------------------------
 
 
-def _read(context: Context, row: VmRow) -> VmFacts | VmRow | Problem | None:
-    """The row as it is if its node is not reached; None if the VM has gone meanwhile."""
+def _read_vm(context: Context, row: VmRow) -> VmFacts | VmRow | Problem | None:
+    """Read a VM. Return the row itself if its node is unreachable, None if the VM is gone, or else the problem."""
     pve = context.pve
     try:
         return VmFacts(
@@ -144,16 +154,19 @@ def _read(context: Context, row: VmRow) -> VmFacts | VmRow | Problem | None:
     except NotThere:
         return None
     except HomelabError as error:
-        if row.node in context.unreached:  # which is told of the node itself
+        if row.node in context.unreached:  # already reported for the node itself
             return row
         return Problem(f"{row.node}: its VMs cannot be read", str(error), error.cure or "run again")
 
 
 def _is_copy(context: Context, vms: Sequence[VmFacts], vm: VmFacts) -> bool | Problem:
-    """See is_restored_copy; the problem if that cannot be told. A VM whose node is not reached stays anyway."""
+    """Return whether the VM is a restored copy (see `is_restored_copy`), or a problem if that is unknown.
+
+    A VM on an unreachable node is not checked, because it is kept anyway.
+    """
     if vm.node in context.unreached:
         return False
-    has_twin = any(one.config.uuid == vm.config.uuid != "" for one in vms if one.vmid != vm.vmid)
+    has_twin = any(other.config.uuid == vm.config.uuid != "" for other in vms if other.vmid != vm.vmid)
     try:
         tasks = context.pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
     except HomelabError as error:
@@ -161,14 +174,14 @@ def _is_copy(context: Context, vms: Sequence[VmFacts], vm: VmFacts) -> bool | Pr
     return plan.is_restored_copy(vm, tasks, has_twin=has_twin)
 
 
-def _on_unreached_node(context: Context, own: OwnVm) -> OwnVm:
-    """A VM whose node is not reached stays, even if other nodes tell of it."""
-    problem = context.unreached.get(own.vm.node)
-    return own._replace(reasons=(*own.reasons, Guard(str(problem), problem.cure))) if problem else own
+def _guard_unreachable_node(context: Context, managed: OwnVm) -> OwnVm:
+    """Add a guard if the VM's node is unreachable, even if other nodes can report on the VM."""
+    problem = context.unreached.get(managed.vm.node)
+    return managed._replace(reasons=(*managed.reasons, Guard(str(problem), problem.cure))) if problem else managed
 
 
-def _unreached(context: Context) -> Iterator[Problem]:
-    """Nodes on which homelab may have made something, and a token that does not see all VMs."""
+def _find_visibility_problems(context: Context) -> Iterator[Problem]:
+    """Yield a problem for each unreachable node, and for a token that cannot see all VMs."""
     for name, problem in context.unreached.items():
         cure = f"{problem.cure}; if {name} is gone for good: remove its lines from .env"
         yield Problem(f"{name}: what is there cannot be examined", str(problem), cure)
@@ -178,38 +191,40 @@ def _unreached(context: Context) -> Iterator[Problem]:
         yield Problem("some VMs may be hidden", "the API token may not see all of them (VM.Audit on /vms)", cure)
 
 
-def _examined(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> OwnVm:
-    """The VM with all reasons against deleting it but those of the cluster as a whole, its volumes and its backup."""
-    (verdict, why, cure) = power_verdict(vm)
+def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> OwnVm:
+    """Return the VM with its volumes, its newest backup, and all guards except those for the cluster as a whole."""
+    verdict, why, cure = power_verdict(vm)
     known = _known_cluster(context)
-    found = [*plan.left_alone(vm, context.config.nodes), *plan.reasons_to_keep(vm)]
-    if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock is a reason of its own
-        found.append(Guard(why, cure))
-    of_proxmox = StakesReader(context, k3s).reasons_against_deleting(
+    vm_guards = [*plan.left_alone(vm, context.config.nodes), *plan.reasons_to_keep(vm)]
+    if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock has its own guard
+        vm_guards.append(Guard(why, cure))
+    proxmox_guards = StakesReader(context, k3s).reasons_against_deleting(
         vm, vm.config.name.lower(), K3sFacts(is_wanted=False)
     )
-    force = command(f"delete-vm {vm.node} {vm.vmid} --force")
-    added = guards.additions(vm, None).values()  # they stay, and are no reason here
-    for guard in of_proxmox:
+    force_command = command(f"delete-vm {vm.node} {vm.vmid} --force")
+    added = guards.additions(vm, None).values()  # these are kept, so they do not block deletion
+    for guard in proxmox_guards:
         if not guard.is_of_k3s and guard.sentence not in added:
-            may_force = not (guard.is_absolute or guards.data_drives(vm.config))  # that deletes added disks too
-            cure = f"{guard.cure}; or delete it all the same: {force}" if may_force else guard.cure
-            found.append(guard._replace(cure=cure))
+            may_force = not (guard.is_absolute or guards.data_drives(vm.config))  # --force deletes added disks
+            cure = f"{guard.cure}; or delete it all the same: {force_command}" if may_force else guard.cure
+            vm_guards.append(guard._replace(cure=cure))
     risks = k3s.risks.of_deleting(vm, facts)
-    member = membership_of(vm.config)
-    is_elsewhere = risks.other_cluster != "" or (known and member.ca_hash and not known.is_called(member.ca_hash))
-    if is_elsewhere:
+    membership = membership_of(vm.config)
+    is_in_other_cluster = risks.other_cluster != "" or (
+        known and membership.ca_hash and not known.is_called(membership.ca_hash)
+    )
+    if is_in_other_cluster:
         cure = f"destroy it with its own .env ({command('--env FILE destroy')}); if that cluster is gone for good: "
         cure += f"{command('forget-cluster')}; then run again"
-        found.append(Guard(f"it is a member of another k3s cluster ({member.ca_hash or 'unknown'})", cure))
-    data = risks.data if facts.is_known or not member.is_member else None
-    reasons = (*found, *plan.shared_disks(vm, vms))
+        vm_guards.append(Guard(f"it is a member of another k3s cluster ({membership.ca_hash or 'unknown'})", cure))
+    data = risks.data if facts.is_known or not membership.is_member else None
+    reasons = (*vm_guards, *plan.shared_disks(vm, vms))
     local_files = "" if reasons else os_changes.describe_local_files(context, k3s, vm)
     return OwnVm(vm, reasons, data, storage_files.newest_backup(context, vm), risks.nodeless_members, local_files)
 
 
 def with_known_servers(context: Context) -> Context:
-    """With the servers that earlier runs saw, if `.env` names none, as while `create-cluster` is not finished."""
+    """Return a context with the stored servers if `.env` lists none, as during an unfinished `create-cluster`."""
     k3s = context.config.k3s
     known = _known_cluster(context)
     if k3s.existing_servers or known is None:

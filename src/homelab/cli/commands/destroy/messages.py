@@ -1,4 +1,4 @@
-"""What `destroy` shows before it asks. Pure functions."""
+"""The summary that `destroy` shows before it asks for confirmation. Pure functions."""
 
 from __future__ import annotations
 
@@ -15,76 +15,76 @@ from homelab.runtime.invocation import command
 from homelab.vm_manager.delete import DISKS_OF
 
 
-def of_inventory(found: Inventory) -> Iterator[str]:
-    """The VMs, the k3s cluster and the files that go, then what stays."""
+def of_inventory(inventory: Inventory) -> Iterator[str]:
+    """Yield the VMs, k3s cluster and files that will be deleted, followed by what is kept."""
     yield "To be deleted, but for what is marked as STAYS:"
-    for own in found.going:
-        yield from _of_vm(own)
-    if found.going and found.member_removal.is_whole_cluster:
-        later = ", ".join(found.member_removal.later)
+    for managed in inventory.going:
+        yield from _describe_vm(managed)
+    if inventory.going and inventory.member_removal.is_whole_cluster:
+        later = ", ".join(inventory.member_removal.later)
         what = f"The k3s cluster ends with them{f', also for {later}, which cannot be deleted yet' if later else ''}"
-        yield what if found.k3s.is_known else f"{what}, as an earlier destroy has begun"
-    elif {own.vm.config.uuid for own in found.going} & {node.system_uuid for node in found.k3s.nodes}:
+        yield what if inventory.k3s.is_known else f"{what}, as an earlier destroy has begun"
+    elif {managed.vm.config.uuid for managed in inventory.going} & {node.system_uuid for node in inventory.k3s.nodes}:
         yield "The k3s cluster goes on without them: they leave it one after the other"
-        if lost := lost_tolerance(found.k3s, [own.vm.config.uuid for own in found.going]):
+        if lost := lost_tolerance(inventory.k3s, [managed.vm.config.uuid for managed in inventory.going]):
             yield f"WARNING: {lost}"
-    for volume in dict.fromkeys(file.volume for file in found.files):
-        copies = [file for file in found.files if file.volume == volume]
+    for volume in dict.fromkeys(file.volume for file in inventory.files):
+        copies = [file for file in inventory.files if file.volume == volume]
         yield f"File {volume} on {', '.join(file.node for file in copies)}, {copies[0].size_bytes / MIB:.0f} MiB"
-    if found.has_pool:
+    if inventory.has_pool:
         yield f"Pool {POOL}"
-    for reasons, alike in groupby(found.staying, lambda own: own.reasons):
+    for reasons, group in groupby(inventory.staying, lambda managed: managed.reasons):
         why, cure = guards.combined(reasons)
-        titles = [title(own.vm) for own in alike]
-        yield from (f"STAYS: {one}: {why}" for one in titles)
+        titles = [title(managed.vm) for managed in group]
+        yield from (f"STAYS: {vm_title}: {why}" for vm_title in titles)
         yield f"  to have {'it' if len(titles) == 1 else 'them'} deleted too: {cure}"
-    for row in found.hidden:
+    for row in inventory.hidden:
         yield f"STAYS: VM {row.name} (vmid={row.vmid}) on {row.node}: that node is not reached"
-    for vm in found.copies:
+    for vm in inventory.copies:
         yield f"STAYS: {title(vm)}: somebody has restored it from a backup of another VM"
-    for vm in found.others:
+    for vm in inventory.others:
         why = "its notes do not say that homelab has made it"
-        if is_called_made(vm.config):  # as a clone is, too
+        if is_called_made(vm.config):  # a clone has the same notes
             why = "somebody else may have made it"
-        removed = "; what homelab has added to its tags and notes is removed" if vm in found.marked else ""
+        removed = "; what homelab has added to its tags and notes is removed" if vm in inventory.marked else ""
         yield f"STAYS: {title(vm)}: {why}{removed}"
-        for system in earlier_systems(vm.config)[:1]:
-            back = command(f"undo {vm.config.name.lower()}")
-            yield f"  the system that it had before is on {system.volume}; to have it back first: {back}"
+        for old_os in earlier_systems(vm.config)[:1]:
+            undo_command = command(f"undo {vm.config.name.lower()}")
+            yield f"  the system that it had before is on {old_os.volume}; to have it back first: {undo_command}"
 
 
 def title(vm: VmFacts) -> str:
-    """The VM as the user finds it in Proxmox."""
+    """Return the VM's title and node, by which the user can find it in Proxmox."""
     return f"{vm.title} on {vm.node}"
 
 
-def _of_vm(own: OwnVm) -> Iterator[str]:
-    vm = own.vm
-    added = guards.data_drives(own.vm.config)
-    backup = "its backups cannot be read" if own.backup is None else "no backup"
-    yield f"{title(vm)}, {vm.status.qmpstatus}; {f'newest backup: {own.backup}' if own.backup else backup}"
-    of_pods = [drive for drive in vm.config.drives if guards.OF_KUBERNETES.search(drive.volume)]
-    disks = [drive for drive in vm.config.drives if drive not in (*added, *of_pods) and not drive.is_cdrom]
-    yield f"  disks: {', '.join(map(_of_disk, disks)) or 'none'}"
-    if own.data:
-        yield f"  volumes of k3s that exist only there: {'; '.join(own.data)}"
-    elif own.data is None:
+def _describe_vm(managed: OwnVm) -> Iterator[str]:
+    vm = managed.vm
+    added = guards.data_drives(managed.vm.config)
+    backup = "its backups cannot be read" if managed.backup is None else "no backup"
+    yield f"{title(vm)}, {vm.status.qmpstatus}; {f'newest backup: {managed.backup}' if managed.backup else backup}"
+    pod_drives = [drive for drive in vm.config.drives if guards.OF_KUBERNETES.search(drive.volume)]
+    disks = [drive for drive in vm.config.drives if drive not in (*added, *pod_drives) and not drive.is_cdrom]
+    yield f"  disks: {', '.join(map(_describe_disk, disks)) or 'none'}"
+    if managed.data:
+        yield f"  volumes of k3s that exist only there: {'; '.join(managed.data)}"
+    elif managed.data is None:
         yield "  volumes of k3s that exist only there: they cannot be read"
-    if own.local_files:
-        yield f"  your changes on its OS disk: {own.local_files}"
-    for drive in of_pods:
-        yield f"  STAYS: {_of_disk(drive)}, a volume of k3s, where it is"
+    if managed.local_files:
+        yield f"  your changes on its OS disk: {managed.local_files}"
+    for drive in pod_drives:
+        yield f"  STAYS: {_describe_disk(drive)}, a volume of k3s, where it is"
     for drive in added:
         kept = f"in VM {vm.vmid}, which is then called {DISKS_OF}{vm.config.name}"
-        yield f"  STAYS: {_of_disk(drive)}, unplugged, {kept if _belongs_to(vm, drive) else 'where it is'}"
+        yield f"  STAYS: {_describe_disk(drive)}, unplugged, {kept if _belongs_to(vm, drive) else 'where it is'}"
 
 
-def _of_disk(drive: Drive) -> str:
+def _describe_disk(drive: Drive) -> str:
     size = drive.options.get("size")
     return f"{drive.key} {drive.volume}{f' ({size})' if size else ''}"
 
 
 def _belongs_to(vm: VmFacts, drive: Drive) -> bool:
-    """Does Proxmox count the disk as this VM's own? Not a disk of the host, or one that another VM has."""
+    """Return whether Proxmox counts the disk as owned by this VM, rather than by the host or another VM."""
     owner = re.search(r"(?:vm|base)-(\d+)-[^/]*$", drive.volume)
     return not drive.volume.startswith("/") and (owner is None or int(owner[1]) == vm.vmid)

@@ -1,4 +1,4 @@
-"""Finds and deletes on the storages what homelab has brought there; finds the backups of its VMs."""
+"""Finds and deletes the files that homelab put on Proxmox storages, and finds the backups of its VMs."""
 
 from __future__ import annotations
 
@@ -16,51 +16,53 @@ from homelab.state.legacy.snippets import SNIPPET
 
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")
 UBUNTU = "cloudimg"
-"""In the name of every cloud image of Ubuntu, also one that ISO_URL named earlier."""
+"""Part of the name of every Ubuntu cloud image, including any that an earlier ISO_URL named."""
 OF_FILES = frozenset({"import", "iso", "snippets"})
 
 
 class File(NamedTuple):
-    """An image or a snippet on a storage of a node; `checksum` is the beginning of an image's, from its name."""
+    """An image or a snippet on a node's storage."""
 
     node: str
     volume: str
     size_bytes: int
     checksum: str = ""
+    """The start of an image's checksum, taken from its file name."""
 
 
 def usable(context: Context, node: str) -> tuple[StorageState, ...] | Problem:
-    """The storages that the node can read now."""
+    """Return the storages that the node can read now, or the problem if they cannot be listed."""
     try:
-        return tuple(one for one in context.pve.storages(node) if one.is_active and one.is_enabled)
+        return tuple(storage for storage in context.pve.storages(node) if storage.is_active and storage.is_enabled)
     except HomelabError as error:
-        return _unread(node, error)
+        return _unreadable_problem(node, error)
 
 
 def files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> Iterator[File | Problem]:
-    """The images and snippets that homelab has brought, those on shared storages once."""
-    own_image = re.sub(r"[^\w.-]", "_", PurePosixPath(context.config.image.name).stem, flags=re.ASCII)
-    seen = set()
+    """Yield homelab's images and snippets, and a problem for each unreadable storage. Shared ones are read once."""
+    configured_image = re.sub(r"[^\w.-]", "_", PurePosixPath(context.config.image.name).stem, flags=re.ASCII)
+    visited_shared = set()
     for node, states in storages.items():
         for state in states:
-            if state.name in seen or not OF_FILES & state.content:
+            if state.name in visited_shared or not OF_FILES & state.content:
                 continue
-            seen |= {state.name} if state.is_shared else set()
+            if state.is_shared:
+                visited_shared.add(state.name)
             try:
                 rows = context.pve.storage_content(node, state.name)
             except HomelabError as error:
-                yield _unread(node, error)
+                yield _unreadable_problem(node, error)
                 continue
             for row in rows:
                 image = IMAGE.fullmatch(row.volume)
-                if image and (image["name"] == own_image or UBUNTU in image["name"]):
+                if image and (image["name"] == configured_image or UBUNTU in image["name"]):
                     yield File(node, row.volume, row.size_bytes, image["sum"])
                 elif SNIPPET.fullmatch(row.volume):
                     yield File(node, row.volume, row.size_bytes)
 
 
 def delete_file(context: Context, file: File) -> None:
-    """Delete an image or a snippet, unless a VM uses it or its content is not homelab's. Raises HomelabError."""
+    """Delete an image or a snippet. Raise HomelabError if a VM uses it or its content is not homelab's."""
     pve = context.pve
     cure = f"if nobody needs it, on {file.node}: pvesm free {file.volume}"
     if has_root := pve.has_root(file.node):
@@ -69,17 +71,20 @@ def delete_file(context: Context, file: File) -> None:
         path = pve.image_path(file.node, file.volume) if file.checksum else ""
         if path and not pve.file_sha256(file.node, path).startswith(file.checksum):
             raise NodeFailed(f"{file.volume} stays", "its checksum is not the one in its name", cure)
-    elif ":import/" not in file.volume:  # what VMs are made from, but never use
+    elif ":import/" not in file.volume:  # VMs are created from import files, but never use them
         raise NodeFailed(f"{file.volume} stays", f"without SSH to {file.node} nobody knows whether a VM uses it", cure)
     pve.free_volume(file.node, file.volume, as_root=has_root)
     context.report.say(f"{file.volume} on {file.node} is deleted")
 
 
 def newest_backup(context: Context, vm: VmFacts) -> str | None:
-    """See plan.newest_backup; None if there may be one that cannot be seen."""
+    """Describe the VM's newest backup, as `plan.newest_backup` does.
+
+    Return None if one may exist but is not visible.
+    """
     last = last_backup(context.pve, vm)
     return plan.newest_backup([last.volume]) or last.volume or (None if last.doubt else "")
 
 
-def _unread(node: str, error: HomelabError) -> Problem:
+def _unreadable_problem(node: str, error: HomelabError) -> Problem:
     return Problem(f"{node}: its storages cannot be read", str(error), error.cure or "run again")

@@ -103,10 +103,10 @@ def add_new_nodes(file: ExistingFile, address: str, prompts: Prompts, clock: Clo
                 f"or, if that file is not for this home, have another one written: {command('--env FILE init')}"
             )
             raise NodeFailed(f"{file.place} leads to no Proxmox node: {what}", why, f"{cure}; {alternative}")
-        host_overrides = _host_of_given(
-            file, address, discovery, Connection(_silent(prompts), file.config, shells, identities, clock)
+        host_overrides = _resolve_requested_host(
+            file, address, discovery, Connection(_non_interactive(prompts), file.config, shells, identities, clock)
         )
-        blocks = _proposed(file, discovery, host_overrides, prompts, shells, clock)
+        blocks = _propose_blocks(file, discovery, host_overrides, prompts, shells, clock)
     if not blocks:
         return []
     _show_and_write(file, blocks, address, prompts, clock)
@@ -117,7 +117,7 @@ def backup_suffix(clock: Clock) -> str:
     return stamp(clock.now()).replace(":", "-")
 
 
-def _silent(prompts: Prompts) -> Prompts:
+def _non_interactive(prompts: Prompts) -> Prompts:
     """Return non-interactive prompts, so that a failed connection does not prompt for another address."""
     return Prompts(prompts.questions, takes_defaults=True)
 
@@ -125,7 +125,9 @@ def _silent(prompts: Prompts) -> Prompts:
 # --- the machine that the user names ----------------------------------------------------------------------------------
 
 
-def _host_of_given(file: ExistingFile, address: str, discovery: FoundNodes, connection: Connection) -> dict[str, str]:
+def _resolve_requested_host(
+    file: ExistingFile, address: str, discovery: FoundNodes, connection: Connection
+) -> dict[str, str]:
     """Return {node name: host} for the user's address, or {} if the cluster already lists that address.
 
     Raise CannotBegin if the machine is not in the cluster. It may share its name with a cluster host, so it is queried.
@@ -142,7 +144,7 @@ def _host_of_given(file: ExistingFile, address: str, discovery: FoundNodes, conn
         is_token_valid = any(not link.uses_ssh for link in discovery.links.values())
         if refused.status != UNAUTHORIZED or not is_token_valid:
             raise
-        raise _outside(file, address, "", discovery) from refused
+        raise _outside_cluster_error(file, address, "", discovery) from refused
     except (UnknownHostKey, UnknownCertificate, ChangedIdentity):
         raise
     except Unreachable as error:
@@ -151,11 +153,11 @@ def _host_of_given(file: ExistingFile, address: str, discovery: FoundNodes, conn
         cure = f"correct the address; or leave it out, which finds all nodes of your cluster: {command('init')}"
         raise NodeFailed(f"no Proxmox node answers at {address}", error.why, cure) from error
     if not is_in(discovery.status, next((member for member in node.members if member.is_local), None)):
-        raise _outside(file, address, node.name, discovery)
+        raise _outside_cluster_error(file, address, node.name, discovery)
     return {node.name: node.host}
 
 
-def _outside(file: ExistingFile, address: str, name: str, discovery: FoundNodes) -> CannotBegin:
+def _outside_cluster_error(file: ExistingFile, address: str, name: str, discovery: FoundNodes) -> CannotBegin:
     """Build the error for a machine that is standalone or in a different cluster than the nodes in `.env`.
 
     `name` is empty if the machine did not report its name.
@@ -191,12 +193,12 @@ def new_members(members: Iterable[Member], known: Collection[str], commented_out
 
     `known` has the names or addresses of the nodes in `.env`. `commented_out` has the commented-out values by key.
     """
-    known_names = {name for text in known for name in _names(text)}
+    known_names = {name for text in known for name in _name_variants(text)}
     commented_keys = {
         name: key
         for key, text in commented_out.items()
         if re.fullmatch(r"NODE_(HOST_)?\d+", key)
-        for name in _names(text)
+        for name in _name_variants(text)
     }
     unknown = sorted(
         (member for member in members if not known_names & {member.name.lower(), member.address}),
@@ -212,13 +214,13 @@ def new_members(members: Iterable[Member], known: Collection[str], commented_out
     )
 
 
-def _names(text: str) -> set[str]:
+def _name_variants(text: str) -> set[str]:
     """Return the names that a node value in `.env` matches. For example, pve1.lan also matches pve1."""
     name = text.lower()
     return {name, name if is_address(name) else name.partition(".")[0]} - {""}
 
 
-def _proposed(
+def _propose_blocks(
     file: ExistingFile, discovery: FoundNodes, hosts: dict[str, str], prompts: Prompts, shells: Shells, clock: Clock
 ) -> list[Block]:
     """Return a block of settings for each new node, using the next free numbers.

@@ -90,7 +90,7 @@ class Connection:
         shell = self.shells.node(name, self.config.ssh_port)
         while True:
             try:
-                return self._by_ssh(host, shell)
+                return self._connect_by_ssh(host, shell)
             except UnknownHostKey as unknown:
                 cure = (
                     f"log in once by hand, and compare the key that it shows: {shell.login}; then {self.again}; or "
@@ -101,10 +101,10 @@ class Connection:
                 if not self._accepts_new_key(shell):
                     raise
             except Unreachable as error:
-                if self.config.api.token or not self._wants_ssh_again(name, error):
-                    return self._by_token(host)
+                if self.config.api.token or not self._should_retry_ssh(name, error):
+                    return self._connect_by_token(host)
 
-    def _by_ssh(self, host: str, shell: Shell) -> FirstNode:
+    def _connect_by_ssh(self, host: str, shell: Shell) -> FirstNode:
         root = Ssh("", shell, self.config.ssh.user)
         root.connect()
         try:
@@ -114,7 +114,7 @@ class Connection:
                 raise
             why = "it has no command pvesh"
             raise NodeFailed(f"{shell.where} is no Proxmox node", why, "Give the address of one") from refused
-        return self._first_node(host, status, root)
+        return self._build_first_node(host, status, root)
 
     def confirm_host_key(self, host: str) -> None:
         """Log in to another node, prompting for an unknown or changed host key. Raise if the key is not trusted."""
@@ -136,7 +136,7 @@ class Connection:
         """
         name, port = host_and_port(first.host)
         try:
-            self._api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
+            self._create_api(name, port or self.config.api_port, token, first.root).call("GET", "/version")
         except Refused as refused:
             if refused.status != UNAUTHORIZED:
                 raise
@@ -153,7 +153,7 @@ class Connection:
         key_check.keep()
         return True
 
-    def _wants_ssh_again(self, host: str, error: Unreachable) -> bool:
+    def _should_retry_ssh(self, host: str, error: Unreachable) -> bool:
         """Explain how to enable the SSH login. Return True to retry SSH, or False to use an API token.
 
         Raise `error` if prompting is disabled, or Unreachable if the API does not respond either.
@@ -163,7 +163,7 @@ class Connection:
         probes.start([endpoint])
         probes.wait_until(probes.all_done)
         if not probes.is_open(endpoint):
-            raise _no_proxmox(endpoint, error, probes.trouble(endpoint))
+            raise _not_proxmox_error(endpoint, error, probes.trouble(endpoint))
         if self.prompts.takes_defaults:
             raise error
         if isinstance(error, KeyRefused):
@@ -172,14 +172,14 @@ class Connection:
         else:
             self.prompts.show_error(error)
         question = f'Type "{AGAIN}" when that is done, or "{TOKEN}" to go on with an API token'
-        return self.prompts.ask(question, AGAIN, _is_again)
+        return self.prompts.ask(question, AGAIN, _parse_retry_answer)
 
-    def _by_token(self, host: str) -> FirstNode:
+    def _connect_by_token(self, host: str) -> FirstNode:
         """Connect through the API, with the token from the environment or one that the user creates and enters."""
         name, explicit_port = host_and_port(host)
         port = explicit_port or self.config.api_port
         if token := self.config.api.token:
-            return self._with_token(host, name, port, token)
+            return self._try_token(host, name, port, token)
         self.prompts.explain(
             f"Make a token at https://{name}:{port}, under Datacenter, Permissions, API Tokens, Add:",
             f"  User {USER}, Token ID {NAME}, Privilege Separation off",
@@ -188,29 +188,29 @@ class Connection:
             token = self.prompts.ask("Its secret, which is not shown here", "", typed_token, is_hidden=True)
             self.prompts.questions.report.hide(token.secret)
             try:
-                return self._with_token(host, name, port, token)._replace(token=token)
+                return self._try_token(host, name, port, token)._replace(token=token)
             except Refused as refused:
                 if refused.status != UNAUTHORIZED:
                     raise
                 self.prompts.say(f"  Proxmox does not know {token.user}!{token.token_id} with that secret.")
 
-    def _api(self, name: str, port: int, token: ApiToken, root: Ssh | None = None) -> Api:
+    def _create_api(self, name: str, port: int, token: ApiToken, root: Ssh | None = None) -> Api:
         ca_bundle = self.config.api.ca_bundle
         known = self.identities.certificate(name, port, is_confirmed=ca_bundle is not None)
         verifier = None if ca_bundle else Verifier(self.identities, root)
         return Api(ApiAddress(name, port, TlsTrust(ca_bundle, None, known)), token, self.clock, verifier)
 
-    def _with_token(self, host: str, name: str, port: int, token: ApiToken) -> FirstNode:
-        api = self._api(name, port, token)
+    def _try_token(self, host: str, name: str, port: int, token: ApiToken) -> FirstNode:
+        api = self._create_api(name, port, token)
         try:
             status = parsers.cluster_status(api.call("GET", "/cluster/status"))
         except UnknownCertificate as unknown:
             cure = f"compare it on the node's console, then {self.again}; or set PROXMOX_CA_BUNDLE to a copy of the "
             cure += "cluster's /etc/pve/pve-root-ca.pem"
             raise UnknownCertificate(unknown.what, unknown.why, cure, shown=unknown.shown) from None
-        return self._first_node(host, status, api)
+        return self._build_first_node(host, status, api)
 
-    def _first_node(self, host: str, status: ClusterStatus, connection: Api | Ssh) -> FirstNode:
+    def _build_first_node(self, host: str, status: ClusterStatus, connection: Api | Ssh) -> FirstNode:
         local_name, address = next(
             ((member.name, member.address) for member in status.members if member.is_local), ("", "")
         )
@@ -224,7 +224,7 @@ class Connection:
         return FirstNode(local_name, host, status.members, Proxmox({local_name: link}, self.clock), root)
 
 
-def _no_proxmox(api: tcp_probe.Endpoint, error: Unreachable, why: str) -> Unreachable:
+def _not_proxmox_error(api: tcp_probe.Endpoint, error: Unreachable, why: str) -> Unreachable:
     """Build the error for a machine that responds to neither the API nor SSH, or is not the intended machine."""
     host, port = api
     cure = f"give the address at which a browser shows Proxmox: https://ADDRESS:{port}"
@@ -258,7 +258,7 @@ def typed_token(text: str) -> ApiToken:
     return api_token(text if "!" in text else f"{USER}!{NAME}={text}")
 
 
-def _is_again(text: str) -> bool:
+def _parse_retry_answer(text: str) -> bool:
     if text.lower() not in (AGAIN, TOKEN):
         raise BadValue("there is no such choice", f"{AGAIN} or {TOKEN}")
     return text.lower() == AGAIN

@@ -233,11 +233,11 @@ def env_lines(block: Block) -> list[str]:
     for setting in block:
         if setting.reason:
             lines.append(f"# {setting.reason}")
-        lines.append(f"{setting.key}={_quoted(setting.value)}" if setting.value else f"# {setting.key}=")
+        lines.append(f"{setting.key}={_quote_value(setting.value)}" if setting.value else f"# {setting.key}=")
     return lines
 
 
-def _quoted(value: str) -> str:
+def _quote_value(value: str) -> str:
     if UNQUOTED.fullmatch(value):
         return value
     return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"

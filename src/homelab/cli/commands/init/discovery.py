@@ -73,7 +73,7 @@ class Inventory:
         if online:
             self.prompts.say(f"Looking at {', '.join(member.name for member in online)} ...")
         with Workers() as pool:
-            usable = [node for node in pool.map(self._node, online) if node]
+            usable = [node for node in pool.map(self._inspect_node, online) if node]
         for member in by_name:
             if member not in online:
                 self.prompts.say(f"  {member.name} is off and left out. When it is back, add it: {command('init')}")
@@ -81,7 +81,7 @@ class Inventory:
             self._confirm_host_keys([node for node in usable if node.name != self.first.name])
         return usable
 
-    def _node(self, member: Member) -> FoundNode | None:
+    def _inspect_node(self, member: Member) -> FoundNode | None:
         """Inspect a node. Print the reason and return None if it cannot be read or has no suitable storage."""
         pve = self.first.pve
         host = self.first.host if member.is_local else member.address or member.name
@@ -112,23 +112,23 @@ class Inventory:
 
     def blocks(self, nodes: Sequence[FoundNode], others: OtherNodes) -> list[Block]:
         """Return the settings for each node, with the next free number and an address for its VM."""
-        ip_configs = self._ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
+        ip_configs = self._choose_ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
         is_pinned = others.has_any("PROXMOX_FINGERPRINT")
         numbers = free_numbers((*others.values, *others.commented_out))
         blocks = []
         for number, node in zip(numbers, nodes, strict=False):
-            fingerprint = self._fingerprint(node) if is_pinned else ""
+            fingerprint = self._read_fingerprint(node) if is_pinned else ""
             blocks.append(node_block(number, node, others, ip_configs.get(node.name, ""), fingerprint))
         return blocks
 
-    def _fingerprint(self, node: FoundNode) -> str:
+    def _read_fingerprint(self, node: FoundNode) -> str:
         """Return the fingerprint of a node's API certificate, as reported by the first node."""
         path = f"/nodes/{node.name}/certificates/info"
         certificates = rows(self.first.pve.link(self.first.name).call("GET", path), path)
         by_file = {text(row, "filename"): text(row, "fingerprint") for row in certificates}
         return next((by_file[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in by_file), "")
 
-    def _ip_configs(self, nodes: Sequence[FoundNode], others: OtherNodes) -> dict[str, str]:
+    def _choose_ip_configs(self, nodes: Sequence[FoundNode], others: OtherNodes) -> dict[str, str]:
         """Return CLOUD_IP_CONFIG_n for each VM by node name. An empty value means DHCP.
 
         An existing VM keeps its address. A new VM gets the next address after those of the other VMs. If `.env` has no
@@ -175,7 +175,7 @@ class Inventory:
         def parsed(answer: str) -> Mapping[str, str]:
             if answer.lower() == DHCP:
                 return {}
-            return proposed if answer == default else _addresses_from(answer, nodes, taken, find_holders)
+            return proposed if answer == default else _allocate_addresses_from(answer, nodes, taken, find_holders)
 
         chosen = self.prompts.ask(f'First address for the VMs, or "{DHCP}"', default, parsed)
         if not chosen:
@@ -270,7 +270,7 @@ class Inventory:
         return True
 
 
-def _addresses_from(
+def _allocate_addresses_from(
     first: str, nodes: Sequence[FoundNode], taken: set[str], find_holders: FindHolders
 ) -> Mapping[str, str]:
     """Return free addresses for the VMs, starting at `first`. Raise BadValue if that is in use or unsuitable."""

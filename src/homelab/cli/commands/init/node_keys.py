@@ -191,7 +191,7 @@ def node_block(
         "NODE_HOST": ("" if can_omit_host else node.host, "its address"),
         "STORAGE": (storage.name, storage_comment),
         "VM_DISK_SIZE": (disk_size(storage, desired_bytes, is_thick=is_thick), size_comment),
-        "NETWORK_IFACES": _own_bridge(node, others),
+        "NETWORK_IFACES": _choose_bridge(node, others),
         "CLOUD_IP_CONFIG": (own_ip_config, address_comment),
         "PROXMOX_FINGERPRINT": (fingerprint, "its certificate, as another node of the cluster knows it"),
     }
@@ -203,7 +203,7 @@ def node_block(
     return [Setting(f"{name}_{number}", *line) for name, line in lines.items()]
 
 
-def _own_bridge(node: FoundNode, others: OtherNodes) -> tuple[str, str]:
+def _choose_bridge(node: FoundNode, others: OtherNodes) -> tuple[str, str]:
     """Return the node's bridge and a comment. Both are empty if the other nodes' bridges or the default work."""
     common_value = others.usual("NETWORK_IFACES")
     bridge = node.bridge

@@ -100,7 +100,7 @@ class FirstFile:
         """Show the file. Raise NotWanted unless the user confirms it."""
         say = self.prompts.say
         redacted = [setting._replace(value=REDACTED.reveal()) for setting in self.secrets]
-        self.prompts.show(f"{self.path} will be:", self._text(token, reason, redacted).splitlines())
+        self.prompts.show(f"{self.path} will be:", self._render(token, reason, redacted).splitlines())
         if self.only_in_environment:
             say(f"Not in the file, since it is set in your environment: {', '.join(self.only_in_environment)}.")
             say("Later commands need it there, too.\n")
@@ -108,11 +108,11 @@ class FirstFile:
             say("It replaces the file that is there, of which a copy is kept beside it.")
         self.prompts.confirm("Write it?")
 
-    def _text(self, token: ApiToken | None, reason: str, secrets: Block) -> str:
+    def _render(self, token: ApiToken | None, reason: str, secrets: Block) -> str:
         return env_text([token_block(token, reason) if token else [], secrets, *self.blocks], self.day, self.written_by)
 
     def _write(self, token: ApiToken | None, reason: str) -> None:
-        text = self._text(token, reason, self.secrets)
+        text = self._render(token, reason, self.secrets)
         try:
             if self.backup_suffix:
                 writer.rewrite(self.path, text, self.backup_suffix)

@@ -18,76 +18,91 @@ NOT_RESTORED = "nothing is restored"
 AGAIN = "then the same command again"
 
 
-def obstacles(survey: Survey, config: Config) -> tuple[Problem, ...]:
-    """Why nothing may be restored: only the problems of the gravest kind."""
-    return (
-        tuple(_of_another_home(survey, config))[:1]
-        or tuple(_living(survey))
-        or (*(problem for node in config.dropped for problem in node.problems), *_unusable(survey))
-        or tuple(_without_first_server(survey))
-    )
+def obstacles(inventory: Survey, config: Config) -> tuple[Problem, ...]:
+    """Return the problems that block the restore, limited to the most serious kind."""
+    if mismatches := tuple(_check_same_setup(inventory, config)):
+        return mismatches[:1]
+    if live_servers := tuple(_check_no_live_servers(inventory)):
+        return live_servers
+    node_problems = [problem for node in config.dropped for problem in node.problems]
+    node_problems += _check_vms_usable(inventory)
+    return tuple(node_problems or _check_first_server(inventory))
 
 
-def _of_another_home(survey: Survey, config: Config) -> Iterator[Problem]:
-    cluster = survey.cluster
-    known = survey.known
-    members = survey.backup.manifest.members
+def _check_same_setup(inventory: Survey, config: Config) -> Iterator[Problem]:
+    """Yield each sign that the backup belongs to a different setup."""
+    cluster = inventory.cluster
+    known = inventory.known
+    members = inventory.backup.manifest.members
     what = "the backup is from another home"
-    other_file = "name a backup of this home, or that home's .env with --env"
+    other_file_cure = "name a backup of this home, or that home's .env with --env"
     names = [member.name for member in members if member.vm]
     if names and not {node.vm_name for node in config.nodes} & set(names):
         why = f"its VMs are {', '.join(names)}, and .env has none of them"
-        yield Problem(what, why, f"{other_file}; to bring it to another Proxmox, add the address of a node after FILE")
-    give_up = f"{other_file}; only to give up the cluster of this one: {command('forget-cluster')}"
+        yield Problem(
+            what, why, f"{other_file_cure}; to bring it to another Proxmox, add the address of a node after FILE"
+        )
+    abandon_cure = f"{other_file_cure}; only to give up the cluster of this one: {command('forget-cluster')}"
     if known and not known.is_same_as(cluster):
-        yield Problem(what, f"its cluster has the CA {cluster.ca_hash}, that of this home {known.ca_hash}", give_up)
-    for vm in (place.facts.vm for place in survey.places if place.facts.vm):
+        yield Problem(
+            what, f"its cluster has the CA {cluster.ca_hash}, that of this home {known.ca_hash}", abandon_cure
+        )
+    for vm in (target.facts.vm for target in inventory.places if target.facts.vm):
         if (ca_hash := membership_of(vm.config).ca_hash) and not cluster.is_called(ca_hash):
-            yield Problem(what, f"its cluster has the CA {cluster.ca_hash}, that of {vm.title} {ca_hash}", give_up)
-    listed = config.k3s.existing_servers
-    saved = {one for member in members for one in (member.name, *member.addresses)}
-    saved |= {one.strip() for one in survey.backup.env.get(KEY, "").split(",")}
-    if known is None and listed and not saved & set(listed):
-        why = f"{KEY} is {','.join(listed)}, where its cluster had no server"
-        yield Problem(what, why, f"{other_file}; only to give up the cluster there: empty {KEY}")
+            yield Problem(what, f"its cluster has the CA {cluster.ca_hash}, that of {vm.title} {ca_hash}", abandon_cure)
+    configured_servers = config.k3s.existing_servers
+    backup_addresses = {identifier for member in members for identifier in (member.name, *member.addresses)}
+    backup_addresses |= {server.strip() for server in inventory.backup.env.get(KEY, "").split(",")}
+    if known is None and configured_servers and not backup_addresses & set(configured_servers):
+        why = f"{KEY} is {','.join(configured_servers)}, where its cluster had no server"
+        yield Problem(what, why, f"{other_file_cure}; only to give up the cluster there: empty {KEY}")
 
 
-def _living(survey: Survey) -> Iterator[Problem]:
-    """Two clusters with the same names and the same CA would fight over their members and volumes."""
-    servers = {server.name for server in survey.servers}
-    vms = {place.name: place.facts.found for place in survey.places if survey.is_old_server(place)}
-    strays = [(name, vm) for name, vm in survey.strays.items() if name in servers]
+def _check_no_live_servers(inventory: Survey) -> Iterator[Problem]:
+    """Yield a problem if a server of the old cluster is still running.
+
+    Two clusters with the same names and the same CA would compete for their nodes and volumes.
+    """
+    servers = {server.name for server in inventory.servers}
+    vms = {target.name: target.facts.found for target in inventory.places if inventory.is_old_server(target)}
+    strays = [(name, vm) for name, vm in inventory.strays.items() if name in servers]
     running = [(name, vm) for name, vm in (*vms.items(), *strays) if vm.status.status != "stopped"]
-    others = {name: address for name, address in survey.answering.items() if name not in dict(running)}
-    if not running and not others:
+    responding = {name: address for name, address in inventory.answering.items() if name not in dict(running)}
+    if not running and not responding:
         return
-    signs = [f"{vm.title} runs" for _, vm in running] + [f"{name} answers at {at}" for name, at in others.items()]
-    ends = [f"on {vm.node}: qm shutdown {vm.vmid}" for _, vm in running] + [f"switch {name} off" for name in others]
+    evidence = [f"{vm.title} runs" for _, vm in running] + [
+        f"{name} answers at {ip}" for name, ip in responding.items()
+    ]
+    stop_commands = [f"on {vm.node}: qm shutdown {vm.vmid}" for _, vm in running] + [
+        f"switch {name} off" for name in responding
+    ]
     yield Problem(
         f"{NOT_RESTORED} beside a k3s server that lives",
-        ", ".join(signs),
+        ", ".join(evidence),
         f"this brings missing VMs back: {command()}; only if the cluster is lost, or is to go back to the backup: "
-        f"{'; '.join(ends)}; {AGAIN}",
+        f"{'; '.join(stop_commands)}; {AGAIN}",
     )
 
 
-def _unusable(survey: Survey) -> Iterator[Problem]:
-    for place in survey.places:
-        facts = place.facts
-        vm = place.facts.vm
-        without = f"to do without {facts.name}: {place.config.key('NODE_ENABLED')}=0"
+def _check_vms_usable(inventory: Survey) -> Iterator[Problem]:
+    """Yield a problem for each VM that can be neither used nor created."""
+    for target in inventory.places:
+        facts = target.facts
+        vm = target.facts.vm
+        disable_hint = f"to do without {facts.name}: {target.config.key('NODE_ENABLED')}=0"
         if facts.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN):
-            what = f"{vm.title} cannot be used" if vm else f"Proxmox does not say that VM {place.name} is off or gone"
-            yield Problem(what, facts.reason, "; ".join(filter(None, (facts.cure, without))))
-        elif vm and (why_not := _why_not_started(vm)):
-            yield Problem(f"{vm.title} cannot be used", why_not[0], f"{why_not[1]}; {without}")
-        elif vm is None and (stray := survey.strays.get(place.name)):
-            cure = f"on {stray.node}: qm set {stray.vmid} --name {place.name}; {AGAIN}"
-            yield Problem(f"{place.name} is not made a second time", f"{stray.title} has its system UUID", cure)
+            what = f"{vm.title} cannot be used" if vm else f"Proxmox does not say that VM {target.name} is off or gone"
+            yield Problem(what, facts.reason, "; ".join(filter(None, (facts.cure, disable_hint))))
+        elif vm and (blocker := _find_start_blocker(vm)):
+            why, cure = blocker
+            yield Problem(f"{vm.title} cannot be used", why, f"{cure}; {disable_hint}")
+        elif vm is None and (stray := inventory.strays.get(target.name)):
+            cure = f"on {stray.node}: qm set {stray.vmid} --name {target.name}; {AGAIN}"
+            yield Problem(f"{target.name} is not made a second time", f"{stray.title} has its system UUID", cure)
 
 
-def _why_not_started(vm: VmFacts) -> tuple[str, str] | None:
-    """The reason and its cure."""
+def _find_start_blocker(vm: VmFacts) -> tuple[str, str] | None:
+    """Return the reason and the cure if the restore must not start or use this VM, otherwise None."""
     if (record := vm_notes.read(vm.config)).rebuild and not record.is_rebuild_over:
         return "an earlier run had begun to rebuild it", f"to finish that: {command('run', vm.node)}"
     if vm.is_running:
@@ -103,52 +118,59 @@ def _why_not_started(vm: VmFacts) -> tuple[str, str] | None:
 # --- the first server -------------------------------------------------------------------------------------------------
 
 
-def first_server(survey: Survey) -> Place:
-    """The VM that gets the database. Raises StopIteration if there are `obstacles`."""
-    return next(place for place in _candidates(survey) if _other_address(survey, place) is None)
+def first_server(inventory: Survey) -> Place:
+    """Return the VM that receives the database. Raise StopIteration if there is no suitable server."""
+    return next(
+        target for target in _first_server_candidates(inventory) if _check_old_address(inventory, target) is None
+    )
 
 
-def old_address(place: Place) -> str:
-    """That of its Node in the backup; empty if there is none."""
-    return next(filter(is_address, place.member.addresses if place.member else ()), "")
+def old_address(target: Place) -> str:
+    """Return the address of the VM's Node in the backup, or an empty string."""
+    return next(filter(is_address, target.member.addresses if target.member else ()), "")
 
 
-def _candidates(survey: Survey) -> list[Place]:
-    """The servers whose settings are in the backup, beginning with the one whose database it has."""
-    saved = {server.name for server in survey.backup.servers}
-    taken_on = survey.backup.manifest.taken_on
-    places = (one for one in survey.places if one.member and one.name in saved and one.config.role is not Role.AGENT)
-    return sorted(places, key=lambda place: place.name != taken_on)
+def _first_server_candidates(inventory: Survey) -> list[Place]:
+    """Return the servers whose settings are in the backup, starting with the one that the database came from."""
+    saved_servers = {server.name for server in inventory.backup.servers}
+    taken_on = inventory.backup.manifest.taken_on
+    targets = (
+        target
+        for target in inventory.places
+        if target.member and target.name in saved_servers and target.config.role is not Role.AGENT
+    )
+    return sorted(targets, key=lambda target: target.name != taken_on)
 
 
-def _without_first_server(survey: Survey) -> Iterator[Problem]:
-    problems = [_other_address(survey, place) for place in _candidates(survey)]
+def _check_first_server(inventory: Survey) -> Iterator[Problem]:
+    """Yield a problem if no VM can become the first server."""
+    problems = [_check_old_address(inventory, target) for target in _first_server_candidates(inventory)]
     if not problems:
-        names = " or ".join(server.name for server in survey.backup.servers)
+        names = " or ".join(server.name for server in inventory.backup.servers)
         cure = f"give a node the VM {names} (VM_NAME_n), with its old address, and not as an agent; {AGAIN}"
         yield Problem(NOT_RESTORED, "none of the k3s servers in the backup is a VM of .env", cure)
     elif all(problems):
         yield from filter(None, problems[:1])
 
 
-def _other_address(survey: Survey, place: Place) -> Problem | None:
-    """That the server would not have its old address, without which k3s never finishes loading a snapshot."""
-    vm = place.facts.vm
-    then = static_address(_old_ip_config(place))
-    now = own_address(place.config, vm.config) if vm else static_address(place.config.ip_config)
-    if not survey.backup.manifest.has_etcd or now in (then, old_address(place)):
+def _check_old_address(inventory: Survey, target: Place) -> Problem | None:
+    """Return a problem if the server would not get its old address, which k3s needs to finish loading a snapshot."""
+    vm = target.facts.vm
+    previous = static_address(_old_ip_config(target))
+    current = own_address(target.config, vm.config) if vm else static_address(target.config.ip_config)
+    if not inventory.backup.manifest.has_etcd or current in (previous, old_address(target)):
         return None
-    why = f"k3s loads the snapshot only at {old_address(place)}, and the VM would have {now or 'one from DHCP'}"
-    return Problem(f"{place.name} needs its old address", why, f"{setting_address(place, vm)}; {AGAIN}")
+    why = f"k3s loads the snapshot only at {old_address(target)}, and the VM would have {current or 'one from DHCP'}"
+    return Problem(f"{target.name} needs its old address", why, f"{setting_address(target, vm)}; {AGAIN}")
 
 
-def _old_ip_config(place: Place) -> str:
-    return place.member.vm.values.get("ipconfig0", "") if place.member and place.member.vm else ""
+def _old_ip_config(target: Place) -> str:
+    return target.member.vm.values.get("ipconfig0", "") if target.member and target.member.vm else ""
 
 
-def setting_address(place: Place, vm: VmFacts | None) -> str:
-    """How to give the VM its old address as a static one."""
-    before = _old_ip_config(place)
-    setting = before if static_address(before) else f"ip={old_address(place)}/PREFIX,gw=ROUTER"
-    in_vm = f" and on {vm.node}: qm set {vm.vmid} --ipconfig0 {setting}" if vm else ""
-    return f"set {place.config.key('CLOUD_IP_CONFIG')}={setting}{in_vm}"
+def setting_address(target: Place, vm: VmFacts | None) -> str:
+    """Return instructions for giving the VM its old address as a static one."""
+    previous = _old_ip_config(target)
+    setting = previous if static_address(previous) else f"ip={old_address(target)}/PREFIX,gw=ROUTER"
+    vm_command = f" and on {vm.node}: qm set {vm.vmid} --ipconfig0 {setting}" if vm else ""
+    return f"set {target.config.key('CLOUD_IP_CONFIG')}={setting}{vm_command}"

@@ -1,4 +1,4 @@
-"""`homelab restore FILE [ADDRESS]`: brings the k3s cluster of a backup back, on its old VMs or on new ones."""
+"""`homelab restore FILE [ADDRESS]`: restores a k3s cluster from a backup, on its old VMs or on new ones."""
 
 from __future__ import annotations
 
@@ -59,23 +59,26 @@ def run(args: argparse.Namespace, app: App) -> int:
     with ended_like_ctrl_c():
         settings = write_env.settings_for(backup, args, app.report, app.clock)
         settings = _with_setup_scripts(settings, backup, args, app.report)
-        restoring = _for_restore(settings, backup)
-        with context.opened(restoring, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+        restore_settings = _adapt_settings(settings, backup)
+        with context.opened(restore_settings, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
             return _restore(opened, settings, backup, args, app.ask)
 
 
-def _with_setup_scripts(settings: Config, backup: Backup, given: argparse.Namespace, report: Report) -> Config:
+def _with_setup_scripts(settings: Config, backup: Backup, args: argparse.Namespace, report: Report) -> Config:
     """Apply --skip-setup-script, or fall back to the backup's copies of missing scripts with a warning."""
-    if given.skip_setup_script:
+    if args.skip_setup_script:
         return replace(settings, request=settings.request._replace(skips_setup_script=True))
-    settings, warnings = setup_scripts.with_backup_copies(settings, backup, given.file)
+    settings, warnings = setup_scripts.with_backup_copies(settings, backup, args.file)
     for warning in warnings:
         report.warn(warning)
     return settings
 
 
-def _for_restore(settings: Config, backup: Backup) -> Config:
-    """Until the first server runs, there is no cluster to join. Servers stay servers, and no VM is replaced."""
+def _adapt_settings(settings: Config, backup: Backup) -> Config:
+    """Return the settings adapted for a restore.
+
+    There is no cluster to join until the first server runs. Servers keep their role, and no VM is rebuilt.
+    """
     servers = {member.name for member in backup.manifest.members if member.is_server}
     nodes = (
         node._replace(role=Role.SERVER) if node.role is Role.AUTO and node.vm_name in servers else node
@@ -90,36 +93,39 @@ def _for_restore(settings: Config, backup: Backup) -> Config:
     )
 
 
-def _restore(context: Context, settings: Config, backup: Backup, given: argparse.Namespace, ask: Ask | None) -> int:
-    """`settings` are those of `.env`, as the user has them."""
+def _restore(context: Context, settings: Config, backup: Backup, args: argparse.Namespace, ask: Ask | None) -> int:
+    """Check, confirm and run the restore, or resume it, and return the exit code.
+
+    `settings` are the user's unmodified settings, whereas `context.config` is adapted for the restore.
+    """
     report = context.report
     token = backup.token.reveal().strip()
     report.hide(Secret(token), Secret(token.rpartition(":")[2]))
-    report.resumed_by = command("restore", shlex.quote(str(given.file.absolute())))
-    progress = Progress(context.journal, archive.database_sha256(given.file))
+    report.resumed_by = command("restore", shlex.quote(str(args.file.absolute())))
+    progress = Progress(context.journal, archive.database_sha256(args.file))
     refusal = refusal_of_runs(replace(context, config=settings))
     if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
         return report.refuse_to_start([refusal])
     if progress.server_address:
         return _join_others(context, settings, backup, progress)
     if restore_progress.unfinished_file(context.journal):
-        settle_earlier_runs(context)  # Proxmox may still be making or starting a VM
-    survey = take_survey(context, backup, progress)
-    if problems := obstacles(survey, settings) or tuple(_unmakeable(context, survey, progress)):
-        if survey.is_cluster_running and not given.dry_run:
+        settle_earlier_runs(context)  # Proxmox may still be creating or starting a VM
+    inventory = take_survey(context, backup, progress)
+    if problems := obstacles(inventory, settings) or tuple(_check_vm_creation(context, inventory, progress)):
+        if inventory.is_cluster_running and not args.dry_run:
             _abandon_unfinished(context)
         return report.refuse_to_start(problems)
-    _show_plan(context, settings, survey, progress)
-    if given.dry_run:
+    _show_plan(context, settings, inventory, progress)
+    if args.dry_run:
         return ExitCode.OK
-    if not progress.is_begun or survey.has_old_servers:
-        if not _is_confirmed(survey, given, ask):
+    if not progress.is_begun or inventory.has_old_servers:
+        if not _is_confirmed(inventory, args, ask):
             report.say("nothing was changed")
             return ExitCode.FAILED
-        survey = take_survey(context, backup, progress)  # the question may have been open for long
-        if problems := obstacles(survey, settings):
+        inventory = take_survey(context, backup, progress)  # the prompt may have been open for a long time
+        if problems := obstacles(inventory, settings):
             return report.refuse_to_start(problems)
-    if not _start_cluster(context, survey, given, progress):
+    if not _start_cluster(context, inventory, args, progress):
         return report.finish()
     return _join_others(context, settings, backup, progress)
 
@@ -131,47 +137,53 @@ def _abandon_unfinished(context: Context) -> None:
         context.report.say("The cluster is running, so the unfinished restore on this machine was cancelled.")
 
 
-def _show_plan(context: Context, settings: Config, survey: Survey, progress: Progress) -> None:
+def _show_plan(context: Context, settings: Config, inventory: Survey, progress: Progress) -> None:
     if not progress.is_begun:
-        vzdump.offer(context, survey)
-    for line in messages.of_plan(survey):
+        vzdump.offer(context, inventory)
+    for line in messages.of_plan(inventory):
         context.report.say(line)
-    if settings.k3s.version not in (None, survey.backup.manifest.k3s_release):
+    if settings.k3s.version not in (None, inventory.backup.manifest.k3s_release):
         context.report.warn(f"K3S_VERSION={settings.k3s.version} is not used: all VMs get the k3s of the backup")
 
 
-def _unmakeable(context: Context, survey: Survey, progress: Progress) -> Iterator[Problem]:
-    """Why VMs that are gone could not be made. Raises HomelabError if the k3s of the backup cannot be had."""
+def _check_vm_creation(context: Context, inventory: Survey, progress: Progress) -> Iterator[Problem]:
+    """Yield the problems that prevent creating the missing VMs.
+
+    Raise HomelabError if the backup's k3s release is unavailable.
+    """
     releases = releases_for(context)
-    releases.check(survey.backup.manifest.k3s_release)
+    releases.check(inventory.backup.manifest.k3s_release)
     releases.install_script()
-    if not progress.is_begun and any(place.facts.vm is None for place in survey.places):
-        making = with_vms_to_make(context, survey)
-        plan = make_plan(making, Managers.create(making))
+    if not progress.is_begun and any(target.facts.vm is None for target in inventory.places):
+        creation_context = with_vms_to_make(context, inventory)
+        plan = make_plan(creation_context, Managers.create(creation_context))
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
 
 
-def _is_confirmed(survey: Survey, given: argparse.Namespace, ask: Ask | None) -> bool:
-    """Does the user agree, and say of each server that is no VM here that it is off? Raises CannotBegin."""
-    names = [name for name in survey.servers_elsewhere if name not in given.off]
-    nobody = CannotBegin(
+def _is_confirmed(inventory: Survey, args: argparse.Namespace, ask: Ask | None) -> bool:
+    """Return whether the user confirms the restore, and that each server outside this Proxmox cluster is off.
+
+    Raise CannotBegin if a prompt is needed and there is no terminal.
+    """
+    names = [name for name in inventory.servers_elsewhere if name not in args.off]
+    no_terminal_error = CannotBegin(
         NOT_RESTORED,
         f"Proxmox cannot say whether the k3s server {' and '.join(names)} is off, and {NO_TERMINAL}",
         f"only if it is off, and stays so, add: {' '.join(f'--off {name}' for name in names)}",
     )
     question = "Proxmox cannot say whether the k3s server {} is off. If it is, and stays so, type its name: "
-    if any(typed(question.format(name), ask, nobody) != name for name in names):
+    if any(typed(question.format(name), ask, no_terminal_error) != name for name in names):
         return False
-    return given.yes or agrees("Restore it?", ask)
+    return args.yes or agrees("Restore it?", ask)
 
 
-def _start_cluster(context: Context, survey: Survey, given: argparse.Namespace, progress: Progress) -> bool:
-    """Returns whether the first server runs the cluster; if not, the report has the reason."""
+def _start_cluster(context: Context, inventory: Survey, args: argparse.Namespace, progress: Progress) -> bool:
+    """Create the VMs and start the first server. Return whether that worked, and report the reason if not."""
     report = context.report
     context.marker.acquire()
-    progress.begin(str(given.file.absolute()))
+    progress.begin(str(args.file.absolute()))
     destroyed.forget(context.folder)
-    procedure = Procedure(context, survey, given.file, progress)
+    procedure = Procedure(context, inventory, args.file, progress)
     try:
         settle_earlier_runs(context)
         vms = procedure.make_vms()
@@ -188,7 +200,10 @@ def _start_cluster(context: Context, survey: Survey, given: argparse.Namespace, 
 
 
 def _join_others(context: Context, settings: Config, backup: Backup, progress: Progress) -> int:
-    """The ordinary run, and what this machine needs to use the cluster. Later runs do what this one fails to."""
+    """Join the other VMs with a normal run, set this machine up to use the cluster, and return the exit code.
+
+    Later runs finish whatever fails here.
+    """
     report = context.report
     if context.is_dry_run:
         report.say(f"The cluster runs at {progress.server_address}; the other VMs would join it.")
@@ -199,32 +214,32 @@ def _join_others(context: Context, settings: Config, backup: Backup, progress: P
     if context.journal.interruption.is_requested:
         report.add([INTERRUPTED])
         return report.finish()
-    report.add(_waiting_pods(context.config, backup, progress))
-    saved = ""
+    report.add(_describe_waiting_pods(context.config, backup, progress))
+    saved_message = ""
     try:
-        saved = _save_servers(context, settings)
+        saved_message = _save_servers(context, settings)
     except HomelabError as error:
         report.add([Outcome.failed("k3s", error.problem)])
     exit_code = report.finish()
     next_command = kubeconfig.fetch_or_warn(context)
     restore_progress.end(context.journal)
-    left = f"The cluster is back; for what is left: {command()}" if exit_code else ""
-    for line in filter(None, (saved, left, next_command)):
+    retry_hint = f"The cluster is back; for what is left: {command()}" if exit_code else ""
+    for line in filter(None, (saved_message, retry_hint, next_command)):
         report.say(line)
     return exit_code
 
 
-def _waiting_pods(settings: Config, backup: Backup, progress: Progress) -> Iterator[Outcome]:
+def _describe_waiting_pods(settings: Config, backup: Backup, progress: Progress) -> Iterator[Outcome]:
     for node in settings.nodes_in_run:
-        for folder in progress.blocked_paths(node.vm_name):
-            yield from Outcome.noted(node.name, messages.waiting_for(backup.manifest, node.vm_name, folder))
+        for directory in progress.blocked_paths(node.vm_name):
+            yield from Outcome.noted(node.name, messages.waiting_for(backup.manifest, node.vm_name, directory))
 
 
 def _save_servers(context: Context, settings: Config) -> str:
-    """Write the servers into `.env` if it lists none, or an address where none is now; returns a message about it."""
+    """Write the servers to `.env` if it lists none or has an outdated address. Return a message, if any."""
     cluster = ClusterMemory(context.folder).recall()
-    listed = settings.k3s.existing_servers
+    configured = settings.k3s.existing_servers
     addresses = create_cluster.addresses_of(cluster) if cluster else context.config.k3s.existing_servers
-    if listed and all(one in addresses for one in listed if is_address(one)):
+    if configured and all(server in addresses for server in configured if is_address(server)):
         return ""
     return create_cluster.save_servers(settings, addresses, stamp(context.clock.now()))

@@ -1,4 +1,4 @@
-"""What is left of the cluster in a backup: which VMs are there, and whether a server may still run. Read-only."""
+"""Finds what is left of a backup's cluster: which VMs exist, and whether a server may still run. Read-only."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ from homelab.state.trust_store import ClusterMemory
 
 
 class Place(NamedTuple):
-    """An enabled node of `.env`. `member` is what the backup says of its VM; None if that came later.
-
-    `hold` is set if the unfinished restore created or started the VM, and nobody has used it since. Such a VM is not a
-    server of the old cluster.
-    """
+    """An enabled node of `.env` and its VM, as a target of the restore."""
 
     facts: NodeFacts
     member: Member | None
+    """The backup's record of the VM. None if the VM was added after the backup."""
     hold: Hold | None = None
+    """Set if the unfinished restore created or started the VM, and nobody has used it since.
+
+    Such a VM is not a server of the old cluster.
+    """
 
     @property
     def is_taken(self) -> bool:
@@ -47,93 +48,113 @@ class Place(NamedTuple):
 
     @property
     def name(self) -> str:
-        """That of the VM and its Node."""
+        """The name of the VM and its Node."""
         return self.config.vm_name
 
     @property
     def is_to_be_made(self) -> bool:
-        """Is the VM gone, or was it never finished?"""
+        """Whether the VM is missing or was never finished."""
         vm = self.facts.vm
         return vm is None or (TAG_UNFINISHED in vm.config.tags and not membership_of(vm.config).is_member)
 
 
 class Survey(NamedTuple):
-    """`known` is the cluster that this machine remembers, and `servers` are those of the backup and of that memory.
-
-    `strays` are VMs with the system UUID of a member or server that are no VM of `places`, by the member's name.
-    `answering` are the addresses at which a server accepts connections, by its name.
-    """
+    """The current state of the machines that a backup describes."""
 
     backup: Backup
     known: KnownCluster | None
+    """The cluster that is stored on this machine."""
     places: tuple[Place, ...]
     servers: tuple[KnownServer, ...]
+    """The servers of the backup, and those of `known` if it is the same cluster."""
     strays: Mapping[str, VmFacts]
+    """VMs that have the system UUID of a Node or server but are not restore targets, by Node name."""
     answering: Mapping[str, str]
+    """The address at which each responding server accepts connections, by server name."""
 
     @property
     def cluster(self) -> KnownCluster:
-        """That of the backup, with the hashes that its CA has had since."""
+        """The backup's cluster, including the hashes that its CA has had since."""
         saved = cluster_in(self.backup)
         return self.known.seen_as(saved) if self.known and self.known.is_same_as(saved) else saved
 
-    def is_old_server(self, place: Place) -> bool:
-        """Is its VM one that was a server? Not one that a run has made in its place since, and could not join."""
-        vm = place.facts.vm
-        if vm is None or place.is_taken:
+    def is_old_server(self, target: Place) -> bool:
+        """Return whether the VM was a server of the old cluster.
+
+        A replacement that a later run created, but could not join to the cluster, does not count.
+        """
+        vm = target.facts.vm
+        if vm is None or target.is_taken:
             return False
-        named = [server.uuid for server in self.servers if server.name == place.name]
+        server_uuids = [server.uuid for server in self.servers if server.name == target.name]
         is_member = membership_of(vm.config).is_member
-        return TAG_SERVER in vm.config.tags or vm.config.uuid in named or (bool(named) and is_member)
+        return TAG_SERVER in vm.config.tags or vm.config.uuid in server_uuids or (bool(server_uuids) and is_member)
 
     @property
     def has_old_servers(self) -> bool:
-        """Does a server's VM have data that the restore has not set aside, or that may have changed since?"""
-        unprepared = (place for place in self.places if place.step in (None, Step.TAKEN) and not place.is_to_be_made)
-        return any(self.is_old_server(place._replace(hold=None)) for place in unprepared)
+        """Whether a server's VM has data that the restore has not set aside, or that may have changed since."""
+        unprepared = (
+            target for target in self.places if target.step in (None, Step.TAKEN) and not target.is_to_be_made
+        )
+        return any(self.is_old_server(target._replace(hold=None)) for target in unprepared)
 
     @property
     def is_cluster_running(self) -> bool:
-        """Do enough servers answer for a quorum, apart from those that the restore has started?"""
+        """Whether enough servers respond for a quorum, not counting those that the restore started."""
         return 2 * len(self.answering) > len({server.name for server in self.servers})
 
     def is_taken_out(self, name: str) -> bool:
-        """For a member that is none of `places`: is it a server, or was it a VM and is gone? Others may come back."""
+        """Return whether a Node that is not a restore target will be removed from the cluster.
+
+        Servers are removed, and so are Nodes whose VM is gone. Other Nodes may come back.
+        """
         was_vm = any(member.name == name and member.vm for member in self.backup.manifest.members)
         return any(server.name == name for server in self.servers) or (was_vm and name not in self.strays)
 
     @property
     def servers_elsewhere(self) -> tuple[str, ...]:
-        """The names of the servers of which Proxmox cannot say that they are stopped or gone."""
-        here = {place.name for place in self.places if place.member is None or place.member.vm}
-        return tuple(dict.fromkeys(one.name for one in self.servers if one.name not in {*here, *self.strays}))
+        """The names of the servers that Proxmox cannot confirm to be stopped or gone."""
+        in_proxmox = {target.name for target in self.places if target.member is None or target.member.vm}
+        return tuple(
+            dict.fromkeys(server.name for server in self.servers if server.name not in {*in_proxmox, *self.strays})
+        )
 
 
 def cluster_in(backup: Backup) -> KnownCluster:
+    """Return the identity and the servers of the backup's cluster."""
     manifest = backup.manifest
-    servers = (KnownServer(one.name, one.system_uuid, one.addresses) for one in manifest.members if one.is_server)
+    servers = (
+        KnownServer(member.name, member.system_uuid, member.addresses)
+        for member in manifest.members
+        if member.is_server
+    )
     return KnownCluster(manifest.authorities, tuple(servers), manifest.cluster_uid)
 
 
 def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
-    """Raises HomelabError."""
+    """Inspect the VMs and probe the backup's servers. Raise HomelabError on failure."""
     health = Managers.create(context).health
     inventory = health.inventory()
     members = {member.name: member for member in backup.manifest.members}
-    seen = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)
-    places = tuple(Place(facts, members.get(facts.config.vm_name), _hold_on(facts, progress)) for facts in seen)
+    node_facts = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)
+    targets = tuple(
+        Place(facts, members.get(facts.config.vm_name), _find_hold(facts, progress)) for facts in node_facts
+    )
     known = ClusterMemory(context.folder).recall()
     saved = cluster_in(backup)
-    servers = tuple(dict.fromkeys((*saved.servers, *(known.servers if known and known.is_same_as(saved) else ()))))
-    names = {one.system_uuid: one.name for one in members.values()} | {one.uuid: one.name for one in servers}
-    strays = {names[vm.config.uuid]: vm for vm in _other_vms(context, inventory, places, names)}
-    expected = {place.name for place in places if place.hold and place.hold.may_run_k3s}
-    running = answering([one for one in servers if one.name not in expected])
-    places = tuple(place._replace(hold=None) if place.name in running else place for place in places)
-    return Survey(backup, known, places, servers, strays, running)
+    remembered_servers = known.servers if known and known.is_same_as(saved) else ()
+    servers = tuple(dict.fromkeys((*saved.servers, *remembered_servers)))
+    names = {member.system_uuid: member.name for member in members.values()} | {
+        server.uuid: server.name for server in servers
+    }
+    strays = {names[vm.config.uuid]: vm for vm in _find_stray_vms(context, inventory, targets, names)}
+    started_by_restore = {target.name for target in targets if target.hold and target.hold.may_run_k3s}
+    running = answering([server for server in servers if server.name not in started_by_restore])
+    targets = tuple(target._replace(hold=None) if target.name in running else target for target in targets)
+    return Survey(backup, known, targets, servers, strays, running)
 
 
-def _hold_on(facts: NodeFacts, progress: Progress) -> Hold | None:
+def _find_hold(facts: NodeFacts, progress: Progress) -> Hold | None:
     name = facts.config.vm_name
     vm = facts.vm
     if vm is None:
@@ -142,22 +163,23 @@ def _hold_on(facts: NodeFacts, progress: Progress) -> Hold | None:
     return progress.hold_on(name, vm) or (Hold(Step.MAKING, may_run_k3s=False) if is_new else None)
 
 
-def _other_vms(
-    context: Context, inventory: Inventory, places: Sequence[Place], uuids: Mapping[str, str]
+def _find_stray_vms(
+    context: Context, inventory: Inventory, targets: Sequence[Place], uuids: Mapping[str, str]
 ) -> Iterator[VmFacts]:
-    """Those with one of these system UUIDs, running ones last. Of one that cannot be read, Proxmox says nothing."""
+    """Yield the non-target VMs that have one of these system UUIDs, running ones last. Skip unreadable VMs."""
     pve = context.pve
-    own = {place.facts.vm.vmid for place in places if place.facts.vm}
+    target_vmids = {target.facts.vm.vmid for target in targets if target.facts.vm}
     offline: OfflineVms = {}
     for row in sorted(inventory.rows, key=lambda row: row.is_running):
-        if row.is_container or row.vmid in own:
+        if row.is_container or row.vmid in target_vmids:
             continue
         with suppress(HomelabError):
-            if (found := identified(pve, row, offline)) and found.uuid and found.uuid in uuids:
+            if (identity := identified(pve, row, offline)) and identity.uuid and identity.uuid in uuids:
                 yield pve.vm(row.node, row.vmid)
 
 
 def answering(servers: Sequence[KnownServer]) -> dict[str, str]:
+    """Probe the k3s port of each server, and return the addresses that respond, by server name."""
     names = {address: server.name for server in servers for address in server.addresses if is_address(address)}
     probes = Probes()
     probes.start((address, K3S_PORT) for address in names)

@@ -1,4 +1,4 @@
-"""What `restore` says before it begins, and of volumes afterwards."""
+"""The messages of `restore`: the plan before it starts, and notes on missing volumes afterwards."""
 
 from __future__ import annotations
 
@@ -18,90 +18,102 @@ from homelab.runtime.invocation import command
 from homelab.state.vm_notes import stamp
 
 OF_SYSTEM = re.compile(r"/+(boot|dev|etc|lib|proc|run|sys|usr(?!/local/))(/|$)")
-"""No file is made there to block a volume, whatever the backup says."""
+"""System directories, in which no file is created to block a volume, whatever the backup says."""
 
 
-def of_plan(survey: Survey) -> Iterator[str]:
-    """What comes back and how, a line for each machine."""
-    manifest = survey.backup.manifest
-    first = first_server(survey)
+def of_plan(inventory: Survey) -> Iterator[str]:
+    """Yield the restore plan, with one line for each machine."""
+    manifest = inventory.backup.manifest
+    first = first_server(inventory)
     yield (
         f"The cluster of {stamp(manifest.made_at)} comes back, with k3s {manifest.k3s_release}. "
         "What has changed in it since is lost."
     )
-    for place in survey.places:
-        role = "gets the database" if place is first else "joins"
-        yield f"  {place.name} {_origin(survey, place)}; it {role}{_volumes(survey, place)}"
-    for name in dict.fromkeys([*(one.name for one in manifest.members), *(one.name for one in survey.servers)]):
-        if all(place.name != name for place in survey.places):
-            yield f"  {name} {_fate(survey, name)}"
-    if survey.known is None and any(place.facts.vm is None for place in survey.places):
+    for target in inventory.places:
+        role = "gets the database" if target is first else "joins"
+        origin = _describe_origin(inventory, target)
+        yield f"  {target.name} {origin}; it {role}{_describe_lost_volumes(inventory, target)}"
+    for name in dict.fromkeys(
+        [*(member.name for member in manifest.members), *(server.name for server in inventory.servers)]
+    ):
+        if all(target.name != name for target in inventory.places):
+            yield f"  {name} {_describe_other_node(inventory, name)}"
+    if inventory.known is None and any(target.facts.vm is None for target in inventory.places):
         yield "If the old VMs are still on another Proxmox, they must never run again."
 
 
-def _origin(survey: Survey, place: Place) -> str:
-    vm = place.facts.vm
-    saved = place.member.vm if place.member else None
-    if vm is None or (place.is_to_be_made and place.is_taken):
-        return f"is made on {place.config.name}{', with its old MAC address' if saved else ''}"
-    if place.is_to_be_made and saved and vm.config.macs != saved.config.macs:  # a run has made it meanwhile
-        delete = f"on {vm.node}: qm stop {vm.vmid}; qm destroy {vm.vmid}"
-        return f"is new, with another MAC address (to have it made with the old one, first {delete})"
-    return "keeps its disks, with its old database moved aside" if survey.is_old_server(place) else "keeps its disks"
+def _describe_origin(inventory: Survey, target: Place) -> str:
+    """Describe whether the VM is created or reused."""
+    vm = target.facts.vm
+    saved = target.member.vm if target.member else None
+    if vm is None or (target.is_to_be_made and target.is_taken):
+        return f"is made on {target.config.name}{', with its old MAC address' if saved else ''}"
+    if target.is_to_be_made and saved and vm.config.macs != saved.config.macs:  # created by a later run
+        delete_command = f"on {vm.node}: qm stop {vm.vmid}; qm destroy {vm.vmid}"
+        return f"is new, with another MAC address (to have it made with the old one, first {delete_command})"
+    return (
+        "keeps its disks, with its old database moved aside" if inventory.is_old_server(target) else "keeps its disks"
+    )
 
 
-def _volumes(survey: Survey, place: Place) -> str:
-    volumes = _volumes_on(survey, place.name)
-    if not volumes or not place.is_to_be_made:
+def _describe_lost_volumes(inventory: Survey, target: Place) -> str:
+    volumes = _volumes_on(inventory, target.name)
+    if not volumes or not target.is_to_be_made:
         return ""
-    return f". Its volumes are not in the backup, so the pods of {_claims(volumes)} will wait"
+    return f". Its volumes are not in the backup, so the pods of {_format_claims(volumes)} will wait"
 
 
-def _fate(survey: Survey, name: str) -> str:
-    """Of a member that is no VM of this restore."""
-    if not survey.is_taken_out(name):
+def _describe_other_node(inventory: Survey, name: str) -> str:
+    """Describe what happens to a Node that is not a restore target."""
+    if not inventory.is_taken_out(name):
         return f"is left as it is, and comes back by itself; if it is gone for good: kubectl delete node {name}"
     text = "is taken out of the cluster"
-    if any(server.name == name for server in survey.servers):
+    if any(server.name == name for server in inventory.servers):
         text += f"; before k3s ever starts there, move {DATA_FOLDER}/server/db aside and set server: in its config.yaml"
-    if volumes := [one for one in _volumes_on(survey, name) if not one.may_move]:
-        text += f"; the pods of {_claims(volumes)} wait for a Node of that name, and would start empty on a new one"
+    if volumes := [volume for volume in _volumes_on(inventory, name) if not volume.may_move]:
+        text += (
+            f"; the pods of {_format_claims(volumes)} wait for a Node of that name, and would start empty on a new one"
+        )
     return text
 
 
-def _volumes_on(survey: Survey, name: str) -> list[Volume]:
-    """Those that are a folder on the Node with this name."""
-    return [one for one in held_on(survey.backup.manifest, name) if one.node == name]
+def _volumes_on(inventory: Survey, name: str) -> list[Volume]:
+    """Return the volumes that are directories on this Node."""
+    return [volume for volume in held_on(inventory.backup.manifest, name) if volume.node == name]
 
 
 def held_on(manifest: Manifest, name: str) -> list[Volume]:
-    """Those whose pods could start on an empty folder on this Node."""
-    near = (one for one in manifest.volumes if one.node == name or one.may_move)
-    return [one for one in near if one.path.startswith("/") and not OF_SYSTEM.match(posixpath.normpath(one.path))]
+    """Return the volumes whose pods could start with an empty directory on this Node."""
+    candidates = (volume for volume in manifest.volumes if volume.node == name or volume.may_move)
+    return [
+        volume
+        for volume in candidates
+        if volume.path.startswith("/") and not OF_SYSTEM.match(posixpath.normpath(volume.path))
+    ]
 
 
-def _claims(volumes: Sequence[Volume]) -> str:
+def _format_claims(volumes: Sequence[Volume]) -> str:
     return ", ".join(dict.fromkeys(volume.title for volume in volumes))
 
 
-def waiting_for(manifest: Manifest, name: str, folder: str) -> Problem:
-    """That a folder is blocked on the Node `name`, and how to let its pods start."""
-    volumes = [one for one in held_on(manifest, name) if PurePosixPath(one.path).is_relative_to(folder)]
-    path = shlex.quote(folder)
-    filled = shlex.quote(f"{folder}.new")
+def waiting_for(manifest: Manifest, name: str, directory: str) -> Problem:
+    """Return a problem that explains that a directory is blocked on Node `name`, and how to let its pods start."""
+    volumes = [volume for volume in held_on(manifest, name) if PurePosixPath(volume.path).is_relative_to(directory)]
+    path = shlex.quote(directory)
+    staging_path = shlex.quote(f"{directory}.new")
 
-    def replacing(by: str) -> str:
-        return command("ssh", name, shlex.quote(f"sudo rm {path} && sudo {by} {path}"))
+    def replacing(create_command: str) -> str:
+        return command("ssh", name, shlex.quote(f"sudo rm {path} && sudo {create_command} {path}"))
 
-    empty = f"or, to start empty: {replacing('mkdir -m 777')}"
-    if volumes and all(one.node not in (name, "") for one in volumes):
+    start_empty_hint = f"or, to start empty: {replacing('mkdir -m 777')}"
+    if volumes and all(volume.node not in (name, "") for volume in volumes):
         return Problem(
-            f"the pods of {_claims(volumes)} wait if they come to {name}",
+            f"the pods of {_format_claims(volumes)} wait if they come to {name}",
             f"their volume was on {volumes[0].node}, and nothing binds them to it",
-            f"give them the nodeSelector {HOST_NAME_LABEL}: {volumes[0].node}; {empty}",
+            f"give them the nodeSelector {HOST_NAME_LABEL}: {volumes[0].node}; {start_empty_hint}",
         )
     return Problem(
-        f"the pods of {_claims(volumes) or folder} wait",
+        f"the pods of {_format_claims(volumes) or directory} wait",
         f"their volume is not on {name}",
-        f"copy its data to {filled} there, then: {replacing(f'mv {filled}')}; {empty}",
+        f"copy its data to {staging_path} there, then: {replacing(f'mv {staging_path}')}; {start_empty_hint}",
     )

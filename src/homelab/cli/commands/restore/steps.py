@@ -1,4 +1,4 @@
-"""From the VMs that are left to one server that runs the saved cluster. Each step can be repeated."""
+"""The restore steps, from the remaining VMs to one server that runs the saved cluster. Each step is repeatable."""
 
 from __future__ import annotations
 
@@ -54,22 +54,22 @@ from homelab.vm_manager.rebuild.disk_swap import settle_restored
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
-def with_vms_to_make(context: Context, survey: Survey) -> Context:
-    """For a run that works only on the VMs that are gone or unfinished."""
-    numbers = frozenset(place.config.number for place in survey.places if place.is_to_be_made)
+def with_vms_to_make(context: Context, inventory: Survey) -> Context:
+    """Return a context for a run that is limited to the missing and unfinished VMs."""
+    numbers = frozenset(target.config.number for target in inventory.places if target.is_to_be_made)
     return replace(context, config=replace(context.config, request=context.config.request._replace(only=numbers)))
 
 
 class Procedure:
-    """`file` is the backup that `survey` was taken for."""
+    """Restores the cluster on its first server. `file` is the backup that the inventory was taken for."""
 
-    def __init__(self, context: Context, survey: Survey, file: Path, progress: Progress) -> None:
+    def __init__(self, context: Context, inventory: Survey, file: Path, progress: Progress) -> None:
         self._context = context
-        self._survey = survey
-        self._manifest = survey.backup.manifest
+        self._inventory = inventory
+        self._manifest = inventory.backup.manifest
         self._file = file
         self._progress = progress
-        self._say = context.report.progress
+        self._show_progress = context.report.progress
         self._guests = Guests(context)
         self._data_disks = DataDisks(context, self._guests)
         self._releases = releases_for(context)
@@ -77,166 +77,178 @@ class Procedure:
     def make_vms(self) -> dict[int, VmFacts]:
         """Create the missing VMs, and return all VMs by number. Raises NodeFailed if one is still missing."""
         context = self._context
-        places = self._survey.places
-        kept = tuple(NodePlan(place.facts, Action.KEEP, place.facts.reason) for place in places)
+        targets = self._inventory.places
+        kept = tuple(NodePlan(target.facts, Action.KEEP, target.facts.reason) for target in targets)
         context.result.add_plan(Plan(kept, K3sFacts(is_wanted=False)))
-        for place in (one for one in places if one.facts.vm is None):
-            self._progress.note(Step.MAKING, place.name)
-            if place.member and (carried := _as_it_was(place.member)):
-                self._guests.keys.keep(carried.uuid, "")  # the new system has other host keys
-                note_deleting(context.journal, place.name, place.config.name, carried)
-        vms = {place.config.number: place.facts.found for place in places if not place.is_to_be_made}
-        if len(vms) < len(places):
-            vms |= main.reconcile(with_vms_to_make(context, self._survey)).usable_vms
+        for target in (candidate for candidate in targets if candidate.facts.vm is None):
+            self._progress.note(Step.MAKING, target.name)
+            if target.member and (preserved := _preserved_settings(target.member)):
+                self._guests.keys.keep(preserved.uuid, "")  # the new OS has different host keys
+                note_deleting(context.journal, target.name, target.config.name, preserved)
+        vms = {target.config.number: target.facts.found for target in targets if not target.is_to_be_made}
+        if len(vms) < len(targets):
+            vms |= main.reconcile(with_vms_to_make(context, self._inventory)).usable_vms
         context.journal.interruption.check()
-        if lacking := [place.config for place in places if place.config.number not in vms]:
-            without = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in lacking)
-            why = f"there is no VM on {', '.join(node.name for node in lacking)}"
-            raise NodeFailed("the cluster is not restored yet", why, f"fix that, or set {without}; {AGAIN}")
+        if missing := [target.config for target in targets if target.config.number not in vms]:
+            disable_settings = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in missing)
+            why = f"there is no VM on {', '.join(node.name for node in missing)}"
+            raise NodeFailed("the cluster is not restored yet", why, f"fix that, or set {disable_settings}; {AGAIN}")
         return vms
 
     def start_cluster(self, vms: dict[int, VmFacts]) -> None:
-        """Prepare all VMs, and have the first server run the cluster alone. Raises HomelabError.
+        """Prepare all VMs, and start the cluster on the first server alone. Raise HomelabError on failure.
 
-        Old VMs start k3s when they boot. So the next one is started only when that of the one before is disabled: two
-        old servers would have a quorum, and be a second cluster.
+        Old VMs start k3s when they boot, so each VM is started only after k3s is disabled on the previous one.
+        Otherwise two old servers would have a quorum and form a second cluster.
         """
         context = self._context
-        first = first_server(self._survey)
-        for place in sorted(self._survey.places, key=lambda one: one is not first):
+        first = first_server(self._inventory)
+        for target in sorted(self._inventory.places, key=lambda candidate: candidate is not first):
             context.journal.interruption.check()
-            with context.report.at_work(place.config.name):
-                vm = vms[place.config.number] = self._start(place, vms[place.config.number])
-                context.result.running[place.config.number] = vm.vmid
-                is_prepared = place.step is Step.PREPARED or (place.step is Step.LOADED and place is first)
+            with context.report.at_work(target.config.name):
+                vm = self._start_vm(target, vms[target.config.number])
+                vms[target.config.number] = vm
+                context.result.running[target.config.number] = vm.vmid
+                is_prepared = target.step is Step.PREPARED or (target.step is Step.LOADED and target is first)
                 if not is_prepared:
-                    self._prepare(place, vm)
-                if place is first and self._manifest.has_etcd:
-                    _check_address(place, vm, self._data_disks.ensure_mounted(place.config, vm))
+                    self._prepare_vm(target, vm)
+                if target is first and self._manifest.has_etcd:
+                    _check_address(target, vm, self._data_disks.ensure_mounted(target.config, vm))
         context.journal.interruption.check()
         vm = vms[first.config.number]
         with context.report.at_work(first.config.name):
             shell = self._data_disks.ensure_mounted(first.config, vm)
             if first.step is not Step.LOADED:
-                self._load(first, shell)
+                self._load_database(first, shell)
                 self._progress.note(Step.LOADED, first.name, vm.config)
-            server = self._run(first, vm, shell)
-            self._take_out_others(server, first, vms)
-            self._remember(server, vm)
+            server = self._start_server(first, vm, shell)
+            self._remove_other_nodes(server, first, vms)
+            self._record_cluster(server, vm)
         self._progress.note(Step.RUNNING, first.name, vm.config, address=server.address)
         what = f"{first.name} runs the cluster of {stamp(self._manifest.made_at)}"
         context.report.add([Outcome(first.config.name, Status.CHANGED, what)])
 
     # --- every VM --------------------------------------------------------------------------------------------
 
-    def _start(self, place: Place, vm: VmFacts) -> VmFacts:
+    def _start_vm(self, target: Place, vm: VmFacts) -> VmFacts:
         pve = self._context.pve
-        self._progress.note(Step.TAKEN, place.name, vm.config, is_running=vm.is_running)
+        self._progress.note(Step.TAKEN, target.name, vm.config, is_running=vm.is_running)
         if vm.is_running:
             return vm
-        self._say(f"{place.name}: starting the VM")
+        self._show_progress(f"{target.name}: starting the VM")
         vm = settle_restored(pve, vm)
         record = vm_notes.read(vm.config)
-        if record.host_key:  # an earlier restore may have made one of this UUID
+        if record.host_key:  # an earlier restore may have created a VM with this UUID
             self._guests.keys.keep(record.system_id, record.host_key)
-        if keys := with_keys_of(self._context.config.guest, vm.config):  # it may know only a computer that is lost
+        if keys := with_keys_of(self._context.config.guest, vm.config):  # it may only have a lost machine's key
             pve.set_vm(vm.node, vm.vmid, {"sshkeys": keys}, digest=vm.config.digest)
         pve.start_vm(vm.node, vm.vmid, timeout_s=self._context.config.guest.start_timeout_s)
-        self._progress.note(Step.TAKEN, place.name, vm.config, is_running=True)
+        self._progress.note(Step.TAKEN, target.name, vm.config, is_running=True)
         return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
-    def _prepare(self, place: Place, vm: VmFacts) -> None:
-        """End the k3s that the VM has, give it the release of the backup, and block the volumes that it lacks."""
-        name = place.name
-        shell = self._data_disks.ensure_mounted(place.config, vm)
-        data_folder = restore.data_folder_in(shell, name)
-        local = install.look_at_k3s(shell, name, data_folder)
-        if not self._progress.has_done(Step.PREPARED, name, vm.config):  # else its CA is of a failed attempt
-            install.check_same_cluster(local, name, frozenset(self._survey.cluster.authorities), shell.login)
+    def _prepare_vm(self, target: Place, vm: VmFacts) -> None:
+        """Stop the VM's k3s, copy the backup's k3s release to it, and block the volumes that it lacks."""
+        name = target.name
+        shell = self._data_disks.ensure_mounted(target.config, vm)
+        data_dir = restore.data_folder_in(shell, name)
+        local = install.look_at_k3s(shell, name, data_dir)
+        if not self._progress.has_done(Step.PREPARED, name, vm.config):  # otherwise a failed attempt left its CA
+            install.check_same_cluster(local, name, frozenset(self._inventory.cluster.authorities), shell.login)
         if local.unit:
-            self._say(f"{name}: stopping its old k3s")
+            self._show_progress(f"{name}: stopping its old k3s")
             restore.stop_k3s(shell, name)
-            if aside := restore.set_database_aside(shell, name, stamp(self._context.clock.now()), data_folder):
-                what = f"{name} keeps its old database in {aside}"
-                self._context.report.add([Outcome(place.config.name, Status.CHANGED, what)])
+            if old_database := restore.set_database_aside(shell, name, stamp(self._context.clock.now()), data_dir):
+                what = f"{name} keeps its old database in {old_database}"
+                self._context.report.add([Outcome(target.config.name, Status.CHANGED, what)])
             self._releases.copy_to(shell, name, self._manifest.k3s_release)
         else:
-            self._say(f"{name}: waiting for cloud-init to end")
+            self._show_progress(f"{name}: waiting for cloud-init to end")
             wait_for_cloud_init(name, shell, self._context.clock)
-        blocked = restore.block_missing(shell, name, {one.path for one in held_on(self._manifest, name)})
+        blocked = restore.block_missing(shell, name, {volume.path for volume in held_on(self._manifest, name)})
         self._progress.note(Step.PREPARED, name, vm.config, blocked=blocked)
 
     # --- the first server ------------------------------------------------------------------------------------
 
-    def _load(self, place: Place, shell: MountedShell) -> None:
+    def _load_database(self, target: Place, shell: MountedShell) -> None:
+        """Install the backup's database and server settings on the first server."""
         context = self._context
         manifest = self._manifest
-        self._say(f"{place.name}: loading the database, with k3s {manifest.k3s_release}")
-        saved = next(server for server in self._survey.backup.servers if server.name == place.name)
-        data_folder = restore.data_folder_in(shell, place.name)
-        settings = restore.own_settings(saved.settings(), data_folder, is_etcd=manifest.has_etcd)
+        self._show_progress(f"{target.name}: loading the database, with k3s {manifest.k3s_release}")
+        saved = next(server for server in self._inventory.backup.servers if server.name == target.name)
+        data_dir = restore.data_folder_in(shell, target.name)
+        settings = restore.own_settings(saved.settings(), data_dir, is_etcd=manifest.has_etcd)
         context.report.hide(
-            *(Secret(str(settings[one])) for one in (*k3s_config.SECRETS, "agent-token") if one in settings)
+            *(Secret(str(settings[key])) for key in (*k3s_config.SECRETS, "agent-token") if key in settings)
         )
-        inherited = Inheritance(server_files=saved.to_write(data_folder))
-        token = Secret(self._survey.backup.token.reveal().strip())
+        inherited = Inheritance(server_files=saved.to_write(data_dir))
+        token = Secret(self._inventory.backup.token.reveal().strip())
         script = self._releases.install_script()
-        order = JoinOrder(place.name, Role.SERVER, "", token, manifest.k3s_release, script, settings, (), inherited)
+        join_config = JoinOrder(
+            target.name, Role.SERVER, "", token, manifest.k3s_release, script, settings, (), inherited
+        )
         with archive.open_database(self._file) as content:
             database = restore.Database(content, self._progress.backup, manifest.has_etcd)
-            restore.load_database(shell, order, self._releases, database, stamp(context.clock.now()))
+            restore.load_database(shell, join_config, self._releases, database, stamp(context.clock.now()))
 
-    def _run(self, place: Place, vm: VmFacts, shell: MountedShell) -> K3sServer:
-        """Start k3s, and wait until its Node is Ready. Until its kubelet has reported, that is as in the backup."""
-        name = place.name
+    def _start_server(self, target: Place, vm: VmFacts, shell: MountedShell) -> K3sServer:
+        """Start k3s and wait until its Node is Ready.
+
+        The boot ID is compared, because the Node has its status from the backup until the kubelet reports.
+        """
+        name = target.name
         server = K3sServer(shell, shell.machine.host)
         boot_id = shell.run(["cat", BOOT_ID]).stdout.strip()
 
-        def look() -> K3sNode | None:
-            return next((one for one in server.nodes() if one.name == name and one.boot_id == boot_id), None)
+        def find_node() -> K3sNode | None:
+            return next((node for node in server.nodes() if node.name == name and node.boot_id == boot_id), None)
 
         def start() -> None:
             log = partial(install.service_log, shell, "k3s", install.restart_service(shell, "k3s"))
-            awaited = Awaited(name, vm, log, goes_on=self._say, is_server=True, is_etcd=self._manifest.has_etcd)
-            wait_until_member(look, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+            awaited = Awaited(
+                name, vm, log, goes_on=self._show_progress, is_server=True, is_etcd=self._manifest.has_etcd
+            )
+            wait_until_member(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
 
-        self._say(f"{name}: waiting until its Node is Ready")
+        self._show_progress(f"{name}: waiting until its Node is Ready")
         start()
         if self._manifest.cluster_uid not in ("", server.uid()):
             cure = f"{shell.login} 'sudo journalctl -u k3s' may say why; else the same command with an older backup"
             raise NodeFailed(f"{name} does not run the cluster of the backup", "k3s has begun an empty one", cure)
-        self._say(f"{name}: restarting k3s, so that the cluster learns its node password")
-        server.delete_password(name)  # that of the old machine; k3s stores the present one only when it starts
+        self._show_progress(f"{name}: restarting k3s, so that the cluster learns its node password")
+        server.delete_password(name)  # the old machine's; k3s stores the current one only at startup
         restore.stop_server(shell, name)
         start()
         return server
 
-    def _take_out_others(self, server: K3sServer, first: Place, vms: dict[int, VmFacts]) -> None:
-        """Delete the Nodes that join anew or will not come back. With that of `first`, etcd would lose its member."""
-        uuids = {place.name: vms[place.config.number].config.uuid for place in self._survey.places}
-        for node in (one for one in server.nodes() if one.name != first.name):
+    def _remove_other_nodes(self, server: K3sServer, first: Place, vms: dict[int, VmFacts]) -> None:
+        """Delete the Nodes that will rejoin or will not come back.
+
+        The Node of `first` is kept, because deleting it would remove the only etcd member.
+        """
+        uuids = {target.name: vms[target.config.number].config.uuid for target in self._inventory.places}
+        for node in (other for other in server.nodes() if other.name != first.name):
             if node.name in uuids:
                 note_leaving(self._context.journal, uuids[node.name], roles.as_former(node))
-            elif not (node.is_server or self._survey.is_taken_out(node.name)):
+            elif not (node.is_server or self._inventory.is_taken_out(node.name)):
                 continue
-            self._say(f"{first.name}: taking the old Node {node.name} out")
+            self._show_progress(f"{first.name}: taking the old Node {node.name} out")
             server.delete_password(node.name)
             server.delete_node(node.name)
 
-    def _remember(self, server: K3sServer, vm: VmFacts) -> None:
-        """Store the cluster on this machine and on the VM, with the addresses that its servers had."""
+    def _record_cluster(self, server: K3sServer, vm: VmFacts) -> None:
+        """Record the cluster on this machine and on the VM, with the addresses that its servers had."""
         self._guests.trust_by_address(vm)
-        cluster = self._survey.cluster.seen_as(KnownCluster(ca.cluster_ids(server.authority_pem())))
-        names = {place.name for place in self._survey.places}
-        servers = tuple(one for one in cluster.servers if one.name in names)
+        cluster = self._inventory.cluster.seen_as(KnownCluster(ca.cluster_ids(server.authority_pem())))
+        names = {target.name for target in self._inventory.places}
+        servers = tuple(known_server for known_server in cluster.servers if known_server.name in names)
         ClusterMemory(self._context.folder).keep(cluster._replace(servers=servers))
         note_member(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
 
 
-def _as_it_was(member: Member) -> CarriedOver | None:
-    """What the new VM gets of the old one; None if that was no VM.
+def _preserved_settings(member: Member) -> CarriedOver | None:
+    """Return the settings that the new VM inherits from the old one, or None if the Node was not a VM.
 
-    DHCP knows Ubuntu by an ID that comes from the VM's system UUID, so only with that it gets its old lease.
+    Ubuntu derives its DHCP client ID from the system UUID, so the VM needs the old UUID to get its old lease.
     """
     if member.vm is None:
         return None
@@ -247,14 +259,14 @@ def _as_it_was(member: Member) -> CarriedOver | None:
     return old._replace(kept=kept, volumes=(), is_unfinished=True)
 
 
-def _check_address(place: Place, vm: VmFacts, shell: Shell) -> None:
-    """Raise NodeFailed unless the first server has its old address: at another, k3s never ends loading the snapshot."""
-    address = old_address(place)
+def _check_address(target: Place, vm: VmFacts, shell: Shell) -> None:
+    """Raise NodeFailed unless the first server has its old address, which k3s needs to finish loading the snapshot."""
+    address = old_address(target)
     interfaces = interfaces_in(shell.run(LIST_INTERFACES).stdout)
     if address and all(address not in interface.addresses for interface in interfaces):
         raise NodeFailed(
-            f"{place.name} needs its old address",
+            f"{target.name} needs its old address",
             f"k3s loads the snapshot only at {address}, and the VM has got {shell.machine.host}",
-            f"reserve {address} for {net0_mac(vm.config)} in your router, or {setting_address(place, vm)}; then on "
+            f"reserve {address} for {net0_mac(vm.config)} in your router, or {setting_address(target, vm)}; then on "
             f"{vm.node}: qm shutdown {vm.vmid}; {AGAIN}",
         )

@@ -1,4 +1,4 @@
-"""Offers Proxmox' own backups of the VMs that are gone, which alone have their volumes. Read-only."""
+"""Suggests restoring missing VMs from Proxmox backups, which are the only ones that contain volumes. Read-only."""
 
 from __future__ import annotations
 
@@ -27,105 +27,115 @@ _GONE = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=
 
 
 class Gone(NamedTuple):
-    """A VM as the backup file describes it, the node that it is to be on, and Proxmox' newest backup there.
-
-    `stand_in` is an empty VM that a run has made in its place, and could not join.
-    """
+    """A missing VM and its newest Proxmox backup."""
 
     vm: Vm
+    """The VM as the backup file describes it."""
     node: NodeConfig
+    """The node on which it is to be restored."""
     last: LastBackup
     stand_in: VmFacts | None
+    """An empty VM that a later run created in its place, but could not join to the cluster."""
 
     @property
     def has_volumes(self) -> bool:
-        """Has Proxmox saved the disk that they are on?"""
+        """Whether Proxmox backs up the disk that holds the volumes."""
         drive = drive_of(self.vm.config)
         return drive is None or drive.options.get("backup") not in ("0", "no", "off", "false")
 
 
-def offer(context: Context, survey: Survey) -> None:
-    """Say which of them Proxmox can bring back, and how; nothing if it certainly has no backups."""
-    lost = [(one.member.vm, one) for one in survey.places if one.member and one.member.vm and _is_gone(one, one.member)]
-    made_at = {place.facts.vm.vmid: place.facts.vm.config.created_at for _, place in lost if place.facts.vm}
+def offer(context: Context, inventory: Survey) -> None:
+    """Print which missing VMs Proxmox can restore, and how. Print nothing if it certainly has no backups."""
+    lost = [
+        (target.member.vm, target)
+        for target in inventory.places
+        if target.member and target.member.vm and _is_gone(target, target.member)
+    ]
+    created_at = {target.facts.vm.vmid: target.facts.vm.config.created_at for _, target in lost if target.facts.vm}
 
-    def look(vm: Vm, place: Place) -> Gone:
-        as_it_was = VmFacts(place.config.name, vm.vmid, _GONE, vm.config)
-        return Gone(vm, place.config, last_backup(context.pve, as_it_was, made_at.get(vm.vmid) or inf), place.facts.vm)
+    def find_backup(vm: Vm, target: Place) -> Gone:
+        old_vm = VmFacts(target.config.name, vm.vmid, _GONE, vm.config)
+        return Gone(
+            vm, target.config, last_backup(context.pve, old_vm, created_at.get(vm.vmid) or inf), target.facts.vm
+        )
 
     with context.report.at_work(text="looking for backups of the VMs"), Workers() as pool:
-        gone = list(pool.map(lambda one: look(*one), lost))
-    for line in _lines(context, gone, is_everything=len(survey.backup.manifest.members) == 1):
+        missing_vms = list(pool.map(lambda pair: find_backup(*pair), lost))
+    for line in _format_advice(context, missing_vms, is_only_vm=len(inventory.backup.manifest.members) == 1):
         context.report.say(line)
 
 
-def _is_gone(place: Place, member: Member) -> bool:
-    vm = place.facts.vm
-    return vm is None or (place.is_to_be_made and vm.config.uuid != member.system_uuid)
+def _is_gone(target: Place, member: Member) -> bool:
+    vm = target.facts.vm
+    return vm is None or (target.is_to_be_made and vm.config.uuid != member.system_uuid)
 
 
-def _lines(context: Context, gone: list[Gone], *, is_everything: bool) -> Iterator[str]:
-    for one in gone:
-        if one.last.doubt:
-            yield f"Proxmox may have a backup of {one.vm.config.name} that is not seen: {one.last.doubt}."
-        if one.last.volume and not one.has_volumes:
-            yield f"Proxmox' backup of {one.vm.config.name} is of no use: its data disk was left out (backup=0)."
-    saved = [one for one in gone if one.last.volume and one.has_volumes]
-    if not saved:
+def _format_advice(context: Context, missing_vms: list[Gone], *, is_only_vm: bool) -> Iterator[str]:
+    for missing in missing_vms:
+        if missing.last.doubt:
+            yield f"Proxmox may have a backup of {missing.vm.config.name} that is not seen: {missing.last.doubt}."
+        if missing.last.volume and not missing.has_volumes:
+            yield f"Proxmox' backup of {missing.vm.config.name} is of no use: its data disk was left out (backup=0)."
+    restorable = [missing for missing in missing_vms if missing.last.volume and missing.has_volumes]
+    if not restorable:
         return
-    if is_everything:
+    if is_only_vm:
         yield "Proxmox has a backup of your only VM. That is everything, the cluster and its volumes, so take it first:"
     else:
         yield "Proxmox has backups of VMs that are gone. Only these have the volumes, so bring them back first:"
     yield f"  # if you have a schedule, which would make or start VMs meanwhile; afterwards: {command('schedule')}"
     yield f"  {command('schedule', '--off')}"
-    empty = [one.stand_in for one in saved if one.stand_in]
-    for vm in empty:
+    stand_ins = [missing.stand_in for missing in restorable if missing.stand_in]
+    for vm in stand_ins:
         yield f"  # the empty {vm.config.name} that a run has made since"
         yield from (f"  {context.pve.login(vm.node)} qm {verb} {vm.vmid}" for verb in ("stop", "destroy"))
-    taken = {row.vmid for row in context.pve.cluster_vms()} - {vm.vmid for vm in empty}
-    for one in saved:
-        others = taken | {other.vm.vmid for other in gone}
-        vmid = one.node.vmid or (max(others) + 1 if one.vm.vmid in taken else one.vm.vmid)
-        taken.add(vmid)
-        yield f"  # {one.vm.config.name}, as it was at {stamp(one.last.saved_at or 0)}"
-        yield from (f"  {line}" for line in _bringing_back(context, one, vmid))
-        yield from (f"  {line}" for line in (_starting(context, one, vmid) if is_everything else ()))
-    if is_everything:
+    used_vmids = {row.vmid for row in context.pve.cluster_vms()} - {vm.vmid for vm in stand_ins}
+    for missing in restorable:
+        reserved_vmids = used_vmids | {other.vm.vmid for other in missing_vms}
+        vmid = missing.node.vmid or (max(reserved_vmids) + 1 if missing.vm.vmid in used_vmids else missing.vm.vmid)
+        used_vmids.add(vmid)
+        yield f"  # {missing.vm.config.name}, as it was at {stamp(missing.last.saved_at or 0)}"
+        yield from (f"  {line}" for line in _restore_commands(context, missing, vmid))
+        if is_only_vm:
+            yield from (f"  {line}" for line in _start_commands(context, missing, vmid))
+    if is_only_vm:
         yield "For its volumes with the cluster of this file, do not start it, and run the same command again."
         yield "From this file alone:"
     else:
         yield "Do not start them; the same command again does, and they join with their volumes. Without them:"
 
 
-def _bringing_back(context: Context, gone: Gone, vmid: int) -> Iterator[str]:
-    """With the storage and bridges of `.env`, since those of the backup may be no more."""
-    login = context.pve.login(gone.node.name)
-    node = network_validator.with_vlans(context.pve, gone.node)
-    yield f"{login} {shlex.join(['qmrestore', gone.last.volume, str(vmid), '--storage', node.disk_storage])}"
-    there = {one.name for one in context.pve.bridges(node.name)}
+def _restore_commands(context: Context, missing: Gone, vmid: int) -> Iterator[str]:
+    """Yield the commands that restore the VM with the storage and bridges of `.env`, as the old ones may be gone."""
+    login = context.pve.login(missing.node.name)
+    node = network_validator.with_vlans(context.pve, missing.node)
+    yield f"{login} {shlex.join(['qmrestore', missing.last.volume, str(vmid), '--storage', node.disk_storage])}"
+    available = {bridge.name for bridge in context.pve.bridges(node.name)}
     changes = []
-    for key in sorted(gone.vm.config.macs):
-        card = gone.vm.values[key]
+    for key in sorted(missing.vm.config.macs):
+        nic = missing.vm.values[key]
         position = int(key.removeprefix("net"))
-        if (bridge := re.search(r"(?<=bridge=)[^,]+", card)) is None or bridge[0] in there:
+        if (bridge := re.search(r"(?<=bridge=)[^,]+", nic)) is None or bridge[0] in available:
             continue
         if position < len(node.bridges):
-            changes += [f"--{key}", card.replace(f"={bridge[0]}", f"={node.bridges[position].partition(',')[0]}")]
+            changes += [f"--{key}", nic.replace(f"={bridge[0]}", f"={node.bridges[position].partition(',')[0]}")]
         else:
             changes += ["--delete", key]
     if changes:
         yield f"{login} {shlex.join(['qm', 'set', str(vmid), *changes])}"
 
 
-def _starting(context: Context, gone: Gone, vmid: int) -> Iterator[str]:
-    """For a VM that needs nothing of the file. It lets in the keys of its time, which this machine's may not be."""
+def _start_commands(context: Context, missing: Gone, vmid: int) -> Iterator[str]:
+    """Yield the commands that start a VM which needs nothing from the backup file.
+
+    The VM accepts the SSH keys from the time of its backup, which may not include this machine's.
+    """
     guest = context.config.guest
-    node = gone.node.name
-    values = gone.vm.values
+    node = missing.node.name
+    values = missing.vm.values
     yield f"{context.pve.login(node)} qm start {vmid}"
     yield "sleep 60"
-    if guest.public_keys_file and with_keys_of(guest, gone.vm.config):
+    if guest.public_keys_file and with_keys_of(guest, missing.vm.config):
         yield key_adding(context.pve, node, vmid, values.get("ciuser", guest.user), as_typed(guest.public_keys_file))
     # A plain run reports the data disk of a restored VM as old; this command accepts it.
-    yield command("data-disk", gone.vm.config.name) if is_in_use(gone.vm.config) else command()
+    yield command("data-disk", missing.vm.config.name) if is_in_use(missing.vm.config) else command()
