@@ -1,4 +1,4 @@
-"""The disk on which a VM keeps its k3s data, so that a new system goes on as the same member. Pure functions."""
+"""The data disk, which holds a VM's k3s data so that a rebuilt VM rejoins as the same Node. Pure functions."""
 
 from __future__ import annotations
 
@@ -11,80 +11,81 @@ from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 SERIAL = "homelab-data"
-"""Tells the disk from all others, in Proxmox and in the VM. Its slot does not: people may move it."""
+"""Identifies the disk in Proxmox and in the VM. The slot cannot do that, because users may move the disk."""
 SLOTS = tuple(f"scsi{number}" for number in (*range(20, 31), *range(19, 0, -1)))
-"""Where to plug it in, the best slot first: people count theirs from 0."""
+"""The slots to attach the disk to, in order of preference. Users number their own disks from 0."""
 FOLDERS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/rancher")
-"""What is on the disk, and mounted where k3s looks for it. Never a folder deeper: the scripts of k3s unmount those."""
+"""The directories that are mounted from the disk. Never use deeper ones, because k3s's scripts unmount those."""
 LARGEST_SYSTEM_BYTES = 16 * GIB
 OPTIONS = f"serial={SERIAL},discard=on,iothread=1"
 
 
 def options_in(config: VmConfig) -> str:
-    """For a disk that is added. With another controller, as of the older script, each start would warn of iothread."""
+    """Return the drive options for adding a data disk to this VM.
+
+    With another SCSI controller, such as the one the legacy script used, iothread would cause a warning at every start.
+    """
     return OPTIONS if config.values.get("scsihw") == "virtio-scsi-single" else OPTIONS.removesuffix(",iothread=1")
 
 
 class Sizes(NamedTuple):
-    """How VM_DISK_SIZE is shared between the disks of a VM."""
+    """How VM_DISK_SIZE is split between a VM's OS disk and its data disk."""
 
     system_bytes: int
     data_gib: int
 
 
 def shared(size_bytes: int) -> Sizes:
-    """16 GiB for the system and the rest for the data; half each of less than 32 GiB."""
+    """Split a size into 16 GiB for the OS and the rest for data. Below 32 GiB, each disk gets half."""
     data_gib = max(1, int(size_bytes - min(LARGEST_SYSTEM_BYTES, size_bytes // 2)) // GIB)
     return Sizes(size_bytes - data_gib * GIB, data_gib)
 
 
 def drive_of(config: VmConfig) -> Drive | None:
-    """The VM's data disk; None if it has none, or if that is unplugged."""
+    """Return the VM's data disk, or None if it has none or the disk is detached."""
     return next((drive for drive in config.drives if drive.options.get("serial") == SERIAL), None)
 
 
 def size_of_system(config: VmConfig, size_bytes: int) -> int:
-    """The size of the VM's system disk, if VM_DISK_SIZE is `size_bytes`."""
+    """Return the size of the VM's OS disk in bytes, given a VM_DISK_SIZE of `size_bytes`."""
     return shared(size_bytes).system_bytes if drive_of(config) else size_bytes
 
 
 def free_slot(config: VmConfig) -> str:
-    """Raises StopIteration if all SCSI slots are taken."""
+    """Return the best free SCSI slot. Raise StopIteration if all are taken."""
     return next(slot for slot in SLOTS if slot not in config.values)
 
 
-# --- what the VM's notes say of it ------------------------------------------------------------------------------------
+# --- the data disk's record in the VM's notes -------------------------------------------------------------------------
 
 
 class Use(Enum):
-    """What came of mounting a data disk in a VM.
-
-    NOT_YET: k3s still has its data on the system disk, since `homelab data-disk` has not ended. NEW_SYSTEM: the system
-    has got what belonged to the one before, also its SSH host keys. FOUND_LATE: the system did not find the disk at its
-    boot, so that k3s did not come up with it.
-    """
+    """The result of mounting a data disk in a VM."""
 
     NOT_YET = "not yet"
+    """k3s still keeps its data on the OS disk, because `homelab data-disk` has not finished."""
     IN_USE = "in use"
     FOUND_LATE = "found late"
+    """The OS did not find the disk at boot, so k3s did not start with it."""
     NEW_SYSTEM = "by a new system"
+    """A new OS has taken over the previous one's data, including its SSH host keys."""
 
 
 def is_in_use(config: VmConfig) -> bool:
-    """Is the VM's k3s on its data disk? Then a new system goes on as the same member."""
+    """Return True if k3s keeps its data on the data disk, so that a new OS rejoins as the same Node."""
     return drive_of(config) is not None and not vm_notes.read(config).is_data_disk_new
 
 
 def is_use_noted(config: VmConfig) -> bool:
-    """Do the VM's notes name the data disk that it has, and say that the VM finds it by its UUID?"""
+    """Return True if the VM's notes record its current data disk, and that the VM mounts it by UUID."""
     record = vm_notes.read(config)
     drive = drive_of(config)
-    is_named = bool(record.data_disk and drive and record.data_disk[::2] == (drive.volume, config.generation))
-    return is_named and record.is_disk_by_uuid
+    is_recorded = bool(record.data_disk and drive and record.data_disk[::2] == (drive.volume, config.generation))
+    return is_recorded and record.is_disk_by_uuid
 
 
 def with_use_noted(record: VmRecord, now: float) -> VmRecord:
-    """With the data disk that the VM has and since when, which it finds by its UUID. `now` is Unix time."""
+    """Return the record with the current data disk marked as in use and mounted by UUID. `now` is Unix time."""
     if (drive := drive_of(record.config)) is None:
         return record
     disk = DataDisk(drive.volume, record.data_disk.since if record.data_disk else now, record.config.generation)
@@ -95,15 +96,22 @@ def with_use_noted(record: VmRecord, now: float) -> VmRecord:
 
 
 def is_restored(config: VmConfig) -> bool:
-    """Was the VM restored from a backup, or rolled back to a snapshot, since its data disk was last in use?"""
-    known = vm_notes.read(config).data_disk
-    before = known.generation if known else ""
-    now = config.generation
-    return drive_of(config) is not None and "" not in (before, now) and before != now
+    """Return True if the VM was restored from a backup or snapshot since its data disk was last in use."""
+    recorded_disk = vm_notes.read(config).data_disk
+    recorded_generation = recorded_disk.generation if recorded_disk else ""
+    generation = config.generation
+    return (
+        drive_of(config) is not None
+        and "" not in (recorded_generation, generation)
+        and recorded_generation != generation
+    )
 
 
 def came_back(config: VmConfig, known: DataDisk, restored_at: float | None) -> bool:
-    """Is the VM from a backup or snapshot, with or without its data disk? For the arguments see `trouble`."""
+    """Return True if the VM comes from a backup or snapshot, with or without its data disk.
+
+    `known` and `restored_at` have the same meaning as in `find_data_problem`.
+    """
     has_other_generation = "" not in (known.generation, config.generation) and known.generation != config.generation
     return has_other_generation or (restored_at is not None and restored_at > known.since)
 
@@ -121,45 +129,48 @@ def is_rebuild_mark_stale(config: VmConfig) -> bool:
 
 
 def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_shared: bool) -> Problem | None:
-    """Why the VM's k3s data is not what it was; None if it is. `known` is the disk on which it was last seen.
+    """Return the problem if the VM's k3s data is stale, detached or lost, or None if it is intact.
 
-    `restored_at` is when the VM came back from a backup or snapshot, None if unknown. `is_shared`: it is one of several
-    members of etcd. Old data under the name of a living one costs writes that the cluster has confirmed.
+    `known` is the disk on which the data was last seen. `restored_at` is when the VM was restored from a backup or
+    snapshot, or None if that is unknown. `is_shared` means that the VM is one of several etcd members. Starting such a
+    member with stale data loses writes that the cluster has already confirmed.
     """
     config = vm.config
     since = vm_notes.stamp(known.since)
-    replace = command(f"--replace {config.name}")
-    restored = (
-        f"the VM came back from a backup or snapshot{f' at {vm_notes.stamp(restored_at)}' if restored_at else ''}"
-    )
-    stay = _staying(vm, is_shared=is_shared)
+    rebuild_command = command(f"--replace {config.name}")
+    restore_time = f" at {vm_notes.stamp(restored_at)}" if restored_at else ""
+    restored = f"the VM came back from a backup or snapshot{restore_time}"
+    keep_cure = _keep_restored_cure(vm, is_shared=is_shared)
     if is_restored(config):
-        cure = f"{stay}; or, for a fresh Ubuntu with that data: {replace}"
+        cure = f"{keep_cure}; or, for a fresh Ubuntu with that data: {rebuild_command}"
         return Problem("it has old k3s data", f"{restored}; its data disk was in use since {since}", cure)
     if drive_of(config):
         return None
-    is_older = came_back(config, known, restored_at)
+    has_older_data = came_back(config, known, restored_at)
     if slot := next((drive.key for drive in config.drives if drive.volume == known.volume), ""):
         why = f"{known.volume} has its k3s data since {since}"
-        what = "unplugged"
-        plug = f"qm set {vm.vmid} --{free_slot(config)} {known.volume},{OPTIONS}"
-        if not slot.startswith("unused"):  # as Proxmox' web interface attaches an unused disk
-            what = f"plugged in as {slot} without its serial"
-            plug = f"qm set {vm.vmid} --delete {slot}; {plug}"
-        if not is_older:
-            return Problem(f"its data disk is {what}", why, f"on {vm.node}, while it is off: {plug}")
-        off = f"qm shutdown {vm.vmid} --timeout 300; " if vm.is_running else ""
-        cure = f"{stay}; or, for a fresh Ubuntu with the newer data, on {vm.node}: {off}{plug}; then: {replace}"
-        return Problem(f"its data disk is {what}", f"{why}; {restored}, with older data", cure)
+        disk_state = "unplugged"
+        attach_command = f"qm set {vm.vmid} --{free_slot(config)} {known.volume},{OPTIONS}"
+        if not slot.startswith("unused"):  # the Proxmox web interface attaches an unused disk without its serial
+            disk_state = f"plugged in as {slot} without its serial"
+            attach_command = f"qm set {vm.vmid} --delete {slot}; {attach_command}"
+        if not has_older_data:
+            return Problem(f"its data disk is {disk_state}", why, f"on {vm.node}, while it is off: {attach_command}")
+        shutdown_command = f"qm shutdown {vm.vmid} --timeout 300; " if vm.is_running else ""
+        cure = (
+            f"{keep_cure}; or, for a fresh Ubuntu with the newer data, on {vm.node}: "
+            f"{shutdown_command}{attach_command}; then: {rebuild_command}"
+        )
+        return Problem(f"its data disk is {disk_state}", f"{why}; {restored}, with older data", cure)
     why = f"{known.volume}, in use since {since}, is not in its configuration any more"
-    if is_older:
-        return Problem("it has lost its data disk", f"{why}; {restored}, with older data", stay)
+    if has_older_data:
+        return Problem("it has lost its data disk", f"{why}; {restored}, with older data", keep_cure)
     cure = f"restore the VM from a backup; or, to do without that data: {command(f'--force-replace {config.name}')}"
     return Problem("it has lost its data disk", why, cure)
 
 
-def _staying(vm: VmFacts, *, is_shared: bool) -> str:
-    """How to go on with the system and the data of a backup or snapshot. `data-disk` notes what is in use then."""
+def _keep_restored_cure(vm: VmFacts, *, is_shared: bool) -> str:
+    """Return the cure for keeping the restored OS and data. `data-disk` then records which disk is in use."""
     name = vm.config.name.lower()
     steps = [] if vm.is_running else [f"on {vm.node}: qm start {vm.vmid}"]
     steps.append(f"run: {command(f'data-disk {name}')}")

@@ -1,4 +1,4 @@
-"""Decides what happens to each VM from the observed facts. Pure: no calls, no clock."""
+"""Decides what happens to each VM, based on the observed facts. Pure: no I/O and no clock."""
 
 from __future__ import annotations
 
@@ -38,96 +38,102 @@ from homelab.state import vm_notes
 from homelab.state.legacy.replacements import resumed
 from homelab.state.vm_notes import stamp
 
-# --- VMs that are down, or to be replaced -----------------------------------------------------------------------------
+# --- VMs that are down or need a rebuild ------------------------------------------------------------------------------
 
 
 def plan_down(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
-    """The plan for a stopped or paused VM, by the first rule that applies."""
+    """Return the plan for a stopped or paused VM. The first rule that applies decides."""
     stopped_vm = config.policy.stopped_vm
     token = config.api.token
-    if choice := _keep_reason(node, stopped_vm):
-        return NodePlan(node, Action.KEEP, choice, rule=Rule.CHOICE)
+    if keep_reason := _keep_reason(node, stopped_vm):
+        return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)
     if has_just_booted(node):
-        return _after_boot(node)
-    is_attended = not config.request.is_unattended
-    is_cut_off = node.power.host_booted_after_vm and (is_attended or not node.power.was_stopped_since_boot)
-    if is_power_cut or is_cut_off:
-        trouble = node.power.clock_trouble
-        cause = f"; {trouble}, so it may have been a power cut" if trouble else ", as after a power cut"
-        return _start_first(node, f"{node.reason}{cause}", Rule.POWER_CUT, is_attended=is_attended)
+        return _plan_after_boot(node)
+    is_interactive = not config.request.is_unattended
+    went_down_with_host = node.power.host_booted_after_vm and (is_interactive or not node.power.was_stopped_since_boot)
+    if is_power_cut or went_down_with_host:
+        clock_problem = node.power.clock_trouble
+        cause = f"; {clock_problem}, so it may have been a power cut" if clock_problem else ", as after a power cut"
+        return _plan_start_first(node, f"{node.reason}{cause}", Rule.POWER_CUT, is_interactive=is_interactive)
     if stopped_vm is StoppedVm.START:
-        return _start_first(node, f"{node.reason}; STOPPED_VM=start", Rule.START, is_attended=is_attended)
-    if not is_attended:
-        return _unattended(node, token, k3s)
-    return _replace_attended(node, token)
+        return _plan_start_first(node, f"{node.reason}; STOPPED_VM=start", Rule.START, is_interactive=is_interactive)
+    if not is_interactive:
+        return _plan_unattended(node, token, k3s)
+    return _plan_interactive(node, token)
 
 
-def _start_first(node: NodeFacts, reason: str, rule: Rule, *, is_attended: bool) -> NodePlan:
-    """Start it. If its last start failed, a run by hand replaces it, where nothing forbids that."""
-    may_replace = is_attended and not node.guards and not node.past.was_replaced_recently
+def _plan_start_first(node: NodeFacts, reason: str, rule: Rule, *, is_interactive: bool) -> NodePlan:
+    """Plan to start the VM. If its last start failed, an interactive run rebuilds it unless that is forbidden."""
+    may_replace = is_interactive and not node.guards and not node.past.was_replaced_recently
     if may_replace and node.power.start_failure:
         return _replace(node, reason, rule)
     return start_plan(node, reason, rule)
 
 
 def is_replaced_next(node: NodeFacts, config: Config) -> bool:
-    """Would the next run by hand replace this VM, which did not start?"""
-    by_hand = replace(config, request=Request())
-    planned = plan_down(node, by_hand, K3sFacts(is_wanted=False), is_power_cut=False)
-    return _within_limit([planned], config.policy.max_replacements)[0].action is Action.REPLACE
+    """Return True if the next interactive run would rebuild this VM, which has failed to start."""
+    interactive_config = replace(config, request=Request())
+    node_plan = plan_down(node, interactive_config, K3sFacts(is_wanted=False), is_power_cut=False)
+    return _apply_rebuild_limit([node_plan], config.policy.max_replacements)[0].action is Action.REPLACE
 
 
-def _replace_attended(node: NodeFacts, token: ApiToken | None) -> NodePlan:
-    """Replace it even if a user switched it off, as one does with a stuck VM; the plan says who did, and when."""
+def _plan_interactive(node: NodeFacts, token: ApiToken | None) -> NodePlan:
+    """Plan a rebuild even if a user stopped the VM, because that is what people do with a stuck VM.
+
+    The plan's reason says who stopped it and when.
+    """
     task = switched_off_by_another(node, token)
     if task is None:
         return _replace(node, node.reason, Rule.BY_HAND)
-    planned = _replace(
-        node, f"{node.reason}; {_user_of(task)} switched it off at {stamp(task.start_time)}", Rule.BY_HAND
+    node_plan = _replace(
+        node, f"{node.reason}; {_format_user(task)} switched it off at {stamp(task.start_time)}", Rule.BY_HAND
     )
     tags = ";".join(sorted(node.found.config.tags | {TAG_KEEP}))
-    keep = f"to keep it off, on {node.name}: qm set {node.found.vmid} --tags '{tags}'"
-    return planned._replace(note=keep) if planned.action is Action.REPLACE else planned
+    keep_hint = f"to keep it off, on {node.name}: qm set {node.found.vmid} --tags '{tags}'"
+    return node_plan._replace(note=keep_hint) if node_plan.action is Action.REPLACE else node_plan
 
 
-def _unattended(node: NodeFacts, token: ApiToken | None, k3s: K3sFacts) -> NodePlan:
-    """Leave it off if a user switched it off; else start it, and replace it if it is down again within 24 h.
+def _plan_unattended(node: NodeFacts, token: ApiToken | None, k3s: K3sFacts) -> NodePlan:
+    """Return the plan of an unattended run for a VM that is down.
 
-    One whose Node a user has cordoned is left off too.
-    A VM that a user paused is resumed once, and left alone when it is paused again. One that a user has started or
-    restarted since is started first once more: somebody may be working on it.
+    The VM stays off if a user stopped it or cordoned its Node. Otherwise it is started, and it is rebuilt if it goes
+    down again within 24 hours.
+
+    A VM that a user paused is resumed once, and left alone if it is paused again. If a user has started or restarted
+    the VM in the meantime, it is started again rather than rebuilt, because someone may be working on it.
     """
-    kinds = STOP_TASKS | PAUSE_TASKS if node.past.had_unattended_start else STOP_TASKS
-    if task := switched_off_by_another(node, token, kinds):
-        reason = f"{node.reason}; switched off by {_user_of(task)} ({task.kind})"
+    task_kinds = STOP_TASKS | PAUSE_TASKS if node.past.had_unattended_start else STOP_TASKS
+    if task := switched_off_by_another(node, token, task_kinds):
+        reason = f"{node.reason}; switched off by {_format_user(task)} ({task.kind})"
         return NodePlan(node, Action.KEEP, reason, rule=Rule.PARKED)
-    if member := _cordoned(node, k3s):
-        reason = f"{node.reason}; its Node is cordoned (kubectl uncordon {member.name} has it started again)"
+    if k3s_node := _find_cordoned_node(node, k3s):
+        reason = f"{node.reason}; its Node is cordoned (kubectl uncordon {k3s_node.name} has it started again)"
         return NodePlan(node, Action.KEEP, reason, rule=Rule.PARKED)
     if node.past.had_unattended_start and not node.power.was_worked_on_since(node.past.unattended_start_at or 0):
         return _replace(node, f"{node.reason} again, within 24 h of an unattended start", Rule.UNATTENDED_REPLACE)
     return start_plan(node, f"{node.reason}; unattended run, so it is started first", Rule.UNATTENDED_START)
 
 
-def _cordoned(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
-    """The VM's Node if a user has cordoned it. Only for a VM that is not `switched_off_by_another`.
+def _find_cordoned_node(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
+    """Return the VM's k3s Node if a user has cordoned it.
 
-    If it was switched off all the same, homelab did that to replace it, here or on another machine, and cordoned it.
+    Call this only for a VM that no user has stopped. If such a VM has a stop task, homelab stopped and cordoned it for
+    a rebuild, on this machine or another.
     """
-    member = k3s.node(node.config.vm_name)
+    k3s_node = k3s.node(node.config.vm_name)
     task = node.power.last_power_task
-    if member is None or member.system_uuid != node.found.config.uuid or not member.is_cordoned:
+    if k3s_node is None or k3s_node.system_uuid != node.found.config.uuid or not k3s_node.is_cordoned:
         return None
-    is_off_by_homelab = task is not None and task.kind in STOP_TASKS
-    return None if node.past.has_cordoned or is_off_by_homelab else member
+    was_stopped_by_homelab = task is not None and task.kind in STOP_TASKS
+    return None if node.past.has_cordoned or was_stopped_by_homelab else k3s_node
 
 
 def switched_off_by_another(
     node: NodeFacts, token: ApiToken | None, kinds: Container[str] = STOP_TASKS
 ) -> TaskRow | None:
-    """The task that stopped the VM, unless homelab did it.
+    """Return the task that stopped the VM, or None if there is none or homelab ran it.
 
-    homelab stops a VM only to replace it; through the API the task also shows its token.
+    homelab stops a VM only to replace it. A task that was started through the API also shows homelab's token.
     """
     task = node.power.last_power_task
     if task is None or task.kind not in kinds or node.past.replacing:
@@ -136,18 +142,20 @@ def switched_off_by_another(
     return None if is_ours else task
 
 
-def _user_of(task: TaskRow) -> str:
+def _format_user(task: TaskRow) -> str:
     return f"{task.user}!{task.token_id}" if task.token_id else task.user
 
 
 def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
-    """Replace it, or start it if a guard, a replacement within 24 h or a cause outside of the VM forbids that."""
+    """Plan a rebuild, or a start if a guard, a rebuild within 24 hours or a cause outside the VM rules it out."""
     if node.guards:
         return guarded_plan(node, rule)
     if node.power.start_failure and node.power.start_failure.is_outside_vm:
         return start_plan(node, reason, rule)
     if not node.past.was_replaced_recently:
-        return NodePlan(node, Action.REPLACE, f"{reason}{_failure(node)}{_overridden(node)}", rule=rule)
+        return NodePlan(
+            node, Action.REPLACE, f"{reason}{_describe_start_failure(node)}{_describe_overridden(node)}", rule=rule
+        )
     problem = Problem(
         f"{node.vm_title} is started, not recreated again",
         f"{node.reason}, and it was recreated less than 24 h ago",
@@ -157,39 +165,41 @@ def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
 
 
 def plan_requested_replacement(node: NodeFacts, asked: str = "replacement requested", *, is_forced: bool) -> NodePlan:
-    """For --replace and --force-replace: the guards apply, the rules about VMs that are down do not."""
-    obstacles = (*(() if is_forced else _soft_guards(node)), *node.guards)
+    """Plan --replace or --force-replace. The guards apply, but the rules for VMs that are down do not."""
+    blockers = node.guards if is_forced else (*_find_overridable_guards(node), *node.guards)
     if not node.is_changeable:
-        return _not_replaced(node, node.reason, node.cure)
-    if obstacles:
-        return _not_replaced(node, *combined(obstacles))
+        return _plan_refusal(node, node.reason, node.cure)
+    if blockers:
+        return _plan_refusal(node, *combined(blockers))
     rule = Rule.FORCED if is_forced else Rule.ASKED
-    return NodePlan(node, Action.REPLACE, f"{node.reason}; {asked}{_overridden(node)}", rule=rule)
+    return NodePlan(node, Action.REPLACE, f"{node.reason}; {asked}{_describe_overridden(node)}", rule=rule)
 
 
-def _overridden(node: NodeFacts) -> str:
-    """Names the guards that an option overrides."""
+def _describe_overridden(node: NodeFacts) -> str:
+    """Return a suffix for the reason that lists the guards overridden by an option."""
     return f", although {'; '.join(guard.sentence for guard in node.overridden)}" if node.overridden else ""
 
 
-def _not_replaced(node: NodeFacts, why: str, cure: str, result: str = "is not replaced") -> NodePlan:
+def _plan_refusal(node: NodeFacts, why: str, cure: str, result: str = "is not replaced") -> NodePlan:
     problem = Problem(f"{node.vm_title} {result}", why, cure)
-    has_its_name = node.found.config.name.lower() == node.config.vm_name  # else it would join under the wrong one
-    action = Action.KEEP if node.found.is_running and has_its_name else Action.NOTHING
+    has_configured_name = (
+        node.found.config.name.lower() == node.config.vm_name
+    )  # else it would join under the wrong one
+    action = Action.KEEP if node.found.is_running and has_configured_name else Action.NOTHING
     return NodePlan(node, action, why, problem, rule=Rule.ASKED)
 
 
-def _soft_guards(node: NodeFacts) -> tuple[Guard, ...]:
-    """Reasons to keep the VM that only --force-replace overrides."""
-    found = []
+def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
+    """Return the reasons to keep the VM that only --force-replace overrides."""
+    soft_guards = []
     if keep_tag_reason(node):
         cure = f"remove the tag (qm set {node.found.vmid} --tags ...), or use --force-replace {node.config.vm_name}"
-        found.append(Guard(f"it has the tag {TAG_KEEP}", cure))
+        soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
     if node.is_down and has_just_booted(node):
         minutes = GRACE_AFTER_BOOT_S // 60
         cure = f"wait until it has been up for {minutes} minutes, or use --force-replace {node.config.vm_name}"
-        found.append(Guard(f"its host has just booted ({_since_boot(node)})", cure))
-    return tuple(found)
+        soft_guards.append(Guard(f"its host has just booted ({_describe_uptime(node)})", cure))
+    return tuple(soft_guards)
 
 
 def _keep_reason(node: NodeFacts, stopped_vm: StoppedVm) -> str:
@@ -199,40 +209,40 @@ def _keep_reason(node: NodeFacts, stopped_vm: StoppedVm) -> str:
 
 
 def stays_off(node: NodeFacts, stopped_vm: StoppedVm) -> bool:
-    """Do settings or its tag keep the VM off, whatever stopped it?"""
+    """Return True if a setting or a tag keeps the VM off, whatever stopped it."""
     return not node.config.is_enabled or _keep_reason(node, stopped_vm) != ""
 
 
 def keep_tag_reason(node: NodeFacts) -> str:
-    """Empty if the VM does not have the tag homelab-keep."""
+    """Return the reason to keep a VM that has the tag homelab-keep, or an empty string."""
     if TAG_KEEP in node.found.config.tags:
         return f"{node.reason}; it has the tag {TAG_KEEP}"
     return ""
 
 
 def has_just_booted(node: NodeFacts) -> bool:
-    """May Proxmox still be starting the host's VMs? True if its uptime is unknown."""
+    """Return True if Proxmox may still be starting the host's VMs, or if the host's uptime is unknown."""
     return node.power.host_uptime_s is None or node.power.host_uptime_s < GRACE_AFTER_BOOT_S
 
 
-def _since_boot(node: NodeFacts) -> str:
+def _describe_uptime(node: NodeFacts) -> str:
     uptime_s = node.power.host_uptime_s
     return "its uptime cannot be read" if uptime_s is None else f"up for only {uptime_s // 60} min"
 
 
-def _after_boot(node: NodeFacts) -> NodePlan:
-    """On a host that has just booted no VM is deleted, and Proxmox itself starts those with onboot=1."""
-    since = _since_boot(node)
+def _plan_after_boot(node: NodeFacts) -> NodePlan:
+    """Plan a VM on a host that has just booted. Nothing is deleted, and Proxmox starts VMs with onboot=1."""
+    uptime = _describe_uptime(node)
     if not node.found.config.starts_on_boot:
-        return start_plan(node, f"{node.reason}; host: {since}", Rule.GRACE)
-    starts = "starts"
+        return start_plan(node, f"{node.reason}; host: {uptime}", Rule.GRACE)
+    verb = "starts"
     cure = f"run again when the host has been up for {GRACE_AFTER_BOOT_S // 60} minutes"
     if node.power.host_uptime_s is None:
-        starts = "may be starting"
+        verb = "may be starting"
         cure = f"run again; if that stays so, give the API token Sys.Audit on /nodes/{node.name}"
     problem = Problem(
         f"{node.vm_title} is {node.verdict.value}",
-        f"host {node.name}: {since}, and Proxmox {starts} the VM by itself (onboot=1)",
+        f"host {node.name}: {uptime}, and Proxmox {verb} the VM by itself (onboot=1)",
         cure,
     )
     return NodePlan(node, Action.KEEP, problem.why, problem, rule=Rule.GRACE)
@@ -241,21 +251,24 @@ def _after_boot(node: NodeFacts) -> NodePlan:
 def start_plan(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
     if not _may_start(node):
         return guarded_plan(node, rule)
-    return NodePlan(node, Action.START, f"{reason}{_failure(node)}", rule=rule)
+    return NodePlan(node, Action.START, f"{reason}{_describe_start_failure(node)}", rule=rule)
 
 
-def _failure(node: NodeFacts) -> str:
+def _describe_start_failure(node: NodeFacts) -> str:
     return f"; its last start failed: {node.power.start_failure.why}" if node.power.start_failure else ""
 
 
 def guarded_plan(node: NodeFacts, rule: Rule | None = None) -> NodePlan:
-    """The VM must not be deleted. If it is down it is started, unless it is a template, locked or managed by HA."""
+    """Return the plan for a VM that a guard protects from deletion.
+
+    A VM that is down is started, unless it is a template, is locked, is managed by HA or has stale etcd data.
+    """
     may_start = node.is_down and _may_start(node)
-    done = "is started, not replaced" if may_start else "is kept"
+    result = "is started, not replaced" if may_start else "is kept"
     why, cure = combined(node.guards)
     if may_start:
         cure = f"only to have it made anew: {cure}"
-    problem = Problem(f"{node.vm_title} {done}", f"{node.reason}, but {why}", cure)
+    problem = Problem(f"{node.vm_title} {result}", f"{node.reason}, but {why}", cure)
     return NodePlan(node, Action.START if may_start else Action.NOTHING, problem.why, problem, rule=rule)
 
 
@@ -268,9 +281,10 @@ def _may_start(node: NodeFacts) -> bool:
 
 
 def plan(config: Config, facts: Facts) -> Plan:
-    """Decide for every node of this run, in the order of n.
+    """Return the plan for every node of this run, ordered by node number.
 
-    Whether there was a power cut is judged over all nodes. Beyond MAX_REPLACEMENTS, VMs are started instead.
+    All configured nodes count when deciding whether there was a power cut. Once MAX_REPLACEMENTS is reached, the
+    remaining VMs are started instead of rebuilt.
     """
     request = config.request
     facts = facts._replace(nodes=tuple(guards.of_node(node, facts.k3s, request) for node in facts.nodes))
@@ -278,83 +292,101 @@ def plan(config: Config, facts: Facts) -> Plan:
     included = [node for node in facts.nodes if request.is_worked_on(node.config.number)]
     others = tuple(node for node in facts.nodes if not request.is_worked_on(node.config.number))
     nodes = [_plan_node(node, config, facts.k3s, is_power_cut=is_power_cut) for node in included]
-    limited = _within_limit(nodes, config.policy.max_replacements)
-    started = (Action.START, Action.REPLACE)
-    roles = {node.name: _server_role(node, facts) for node in limited if node.action in started}
-    limited = tuple(_as_k3s_server(node, roles.get(node.name, "")) for node in limited)
+    limited = _apply_rebuild_limit(nodes, config.policy.max_replacements)
+    starting_actions = (Action.START, Action.REPLACE)
+    roles = {node.name: _describe_server_role(node, facts) for node in limited if node.action in starting_actions}
+    limited = tuple(_add_server_role(node, roles.get(node.name, "")) for node in limited)
     is_k3s_started = any(roles.values())
     k3s = facts.k3s
     if is_k3s_started and k3s.problem:
         k3s = k3s._replace(problem=k3s.problem._replace(cure=f"start its server: {command()}"))
-    decided = tuple(
+    node_plans = tuple(
         plan_updates(node.facts) if request.for_vm(node.config.number).operation is Operation.UPDATE_OS else node
-        for node in _told_if_none_runs(limited, others)
+        for node in _flag_if_all_off(limited, others)
     )
-    return Plan(decided, k3s, config.warnings, others, is_k3s_started=is_k3s_started)
+    return Plan(node_plans, k3s, config.warnings, others, is_k3s_started=is_k3s_started)
 
 
-def _server_role(node: NodePlan, facts: Facts) -> str:
-    """What to say of a VM that is started or recreated, if k3s may answer again then, and does not now; else empty."""
+def _describe_server_role(node: NodePlan, facts: Facts) -> str:
+    """Describe the role of a VM that is about to boot, if that may bring back an unreachable k3s cluster.
+
+    Return an empty string otherwise.
+    """
     if facts.k3s.problem is None:
         return ""
     vm = node.facts.found
-    tagged = [one.vm for one in facts.nodes if one.vm and TAG_SERVER in one.vm.config.tags]
-    servers = {*facts.k3s.known_servers, *(one.config.uuid for one in tagged)}
+    tagged_vms = [other.vm for other in facts.nodes if other.vm and TAG_SERVER in other.vm.config.tags]
+    servers = {*facts.k3s.known_servers, *(tagged_vm.config.uuid for tagged_vm in tagged_vms)}
     if vm.config.uuid in servers:
         return f"it is {'the' if len(servers) == 1 else 'a'} k3s server"
-    may_be_one = not servers and was_member(vm) and TAG_AGENT not in vm.config.tags
-    return "it may be a k3s server" if may_be_one else ""
+    may_be_server = not servers and was_member(vm) and TAG_AGENT not in vm.config.tags
+    return "it may be a k3s server" if may_be_server else ""
 
 
-def _as_k3s_server(node: NodePlan, role: str) -> NodePlan:
-    """That k3s cannot be asked is no reason to warn that its own server is started."""
+def _add_server_role(node: NodePlan, role: str) -> NodePlan:
+    """Add the server role to the reason, and drop the warning: k3s is unreachable because this server is down."""
     if not role:
         return node
     reason = node.facts.reason if node.problem else node.reason
     return node._replace(reason=f"{reason}; {role}", problem=None)
 
 
-def _told_if_none_runs(nodes: Sequence[NodePlan], others: Sequence[NodeFacts]) -> tuple[NodePlan, ...]:
-    """If this run would leave every VM off, that is a problem of each, unless a tag or NODE_ENABLED_n wants it so.
+def _flag_if_all_off(nodes: Sequence[NodePlan], others: Sequence[NodeFacts]) -> tuple[NodePlan, ...]:
+    """Add a problem to each stopped VM if this run would leave all VMs off.
 
-    One VM that somebody has switched off is none, but all of them may have been switched off by a UPS.
+    VMs that a tag or NODE_ENABLED_n keeps off are exempt. One stopped VM is not a problem, but if all are stopped, a
+    UPS may have shut them down.
     """
     is_any_up = any(node.ends_running or (node.facts.vm and node.facts.vm.is_running) for node in nodes)
-    if is_any_up or any(node.vm and node.vm.is_running for node in others) or any(node.problem for node in nodes):
+    is_any_other_up = any(node.vm and node.vm.is_running for node in others)
+    if is_any_up or is_any_other_up or any(node.problem for node in nodes):
         return tuple(nodes)
-    off = [node for node in nodes if node.facts.is_down and node.config.is_enabled and not keep_tag_reason(node.facts)]
-    return tuple(node._replace(problem=_none_runs(node, len(off))) if node in off else node for node in nodes)
+    left_off = [
+        node for node in nodes if node.facts.is_down and node.config.is_enabled and not keep_tag_reason(node.facts)
+    ]
+    return tuple(
+        node._replace(problem=_all_off_problem(node, len(left_off))) if node in left_off else node for node in nodes
+    )
 
 
-def _none_runs(node: NodePlan, count: int) -> Problem:
-    """Two or more that are down are started by a run by hand, as after a power cut."""
-    is_started = count > 1 and node.rule is Rule.PARKED
-    start = f"to start them: {command()}" if is_started else f"on {node.name}: qm start {node.facts.found.vmid}"
+def _all_off_problem(node: NodePlan, off_count: int) -> Problem:
+    """Return the problem for a VM that is left off while no other VM runs.
+
+    If two or more are down, an interactive run starts them, as it does after a power cut.
+    """
+    run_starts_them = off_count > 1 and node.rule is Rule.PARKED
+    start_hint = (
+        f"to start them: {command()}" if run_starts_them else f"on {node.name}: qm start {node.facts.found.vmid}"
+    )
     what = f"{node.facts.vm_title} is left off, and no other VM runs"
-    return Problem(what, node.reason, f"{start}; to keep a VM off, give it the tag {TAG_KEEP}")
+    return Problem(what, node.reason, f"{start_hint}; to keep a VM off, give it the tag {TAG_KEEP}")
 
 
 def _is_power_cut(config: Config, facts: Facts) -> bool:
-    """Are two or more VMs down that should run? With --cron, those that a user stopped or cordoned do not count."""
+    """Return True if two or more VMs that should be running are down.
+
+    With --cron, VMs that a user stopped or cordoned do not count.
+    """
     down = [node for node in facts.nodes if node.is_off and not stays_off(node, config.policy.stopped_vm)]
     if config.request.is_unattended:
-        by_hand = STOP_TASKS | PAUSE_TASKS
+        task_kinds = STOP_TASKS | PAUSE_TASKS
         down = [
             node
             for node in down
-            if not switched_off_by_another(node, config.api.token, by_hand) and not _cordoned(node, facts.k3s)
+            if not switched_off_by_another(node, config.api.token, task_kinds)
+            and not _find_cordoned_node(node, facts.k3s)
         ]
     return len(down) >= 2
 
 
-def _within_limit(nodes: Sequence[NodePlan], limit: int) -> tuple[NodePlan, ...]:
-    """Replacements that earlier runs began are always finished, and counted first."""
-    left = limit - sum(node.resumes_replacement for node in nodes)
+def _apply_rebuild_limit(nodes: Sequence[NodePlan], limit: int) -> tuple[NodePlan, ...]:
+    """Turn rebuilds beyond MAX_REPLACEMENTS into starts. Resumed rebuilds count first and always finish."""
+    remaining = limit - sum(node.resumes_replacement for node in nodes)
     limited = []
     for node in nodes:
         if node.rule is not None and node.counts_as_replacement:
-            left -= 1
-            if left < 0:
+            remaining -= 1
+            if remaining < 0:
                 reason = f"{node.reason}; MAX_REPLACEMENTS={limit} is reached"
                 node = start_plan(node.facts, reason, node.rule)
         limited.append(node)
@@ -367,19 +399,26 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         return _plan_disabled(node, is_named=request.has_operation)
     if node.verdict is Verdict.UNFINISHED and node.past.claimed_by:
         return _plan_claimed(node)
-    begun = node.past.rebuild if node.verdict is Verdict.UNFINISHED else None
-    if request.operation is Operation.UNDO and node.vm and (begun is None or begun.is_new):
+    pending_rebuild = node.past.rebuild if node.verdict is Verdict.UNFINISHED else None
+    if request.operation is Operation.UNDO and node.vm and (pending_rebuild is None or pending_rebuild.is_new):
         return _plan_undo(node)
-    if request.operation is Operation.ADD_DATA_DISK and node.vm and not begun:
-        return _plan_move(node)
-    if (not request.has_operation and _is_still_due(node)) or (begun and _is_copying(node, begun, k3s)):
+    if request.operation is Operation.ADD_DATA_DISK and node.vm and not pending_rebuild:
+        return _plan_data_disk(node)
+    if (not request.has_operation and _is_still_due(node)) or (
+        pending_rebuild and _is_copying(node, pending_rebuild, k3s)
+    ):
         return NodePlan(node, Action.REPLACE, "an earlier run had begun to rebuild it")
-    if begun:
-        what = "rebuild it" if begun.is_new else "bring its earlier system back"
+    if pending_rebuild:
+        what = "rebuild it" if pending_rebuild.is_new else "bring its earlier system back"
         return NodePlan(node, Action.FINISH, f"an earlier run had begun to {what}")
     if request.has_operation and node.vm:
-        asked = "replacement requested" if request.is_named else "there is a newer image"
-        return plan_requested_replacement(node, asked, is_forced=request.force)
+        request_reason = "replacement requested" if request.is_named else "there is a newer image"
+        return plan_requested_replacement(node, request_reason, is_forced=request.force)
+    return _plan_by_verdict(node, config, k3s, is_power_cut=is_power_cut)
+
+
+def _plan_by_verdict(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
+    """Plan a node from the state of its VM, when no requested operation or pending rebuild applies."""
     match node.verdict:
         case Verdict.UNREACHABLE if node.may_be_off:
             return NodePlan(node, Action.NOTHING, node.reason)
@@ -387,103 +426,103 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
             what = f"{node.vm_title} is kept" if node.vm else f"{node.name}: nothing done"
             return NodePlan(node, Action.NOTHING, node.reason, Problem(what, node.reason, node.cure))
         case Verdict.HEALTHY | Verdict.JOINING:
-            return NodePlan(node, Action.KEEP, node.reason, note=_changed_settings(node))
+            return NodePlan(node, Action.KEEP, node.reason, note=_describe_changed_settings(node))
         case Verdict.ABSENT:
             return _plan_absent(node, k3s)
         case Verdict.UNFINISHED:
             return _plan_unfinished(node, config)
-    planned = plan_down(node, config, k3s, is_power_cut=is_power_cut)
-    return resumed(planned, k3s) if planned.rule not in (Rule.CHOICE, Rule.GRACE) else planned
+    node_plan = plan_down(node, config, k3s, is_power_cut=is_power_cut)
+    return resumed(node_plan, k3s) if node_plan.rule not in (Rule.CHOICE, Rule.GRACE) else node_plan
 
 
 def _is_still_due(node: NodeFacts) -> bool:
-    """Does the VM run its old system only because a run was broken off while its k3s data moved, or just after?"""
+    """Return True if the VM runs its old OS only because a run was interrupted during or after data migration."""
     if not (node.past.is_due and node.found.is_running and node.is_changeable) or node.verdict is Verdict.UNKNOWN:
         return False
-    begun = node.past.rebuild
-    has_old_system = begun is None or node.found.config.volume(begun.drive) == begun.volume
-    return has_old_system and not node.guards and not keep_tag_reason(node)
+    pending_rebuild = node.past.rebuild
+    has_old_os = pending_rebuild is None or node.found.config.volume(pending_rebuild.drive) == pending_rebuild.volume
+    return has_old_os and not node.guards and not keep_tag_reason(node)
 
 
-def _is_copying(node: NodeFacts, begun: Rebuild, k3s: K3sFacts) -> bool:
-    """Was a run broken off before the VM's new system had copied from the old disk? The VM may have to restart then.
+def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s: K3sFacts) -> bool:
+    """Return True if a run was interrupted before the new OS had copied the data from the old disk.
 
-    An old system that is a Ready member again, since somebody has repaired it, stays.
+    The VM may have to restart in that case. If someone has repaired the old OS and its Node is Ready, that OS is kept.
     """
     config = node.found.config
-    is_repaired = config.volume(begun.drive) == begun.volume and k3s.has_ready(node.found)
-    return not is_repaired and (begun.copies_folders or (begun.copies_data and not is_in_use(config)))
+    is_repaired = config.volume(rebuild.drive) == rebuild.volume and k3s.has_ready(node.found)
+    return not is_repaired and (rebuild.copies_folders or (rebuild.copies_data and not is_in_use(config)))
 
 
 def _plan_undo(node: NodeFacts) -> NodePlan:
-    """Have the VM boot from the newest of the system disks that it had before, unless a guard prevents that.
+    """Plan to boot the VM from its most recent previous OS disk, unless a guard prevents it.
 
-    A rebuild that an earlier run began, and that has not changed the VM yet, is given up.
+    A pending rebuild that has not changed the VM yet is abandoned.
     """
-    old = vm_notes.read(node.found.config).previous_system
-    begun = node.past.rebuild
-    if begun and (begun.reads_old_disk or node.found.config.volume(begun.drive) == begun.volume):
+    previous_os = vm_notes.read(node.found.config).previous_system
+    pending = node.past.rebuild
+    if pending and (pending.reads_old_disk or node.found.config.volume(pending.drive) == pending.volume):
         return NodePlan(node, Action.UNDO, "an earlier run had begun to rebuild it")
-    if old is None:
-        return _not_replaced(node, "no disk of an earlier system is left in it", "", "cannot go back")
+    if previous_os is None:
+        return _plan_refusal(node, "no disk of an earlier system is left in it", "", "cannot go back")
     if node.has_stale_etcd_data:
         why = "it came back from a backup or snapshot, and its previous OS would start k3s with stale etcd data"
         cure = f"rebuild it, so that it joins as a new member: {command(f'--replace {node.config.vm_name}')}"
-        return _not_replaced(node, why, cure, "cannot go back")
+        return _plan_refusal(node, why, cure, "cannot go back")
     if node.guards or not node.is_changeable:
         why, cure = combined(node.guards) if node.guards else (node.reason, node.cure)
-        return _not_replaced(node, why, cure, "keeps its present system")
-    return NodePlan(node, Action.UNDO, f"{node.reason}; its system until {stamp(old.replaced_at)} comes back")
+        return _plan_refusal(node, why, cure, "keeps its present system")
+    return NodePlan(node, Action.UNDO, f"{node.reason}; its system until {stamp(previous_os.replaced_at)} comes back")
 
 
-def _plan_move(node: NodeFacts) -> NodePlan:
-    """Move the k3s data of a VM that runs to a disk of its own, while it goes on."""
+def _plan_data_disk(node: NodeFacts) -> NodePlan:
+    """Plan to move the k3s data of a running VM to a data disk while the VM keeps running."""
     result = "gets no data disk"
-    if node.verdict is Verdict.UNKNOWN and not node.found.is_running:  # it may not be safe to just start it
-        return _not_replaced(node, node.reason, node.cure, result)
+    if node.verdict is Verdict.UNKNOWN and not node.found.is_running:  # starting it may be unsafe
+        return _plan_refusal(node, node.reason, node.cure, result)
     if is_in_use(node.found.config):
         reason = "its k3s data is on a disk of its own already"
-        is_to_join = node.verdict is Verdict.JOINING
-        return NodePlan(node, Action.KEEP, node.reason if is_to_join else reason, note="it has a data disk")
+        is_joining = node.verdict is Verdict.JOINING
+        return NodePlan(node, Action.KEEP, node.reason if is_joining else reason, note="it has a data disk")
     if not node.found.is_running:
-        return _not_replaced(node, node.reason, f"{starting(node.found)}; then run this again", result)
+        return _plan_refusal(node, node.reason, f"{starting(node.found)}; then run this again", result)
     if not node.is_changeable:
-        return _not_replaced(node, node.reason, node.cure, result)
+        return _plan_refusal(node, node.reason, node.cure, result)
     return NodePlan(node, Action.MOVE_DATA, "its k3s data gets a disk of its own")
 
 
-def _changed_settings(node: NodeFacts) -> str:
-    """What `.env` says by now of a VM of homelab that was made otherwise; it is not replaced for that."""
-    is_made_for_node = node.found.is_ours and node.found.node == node.name
-    changed = changed_settings(node.config, node.found.config) if is_made_for_node else ()
+def _describe_changed_settings(node: NodeFacts) -> str:
+    """Return a note listing the settings in `.env` that differ from a managed VM. They do not cause a rebuild."""
+    is_managed_on_node = node.found.is_ours and node.found.node == node.name
+    changed = changed_settings(node.config, node.found.config) if is_managed_on_node else ()
     if not changed:
         return ""
     config = node.found.config
-    disk = ""
-    data = drive_of(config)
-    drive = data or config.system_drive
+    resize_hint = ""
+    data_drive = drive_of(config)
+    drive = data_drive or config.system_drive
     if drive and node.config.key("VM_DISK_SIZE") in changed:
-        size = f"{shared(node.config.disk_bytes).data_gib}G" if data else show_size(node.config.disk_bytes)
-        disk = f"; on {node.name}, qm resize {node.found.vmid} {drive.key} {size} grows the disk"
-    return f"{', '.join(changed)}: only for a new VM, see --replace{disk}"
+        size = f"{shared(node.config.disk_bytes).data_gib}G" if data_drive else show_size(node.config.disk_bytes)
+        resize_hint = f"; on {node.name}, qm resize {node.found.vmid} {drive.key} {size} grows the disk"
+    return f"{', '.join(changed)}: only for a new VM, see --replace{resize_hint}"
 
 
 def _plan_disabled(node: NodeFacts, *, is_named: bool) -> NodePlan:
-    """Left alone, which is a problem only if --replace names the node."""
+    """Leave a disabled node alone. That is a problem only if --replace names it."""
     setting = f"{node.config.key('NODE_ENABLED')}=0"
     reason = f"{node.reason}; {setting}" if node.vm else f"{setting}, no VM is wanted there"
-    plan = NodePlan(node, Action.NOTHING, reason)
+    node_plan = NodePlan(node, Action.NOTHING, reason)
     if not is_named:
-        return plan
+        return node_plan
     cure = f"set {node.config.key('NODE_ENABLED')}=1, or leave --replace out"
-    return plan._replace(problem=Problem(f"{node.vm_title} is not replaced", reason, cure))
+    return node_plan._replace(problem=Problem(f"{node.vm_title} is not replaced", reason, cure))
 
 
 def _plan_absent(node: NodeFacts, k3s: K3sFacts) -> NodePlan:
-    """A Ready Node with the VM's name may be this VM, renamed in Proxmox, so no second one is created."""
+    """Plan to create the VM, unless a Ready Node has its name: that may be this VM, renamed in Proxmox."""
     name = node.config.vm_name
-    member = k3s.node(name)
-    if member is None or not member.is_ready:
+    k3s_node = k3s.node(name)
+    if k3s_node is None or not k3s_node.is_ready:
         return NodePlan(node, Action.CREATE, node.reason)
     problem = Problem(
         f"{node.name}: no VM is created",
@@ -495,7 +534,7 @@ def _plan_absent(node: NodeFacts, k3s: K3sFacts) -> NodePlan:
 
 
 def _plan_claimed(node: NodeFacts) -> NodePlan:
-    """A run on another machine is creating it, and could not announce itself by a resource pool."""
+    """Leave the VM to a run on another machine, which is creating it and could not take the cluster lock."""
     problem = Problem(
         f"{node.vm_title} is kept",
         f"another run is creating it: {node.past.claimed_by}",
@@ -506,11 +545,11 @@ def _plan_claimed(node: NodeFacts) -> NodePlan:
 
 
 def _plan_unfinished(node: NodeFacts, config: Config) -> NodePlan:
-    if (choice := keep_tag_reason(node)) and not node.found.is_running:
-        return NodePlan(node, Action.NOTHING, choice)
+    if (keep_reason := keep_tag_reason(node)) and not node.found.is_running:
+        return NodePlan(node, Action.NOTHING, keep_reason)
     task = switched_off_by_another(node, config.api.token) if node.power.was_stopped_since_boot else None
     if task and config.request.is_unattended and not node.found.is_running:
-        return NodePlan(node, Action.NOTHING, f"{node.reason}; switched off by {_user_of(task)} ({task.kind})")
+        return NodePlan(node, Action.NOTHING, f"{node.reason}; switched off by {_format_user(task)} ({task.kind})")
     if node.found.status.status == "running" or not node.power.has_never_run:
         return NodePlan(node, Action.FINISH, node.reason)
     if node.guards:

@@ -1,4 +1,4 @@
-"""Decides which VMs get a fresh system, which only updates, and in what order. Pure functions."""
+"""Decides which VMs `renew` rebuilds, which only get package updates, and in what order. Pure functions."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from homelab.state import vm_notes
 
 
 class Work(Enum):
-    """What a VM gets. FRESH: a new system disk from the newest image. UPDATES: those of its packages."""
+    """The kind of renewal that a VM gets."""
 
     FRESH = "a fresh Ubuntu"
+    """A rebuild from the newest image."""
     UPDATES = "updates of its packages"
     NOTHING = "nothing"
 
 
 class Step(NamedTuple):
-    """What renewal does with the VM of one node.
-
-    `node` is what `--replace` would do with it. `why` and `cure` say why it gets no fresh system, or what that will
-    lack, and what to do about it.
-    """
+    """The renewal of one VM."""
 
     node: NodePlan
+    """What `--replace` would do with the VM."""
     work: Work
     why: str = ""
+    """Why the VM is not rebuilt, or what its new OS will lack."""
     cure: str = ""
     is_named: bool = False
+    """The user named this VM on the command line."""
 
     @property
     def name(self) -> str:
@@ -40,47 +40,51 @@ class Step(NamedTuple):
 
     @property
     def is_begun(self) -> bool:
-        """Had an earlier run begun to give it another system?"""
+        """Return True if an earlier run started to rebuild the VM."""
         return self.node.action is Action.FINISH and self.node.facts.past.rebuild is not None
 
     @property
     def moves_data(self) -> bool:
-        """Does its k3s data get a disk of its own first?"""
+        """Return True if the VM's k3s data is first moved to a data disk."""
         return self.work is Work.FRESH and self.node.facts.moves_data
 
     @property
     def description(self) -> str:
-        """For the list of what is going to be done."""
-        first = "a disk of its own for its k3s data, then " if self.moves_data else ""
-        first = "the rest of what an earlier run had begun: " if self.is_begun else first
+        """Return the VM's line in the list of planned work."""
+        if self.is_begun:
+            prefix = "the rest of what an earlier run had begun: "
+        elif self.moves_data:
+            prefix = "a disk of its own for its k3s data, then "
+        else:
+            prefix = ""
         why = f": {self.why}" if self.why else ""
         cure = f" ({self.cure})" if self.cure else ""
-        return f"{self.name}: {first}{self.work.value}{why}{cure}"
+        return f"{self.name}: {prefix}{self.work.value}{why}{cure}"
 
 
 def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> Step:
-    """What to do with a VM, as far as Proxmox and the cluster tell; `newest` is None if that image is not known."""
+    """Decide how to renew a VM from the Proxmox and k3s facts. `newest` is None if that image is unknown."""
     step = Step(node, Work.NOTHING, is_named=is_named)
     if step.is_begun:
         return step._replace(work=Work.FRESH)
-    if obstacle := _not_now(node, is_named=is_named):
-        return step._replace(why=obstacle[0], cure=obstacle[1])
-    absolute = tuple(guard for guard in node.facts.guards if guard.is_absolute)
-    if absolute:
-        why, cure = combined(absolute)
+    if blocker := _find_blocker(node, is_named=is_named):
+        return step._replace(why=blocker[0], cure=blocker[1])
+    absolute_guards = tuple(guard for guard in node.facts.guards if guard.is_absolute)
+    if absolute_guards:
+        why, cure = combined(absolute_guards)
         return step._replace(why=why, cure=cure)
     record = vm_notes.read(node.facts.found.config)
-    made_from = node.facts.past.image
-    by_name = f"to give it one: {command(f'renew {node.config.vm_name}')}"
+    current_image = node.facts.past.image
+    renew_cure = f"to give it one: {command(f'renew {node.config.vm_name}')}"
     if newest and not is_named:
-        if made_from and newest.sha256.startswith(made_from.sha256):
+        if current_image and newest.sha256.startswith(current_image.sha256):
             return step._replace(why="it has the newest image")
         if record.refuses(newest):
-            return step._replace(why="a system from the newest image has failed, or was taken back", cure=by_name)
+            return step._replace(why="a system from the newest image has failed, or was taken back", cure=renew_cure)
     if newest is None and not is_named:
         why = "with IMAGE_UNVERIFIED nobody can tell whether there is a newer image"
-        return step._replace(work=Work.UPDATES, why=why, cure=by_name)
-    # what the new system of a VM with one disk lacks is told once the size of its data is known
+        return step._replace(work=Work.UPDATES, why=why, cure=renew_cure)
+    # For a single-disk VM, what the new OS would lack is reported later, once the size of its data is known.
     if node.action is Action.REPLACE or (node.facts.moves_data and not node.facts.guards):
         return step._replace(work=Work.FRESH)
     why, cure = (node.problem.why, node.problem.cure) if node.problem else (node.reason, "")
@@ -88,20 +92,20 @@ def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> St
 
 
 def without_fresh_system(step: Step, why: str, cure: str) -> Step:
-    """Updates instead, unless the VM was named."""
+    """Return the step with package updates instead of a rebuild, or with no work if the user named the VM."""
     return step._replace(work=Work.NOTHING if step.is_named else Work.UPDATES, why=why, cure=cure)
 
 
 def plan_updates(node: NodeFacts) -> NodePlan:
-    """Update the packages of a VM, if it still runs."""
-    planned = NodePlan(node, Action.PATCH, "its packages are updated")
+    """Plan package updates for a VM, provided that it is still running."""
+    node_plan = NodePlan(node, Action.PATCH, "its packages are updated")
     if node.vm and node.vm.is_running and node.is_changeable and node.verdict is not Verdict.UNFINISHED:
-        return planned
-    return planned.dropped(Problem(f"{node.vm_title} is not updated", node.reason, node.cure or command()))
+        return node_plan
+    return node_plan.dropped(Problem(f"{node.vm_title} is not updated", node.reason, node.cure or command()))
 
 
-def _not_now(node: NodePlan, *, is_named: bool) -> tuple[str, str] | None:
-    """Why nothing is done with the VM, whatever system it has, and the cure; None if something may be."""
+def _find_blocker(node: NodePlan, *, is_named: bool) -> tuple[str, str] | None:
+    """Return the reason and the cure if the VM cannot be renewed whatever its OS, otherwise None."""
     facts = node.facts
     if facts.verdict is not Verdict.HEALTHY:
         return facts.reason, facts.cure or command(f"--node {node.name}")
@@ -121,34 +125,37 @@ def with_customizations(step: Step, description: str) -> Step:
 
 
 def in_order(steps: Sequence[Step], k3s: K3sFacts) -> list[Step]:
-    """Agents before servers, the oldest system first, and the server last that answers this machine.
+    """Sort the steps: resumed rebuilds first, then agents before servers, and the oldest OS first in each group.
 
-    What an earlier run had begun comes before all others.
+    The server that this machine talks to comes last.
     """
-    answering = k3s.answering_node
+    answering_node = k3s.answering_node
 
-    def turn(step: Step) -> tuple[bool, bool, bool, float]:
+    def sort_key(step: Step) -> tuple[bool, bool, bool, float]:
         vm = step.node.facts.vm
-        member = next((node for node in k3s.nodes if vm and node.system_uuid == vm.config.uuid), None)
-        is_server = bool(member and member.is_server)
-        is_answering = member is not None and member == answering
+        k3s_node = next((node for node in k3s.nodes if vm and node.system_uuid == vm.config.uuid), None)
+        is_server = bool(k3s_node and k3s_node.is_server)
+        is_answering = k3s_node is not None and k3s_node == answering_node
         return not step.is_begun, is_server, is_answering, system_of(step.node) or 0.0
 
-    return sorted(steps, key=turn)
+    return sorted(steps, key=sort_key)
 
 
 def system_of(node: NodePlan) -> float | None:
-    """From when the VM's system is, in Unix time: the publication of its image or the last updates. None if unknown."""
+    """Return the Unix time that the VM's OS dates from, or None if it is unknown.
+
+    That is the publication of its image or its last package update, whichever is later.
+    """
     if node.facts.vm is None:
         return None
     image = node.facts.past.image
     config = node.facts.vm.config
-    made_at = (image.published_at if image else None) or config.created_at or None
+    installed_at = (image.published_at if image else None) or config.created_at or None
     updated_at = vm_notes.read(config).updated_at
-    return max(filter(None, (made_at, updated_at)), default=None)
+    return max(filter(None, (installed_at, updated_at)), default=None)
 
 
 def is_due(node: NodePlan, now: float, after_days: int) -> bool:
-    """Is the VM's system older than that? One of unknown age is."""
-    since = system_of(node)
-    return since is None or now - since > after_days * DAY_S
+    """Return True if the VM's OS is older than `after_days`, or if its age is unknown."""
+    os_time = system_of(node)
+    return os_time is None or now - os_time > after_days * DAY_S

@@ -1,4 +1,4 @@
-"""The reasons found in k3s not to delete or rebuild a VM: unknown membership, etcd's quorum, local data."""
+"""The k3s guards against deleting or rebuilding a VM: unknown membership, etcd quorum and local data."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ RESTORE_SERVERS = "bring the other servers to Ready: kubectl get nodes"
 def k3s_guards(
     vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS, *, is_resumed: bool = False, consent: str = ""
 ) -> tuple[Guard, ...]:
-    """The reasons found in k3s: unknown membership, a name conflict, etcd's quorum, local data.
+    """Return the k3s guards for a VM: unknown membership, a name conflict, etcd quorum and local data.
 
-    `is_resumed`: an earlier run had checked them and begun to remove the VM from k3s. `consent` is the command that
-    accepts the loss of local data, if there is one.
+    `is_resumed` means that an earlier run passed these guards and started to remove the VM from k3s. `consent` is the
+    command that accepts the loss of local data, if there is one.
     """
-    found = _k3s_guards(vm, k3s, risks, consent, is_resumed=is_resumed)
-    return tuple(guard._replace(is_of_k3s=True) for guard in found)
+    guards = _k3s_guards(vm, k3s, risks, consent, is_resumed=is_resumed)
+    return tuple(guard._replace(is_of_k3s=True) for guard in guards)
 
 
 def _k3s_guards(
@@ -53,22 +53,22 @@ def _k3s_guards(
             ),
         )
     if is_resumed and vm.config.uuid not in {node.system_uuid for node in k3s.nodes}:
-        return (*_namesake_guards(vm, k3s), *_quorum_guards(k3s))
+        return (*_name_conflict_guards(vm, k3s), *_quorum_guards(k3s))
     if risks.other_cluster != "":
         return (_other_cluster_guard(risks.other_cluster, k3s),)
     return (*_known_member_guards(vm, k3s, risks), *_data_guards(risks, consent))
 
 
 def new_cluster_guard(vm: VmFacts) -> Guard:
-    """For the VM on which an earlier run began to create the cluster."""
+    """Return the guard for the VM on which an earlier run started to create the cluster."""
     cure = f"finish that: {command('create-cluster')}"
-    if not was_member(vm):  # else the cluster exists, and --force respects it
+    if not was_member(vm):  # otherwise the cluster already exists, and --force would not delete the VM
         cure += f"; to give it up: {command(f'delete-vm {vm.node} {vm.vmid} --force')}"
     return Guard("a k3s cluster is being created on it", cure, is_of_k3s=True)
 
 
 def moving_guard(vm: VmFacts) -> tuple[Guard, ...]:
-    """For a VM whose data disk is not known to be in use: k3s may have its data on either disk."""
+    """Return a guard if the VM's data disk is not known to be in use, so the k3s data may be on either disk."""
     if drive_of(vm.config) is None or is_in_use(vm.config):
         return ()
     cure = f"when it runs: {command(f'data-disk {vm.config.name.lower()}')}"
@@ -76,44 +76,50 @@ def moving_guard(vm: VmFacts) -> tuple[Guard, ...]:
 
 
 def same_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: str) -> tuple[Guard, ...]:
-    """The reasons found in k3s not to give a VM a new system on which it goes on as the same member.
+    """Return the k3s guards against a rebuild after which the VM rejoins as the same Node.
 
-    It takes nothing from the cluster, which need not even answer: only volumes on the system disk would be missing.
+    Such a rebuild removes nothing from the cluster, which may even be unreachable. Only volumes on the OS disk would be
+    lost.
     """
-    found = (*_namesake_guards(vm, k3s), *_data_guards(risks, consent))
+    guards = (*_name_conflict_guards(vm, k3s), *_data_guards(risks, consent))
     if risks.unpinned_pods:
         pods = ", ".join(risks.unpinned_pods[:MAX_NAMED])
         selector = f"kubernetes.io/hostname: {vm.config.name.lower()}"
-        pinning = f"to keep the data, pin {pods} to this node with the nodeSelector `{selector}` and run again"
-        found = tuple(one._replace(cure=f"{pinning}; or {one.cure}") if one.is_data else one for one in found)
+        pin_cure = f"to keep the data, pin {pods} to this node with the nodeSelector `{selector}` and run again"
+        guards = prepend_data_cure(guards, pin_cure)
     if risks.movable:
-        moving = f"once it runs, this brings {', '.join(risks.movable)} along: {command('renew', vm.config.name)}"
-        found = tuple(one._replace(cure=f"{moving}; or {one.cure}") if one.is_data else one for one in found)
-    return tuple(guard._replace(is_of_k3s=True) for guard in found)
+        migrate_cure = f"once it runs, this brings {', '.join(risks.movable)} along: {command('renew', vm.config.name)}"
+        guards = prepend_data_cure(guards, migrate_cure)
+    return tuple(guard._replace(is_of_k3s=True) for guard in guards)
+
+
+def prepend_data_cure(guards: tuple[Guard, ...], cure: str) -> tuple[Guard, ...]:
+    """Return the guards, with `cure` offered as the first choice in each one that protects data."""
+    return tuple(guard._replace(cure=f"{cure}; or {guard.cure}") if guard.is_data else guard for guard in guards)
 
 
 def was_member(vm: VmFacts) -> bool:
-    """Do its tags or notes say that it has joined a k3s cluster?"""
+    """Return True if the VM's tags or notes show that it has joined a k3s cluster."""
     return bool(MEMBER_TAGS & vm.config.tags or vm_notes.read(vm.config).cluster)
 
 
 def _data_guards(risks: DeletionRisks, consent: str) -> Iterator[Guard]:
-    accepted = f"; to accept the loss: {consent}" if consent else ""
+    consent_hint = f"; to accept the loss: {consent}" if consent else ""
     if risks.data is None:
-        cure = f"look for it with: kubectl get pv,pods -A -o wide; then run again{accepted}"
+        cure = f"look for it with: kubectl get pv,pods -A -o wide; then run again{consent_hint}"
         yield Guard("the data bound to its Node cannot be read", cure, is_data=True)
     elif risks.data:
-        more = len(risks.data) - MAX_NAMED
-        named = ", ".join(risks.data[:MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
-        where = "kubectl get pv -o wide"
-        if any(LONGHORN in one for one in risks.data):
-            where = "copies elsewhere: kubectl -n longhorn-system get replicas.longhorn.io -o wide"
-        cure = f"back it up or move it to another Node ({where}){accepted}"
-        yield Guard(f"data that exists only on this VM would be lost: {named}", cure, is_data=True)
+        omitted_count = len(risks.data) - MAX_NAMED
+        listed_data = ", ".join(risks.data[:MAX_NAMED]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
+        lookup_hint = "kubectl get pv -o wide"
+        if any(LONGHORN in description for description in risks.data):
+            lookup_hint = "copies elsewhere: kubectl -n longhorn-system get replicas.longhorn.io -o wide"
+        cure = f"back it up or move it to another Node ({lookup_hint}){consent_hint}"
+        yield Guard(f"data that exists only on this VM would be lost: {listed_data}", cure, is_data=True)
 
 
 def _quorum_guards(k3s: K3sFacts) -> Iterator[Guard]:
-    """For a VM that has already been removed from the cluster."""
+    """Yield a guard if etcd has no quorum after the VM has been removed from the cluster."""
     healthy = len(k3s.healthy_voters)
     voters = len(k3s.voters)
     if voters and healthy <= voters // 2:
@@ -124,11 +130,13 @@ def _quorum_guards(k3s: K3sFacts) -> Iterator[Guard]:
 
 
 def _other_cluster_guard(ca_hash: str | None, k3s: K3sFacts) -> Guard:
-    """`ca_hash` is None if the VM's notes do not say which cluster it joined."""
+    """Return the guard for a VM of another cluster. `ca_hash` is None if its notes do not name that cluster."""
+    if ca_hash:
+        sentence = f"it is a member of k3s cluster {ca_hash}, not of the one at {k3s.server_address}"
+    else:
+        sentence = f"it is a member of a k3s cluster, but the one at {k3s.server_address} does not know it"
     return Guard(
-        f"it is a member of k3s cluster {ca_hash}, not of the one at {k3s.server_address}"
-        if ca_hash
-        else f"it is a member of a k3s cluster, but the one at {k3s.server_address} does not know it",
+        sentence,
         f"set K3S_EXISTING_NODE_IP to a server of its cluster; if that is gone for good: {command('forget-cluster')}",
     )
 
@@ -144,14 +152,14 @@ def _no_cluster_configured_guard() -> Guard:
 def _known_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks) -> Iterator[Guard]:
     name = vm.config.name.lower()
     node = k3s.node(name)
-    yield from _namesake_guards(vm, k3s)
+    yield from _name_conflict_guards(vm, k3s)
     yield from _join_server_guards(vm, node, k3s)
-    own = [node for node in k3s.nodes if node.name == name or node.system_uuid == vm.config.uuid]
-    if TAG_SERVER in vm.config.tags or any(node.is_server for node in own):
-        yield from _server_guards(vm, {node.name for node in own}, k3s, risks)
+    vm_nodes = [node for node in k3s.nodes if node.name == name or node.system_uuid == vm.config.uuid]
+    if TAG_SERVER in vm.config.tags or any(node.is_server for node in vm_nodes):
+        yield from _server_guards(vm, {node.name for node in vm_nodes}, k3s, risks)
 
 
-def _namesake_guards(vm: VmFacts, k3s: K3sFacts) -> Iterator[Guard]:
+def _name_conflict_guards(vm: VmFacts, k3s: K3sFacts) -> Iterator[Guard]:
     name = vm.config.name.lower()
     node = k3s.node(name)
     if node and node.is_ready and node.system_uuid != vm.config.uuid:
@@ -162,77 +170,80 @@ def _namesake_guards(vm: VmFacts, k3s: K3sFacts) -> Iterator[Guard]:
 
 
 def _join_server_guards(vm: VmFacts, node: K3sNode | None, k3s: K3sFacts) -> Iterator[Guard]:
-    """VMs join through the servers of K3S_EXISTING_NODE_IP, so the last one listed there has to stay."""
+    """Yield a guard if the VM is or may be the last server in K3S_EXISTING_NODE_IP, through which VMs join."""
     if k3s.has_other_join_server(vm.config.uuid):
         return
     cure = "set K3S_EXISTING_NODE_IP to another Ready server, or add one to it"
-    holder = k3s.answering_node
-    if holder is None and (node.is_server if node else TAG_SERVER in vm.config.tags):
+    answering_node = k3s.answering_node
+    if answering_node is None and (node.is_server if node else TAG_SERVER in vm.config.tags):
         yield Guard(
             f"it may be the server at K3S_EXISTING_NODE_IP ({k3s.server_address}): no Node has that address",
             f"{cure}, by the address that kubectl get nodes -o wide shows",
         )
-    elif holder and (holder == node or holder.system_uuid == vm.config.uuid):
+    elif answering_node and (answering_node == node or answering_node.system_uuid == vm.config.uuid):
         yield Guard(
             f"it is the server at K3S_EXISTING_NODE_IP ({k3s.server_address}), and no other Ready server is listed",
             cure,
         )
 
 
-def _server_guards(vm: VmFacts, own: set[str], k3s: K3sFacts, risks: DeletionRisks) -> Iterator[Guard]:
-    """`own` are the names of the Nodes that are this VM or have its name; without any it is no voter."""
-    was_server = "it is or was a k3s server"
-    healthy = {voter.name for voter in k3s.healthy_voters} | own
+def _server_guards(vm: VmFacts, node_names: set[str], k3s: K3sFacts, risks: DeletionRisks) -> Iterator[Guard]:
+    """Yield the guards that protect etcd from losing a server.
+
+    `node_names` are the Nodes that belong to this VM or have its name. If there are none, the VM is not a voter.
+    """
+    prefix = "it is or was a k3s server"
+    healthy = {voter.name for voter in k3s.healthy_voters} | node_names
     if others_down := [node.name for node in k3s.nodes if node.is_etcd and node.name not in healthy]:
         names = ", ".join(others_down)
-        yield Guard(f"{was_server}, and another etcd member is unhealthy or not a voter yet ({names})", RESTORE_SERVERS)
-    elif own and len(k3s.voters) < MIN_VOTERS:
+        yield Guard(f"{prefix}, and another etcd member is unhealthy or not a voter yet ({names})", RESTORE_SERVERS)
+    elif node_names and len(k3s.voters) < MIN_VOTERS:
         cure = "first make another node a server (K3S_ROLE_n=server)"
         may_leave = vm.is_running and len(k3s.healthy_voters) == 2
         if may_leave:
             cure += f"; without a third node, set K3S_ROLE_n=agent for it: {command(f'--replace {vm.config.name}')}"
         yield Guard(
-            f"{was_server}, and etcd has only {len(k3s.voters)} of the {MIN_VOTERS} voters that it needs to lose one",
+            f"{prefix}, and etcd has only {len(k3s.voters)} of the {MIN_VOTERS} voters that it needs to lose one",
             cure,
             may_leave=may_leave,
         )
     if risks.nodeless_members is None:
         yield Guard(
-            f"{was_server}, and etcd's members cannot be read",
+            f"{prefix}, and etcd's members cannot be read",
             "check on a server: sudo curl -sk https://127.0.0.1:6443/db/info; then run again",
         )
     elif risks.nodeless_members:
         yield Guard(
-            f"{was_server}, and etcd has a member without a Node ({', '.join(risks.nodeless_members)})",
+            f"{prefix}, and etcd has a member without a Node ({', '.join(risks.nodeless_members)})",
             "if its machine is gone for good, remove the member with etcdctl (RUNBOOK.md tells how), then run again",
         )
 
 
 def loss_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS) -> tuple[Guard, ...]:
-    """Reasons that even `delete_vm --force` respects: without this VM the cluster would be, or might be, lost."""
+    """Return the guards that even `delete_vm --force` respects, because the cluster might not survive."""
     may_be_server = k3s.role_tag(vm) != TAG_AGENT
     is_server = k3s.knows_as_server(vm)
     if not k3s.is_wanted and was_member(vm) and may_be_server:
         guard = _no_cluster_configured_guard()
-        by_tag = "" if is_server else f"; or, if it is no server that is needed, {_marking_agent(vm)}"
-        return (guard._replace(cure=f"{guard.cure}{by_tag}"),)
+        tag_hint = "" if is_server else f"; or, if it is no server that is needed, {_tag_as_agent_cure(vm)}"
+        return (guard._replace(cure=f"{guard.cure}{tag_hint}"),)
     if k3s.problem and may_be_server:
-        start = "" if vm.is_running else f"{starting(vm)}, since k3s may need it to answer; else "
-        otherwise = f"if it is no server, {_marking_agent(vm)}"
+        start_hint = "" if vm.is_running else f"{starting(vm)}, since k3s may need it to answer; else "
+        alternative = f"if it is no server, {_tag_as_agent_cure(vm)}"
         if is_server:
-            otherwise = f"if its cluster is gone for good: {command('forget-cluster')}"
+            alternative = f"if its cluster is gone for good: {command('forget-cluster')}"
         return (
             Guard(
                 "k3s cannot be asked, and if this VM is a server, etcd may lose its quorum",
-                f"{start}make K3S_EXISTING_NODE_IP answer; {otherwise}",
+                f"{start_hint}make K3S_EXISTING_NODE_IP answer; {alternative}",
             ),
         )
-    node = _own_server(vm, k3s)
+    node = _find_server_node(vm, k3s)
     return tuple(_loss_guards(vm, node, k3s, len(risks.nodeless_members or ()))) if node else ()
 
 
-def _own_server(vm: VmFacts, k3s: K3sFacts) -> K3sNode | None:
-    """The VM's own Node, if it is a server."""
+def _find_server_node(vm: VmFacts, k3s: K3sFacts) -> K3sNode | None:
+    """Return the VM's Node if it is a server."""
     return next((node for node in k3s.nodes if node.is_server and node.system_uuid == vm.config.uuid), None)
 
 
@@ -245,9 +256,9 @@ def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -
             "set K3S_EXISTING_NODE_IP to another Ready server, or add one to it",
         )
     elif node.is_etcd_voter and not k3s.has_quorum_after_removal(node, extra_voters=extra_voters):
-        left = sum(voter != node for voter in k3s.healthy_voters)
+        healthy_count = sum(voter != node for voter in k3s.healthy_voters)
         yield Guard(
-            f"etcd would lose its quorum: only {left} of the remaining voters {'is' if left == 1 else 'are'} healthy",
+            f"etcd would lose its quorum: only {healthy_count} of the remaining voters {'is' if healthy_count == 1 else 'are'} healthy",
             RESTORE_SERVERS,
         )
     elif (
@@ -259,14 +270,14 @@ def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -
         yield Guard("etcd has no quorum without it, so it cannot be removed from etcd", cure)
 
 
-def _marking_agent(vm: VmFacts) -> str:
+def _tag_as_agent_cure(vm: VmFacts) -> str:
     tags = ";".join(sorted(vm.config.tags - {TAG_SERVER} | {TAG, TAG_AGENT}))
     return f"on {vm.node}: qm set {vm.vmid} --tags '{tags}'"
 
 
 def must_leave_etcd_before_stop(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS) -> bool:
-    """Would etcd lose its quorum as soon as the VM is stopped? Then it has to leave etcd while it still runs."""
-    node = _own_server(vm, k3s)
+    """Return True if stopping the VM would cost etcd its quorum, so it must leave etcd while still running."""
+    node = _find_server_node(vm, k3s)
     if node is None or not node.is_etcd_voter:
         return False
     return not k3s.has_quorum_while_off(node, extra_voters=len(risks.nodeless_members or ()))

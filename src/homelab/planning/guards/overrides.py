@@ -1,4 +1,4 @@
-"""Which guards hold in spite of which option of the command line."""
+"""Selects the guards that still apply despite each command-line override."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from homelab.model import (
 from homelab.model.settings import VmRequest
 
 
-def not_overridden(found: tuple[Guard, ...], request: VmRequest) -> tuple[Guard, ...]:
+def not_overridden(guards: tuple[Guard, ...], request: VmRequest) -> tuple[Guard, ...]:
     """Return the guards that still apply after the request's overrides."""
-    left = respected_by_allow_data_loss(found) if request.allow_data_loss else found
-    return respected_by_force_replace(left) if request.force else left
+    remaining = respected_by_allow_data_loss(guards) if request.allow_data_loss else guards
+    return respected_by_force_replace(remaining) if request.force else remaining
 
 
 def respected_by_leaving(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
-    """The guards that a server respects which is to be one no longer: all but that the other one would be alone."""
+    """Return the guards that apply when a server is demoted: all except the one against leaving a single voter."""
     return tuple(guard for guard in guards if not guard.may_leave)
 
 
 def respected_by_force_replace(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
-    """The guards that --force-replace respects: template, protection, lock, and those of k3s."""
+    """Return the guards that --force-replace cannot override: absolute ones, such as a lock, and k3s guards."""
     return tuple(guard for guard in guards if guard.is_absolute or guard.is_of_k3s)
 
 
 def respected_by_force_delete(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
-    """The guards that `delete_vm --force` respects: template, protection, lock and local data. See also loss_guards."""
+    """Return the guards that `delete_vm --force` cannot override: absolute and data guards. See also loss_guards."""
     return tuple(guard for guard in guards if guard.is_absolute or guard.is_data)
 
 
 def respected_by_allow_data_loss(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
-    """The guards that --allow-data-loss respects: all but those about local data."""
+    """Return the guards that --allow-data-loss cannot override: all except those that protect local data."""
     return tuple(guard for guard in guards if not guard.is_data)

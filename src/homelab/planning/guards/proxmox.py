@@ -1,4 +1,4 @@
-"""The reasons found in Proxmox not to delete or rebuild a VM: its state, its disks, and what hangs on it."""
+"""The Proxmox guards against deleting or rebuilding a VM: its state, its disks and its attachments."""
 
 from __future__ import annotations
 
@@ -19,48 +19,51 @@ from homelab.state import vm_notes
 
 SYSTEM_DRIVES = ("efidisk", "tpmstate")
 OWNER = re.compile(r"\bvm-(\d+)-")
-"""Captures the VMID in a volume's name. Only with that VM does Proxmox destroy the volume."""
+"""Captures the VMID in a volume's name. Proxmox destroys the volume only together with that VM."""
 OF_KUBERNETES = re.compile(r"\bvm-\d+-pvc-")
-"""A volume of the Proxmox CSI driver: k3s has it plugged in wherever the pods are that use it."""
+"""Matches a volume of the Proxmox CSI driver, which attaches it to whichever VM runs the pods that use it."""
 
 
 def proxmox_guards(vm: VmFacts, expected_name: str, attached: Attachments) -> tuple[Guard, ...]:
-    """The reasons found in Proxmox not to delete the VM."""
-    found = (
+    """Return the Proxmox guards against deleting the VM."""
+    guards = (
         *_state_guards(vm, expected_name, attached, is_deleted=True),
         *_config_guards(vm, attached.current_config),
         *_missing_disk_guards(vm, attached.missing_disks),
         *_attachment_guards(vm, attached),
     )
-    return tuple(_at_its_node(vm, one) for one in found)
+    return tuple(_add_host_to_cure(vm, guard) for guard in guards)
 
 
-def _at_its_node(vm: VmFacts, guard: Guard) -> Guard:
-    """The only node where qm knows the VM."""
+def _add_host_to_cure(vm: VmFacts, guard: Guard) -> Guard:
+    """Prefix a `qm` cure with the VM's host, because qm finds the VM only there."""
     return guard._replace(cure=f"on {vm.node}: {guard.cure}") if guard.cure.startswith("qm ") else guard
 
 
 def rebuild_guards(
     vm: VmFacts, expected_name: str, attached: Attachments, *, is_named: bool = False
 ) -> tuple[Guard, ...]:
-    """The reasons found in Proxmox not to give the VM a new system. All else that it has stays in it.
+    """Return the Proxmox guards against rebuilding the VM. A rebuild keeps everything except the OS.
 
-    What a person has added needs drivers or mounts that a new system lacks, so the VM is rebuilt only if it `is_named`.
+    Disks and hardware that the user has added need drivers or mounts that a new OS lacks. Such a VM is rebuilt only if
+    the user named it (`is_named`).
     """
     in_use = {drive.volume for drive in vm.config.drives if drive not in vm.config.unused_drives}
     missing = attached.missing_disks
-    found = [
+    missing_in_use = None if missing is None else tuple(volume for volume in missing if volume in in_use)
+    guards = [
         *_state_guards(vm, expected_name, attached),
         *plugged_in_twice(vm),
-        *_missing_disk_guards(vm, None if missing is None else tuple(one for one in missing if one in in_use)),
+        *_missing_disk_guards(vm, missing_in_use),
         *_lost_data_disk_guards(vm, missing or ()),
     ]
     if not is_named:
-        found += [] if attached.current_config else [_unreadable_config(vm)]
+        if not attached.current_config:
+            guards.append(_unreadable_config_guard(vm))
         cure = command(f"--replace {vm.config.name}")
         added = additions(vm, attached.current_config)
-        found += [Guard(sentence, cure) for key, sentence in added.items() if not key.startswith("unused")]
-    return tuple(_at_its_node(vm, one) for one in found)
+        guards += [Guard(sentence, cure) for key, sentence in added.items() if not key.startswith("unused")]
+    return tuple(_add_host_to_cure(vm, guard) for guard in guards)
 
 
 def _state_guards(
@@ -96,71 +99,79 @@ def _state_guards(
 
 
 def plugged_in_twice(vm: VmFacts) -> Iterator[Guard]:
-    """Reasons why the VM can neither start nor get a new system, which would have the old one on another disk.
+    """Yield a guard for each volume that is attached in two slots.
 
-    Taking one of the two out is safe: Proxmox does not list a volume as unused while the VM has it elsewhere.
+    Such a VM cannot start, and a rebuild would leave the old OS attached as another disk. Detaching one of the two is
+    safe, because Proxmox does not list a volume as unused while it is still attached elsewhere.
     """
-    disks = [one for one in vm.config.drives if not one.is_cdrom and one not in vm.config.unused_drives]
-    own = (vm.config.system_drive, drive_of(vm.config))
-    slots: dict[str, str] = {}
-    for disk in sorted(disks, key=lambda one: one not in own):
-        if (slot := slots.setdefault(disk.volume, disk.key)) != disk.key:
+    disks = [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
+    managed_drives = (vm.config.system_drive, drive_of(vm.config))
+    slot_by_volume: dict[str, str] = {}
+    for disk in sorted(disks, key=lambda drive: drive not in managed_drives):
+        if (slot := slot_by_volume.setdefault(disk.volume, disk.key)) != disk.key:
             sentence = f"its disk {disk.volume} is plugged in twice ({slot} and {disk.key})"
             yield Guard(sentence, f"on {vm.node}: qm set {vm.vmid} --delete {disk.key}", is_absolute=True)
 
 
 def _config_guards(vm: VmFacts, current_config: VmConfig | None) -> Iterator[Guard]:
     configs = (vm.config, current_config or VmConfig({}))
-    own = {drive.key for config in configs for drive in config.drives if _is_destroyed_with(vm, drive)}
+    destroyed_keys = {drive.key for config in configs for drive in config.drives if _is_destroyed_with(vm, drive)}
     for key, sentence in additions(vm, current_config).items():
         cure = f"qm set {vm.vmid} --delete {key} while it is off, and add it again afterwards"
-        if key in own:
+        if key in destroyed_keys:
             cure = f"to give it to another VM: qm disk move {vm.vmid} {key} --target-vmid OTHER --target-disk scsi1"
         yield Guard(sentence, cure)
 
 
 def _is_destroyed_with(vm: VmFacts, drive: Drive) -> bool:
-    """Not if it is a disk of the host, or a volume of another VM."""
+    """Return True if deleting the VM destroys the drive. A host disk or another VM's volume survives."""
     owner = OWNER.search(drive.volume)
     return not drive.volume.startswith("/") and (owner is None or int(owner[1]) == vm.vmid)
 
 
 def additions(vm: VmFacts, current_config: VmConfig | None) -> dict[str, str]:
-    """The data disks and host hardware that a person has added to the VM: a sentence for each, by its key.
+    """Return a description of each disk and host device that the user has added to the VM, by config key.
 
-    Looks at the config with and without pending changes, since either may name something that would be lost.
+    Both the current and the pending configuration are checked, because either may name something that would be lost.
     """
     configs = (vm.config, current_config or VmConfig({}))
     disks = {drive.volume: drive for config in configs for drive in data_drives(config)}
-    devices = {key: text for config in configs for key, text in config.values.items() if _is_host_device(key, text)}
+    devices = {key: value for config in configs for key, value in config.values.items() if _is_host_device(key, value)}
     return {
         **{drive.key: f"it has the data disk {drive.key} ({drive.volume})" for drive in disks.values()},
-        **{key: f"it uses host hardware ({key}: {text})" for key, text in sorted(devices.items())},
+        **{key: f"it uses host hardware ({key}: {value})" for key, value in sorted(devices.items())},
     }
 
 
-def _is_host_device(key: str, text: str) -> bool:
-    """A serial port counts only if it is a device; usually it is a socket."""
-    return bool(PASSTHROUGH_KEY.fullmatch(key)) or (key.startswith("serial") and text.startswith("/dev/"))
+def _is_host_device(key: str, value: str) -> bool:
+    """Return True for passed-through hardware. A serial port counts only if it is a device, not a socket."""
+    return bool(PASSTHROUGH_KEY.fullmatch(key)) or (key.startswith("serial") and value.startswith("/dev/"))
 
 
 def data_drives(config: VmConfig) -> tuple[Drive, ...]:
-    """What a person has added: no system disk, present or past, nor homelab's data disk, a CD, EFI or TPM state.
+    """Return the disks that the user has added.
 
-    A volume of the cluster is none either: it is not destroyed with the VM, and its pods get it wherever they go.
+    These exclude current and previous OS disks, homelab's data disk, CDs, and EFI and TPM state. CSI volumes are
+    excluded too, because they are not destroyed with the VM and they follow their pods.
     """
     disks = [drive for drive in config.drives if not drive.is_cdrom and not drive.key.startswith(SYSTEM_DRIVES)]
-    past = {old.volume for old in vm_notes.read(config).old_systems}
-    kept = {disk.volume for disk in config.unused_drives} & past  # a new disk may have the name of a deleted one
-    own = {drive.volume for drive in (config.system_drive, drive_of(config)) if drive}
-    return tuple(disk for disk in disks if disk.volume not in own | kept and not OF_KUBERNETES.search(disk.volume))
+    previous_os_volumes = {old.volume for old in vm_notes.read(config).old_systems}
+    kept_os_volumes = {
+        disk.volume for disk in config.unused_drives
+    } & previous_os_volumes  # a new disk may have the name of a deleted one
+    managed_volumes = {drive.volume for drive in (config.system_drive, drive_of(config)) if drive}
+    return tuple(
+        disk
+        for disk in disks
+        if disk.volume not in managed_volumes | kept_os_volumes and not OF_KUBERNETES.search(disk.volume)
+    )
 
 
 def _missing_disk_guards(vm: VmFacts, missing: tuple[str, ...] | None) -> Iterator[Guard]:
     if missing is None:
-        needed = "Datastore.Audit on their storages and VM.Config.Disk on the VM"
-        by_token = f"if SSH to {vm.node} does not work, the API token needs {needed}"
-        yield _unreadable(vm, "disks", f"qm config {vm.vmid}; pvesm status; {by_token}")
+        privileges = "Datastore.Audit on their storages and VM.Config.Disk on the VM"
+        token_hint = f"if SSH to {vm.node} does not work, the API token needs {privileges}"
+        yield _unreadable_guard(vm, "disks", f"qm config {vm.vmid}; pvesm status; {token_hint}")
     elif missing:
         yield Guard(
             f"its disk is missing from its storage ({', '.join(missing)})",
@@ -171,43 +182,43 @@ def _missing_disk_guards(vm: VmFacts, missing: tuple[str, ...] | None) -> Iterat
 
 
 def _lost_data_disk_guards(vm: VmFacts, missing: tuple[str, ...]) -> Iterator[Guard]:
-    """A new system takes the place of the system disk alone: the VM would not start with it."""
+    """Yield a guard if the data disk is missing. A rebuild replaces only the OS disk, so the VM would not start."""
     drive = drive_of(vm.config)
     if drive and drive.volume in missing:
-        without = f"qm set {vm.vmid} --delete {drive.key}; then {command(f'--force-replace {vm.config.name}')}"
+        discard_commands = f"qm set {vm.vmid} --delete {drive.key}; then {command(f'--force-replace {vm.config.name}')}"
         yield Guard(
             "its k3s data is on a disk that is missing",
-            f"restore the VM from a backup; or, to do without that data, on {vm.node}: {without}",
+            f"restore the VM from a backup; or, to do without that data, on {vm.node}: {discard_commands}",
             is_absolute=True,
         )
 
 
-def _unreadable_config(vm: VmFacts) -> Guard:
-    return _unreadable(vm, "current config", f"qm config {vm.vmid} --current")
+def _unreadable_config_guard(vm: VmFacts) -> Guard:
+    return _unreadable_guard(vm, "current config", f"qm config {vm.vmid} --current")
 
 
 def _attachment_guards(vm: VmFacts, attached: Attachments) -> Iterator[Guard]:
     vmid = vm.vmid
     if attached.current_config is None:
-        yield _unreadable_config(vm)
+        yield _unreadable_config_guard(vm)
     if attached.has_snapshots is None:
-        yield _unreadable(vm, "snapshots", f"qm listsnapshot {vmid}")
+        yield _unreadable_guard(vm, "snapshots", f"qm listsnapshot {vmid}")
     elif attached.has_snapshots:
         yield Guard("it has snapshots", f"qm listsnapshot {vmid}, then qm delsnapshot {vmid} NAME")
     if attached.replication_jobs is None:
-        yield _unreadable(vm, "replication jobs", "pvesr list")
+        yield _unreadable_guard(vm, "replication jobs", "pvesr list")
     elif attached.replication_jobs:
         jobs = ", ".join(attached.replication_jobs)
         yield Guard(f"it is replicated ({jobs})", unreplicating(attached.replication_jobs), is_absolute=True)
     if attached.firewall is None:
-        yield _unreadable(vm, "firewall settings", f"cat /etc/pve/firewall/{vmid}.fw")
+        yield _unreadable_guard(vm, "firewall settings", f"cat /etc/pve/firewall/{vmid}.fw")
     elif attached.firewall:
         yield Guard(
             f"it has its own firewall settings ({', '.join(attached.firewall)})",
             f"note them down and remove /etc/pve/firewall/{vmid}.fw",
         )
     if attached.acl_paths is None:
-        yield _unreadable(vm, "permissions", "pveum acl list")
+        yield _unreadable_guard(vm, "permissions", "pveum acl list")
     elif attached.acl_paths:
         yield Guard(
             "it has its own permissions",
@@ -217,23 +228,23 @@ def _attachment_guards(vm: VmFacts, attached: Attachments) -> Iterator[Guard]:
 
 
 def unreplicating(jobs: tuple[str, ...]) -> str:
-    """How to end replication jobs. Without --keep, the copies on the other nodes are deleted too."""
-    ends = "; ".join(f"pvesr delete {job} --keep 1" for job in jobs)
-    return f"{ends}; then run again when pvesr list no longer shows it"
+    """Return the cure that deletes replication jobs. Without --keep, the copies on other nodes would be deleted."""
+    commands = "; ".join(f"pvesr delete {job} --keep 1" for job in jobs)
+    return f"{commands}; then run again when pvesr list no longer shows it"
 
 
 def unlocking(vm: VmFacts) -> str:
-    """What to do about a VM's lock."""
+    """Return the cure for a locked VM."""
     if vm.status.lock == "suspended":
         return f"it hibernates, and goes on with, on {vm.node}: qm start {vm.vmid}"
     return f"wait for the {vm.status.lock} to end; if nothing is running, on {vm.node}: qm unlock {vm.vmid}"
 
 
-def _unreadable(vm: VmFacts, what: str, command: str) -> Guard:
+def _unreadable_guard(vm: VmFacts, what: str, command: str) -> Guard:
     return Guard(f"its {what} cannot be read", f"to see why, on {vm.node}: {command}")
 
 
 def starting(vm: VmFacts) -> str:
-    """How to bring up a VM that is stopped or paused, as it is."""
-    word = "resume" if vm.status.status == "running" else "start"
-    return f"{word} it, on {vm.node}: qm {word} {vm.vmid}"
+    """Return the cure that starts a stopped VM or resumes a paused one."""
+    verb = "resume" if vm.status.status == "running" else "start"
+    return f"{verb} it, on {vm.node}: qm {verb} {vm.vmid}"
