@@ -1,6 +1,6 @@
-"""The types that modules share: what was observed in Proxmox and k3s, what is planned, what was done.
+"""The types shared between packages: what was observed in Proxmox and k3s, what is planned, and what was done.
 
-They are named tuples, since each run loads them all: a frozen dataclass takes six times as long to make.
+Most are named tuples because every run loads them all, and a frozen dataclass takes six times as long to define.
 """
 
 from homelab.model.facts import (

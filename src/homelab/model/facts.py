@@ -1,4 +1,4 @@
-"""What a run finds out about each node and its VM before it plans."""
+"""The facts that a run gathers about each node and its VM before planning."""
 
 from __future__ import annotations
 
@@ -27,54 +27,60 @@ class Verdict(Enum):
 
 
 GRACE_AFTER_BOOT_S = 600
-"""For so long after a host's boot, its storages may still be coming up, and Proxmox may still be starting VMs."""
+"""How long after a host boots its storages may still be coming up and Proxmox may still be starting VMs."""
 
 
 MOST_CLOCK_DIFFERENCE_S = 300
-"""Between a host and this machine. With more, it is unknown what happened first on the host."""
+"""The tolerated clock skew between a host and this machine. Beyond it, the order of events is unknown."""
 
 
 class StartFailure(NamedTuple):
-    """Why a VM's last start failed. `is_outside_vm`: the VM may be well, since something on its host was missing."""
+    """Why a VM's last start failed."""
 
     why: str
     is_outside_vm: bool
+    """Something was missing on the host, so the VM itself may be healthy."""
 
 
 class PowerHistory(NamedTuple):
-    """When the host and the VM were last started, in the host's Unix time; None if unknown.
-
-    `has_never_run`: the task list shows the VM's creation and no start since. `last_power_task`: the newest finished
-    task that started or stopped a VM that is off; a shutdown from inside the guest leaves none. `is_unused`: it was
-    made, cloned or restored, and not started since. `has_old_disks`: it was restored or rolled back, and not started
-    since. `clock_trouble`: why the times do not tell what happened first.
-    """
+    """When the host and the VM were last started. Times are the host's Unix time, or None if unknown."""
 
     host_uptime_s: int | None = None
     host_boot_time: int | None = None
     last_vm_start_time: int | None = None
     has_never_run: bool = False
+    """The task list shows the VM's creation and no start after it."""
     last_power_task: TaskRow | None = None
+    """The newest finished task that started or stopped a VM that is off. A guest's own shutdown leaves none."""
     is_unused: bool = False
+    """The VM has not been started since it was created, cloned or restored."""
     start_failure: StartFailure | None = None
     clock_trouble: str = ""
+    """Why the times cannot be used to order events, or an empty string."""
     has_old_disks: bool = False
+    """The VM has not been started since it was restored or rolled back."""
 
     @property
     def host_booted_after_vm(self) -> bool:
-        """True if unknown, so that the VM is started rather than replaced."""
+        """Return True if the host booted after the VM's last start.
+
+        Also return True if that is unknown, so that the VM is started rather than rebuilt.
+        """
         if self.clock_trouble or self.host_boot_time is None or self.last_vm_start_time is None:
             return True
         return self.host_boot_time > self.last_vm_start_time
 
     @property
     def was_switched_off(self) -> bool:
-        """Did a task stop or pause it last? Else it crashed, or was shut down from inside."""
+        """Return True if a task stopped or paused the VM. Otherwise it crashed or shut itself down."""
         return self.last_power_task is not None and self.last_power_task.kind in STOP_TASKS | PAUSE_TASKS
 
     @property
     def was_stopped_since_boot(self) -> bool:
-        """Was it switched off, and has its host been up since? False if unknown, so that the VM is started."""
+        """Return True if a task stopped the VM after the host's last boot.
+
+        Return False if that is unknown, so that the VM is started.
+        """
         task = self.last_power_task
         booted_at = self.host_boot_time
         if task is None or task.kind not in STOP_TASKS or booted_at is None:
@@ -82,67 +88,65 @@ class PowerHistory(NamedTuple):
         return task.start_time > booted_at and is_same_boot(task, booted_at)
 
     def was_worked_on_since(self, our_time: float) -> bool:
-        """Has anybody started or stopped it since this time of this machine? True if unknown."""
+        """Return True if anyone started or stopped the VM after this local time, or if that is unknown."""
         task = self.last_power_task
         is_later = task is not None and task.start_time > our_time + MOST_CLOCK_DIFFERENCE_S
         return is_later or self.clock_trouble != ""
 
 
 def is_same_boot(task: TaskRow, host_boot_time: float) -> bool:
-    """Does what the task's UPID says of its host's boot agree with this time?"""
-    then = task.host_booted_at
-    return then is None or abs(then - host_boot_time) <= MOST_CLOCK_DIFFERENCE_S
+    """Return False if the host boot time implied by the task's UPID differs from `host_boot_time`."""
+    task_boot_time = task.host_booted_at
+    return task_boot_time is None or abs(task_boot_time - host_boot_time) <= MOST_CLOCK_DIFFERENCE_S
 
 
 class Guard(NamedTuple):
-    """A reason not to delete a VM, and how to resolve it.
-
-    --force-replace overrides neither absolute guards nor those of k3s; `delete_vm --force` overrides the latter, but
-    not those about data, which only --allow-data-loss does. `is_missing_disk`: the VM cannot start either.
-    `may_leave`: it is one of two healthy etcd voters, and could leave etcd while it runs.
-    """
+    """A reason not to delete a VM, and how to resolve it."""
 
     sentence: str
     cure: str
     is_absolute: bool = False
+    """--force-replace does not override this guard."""
     is_of_k3s: bool = False
+    """The guard protects k3s. `delete_vm --force` overrides it, but --force-replace does not."""
     is_data: bool = False
+    """The guard protects data, and only --allow-data-loss overrides it."""
     is_missing_disk: bool = False
+    """A disk is missing, so the VM cannot start either."""
     may_leave: bool = False
+    """The VM is one of two healthy etcd voters, and could leave etcd while it is running."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attachments:
-    """What belongs to a VM besides its config. None: could not be read, which forbids deleting.
-
-    `current_config` leaves out pending changes: a disk to be detached at the next start would still be destroyed now.
-    `missing_disks` are not listed by their storage, which may just not be mounted.
-    """
+    """What belongs to a VM besides its configuration. None means unreadable, which forbids deleting the VM."""
 
     has_snapshots: bool | None = False
     firewall: tuple[str, ...] | None = ()
     acl_paths: tuple[str, ...] | None = ()
     replication_jobs: tuple[str, ...] | None = ()
     current_config: VmConfig | None = field(default_factory=lambda: VmConfig({}))
+    """Excludes pending changes, because a disk to be detached at the next start would still be destroyed now."""
     missing_disks: tuple[str, ...] | None = ()
+    """The disks that their storage does not list. The storage may simply be unmounted."""
     runs_homelab: bool = False
 
 
 class Stakes(NamedTuple):
-    """What is at stake if a VM is deleted or gets another system; guards turns it into reasons.
-
-    `keeps_member`: its k3s would go on as the member that it is. `is_begun`: an earlier run has checked the guards, and
-    begun. `has_new_cluster`: an earlier run has begun to create the cluster on it. `may_read_old_disk`: it has a data
-    disk, and a new system could fetch the rest from the old one's. `unread_names`: why another VM may have its name.
-    """
+    """What deleting or rebuilding a VM would affect. Input to the guards."""
 
     attached: Attachments
     risks: DeletionRisks
     keeps_member: bool = False
+    """The VM would come back as the same Kubernetes Node."""
     is_begun: bool = False
+    """An earlier run passed the guards and started the operation."""
     has_new_cluster: bool = False
+    """An unfinished create-cluster uses this VM as its first server."""
     may_read_old_disk: bool = False
+    """The VM has a data disk, and a new OS could copy the remaining files from the old OS disk."""
     unread_names: Problem | None = None
+    """Why homelab cannot rule out that another VM has the same name."""
 
 
 class DataMigration(Enum):
@@ -159,15 +163,7 @@ class DataMigration(Enum):
 
 
 class NodeFacts(NamedTuple):
-    """One configured node and its VM as observed.
-
-    `is_changeable`: the VM is on this node, no task works on it, and the cluster has quorum; only checked for VMs that
-    may be started or deleted, as are the `stakes`. The plan makes `guards` of those, and `overridden` of what an option
-    overrides. `test_vms` are the VMIDs of start tests that a killed run left behind. `may_be_off`: the node is off, and
-    that is no failure.
-    `has_stale_etcd_data`: the VM is one of several etcd members, and came back from a backup or snapshot. Its OS must
-    not be started, because k3s would undo writes that the cluster has confirmed.
-    """
+    """The observed state of one configured node and its VM."""
 
     config: NodeConfig
     verdict: Verdict
@@ -176,14 +172,27 @@ class NodeFacts(NamedTuple):
     vm: VmFacts | None = None
     power: PowerHistory = PowerHistory()
     guards: tuple[Guard, ...] = ()
+    """The guards that apply. The planner derives them from `stakes`."""
     overridden: tuple[Guard, ...] = ()
+    """The guards that a command-line option overrides."""
     past: Past = Past()
     is_changeable: bool = False
+    """The VM is on this node, no task is working on it, and the Proxmox cluster has quorum.
+
+    This is checked only for VMs that may be started or deleted.
+    """
     test_vms: tuple[int, ...] = ()
+    """The VMIDs of start-test VMs that a killed run left behind."""
     may_be_off: bool = False
+    """The node is off, and that does not count as a failure."""
     data_migration: DataMigration = DataMigration.NONE
     stakes: Stakes | None = None
+    """Assessed only for VMs that may be started or deleted."""
     has_stale_etcd_data: bool = False
+    """The VM is one of several etcd members, and was restored from a backup or snapshot.
+
+    Its OS must not be started, because k3s would undo writes that the cluster has confirmed.
+    """
 
     @property
     def name(self) -> str:
@@ -196,9 +205,9 @@ class NodeFacts(NamedTuple):
 
     @property
     def is_being_replaced(self) -> bool:
-        """Is this the old VM of an unfinished replacement?"""
-        begun = self.past.replacing
-        return begun is not None and self.vm is not None and begun.uuid == self.vm.config.uuid
+        """Return True if this is the old VM of an unfinished replacement."""
+        pending = self.past.replacing
+        return pending is not None and self.vm is not None and pending.uuid == self.vm.config.uuid
 
     @property
     def keeps_member(self) -> bool:
@@ -206,7 +215,7 @@ class NodeFacts(NamedTuple):
 
     @property
     def is_half_made(self) -> bool:
-        """Did an earlier run not finish making the VM, so that there is nothing in it to keep?"""
+        """Return True if an earlier run did not finish creating the VM, so it holds nothing worth keeping."""
         return self.verdict is Verdict.UNFINISHED and self.past.rebuild is None
 
     @property
@@ -215,14 +224,14 @@ class NodeFacts(NamedTuple):
 
     @property
     def is_kept_off(self) -> bool:
-        """Is the VM down, and has it the tag homelab-keep? Then it is not started, even if it cannot be replaced."""
+        """Return True if the VM is down and tagged homelab-keep. It stays off even if a rebuild is impossible."""
         return self.is_down and TAG_KEEP in self.found.config.tags
 
     @property
     def is_off(self) -> bool:
-        """Is the VM stopped or paused, whatever its verdict? Unfinished ones do not count.
+        """Return True if the VM is stopped or paused, whatever its verdict. Unfinished VMs do not count.
 
-        One that is kept off has no such status during its backup, but the verdict.
+        During a backup, a VM that is kept off has neither status, so the verdict is checked too.
         """
         if self.vm is None or self.verdict is Verdict.UNFINISHED:
             return False
@@ -230,14 +239,14 @@ class NodeFacts(NamedTuple):
 
     @property
     def found(self) -> VmFacts:
-        """The VM; raises ValueError if there is none."""
+        """Return the VM. Raise ValueError if there is none."""
         if self.vm is None:
             raise ValueError(f"{self.name} has no VM ({self.verdict.value})")
         return self.vm
 
     @property
     def vm_title(self) -> str:
-        """Such as `VM k3s-vm-pve1 (vmid=107)`."""
+        """Return the VM's name for messages, such as `VM k3s-vm-pve1 (vmid=107)`."""
         return self.vm.title if self.vm else f"VM {self.config.vm_name}"
 
 

@@ -1,4 +1,4 @@
-"""What a run will do, and the VMs that it makes."""
+"""The plan of a run, and the specification of the VMs that it creates."""
 
 from __future__ import annotations
 
@@ -15,26 +15,27 @@ from homelab.model.settings import NodeConfig
 
 
 class Action(Enum):
-    """What happens to a node's VM.
-
-    KEEP: leave it as it is, and have it join k3s if it runs. NOTHING: leave the node alone, k3s too. FINISH: complete a
-    VM that an earlier run left unfinished. UNDO: have it boot from the system disk that it had before. MOVE_DATA: bring
-    its k3s data to a disk of its own. PATCH: install the updates of its packages, and restart it if they need that.
-    """
+    """What happens to a node's VM."""
 
     KEEP = "keep"
+    """Leave the VM as it is, and join it to k3s if it is running."""
     CREATE = "create"
     START = "start"
     REPLACE = "replace"
     FINISH = "finish"
+    """Complete a VM that an earlier run left unfinished."""
     UNDO = "undo"
+    """Boot the VM from its previous OS disk."""
     MOVE_DATA = "move-data"
+    """Move the VM's k3s data to a data disk."""
     PATCH = "patch"
+    """Install package updates, and restart the VM if they require it."""
     NOTHING = "nothing"
+    """Leave the node alone, including k3s."""
 
 
 class Rule(Enum):
-    """Why this was decided about a VM that is down or named by --replace. The values stand in the JSON of reports."""
+    """The rule that decided on a VM that is down or named by --replace. The values appear in JSON reports."""
 
     CHOICE = "rule 1: kept by choice"
     GRACE = "rule 1: the host has just come up"
@@ -50,7 +51,7 @@ class Rule(Enum):
 
     @property
     def title(self) -> str:
-        """For people, who need no number."""
+        """Return the rule's text without its number, for display."""
         return self.value.rpartition(": ")[2]
 
 
@@ -63,24 +64,24 @@ class Size(NamedTuple):
 
 
 class NodePlan(NamedTuple):
-    """What will be done on one node and why.
-
-    `problem` is reported; with KEEP and NOTHING the run ends with exit code 3, with START it is a warning, since the VM
-    runs afterwards. `more` are further reasons why a VM cannot be created. `size`: of a VM to be created, once known.
-    `note` is added to the node's line in the report. `labels`, as key=value, are set on its Node. `old_disks` of the VM
-    are deleted.
-    """
+    """What will be done on one node, and why."""
 
     facts: NodeFacts
     action: Action
     reason: str
     problem: Problem | None = None
+    """With KEEP or NOTHING, this causes exit code 3. With START it is a warning, since the VM ends up running."""
     rule: Rule | None = None
     size: Size | None = None
+    """The size of the VM to be created, once it is known."""
     note: str = ""
+    """Text that is appended to the node's line in the report."""
     more: tuple[Problem, ...] = ()
+    """Further reasons why the VM cannot be created."""
     labels: tuple[str, ...] = ()
+    """The labels to set on the VM's k3s Node, as key=value."""
     old_disks: tuple[OldSystem, ...] = ()
+    """The previous OS disks to delete."""
     preview: tuple[Outcome, ...] = ()
     """What a rebuild or undo would and would not preserve. Only a dry run finds that out in advance."""
 
@@ -106,38 +107,43 @@ class NodePlan(NamedTuple):
 
     @property
     def resumes_replacement(self) -> bool:
-        """Does it finish a replacement that an earlier run began? Recreating a VM that never ran is none."""
-        past = self.facts.past
-        is_begun = past.rebuild is not None or (past.replacing is not None and not past.replacing.is_unfinished)
-        is_begun = is_begun or (past.is_due and self.action is Action.REPLACE)
-        return self.is_write and self.rule is None and is_begun
+        """Return True if this finishes an earlier run's replacement. Recreating a VM that never ran is not one."""
+        history = self.facts.past
+        is_pending = history.rebuild is not None or (
+            history.replacing is not None and not history.replacing.is_unfinished
+        )
+        is_pending = is_pending or (history.is_due and self.action is Action.REPLACE)
+        return self.is_write and self.rule is None and is_pending
 
     @property
     def counts_as_replacement(self) -> bool:
-        """Does it count towards MAX_REPLACEMENTS? --replace and --force-replace do not."""
+        """Return True if this counts towards MAX_REPLACEMENTS. --replace and --force-replace do not."""
         is_by_rule = self.action is Action.REPLACE and self.rule not in (None, Rule.ASKED, Rule.FORCED)
         return is_by_rule or self.resumes_replacement
 
     @property
     def was_running(self) -> bool:
-        """Was the VM already running, and does this run leave it so?"""
+        """Return True if the VM was already running and this run leaves it running."""
         return self.action in (Action.KEEP, Action.FINISH) and self.facts.vm is not None and self.facts.vm.is_running
 
     @property
     def unknown_membership(self) -> str:
-        """What to report while k3s cannot be asked. A running VM with a member's tag is probably a member still."""
-        is_marked = self.facts.vm is not None and bool(MEMBER_TAGS & self.facts.vm.config.tags)
-        return f"{self.config.vm_name} {'cannot be checked' if self.was_running and is_marked else 'is not joined'}"
+        """Return the text to report while k3s is unreachable. A running VM with a k3s tag is probably joined."""
+        has_k3s_tag = self.facts.vm is not None and bool(MEMBER_TAGS & self.facts.vm.config.tags)
+        return f"{self.config.vm_name} {'cannot be checked' if self.was_running and has_k3s_tag else 'is not joined'}"
 
     @property
     def ends_running(self) -> bool:
-        """Will the VM be running at the end of the run?"""
+        """Return True if the VM will be running at the end of the run."""
         return self.is_write or (self.action is Action.KEEP and not self.facts.is_down)
 
     def dropped(self, problem: Problem, *more: Problem) -> NodePlan:
-        """The plan if no VM can be created: the old one is started unless it is kept off, and kept if it runs."""
+        """Return the fallback plan for when these problems prevent the planned action.
+
+        A running VM is kept. A VM that is down and was to be rebuilt is started instead, unless it must stay off.
+        """
         action = Action.NOTHING
-        reason = "; ".join(without_name(str(one), self.name) for one in (problem, *more))
+        reason = "; ".join(without_name(str(blocker), self.name) for blocker in (problem, *more))
         stays_off = self.facts.is_kept_off or self.facts.has_stale_etcd_data
         if self.action is Action.REPLACE and self.facts.is_down and not stays_off:
             action = Action.START
@@ -148,33 +154,35 @@ class NodePlan(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The plan of a run, in the order of n.
-
-    `others` are the nodes that --node leaves out. `is_k3s_started`: k3s cannot be asked, but a server of it is started.
-    """
+    """The plan of a run, ordered by node number."""
 
     nodes: tuple[NodePlan, ...]
     k3s: K3sFacts
     warnings: tuple[str, ...] = ()
     others: tuple[NodeFacts, ...] = ()
+    """The nodes that --node excludes."""
     is_k3s_started: bool = False
+    """k3s is unreachable, but the plan starts one of its servers."""
 
     @property
     def untouched(self) -> tuple[NodeFacts, ...]:
-        """The nodes on which nothing is done."""
+        """Return the nodes on which nothing is done."""
         return (*self.others, *(node.facts for node in self.nodes if node.action is Action.NOTHING))
 
     def followed_by(self, later: Plan) -> Plan:
-        """For the report of a run that plans more than once: of each node, the last plan counts."""
+        """Merge in a later plan, for the report of a run that plans repeatedly. Each node's latest plan counts."""
         nodes = {node.name: node for node in (*self.nodes, *later.nodes)}
         ordered = sorted(nodes.values(), key=lambda node: node.config.number)
-        return later._replace(nodes=tuple(ordered), others=tuple(one for one in later.others if one.name not in nodes))
+        return later._replace(
+            nodes=tuple(ordered), others=tuple(other for other in later.others if other.name not in nodes)
+        )
 
     @property
     def writes(self) -> bool:
-        """Does the run change anything?
+        """Return True if the run changes anything.
 
-        Joining k3s counts, although it may write nothing to Proxmox: two runs must not install k3s in one VM at once.
+        Joining k3s counts even if it writes nothing to Proxmox, because two runs must not install k3s in one VM at
+        once.
         """
         return any(node.is_write or node.old_disks or self._joins(node) for node in self.nodes)
 
@@ -183,34 +191,33 @@ class Plan(NamedTuple):
 
 
 class ImageOnNode(NamedTuple):
-    """The verified cloud image as one node can use it.
-
-    `source` is what import-from takes: a storage volume of content `import`, or an absolute path on the node,
-    which only root over SSH may use (`needs_root`). `disk_bytes` is the virtual disk size; 0 if unknown.
-    `known` goes into the VM's notes.
-    """
+    """The location of the verified cloud image for one node."""
 
     source: str
+    """The value for import-from: a storage volume with content type `import`, or an absolute path on the node."""
     needs_root: bool
+    """The source is a path, which only root over SSH may import."""
     disk_bytes: int = 0
+    """The virtual disk size, or 0 if it is unknown."""
     known: KnownImage | None = None
+    """The image's identity, which is recorded in the VM's notes."""
 
 
 class VmSpec(NamedTuple):
-    """A VM to be created. `vmid` is 0 if one has yet to be chosen.
-
-    `disk_bytes` is the size of the system disk, `data_gib` that of the data disk, 0 if it gets none.
-    """
+    """A VM to be created."""
 
     name: str
     node: str
     vmid: int
+    """0 if a VMID has yet to be chosen."""
     cores: int
     memory_mib: int
     cpu_type: str
     bridges: tuple[str, ...]
     disk_storage: str
     disk_bytes: int
+    """The size of the OS disk."""
     ip_config: str
     carried: CarriedOver | None = None
     data_gib: int = 0
+    """The size of the data disk, or 0 if the VM gets none."""

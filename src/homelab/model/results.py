@@ -1,4 +1,4 @@
-"""What is reported of the checks and of the run."""
+"""The results of checks and of a run, as they are reported."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Status(Enum):
 
 
 class Outcome(NamedTuple):
-    """One line of the report. A failed one has a cure."""
+    """One line of the report. A failed outcome has a cure."""
 
     node: str
     status: Status
@@ -35,22 +35,25 @@ class Outcome(NamedTuple):
 
     @staticmethod
     def noted(node: str, problem: Problem | None) -> tuple[Outcome, ...]:
-        """A problem that did not stop the node, if there was one."""
+        """Return a SKIPPED outcome for a problem that did not stop the node, or nothing if there is no problem."""
         return (Outcome(node, Status.SKIPPED, problem.what, problem.why, problem.cure),) if problem else ()
 
 
 def without_name(text: str, *names: str) -> str:
-    """The text without `NAME: ` at its beginning, for a line that has already named the node or VM."""
+    """Remove a leading `NAME: ` from the text, for a line that already names the node or VM."""
     name, colon, rest = text.partition(": ")
     return rest if colon and name in names else text
 
 
 class Severity(Enum):
-    """ERROR: the VM cannot be created. WARNING: it can, with a drawback. UNKNOWN: the check itself failed."""
+    """How serious a failed check is."""
 
     ERROR = "error"
+    """The VM cannot be created."""
     WARNING = "warning"
+    """The VM can be created, with a drawback."""
     UNKNOWN = "unknown"
+    """The check itself failed."""
 
 
 class Finding(NamedTuple):
@@ -62,8 +65,9 @@ class Finding(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """A lasting condition that --cron reports once, or daily if it is a trouble. `node` is empty if it concerns all."""
+    """A persistent condition that --cron reports once, or daily if it is a problem."""
 
     node: str
+    """Empty if the notice concerns all nodes."""
     text: str
     is_trouble: bool = True

@@ -1,4 +1,4 @@
-"""The configuration as types. config/ creates them from `.env`."""
+"""The types that hold the configuration. The config package builds them from `.env`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from homelab.errors import Problem
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
-"""The label with the Proxmox node of a VM, on its k3s Node."""
+"""The k3s Node label that holds the name of the VM's Proxmox node."""
 
 
 def is_address(text: str) -> bool:
@@ -25,7 +25,7 @@ def is_address(text: str) -> bool:
 
 
 def each_package_once(packages: Iterable[str]) -> tuple[str, ...]:
-    """Packages as NAME or NAME=VERSION; of one that is there several times, the last."""
+    """Remove duplicates from packages written as NAME or NAME=VERSION. The last entry for a name wins."""
     return tuple({package.partition("=")[0]: package for package in packages}.values())
 
 
@@ -46,7 +46,7 @@ class StoppedVm(Enum):
 
 
 class Role(Enum):
-    """K3S_ROLE_n: what a VM is in the cluster."""
+    """K3S_ROLE_n: the VM's role in the k3s cluster."""
 
     AUTO = "auto"
     SERVER = "server"
@@ -94,11 +94,7 @@ class ScriptSource:
 
 
 class NodeConfig(NamedTuple):
-    """One configured Proxmox node and the VM wanted on it. Source: the keys numbered n.
-
-    `labels` are set on the VM's k3s Node, besides its zone. `packages` are installed in the VM, each as NAME or
-    NAME=VERSION. `is_often_off`: it is no failure if the node does not answer.
-    """
+    """One configured Proxmox node and its desired VM, from the keys that end in its number."""
 
     number: int
     name: str
@@ -121,20 +117,23 @@ class NodeConfig(NamedTuple):
     ip_config: str
     role: Role
     labels: tuple[tuple[str, str], ...] = ()
+    """The labels to set on the VM's k3s Node, in addition to its zone."""
     packages: tuple[str, ...] = ()
+    """The packages to install in the VM, each as NAME or NAME=VERSION."""
     is_often_off: bool = False
+    """It is not a failure if this node is unreachable."""
     vm_named_after: str = ""
-    """The node's name in `.env`, from which that of the VM follows; empty if VM_NAME_n is set."""
+    """The node name in `.env` from which the VM's name is derived. Empty if VM_NAME_n is set."""
     setup_scripts: tuple[ScriptSource, ...] = ()
     """VM_SETUP_SCRIPT and VM_SETUP_SCRIPT_n, in the order in which they run."""
 
     def key(self, name: str) -> str:
-        """The `.env` key of this node: key("STORAGE") is STORAGE_2 for node 2."""
+        """Return this node's `.env` key. For node 2, key("STORAGE") is STORAGE_2."""
         return f"{name}_{self.number}"
 
 
 class ApiConfig(NamedTuple):
-    """How to speak to port 8006. `token` is None only with --via ssh."""
+    """How to access the Proxmox API. `token` is None only with --via ssh."""
 
     token: ApiToken | None
     ca_bundle: Path | None
@@ -150,7 +149,7 @@ class SshConfig(NamedTuple):
 
 
 class GuestConfig(NamedTuple):
-    """What every VM gets from cloud-init. `public_keys_file`: where another key can be added."""
+    """The settings that cloud-init applies to every VM."""
 
     user: str
     password: Secret | None
@@ -160,6 +159,7 @@ class GuestConfig(NamedTuple):
     cpu_type: str
     start_timeout_s: float
     public_keys_file: Path | None = None
+    """The file to which the user can add another key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,35 +171,34 @@ class SigningKey:
 
 
 class ImageConfig(NamedTuple):
-    """The cloud image. Without `sha256` its checksum is read from a signed list, unless `is_unverified`.
-
-    `sums_url` defaults to the SHA256SUMS beside `url`, `signing_key` to Ubuntu's.
-    """
+    """The cloud image, and how to verify it."""
 
     name: str
     url: str
     sha256: str | None
+    """If None, the checksum is read from a signed list, unless `is_unverified` is set."""
     is_unverified: bool
     sums_url: str | None = None
+    """Defaults to the SHA256SUMS file next to `url`."""
     signing_key: SigningKey | None = None
+    """Defaults to Ubuntu's key."""
 
 
 class K3sConfig(NamedTuple):
-    """The cluster to join; without `existing_servers`, VMs join none.
-
-    `server_url` is the address for joining, such as a VIP; by default the server that answers. `kubeconfigs` are files
-    with access to the Kubernetes API. `is_airgapped`: k3s's container images are copied to the VMs too.
-    `is_new_cluster`: create-cluster is about to create the cluster, with the release that `channel_url` names.
-    """
+    """The k3s cluster to join. Without `existing_servers`, the VMs do not join a cluster."""
 
     existing_servers: tuple[str, ...]
     version: str | None
     install_url: str
     artifact_url: str | None
     server_url: str | None = None
+    """The address to join through, such as a VIP. Defaults to the server that responds."""
     kubeconfigs: tuple[Path, ...] = ()
+    """The files that give access to the Kubernetes API."""
     is_airgapped: bool = False
+    """k3s's container images are also copied to the VMs."""
     is_new_cluster: bool = False
+    """create-cluster is about to create the cluster, with the release that `channel_url` names."""
     channel_url: str = ""
 
     @property
@@ -208,12 +207,12 @@ class K3sConfig(NamedTuple):
 
     @property
     def are_members_wanted(self) -> bool:
-        """Will the VMs join a cluster, even if it has yet to be created?"""
+        """Return True if the VMs will join a cluster, even one that has yet to be created."""
         return self.is_join_wanted or self.is_new_cluster
 
 
 class Window(NamedTuple):
-    """A part of each day, in minutes since midnight; `until` is earlier than `since` if midnight is in it."""
+    """A daily time window, in minutes since midnight. If it spans midnight, `until` is less than `since`."""
 
     since: int
     until: int
@@ -225,23 +224,21 @@ class Window(NamedTuple):
 
 
 class Policy(NamedTuple):
-    """Limits for what a run may do.
-
-    With `renew_after_days`, unattended runs renew systems that are older, in the `renew_window`. Old system disks are
-    deleted after `keep_old_disk_days`; None: never.
-    """
+    """Limits on what a run may do."""
 
     stopped_vm: StoppedVm
     max_replacements: int
     max_parallel: int
     host_reserve_mib: int
     renew_after_days: int | None = None
+    """If set, unattended runs renew any OS that is older than this, during `renew_window`."""
     keep_old_disk_days: int | None = None
+    """Previous OS disks are deleted after this many days, or never if it is None."""
     renew_window: Window | None = None
 
 
 class MessageConfig(NamedTuple):
-    """Whom an unattended run tells how it ended. Whoever knows such a URL can use it, so both are secrets."""
+    """Where an unattended run reports its result. Anyone who knows these URLs can use them, so they are secrets."""
 
     ping_url: Secret | None = None
     notify_url: Secret | None = None
@@ -251,10 +248,12 @@ NOBODY = MessageConfig()
 
 
 class BackupConfig(NamedTuple):
-    """`folder` is None for the default one. `is_scheduled`: unattended runs make backups."""
+    """Where and when backups are created."""
 
     folder: Path | None = None
+    """The backup directory, or None for the default."""
     is_scheduled: bool = True
+    """Unattended runs create backups."""
 
 
 USUAL_BACKUPS = BackupConfig()
@@ -269,7 +268,7 @@ class DroppedNode(NamedTuple):
 
 
 class RequestByName(NamedTuple):
-    """The options of the command line, with nodes and VMs by name."""
+    """The command-line options, with nodes and VMs still identified by name."""
 
     nodes: tuple[str, ...] = ()
     replaced: tuple[str, ...] = ()
@@ -346,10 +345,7 @@ PLAIN_RUN = Request()
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The settings of `.env` and the environment, and the options of the command line.
-
-    `file` is the `.env` that was read; None if there is none. `texts` are the keys that are set, without secrets.
-    """
+    """The settings from `.env` and the environment, and the command-line options."""
 
     nodes: tuple[NodeConfig, ...]
     dropped: tuple[DroppedNode, ...]
@@ -367,10 +363,12 @@ class Config:
     messages: MessageConfig = NOBODY
     request: Request = PLAIN_RUN
     file: Path | None = field(default=None, compare=False)
+    """The `.env` file that was read, or None if there is none."""
     backup: BackupConfig = USUAL_BACKUPS
     texts: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The raw values of the keys that are set, without secrets."""
 
     @property
     def nodes_in_run(self) -> tuple[NodeConfig, ...]:
-        """The enabled nodes, without those that --node excludes."""
+        """Return the enabled nodes, except those that --node excludes."""
         return tuple(node for node in self.nodes if node.is_enabled and self.request.is_worked_on(node.number))

@@ -1,4 +1,4 @@
-"""What a run with --cron reports: changes, and lasting conditions that were not reported before."""
+"""Selects what a --cron run reports: changes, and persistent conditions that have not been reported yet."""
 
 from __future__ import annotations
 
@@ -8,32 +8,34 @@ from homelab.model import NodePlan, Notice, Outcome, Rule, Status
 
 
 def lasting_notices(outcomes: Sequence[Outcome], plans: Sequence[NodePlan]) -> dict[Outcome, Notice]:
-    """The notices for those outcomes that the next run would repeat."""
-    by_name = {one.name: one for one in plans}
-    found = {outcome: _lasting_notice(outcome, by_name.get(outcome.node)) for outcome in outcomes}
-    return {outcome: notice for outcome, notice in found.items() if notice}
+    """Return a notice for each outcome that the next run would repeat."""
+    by_name = {plan.name: plan for plan in plans}
+    notices = {outcome: _persistent_notice(outcome, by_name.get(outcome.node)) for outcome in outcomes}
+    return {outcome: notice for outcome, notice in notices.items() if notice}
 
 
-def _lasting_notice(outcome: Outcome, planned: NodePlan | None) -> Notice | None:
-    """The notice for a problem, or a VM that is left stopped.
+def _persistent_notice(outcome: Outcome, plan: NodePlan | None) -> Notice | None:
+    """Return the notice for a problem or for a VM that is left stopped, otherwise None.
 
-    None for a VM that Proxmox is about to start: the next run sees whether it did.
+    A VM that Proxmox is about to start gets no notice, because the next run checks whether it started.
     """
-    is_grace = planned is not None and planned.rule is Rule.GRACE and not planned.is_write
-    if planned and is_grace and planned.facts.power.host_uptime_s is not None:
+    is_in_grace_period = plan is not None and plan.rule is Rule.GRACE and not plan.is_write
+    if plan and is_in_grace_period and plan.facts.power.host_uptime_s is not None:
         return None
     if outcome.status is Status.FAILED or outcome.cure:
         return Notice(outcome.node, str(outcome), is_trouble=outcome.status is Status.FAILED)
-    if outcome.status is not Status.SKIPPED or planned is None or planned.is_write or not planned.facts.is_off:
+    if outcome.status is not Status.SKIPPED or plan is None or plan.is_write or not plan.facts.is_off:
         return None
-    may_have_crashed = planned.rule is Rule.PARKED and not planned.facts.power.was_switched_off
+    may_have_crashed = plan.rule is Rule.PARKED and not plan.facts.power.was_switched_off
     return Notice(outcome.node, str(outcome), is_trouble=may_have_crashed)
 
 
 def changes_and_news(
     outcomes: Sequence[Outcome], notices: Mapping[Outcome, Notice], new: Collection[Notice]
 ) -> list[Outcome]:
-    """The changes, the outcomes whose notices are new, and what else was done on the nodes of both."""
-    fresh = [one for one in outcomes if one.status is Status.CHANGED or notices.get(one) in new]
-    nodes = {outcome.node for outcome in fresh}
-    return [one for one in outcomes if one in fresh or (one.node in nodes and one not in notices)]
+    """Return the changes, the outcomes with new notices, and the other non-persistent outcomes of those nodes."""
+    unreported = [outcome for outcome in outcomes if outcome.status is Status.CHANGED or notices.get(outcome) in new]
+    nodes = {outcome.node for outcome in unreported}
+    return [
+        outcome for outcome in outcomes if outcome in unreported or (outcome.node in nodes and outcome not in notices)
+    ]

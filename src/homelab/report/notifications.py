@@ -1,4 +1,4 @@
-"""Reports how an unattended run ended: to a service that raises the alarm when runs stop, and to the owner."""
+"""Sends the result of an unattended run to a monitoring service (PING_URL) and to the user (NOTIFY_URL)."""
 
 from __future__ import annotations
 
@@ -22,43 +22,52 @@ MAX_REPORT = 50_000
 MAX_MESSAGE = 1500
 """Discord refuses more than 2000 characters."""
 KUMA_SETTING = "Heartbeat Interval 3600 seconds"
+"""The recommended setting, which allows for a long run. By default, Uptime Kuma expects a call every minute."""
 HEALTHCHECKS_SETTING = "Period 30 minutes, Grace Time 30 minutes"
-"""Both leave time for a long run. By default Uptime Kuma expects a call each minute, healthchecks.io one a day."""
+"""The recommended setting, which allows for a long run. By default, healthchecks.io expects one call a day."""
 
 
 class End(NamedTuple):
-    """How a run ended: its exit code, what it printed, and its whole result, also what was not new."""
+    """How a run ended."""
 
     code: int
     printed: str
+    """What the run printed."""
     in_full: str
+    """The whole result, including the parts that had been reported before."""
 
 
 def send(messages: MessageConfig, end: End, folder: Path, env_id: str, now: float) -> list[Problem]:
-    """Notify the receivers; `folder` holds what they know of each `.env`, and `env_id` is the identity of this one.
+    """Notify each configured target, and return the delivery failures, each at most once a day.
 
-    Returns, once a day, why a message did not arrive; it is sent again with that of a later run. A run that was
-    interrupted is not reported.
+    An undelivered message is sent again with that of a later run. An interrupted run is not reported. The state
+    directory records what each target has received for each `.env`, and `env_id` identifies the current one.
     """
     problems = []
-    receivers = (("PING_URL", messages.ping_url, _ping_end), ("NOTIFY_URL", messages.notify_url, _notify_of_end))
-    for key, url, deliver in receivers:
+    targets = (("PING_URL", messages.ping_url, _ping_result), ("NOTIFY_URL", messages.notify_url, _notify_result))
+    for key, url, deliver in targets:
         if url is None or end.code == ExitCode.INTERRUPTED:
             continue
         before = notified.read(folder, url, env_id)
-        after, why = deliver(url, end, before, now)
-        is_due = why != "" and now - before.warned_at >= DAILY_S
-        after = after._replace(warned_at=now if is_due else before.warned_at if why else 0.0)
+        after, failure = deliver(url, end, before, now)
+        is_warning_due = failure != "" and now - before.warned_at >= DAILY_S
+        if is_warning_due:
+            warned_at = now
+        elif failure:
+            warned_at = before.warned_at
+        else:
+            warned_at = 0.0
+        after = after._replace(warned_at=warned_at)
         if after != before:
-            with suppress(HomelabError):  # the run itself has said that nothing can be stored
+            with suppress(HomelabError):  # the run has already reported that state cannot be saved
                 notified.write(folder, url, after, env_id)
-        if is_due:
-            problems.append(not_delivered(key, url, why))
+        if is_warning_due:
+            problems.append(not_delivered(key, url, failure))
     return problems
 
 
 def described(messages: MessageConfig) -> list[str]:
-    """What each receiver gets. Of its URL only the host is shown."""
+    """Return lines that describe what each notification target receives. Only the host of its URL is shown."""
     lines = []
     if url := messages.ping_url:
         setting = KUMA_SETTING if _is_kuma(url) else HEALTHCHECKS_SETTING
@@ -70,7 +79,7 @@ def described(messages: MessageConfig) -> list[str]:
 
 
 def not_delivered(key: str, url: Secret, why: str) -> Problem:
-    """The problem that a receiver did not get a message."""
+    """Return the problem to report when a target did not receive a message."""
     cure = f"try it, and correct {key} if it is wrong: {command('notify --test')}"
     return Problem(f"{key}: {host_of(url)} did not get the message", why, cure)
 
@@ -79,22 +88,22 @@ def host_of(url: Secret) -> str:
     return urlsplit(url.reveal()).hostname or ""
 
 
-# --- a service that expects each run ----------------------------------------------------------------------------------
+# --- PING_URL: a monitoring service that expects every run ------------------------------------------------------------
 
 
-def _ping_end(url: Secret, end: End, before: ReceiverState, _now: float) -> tuple[ReceiverState, str]:
-    """A run that found another one at work says nothing: that one will."""
+def _ping_result(url: Secret, end: End, before: ReceiverState, _now: float) -> tuple[ReceiverState, str]:
+    """Ping with the run's result. A run that was locked out sends nothing, because the other run will."""
     return before, "" if end.code == ExitCode.LOCKED else ping(url, end.code, end.in_full)
 
 
 def ping(url: Secret, code: int, text: str) -> str:
-    """Report an exit code as healthchecks.io wants it, or Uptime Kuma. Returns why it did not arrive."""
+    """Send an exit code to healthchecks.io or Uptime Kuma. Return why delivery failed, or an empty string."""
     parts = urlsplit(url.reveal())
     if not _is_kuma(url):
         with_code = parts._replace(path=f"{parts.path.rstrip('/')}/{code}")
         return http.send("POST", with_code.geturl(), data=text[:MAX_REPORT].encode())
-    last = text.rpartition("\n")[2][:200]
-    query = {**dict(parse_qsl(parts.query)), "status": "down" if code else "up", "msg": last or "OK"}
+    last_line = text.rpartition("\n")[2][:200]
+    query = {**dict(parse_qsl(parts.query)), "status": "down" if code else "up", "msg": last_line or "OK"}
     return http.send("GET", parts._replace(query=urlencode(query)).geturl())  # Uptime Kuma 1.x takes no POST
 
 
@@ -102,25 +111,31 @@ def _is_kuma(url: Secret) -> bool:
     return "/api/push/" in urlsplit(url.reveal()).path
 
 
-# --- the owner --------------------------------------------------------------------------------------------------------
+# --- NOTIFY_URL: messages to the user ---------------------------------------------------------------------------------
 
 
-def _notify_of_end(url: Secret, end: End, before: ReceiverState, now: float) -> tuple[ReceiverState, str]:
-    new = due(end, before, now)
-    is_known = end.code == ExitCode.LOCKED or (end.code and not new)
-    after = before._replace(is_in_trouble=before.is_in_trouble if is_known else bool(end.code))
-    if not new and not before.unsent:
+def _notify_result(url: Secret, end: End, before: ReceiverState, now: float) -> tuple[ReceiverState, str]:
+    """Send the new and any undelivered text. Return the target's new state, and why delivery failed if it did."""
+    new_text = due(end, before, now)
+    keeps_state = end.code == ExitCode.LOCKED or (end.code and not new_text)
+    after = before._replace(is_in_trouble=before.is_in_trouble if keeps_state else bool(end.code))
+    if not new_text and not before.unsent:
         return after, ""
-    text = before.unsent if new in before.unsent else "\n".join(filter(None, (before.unsent, new)))
-    state = "trouble" if end.code else "all is well again" if before.is_in_trouble else "news"
-    why = notify(url, state, text, is_urgent=bool(end.code))
-    return after._replace(last=end.printed, told_at=now, unsent=text[-MAX_MESSAGE:] if why else ""), why
+    text = before.unsent if new_text in before.unsent else "\n".join(filter(None, (before.unsent, new_text)))
+    if end.code:
+        state = "trouble"
+    elif before.is_in_trouble:
+        state = "all is well again"
+    else:
+        state = "news"
+    failure = notify(url, state, text, is_urgent=bool(end.code))
+    return after._replace(last=end.printed, told_at=now, unsent=text[-MAX_MESSAGE:] if failure else ""), failure
 
 
 def due(end: End, before: ReceiverState, now: float) -> str:
-    """What the run printed, else the whole result if all is well again. Pure.
+    """Return the text to send: what the run printed, or the whole result after a recovery. Pure.
 
-    A run with a wrong `.env` remembers nothing, so that it would say the same each time.
+    A run with an invalid `.env` cannot record what it has reported, so its repeated output is sent only once a day.
     """
     is_repeated = end.code == ExitCode.CONFIGURATION and end.printed == before.last and now - before.told_at < DAILY_S
     if end.printed and not is_repeated:
@@ -129,17 +144,17 @@ def due(end: End, before: ReceiverState, now: float) -> str:
 
 
 def notify(url: Secret, state: str, text: str, *, is_urgent: bool = False) -> str:
-    """Send a message to ntfy or to a webhook. Returns why it did not arrive."""
+    """Send a message to ntfy or a webhook. Return why delivery failed, or an empty string."""
     title = f"homelab on {platform.node() or 'a machine without a name'}: {state}"
     if len(text) > MAX_MESSAGE:
         text = f"{text[:MAX_MESSAGE].rpartition(chr(10))[0] or text[:MAX_MESSAGE]}\n..."
     return http.send(
-        "POST", url.reveal(), **_as_wanted_by(host_of(url), url.reveal(), title, text, is_urgent=is_urgent)
+        "POST", url.reveal(), **_build_request(host_of(url), url.reveal(), title, text, is_urgent=is_urgent)
     )
 
 
-def _as_wanted_by(host: str, url: str, title: str, text: str, *, is_urgent: bool) -> dict[str, Any]:
-    """ntfy takes the text as it is; webhooks want JSON, Discord's with a field of another name."""
+def _build_request(host: str, url: str, title: str, text: str, *, is_urgent: bool) -> dict[str, Any]:
+    """Return the request arguments: plain text for ntfy, and JSON for webhooks. Discord has its own field name."""
     if "hook" not in url:
         headers = {"Title": title.encode("ascii", "replace").decode(), "Priority": "high" if is_urgent else "default"}
         return {"data": text.encode(), "headers": headers}

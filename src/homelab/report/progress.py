@@ -1,4 +1,4 @@
-"""The current step of each node with its elapsed time: redrawn in place on a terminal, else printed line by line."""
+"""Shows each node's current step and elapsed time: redrawn in place on a terminal, otherwise line by line."""
 
 from __future__ import annotations
 
@@ -18,22 +18,21 @@ NUMBERS = re.compile(r"\d+(?:\.\d+)?")
 
 @dataclass(slots=True, eq=False)
 class Step:
-    """What is being done for one node, or for all if `node` is empty. `text` is empty until there is something to show.
-
-    `names` are the prefixes that are cut from texts, since the line begins with the node's name. Times are in seconds.
-    """
+    """The current activity on one node, or on all nodes if `node` is empty. Times are in seconds."""
 
     node: str
     names: Collection[str]
+    """The prefixes to remove from texts, because the line already starts with the node's name."""
     text: str
+    """Empty until there is something to show."""
     started_at: float
     printed_at: float
     is_done: bool = False
 
     def update(self, text: str, now: float) -> str:
-        """Set the text; returns the line to print, empty if nothing has changed.
+        """Set the text and return the line to print, or an empty string if nothing has changed.
 
-        The elapsed time starts again, unless only numbers have changed, as in `34 %`.
+        The elapsed time is reset unless only numbers have changed, as in `34 %`.
         """
         text = without_name(text, *self.names)
         if text == self.text:
@@ -45,7 +44,7 @@ class Step:
         return self._with_node(text)
 
     def reminder(self, now: float) -> str:
-        """The line to print if nothing was printed for REMIND_AFTER_S; else empty."""
+        """Return a reminder if nothing was printed for REMIND_AFTER_S, and mark it as printed. Otherwise return ''."""
         if not self.text or self.is_done or now - self.printed_at < REMIND_AFTER_S:
             return ""
         self.printed_at = now
@@ -56,27 +55,29 @@ class Step:
 
 
 def lines(steps: Sequence[Step], now: float) -> list[str]:
-    """The lines to draw: for each step with a text its node, elapsed time and text."""
+    """Return a line with the node, elapsed time and text of each step that has a text."""
     shown = [step for step in steps if step.text]
     width = max((len(step.node) for step in shown), default=0)
-    return [f"{step.node:<{width}}  {_elapsed(step, now):>5}  {' '.join(step.text.split())}" for step in shown]
+    return [f"{step.node:<{width}}  {_format_elapsed(step, now):>5}  {' '.join(step.text.split())}" for step in shown]
 
 
-def _elapsed(step: Step, now: float) -> str:
+def _format_elapsed(step: Step, now: float) -> str:
     seconds = int(now - step.started_at)
     return "" if step.is_done else f"{seconds // 60}:{seconds % 60:02}"
 
 
 _CURRENT: ContextVar[Step | None] = ContextVar("current", default=None)
-"""The step that the current thread works on; threads started by clock.start_thread inherit it."""
+"""The step of the current thread. Threads started by clock.start_thread inherit it."""
 
 
 @dataclass(slots=True)
 class Steps:
-    """The steps of one run. `print_line` gets a line to keep, `draw` all lines to show in place. Thread-safe."""
+    """The steps of one run. Thread-safe."""
 
     print_line: Callable[[str], None]
+    """Prints a line that stays on the screen."""
     draw: Callable[[Sequence[str]], None]
+    """Replaces the lines that are redrawn in place."""
     _steps: list[Step] = field(default_factory=list)
     _now: Callable[[], float] = lambda: 0.0
     _is_drawing: bool = False
@@ -89,17 +90,17 @@ class Steps:
         self._now = now
         self._is_drawing = is_drawn
         self._is_reminding = not is_drawn
-        is_over = threading.Event()
+        stop_event = threading.Event()
 
         def refresh_regularly() -> None:
-            while not is_over.wait(REFRESH_S):
+            while not stop_event.wait(REFRESH_S):
                 self.refresh()
 
         threading.Thread(target=refresh_regularly, daemon=True).start()
         try:
             yield
         finally:
-            is_over.set()
+            stop_event.set()
             self.stop()
 
     def refresh(self) -> None:
@@ -121,7 +122,7 @@ class Steps:
 
     @contextmanager
     def started(self, node: str, names: Collection[str], text: str) -> Iterator[Step]:
-        """Make calls of `update` inside the block, also from threads started there, change the new step."""
+        """Start a step. Calls of `update` inside the block change it, including those from threads started there."""
         step = Step(node, {node, *names}, text, self._now(), self._now())
         with self._lock:
             self._steps.append(step)
@@ -134,17 +135,17 @@ class Steps:
             self._finish(step)
 
     def _finish(self, step: Step) -> None:
-        """Mark it as done. Its line is shown until the steps of all nodes are done."""
+        """Mark the step as done. Its line stays visible until the steps of all nodes are done."""
         with self._lock:
             step.is_done = True
             if not step.node:
                 self._steps.remove(step)
-            if all(one.is_done for one in self._steps):
+            if all(other.is_done for other in self._steps):
                 self._steps.clear()
         self.refresh()
 
     def update(self, text: str) -> None:
-        """Set the text of the current thread's step; a thread that works for no single node just prints it."""
+        """Set the text of the current thread's step, or print it if the thread is not working on a single node."""
         step = _CURRENT.get()
         if step is None or not step.node:
             self.print_line(text)
@@ -156,6 +157,6 @@ class Steps:
             self.print_line(line)
 
     def unfinished(self) -> list[str]:
-        """The nodes whose steps are not done."""
+        """Return the nodes whose steps are not done."""
         with self._lock:
             return [step.node for step in self._steps if step.node and not step.is_done]

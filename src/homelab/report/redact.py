@@ -24,7 +24,7 @@ SHORT = 8
 
 def redacted(text: str, secrets: Collection[Secret]) -> str:
     """Replace every secret, in any encoding of _encodings(), by `***`."""
-    for form in _forms(frozenset(secrets)):
+    for form in _encode_all(frozenset(secrets)):
         if form in text:
             text = text.replace(form, "***") if len(form) >= SHORT else _whole_word(form).sub("***", text)
     return LOOKS_SECRET.sub("***", text)
@@ -42,10 +42,10 @@ def redacted_data(value: object, secrets: Collection[Secret]) -> object:
 
 
 @lru_cache(maxsize=8)
-def _forms(secrets: frozenset[Secret]) -> tuple[str, ...]:
-    """All encodings of all secrets, longest first, since one may contain another.
+def _encode_all(secrets: frozenset[Secret]) -> tuple[str, ...]:
+    """Return all encodings of all secrets, longest first, because one may contain another.
 
-    They are not joined into one regular expression: compiling that takes too long.
+    They are not joined into one regular expression, because compiling it would take too long.
     """
     forms = {form for secret in secrets for form in _encodings(secret.reveal()) if form}
     return tuple(sorted(forms, key=len, reverse=True))
@@ -56,26 +56,26 @@ def _whole_word(form: str) -> re.Pattern[str]:
 
 
 def _encodings(secret: str) -> Iterator[str]:
-    """The secret and each of its lines: plain, URL-encoded, quoted for a shell, JSON or Python, and in base64."""
+    """Yield the secret and each of its lines: plain, URL-encoded, quoted for a shell, JSON or Python, and base64."""
     for part in (secret, *_lines(secret)):
         yield part
         yield from (quote(part, safe=""), quote(part), quote_plus(part))
         yield part.replace("'", "'\"'\"'")
         yield from (json.dumps(part)[1:-1], repr(part)[1:-1])
         if len(part) >= SHORT:
-            yield from _in_base64(part.encode())
+            yield from _base64_encodings(part.encode())
 
 
 def _lines(secret: str) -> Iterable[str]:
-    """The lines of a multi-line secret such as a PEM key, without the BEGIN and END lines."""
+    """Return the lines of a multi-line secret such as a PEM key, without the BEGIN and END lines."""
     return (line for line in secret.splitlines() if len(line) >= SHORT and not line.startswith("-----"))
 
 
-def _in_base64(secret: bytes) -> Iterator[str]:
-    """The secret in base64, alone and as part of longer data.
+def _base64_encodings(secret: bytes) -> Iterator[str]:
+    """Yield the base64 encodings of the secret, both on its own and as part of longer data.
 
-    Inside longer data the result depends on the offset modulo 3. The first and last characters also encode neighbouring
-    bytes, and are cut off.
+    Inside longer data, the result depends on the offset modulo 3. The first and last characters also encode
+    neighbouring bytes, so they are cut off.
     """
     for encode in (b64encode, urlsafe_b64encode):
         yield encode(secret).decode()
@@ -99,13 +99,13 @@ def printable(text: str) -> str:
 
 
 def _printable_line(line: str) -> str:
-    left_out = len(line) - MAX_LINE_LENGTH
-    line = "".join(_escaped(one) for one in line[:MAX_LINE_LENGTH])
-    return f"{line}... ({left_out} more characters)" if left_out > 0 else line
+    omitted_count = len(line) - MAX_LINE_LENGTH
+    line = "".join(_escape(character) for character in line[:MAX_LINE_LENGTH])
+    return f"{line}... ({omitted_count} more characters)" if omitted_count > 0 else line
 
 
-def _escaped(one: str) -> str:
-    return one if one.isprintable() or one == TAB else one.encode("unicode_escape").decode()
+def _escape(character: str) -> str:
+    return character if character.isprintable() or character == TAB else character.encode("unicode_escape").decode()
 
 
 # --- join tokens ------------------------------------------------------------------------------------------------------
@@ -115,5 +115,5 @@ TOKEN_LIKE = re.compile(r"K10[0-9a-f]{64}::\S+|\b[a-z0-9]{6}\.[a-z0-9]{16}\b|(?<
 
 
 def without_tokens(text: str) -> str:
-    """Replace join tokens of k3s by `***`, without knowing them."""
+    """Replace anything that looks like a k3s join token with `***`."""
     return TOKEN_LIKE.sub("***", text)

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Handler(logging.Handler):
-    """Passes level and text to `print_record`; log records of libraries only with `is_verbose`, and as DEBUG."""
+    """Passes each record's level and text to `print_record`. Library records need `is_verbose`, and become DEBUG."""
 
     def __init__(self, print_record: Callable[[int, str], None], *, is_verbose: bool) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class _Handler(logging.Handler):
 
 
 def unexpected(error: Exception) -> Problem:
-    """The problem to report for an exception that only a bug can cause. Logs its traceback, which --verbose shows."""
+    """Return the problem to report for an exception that only a bug can cause. Log its traceback for --verbose."""
     logger.debug("%s", "".join(traceback.format_exception(error)))
     cure = "run again with -v and report what it prints"
     return Problem("defect in homelab", f"{type(error).__name__}: {error}", cure)
@@ -60,13 +60,13 @@ DRY_RUN_LABELS = {**STATUS_LABELS, Status.CHANGED: "change"}
 STATUS_STYLES = {Status.OK: "green", Status.CHANGED: "cyan", Status.SKIPPED: "dim", Status.FAILED: "bold red"}
 
 News = Callable[[Sequence[Notice], Collection[str]], Sequence[Notice]]
-"""Returns the notices that were not reported before. Takes all current notices, and the nodes that were examined."""
+"""Takes all current notices and the examined nodes, and returns the notices that have not been reported yet."""
 
 Row = tuple[tuple[str, str], ...]
 """The cells of a line, each with its style."""
 
 DEFAULT_COLUMNS = 100
-"""Line width if standard output is no terminal."""
+"""The line width if standard output is not a terminal."""
 MIN_LAST_CELL_COLUMNS = 20
 
 
@@ -74,7 +74,7 @@ MIN_LAST_CELL_COLUMNS = 20
 class Report:
     """Prints progress while a command runs, and its result at the end.
 
-    With `is_cron` it prints only changes and what `news` returns as new.
+    With `is_cron`, it prints only changes and the notices that have not been reported yet.
     """
 
     is_json: bool = False
@@ -85,24 +85,24 @@ class Report:
     secrets: tuple[Secret, ...] = ()
     news: News | None = None
     resumed_by: str = ""
-    """The command that goes on with this work if it is interrupted; empty: the same run."""
+    """The command that resumes this work after an interruption. Empty if repeating the same command does."""
     result: RunResult = field(default_factory=RunResult)
     """What `finish` prints."""
     _warnings: list[str] = field(default_factory=list)
-    _left_out: set[str] = field(default_factory=set)
-    _broken_off_by: tuple[Problem, ...] = ()
+    _skipped_nodes: set[str] = field(default_factory=set)
+    _fatal_problems: tuple[Problem, ...] = ()
     _printed: list[str] = field(default_factory=list)
     _output: Output = field(default_factory=Output)
     _steps: Steps = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
-        self._steps = Steps(self.note, lambda lines: self._output.draw([self._redacted(line) for line in lines]))
+        self._steps = Steps(self.note, lambda lines: self._output.draw([self._sanitize(line) for line in lines]))
 
     # --- while it runs ---------------------------------------------------------------------------------------
 
     def show_steps(self, now: Callable[[], float]) -> AbstractContextManager[None]:
-        """Show inside the block what is being done for each node, and for how long. `now` returns seconds."""
+        """Show each node's current step and its elapsed time inside the block. `now` returns seconds."""
         if self.is_json or self.is_quiet or self.is_cron:
             return nullcontext()
         return self._steps.shown(now, is_drawn=not self.is_verbose and self._output.can_draw())
@@ -115,37 +115,39 @@ class Report:
     def at_work(self, node: str = "", text: str = "") -> Iterator[None]:
         """Attribute calls of `progress` inside the block to this node.
 
-        Without a node, `text` describes work for all nodes; without a terminal it is printed only if that takes long.
+        Without a node, `text` describes work for all nodes. If there is no terminal, it is printed only if that work
+        takes a long time.
         """
-        vm_names = [one.config.vm_name for one in self.result.planned if one.name == node]
+        vm_names = [node_plan.config.vm_name for node_plan in self.result.planned if node_plan.name == node]
         with self._steps.started(node, vm_names, text) as step:
             yield
-            step.text = step.text and ("failed" if self.result.has_failed(node) else "done")
+            if step.text:
+                step.text = "failed" if self.result.has_failed(node) else "done"
 
     def progress(self, text: str) -> None:
-        """Say what is being done now, on a terminal in the node's own line. Silent with --quiet and --cron."""
+        """Report the current step, in the node's own line on a terminal. Silent with --quiet and --cron."""
         self._steps.update(text)
 
     def hide_steps(self) -> AbstractContextManager[None]:
-        """Draw no progress lines inside the block, while the user types an answer."""
+        """Hide the progress lines inside the block, while the user types an answer."""
         return self._output.drawing_paused()
 
     def note(self, text: str) -> None:
         """Print a line to stderr that stays on the screen. Silent with --quiet and --cron."""
         if not self.is_quiet and not self.is_cron:
-            self._error_line(text)
+            self._print_to_stderr(text)
 
     @contextmanager
     def details(self) -> Iterator[None]:
-        """Print log records inside the block: warnings, and with --verbose each request.
+        """Print log records inside the block: warnings, and every request with --verbose.
 
-        An unexpected exception in the block is raised again as HomelabError, with its traceback logged.
+        An unexpected exception in the block is logged with its traceback and raised again as HomelabError.
         """
-        root = logging.getLogger()
-        own = logging.getLogger(OWN_LOGGER)
+        root_logger = logging.getLogger()
+        package_logger = logging.getLogger(OWN_LOGGER)
         handler = _Handler(self._print_record, is_verbose=self.is_verbose)
-        own.setLevel(logging.DEBUG if self.is_verbose else logging.WARNING)
-        root.addHandler(handler)
+        package_logger.setLevel(logging.DEBUG if self.is_verbose else logging.WARNING)
+        root_logger.addHandler(handler)
         try:
             yield
         except HomelabError:
@@ -154,47 +156,47 @@ class Report:
             problem = unexpected(error)
             raise HomelabError(problem.what, problem.why, problem.cure) from error
         finally:
-            root.removeHandler(handler)
-            own.setLevel(logging.NOTSET)
+            root_logger.removeHandler(handler)
+            package_logger.setLevel(logging.NOTSET)
 
     def _print_record(self, level: int, text: str) -> None:
         if level >= logging.WARNING:
             self.warn(text)
         else:
-            self._error_line(text)
+            self._print_to_stderr(text)
 
     def hide(self, *secrets: Secret) -> None:
-        """Redact these from now on, too."""
+        """Add secrets to redact from all later output."""
         with self._lock:
             self.secrets = tuple(dict.fromkeys((*self.secrets, *secrets)))
 
     def fallback(self, node: str, reason: str) -> None:
-        """Say that a node is used over SSH because its API cannot be used."""
+        """Report that a node is accessed over SSH because its API is unusable."""
         self.note(f"{node}: using CLI fallback ({reason})")
 
     @property
     def printed(self) -> str:
-        """All that was printed, but for JSON and what only a terminal shows."""
+        """Return everything printed so far, except JSON and the progress lines that only a terminal shows."""
         return "\n".join(self._printed)
 
     def say(self, text: str) -> None:
         """Print a line to stdout."""
-        text = self._redacted(text)
+        text = self._sanitize(text)
         self._printed.append(text)
         self._output.to_stdout(text)
 
     def say_secret(self, text: str) -> None:
-        """Print to stdout, as it is, a secret that the user has asked for."""
+        """Print a secret that the user has asked for to stdout, without redacting it."""
         self._output.to_stdout(text)
 
     @property
     def columns(self) -> int:
-        """The width of the terminal."""
+        """Return the width of the terminal."""
         return get_terminal_size((DEFAULT_COLUMNS, 0)).columns
 
     def say_row(self, *cells: tuple[str, str]) -> None:
         """Print (text, style) cells as one line to stdout; the caller pads them. The last cell is wrapped."""
-        texts = [self._redacted(text) for text, _ in cells]
+        texts = [self._sanitize(text) for text, _ in cells]
         self._printed.append("".join(texts).rstrip())
         indent = sum(map(len, texts[:-1]))
         width = max(self.columns - indent, MIN_LAST_CELL_COLUMNS)
@@ -204,7 +206,7 @@ class Report:
         self._output.to_stdout("".join(map(styled, texts, styles)).rstrip())
 
     def print_row(self, *cells: tuple[str, str]) -> None:
-        """As say_row on a terminal; elsewhere one line without wrapping, so that grep finds it."""
+        """Print a row, wrapped on a terminal and on a single line elsewhere, so that grep can find it."""
         if sys.stdout.isatty():
             self.say_row(*cells)
         else:
@@ -217,16 +219,16 @@ class Report:
         """Print a warning now, or with --cron at the end and only if it is new. It also goes into the JSON."""
         self._warnings.append(text)
         if not self.is_cron:
-            self._error_line(f"warning: {text}")
+            self._print_to_stderr(f"warning: {text}")
 
     def problem(self, problem: Problem, kind: str = "error") -> None:
         """Print a problem and its cure to stderr."""
-        self._error_line(f"{kind}: {problem}")
+        self._print_to_stderr(f"{kind}: {problem}")
         if problem.cure:
-            self._error_line(f"  try: {problem.cure}")
+            self._print_to_stderr(f"  try: {problem.cure}")
 
     def exit_code_of(self, work: Callable[[], int]) -> int:
-        """Do the work of a command; an error that ends it is reported, and becomes its exit code."""
+        """Run a command's work and return its exit code. If an error ends it, report that and return its code."""
         try:
             return work()
         except ConfigError as error:
@@ -237,73 +239,77 @@ class Report:
             return self.interrupted()
 
     def refuse(self, error: ConfigError) -> int:
-        """Report all problems of the configuration or the command line; returns the exit code."""
+        """Report all problems in the configuration or the command line, and return the exit code."""
         for problem in error.problems:
             self.problem(problem)
         count = len(error.problems)
-        self._error_line(f"{count} problem{'s' * (count != 1)}; nothing was contacted")
+        self._print_to_stderr(f"{count} problem{'s' * (count != 1)}; nothing was contacted")
         return self._end_without_report(ExitCode.CONFIGURATION, error.problems)
 
     def refuse_to_start(self, problems: Sequence[Problem]) -> int:
-        """Report why nothing is done; returns the exit code."""
+        """Report why the command cannot start, and return the exit code."""
         for problem in problems:
             self.problem(problem)
         return self._end_without_report(ExitCode.FAILED, problems)
 
     def abort(self, error: HomelabError) -> int:
-        """Report the error that ended the run, with the results so far if there are any; returns the exit code."""
+        """Report the error that ended the run, along with any results so far, and return the exit code."""
         code = ExitCode.INTERRUPTED if self.result.is_interrupted else error.exit_code
         if self.result.has_progress and code is ExitCode.FAILED:
             self.add([Outcome.failed(ALL_NODES, error.problem)])
-            self._broken_off_by = (error.problem,)
+            self._fatal_problems = (error.problem,)
             return self.finish()
-        problem = error.problem._replace(cure=self._with_command(error.cure))
-        if not self.is_cron or self._unreported([Notice("", str(error))], ()):
+        problem = error.problem._replace(cure=self._with_resume_command(error.cure))
+        if not self.is_cron or self._select_unreported([Notice("", str(error))], ()):
             self.problem(problem)
         return self._end_without_report(code, [problem])
 
     def on_interrupt(self) -> None:
-        """Handle the first Ctrl-C or SIGTERM while nodes are worked on."""
+        """Handle the first Ctrl-C or SIGTERM that arrives while nodes are being processed."""
         self.result.is_interrupted = True
         self.warn("interrupted: what is being written is finished, nothing else; press Ctrl-C again to end at once")
 
     def interrupted(self) -> int:
-        """End the run at once: at a second Ctrl-C, or at the first before any work has begun. Returns the exit code.
+        """End the run immediately and return the exit code.
 
-        Threads that are still working cannot print any more.
+        This happens on a second Ctrl-C, or on the first if no work has started. Threads that are still running can no
+        longer print.
         """
         problem = Problem("interrupted", "", f"to go on: {self.resumed_by}" if self.resumed_by else GO_ON)
         try:
             if self.result.is_interrupted and self.result.plan:
-                self._broken_off_by = (problem,)
+                self._fatal_problems = (problem,)
                 return self.finish()
-            self._error_line(f"warning: {problem}; {problem.cure}")
+            self._print_to_stderr(f"warning: {problem}; {problem.cure}")
             return self._end_without_report(ExitCode.INTERRUPTED, [problem])
         finally:
             self._output.close()
 
     def _end_without_report(self, code: ExitCode, problems: Sequence[Problem]) -> ExitCode:
-        """With --json, print the exit code and the problems, which are on stderr already."""
-        self._broken_off_by = tuple(problems)
+        """Return `code`. With --json, also print it with the problems, which are already on stderr."""
+        self._fatal_problems = tuple(problems)
         if self.is_json:
-            self.say_json({"exit_code": int(code), **_broken_off(problems)})
+            self.say_json({"exit_code": int(code), **_problems_to_json(problems)})
         return code
 
     # --- results ---------------------------------------------------------------------------------------------
 
     def add(self, outcomes: Iterable[Outcome]) -> None:
-        new = [self._with_vmid(outcome._replace(cure=self._with_command(outcome.cure))) for outcome in outcomes]
-        self.result.add(new)
-        for outcome in new:
+        """Record outcomes, and report each change as progress unless this is a dry run."""
+        completed = [
+            self._with_vmid(outcome._replace(cure=self._with_resume_command(outcome.cure))) for outcome in outcomes
+        ]
+        self.result.add(completed)
+        for outcome in completed:
             if outcome.status is Status.CHANGED and not self.is_dry_run:
                 self.progress(f"{outcome.node}: {outcome.what}")
 
-    def _with_command(self, cure: str) -> str:
-        """Name the command that goes on, if another run does not."""
+    def _with_resume_command(self, cure: str) -> str:
+        """Put the command that resumes the work into the cure, if repeating the run would not resume it."""
         return cure.replace(GO_ON, self.resumed_by) if self.resumed_by else cure
 
     def _with_vmid(self, outcome: Outcome) -> Outcome:
-        """Fill in VMID: the cures of Proxmox' and k3s's errors have it, since those errors do not name the VM."""
+        """Fill in the VMID placeholder of a cure. Proxmox and k3s errors use it because they do not know the VM."""
         vmid = next((self.result.vmid_of(node) for node in self.result.planned if node.name == outcome.node), None)
         return outcome._replace(cure=re.sub(r"\bVMID\b", str(vmid), outcome.cure)) if vmid else outcome
 
@@ -312,18 +318,18 @@ class Report:
         return tuple(dict.fromkeys(self._warnings))
 
     def add_defect(self, node: str, error: Exception) -> None:
-        """Add an unexpected exception as the node's failure."""
+        """Record an unexpected exception as a failure of the node."""
         self.add([Outcome.failed(node, unexpected(error))])
 
     def dropped(self, config: Config) -> None:
-        """Add the failures of nodes that are left out because of wrong keys in `.env`."""
+        """Record a failure for each node that is skipped because of invalid settings in `.env`."""
         for node in config.dropped:
             if config.request.is_worked_on(node.number):
-                self._left_out.add(node.name)
+                self._skipped_nodes.add(node.name)
                 self.add(Outcome.failed(node.name, problem) for problem in node.problems)
 
     def show_plan(self, plan: Plan) -> None:
-        """Announce the changes; in a dry run they become the outcomes of the report."""
+        """Announce the planned changes. In a dry run, record them as the report's outcomes."""
         self.result.add_plan(plan)
         for warning in plan.warnings:
             if warning not in self._warnings:
@@ -340,71 +346,77 @@ class Report:
                     self.progress(plan_messages.announcement(node))
 
     def finish(self) -> int:
-        """Print the report: a table, then each problem with its cure. Returns the exit code."""
+        """Print the table of outcomes and then each problem with its cure. Return the exit code."""
         self._steps.stop()
         why = "the run was ended while it was worked on"
-        cure = self._with_command(GO_ON)
+        cure = self._with_resume_command(GO_ON)
         unfinished = self._steps.unfinished()
         self.result.add(Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in unfinished)
         self.result.sort_outcomes()
         shown = self._outcomes_to_show()
         failed = [outcome for outcome in shown if outcome.status is Status.FAILED]
         warned = [outcome for outcome in shown if outcome.cure and outcome not in failed]
-        kinds = (("warning", warned), ("error", failed))
-        problems = [(kind, *found) for kind, outcomes in kinds for found in self._problems_in(outcomes)]
-        told: list[Outcome] = []
+        outcomes_by_kind = (("warning", warned), ("error", failed))
+        problems = [(kind, *group) for kind, outcomes in outcomes_by_kind for group in self._group_by_problem(outcomes)]
+        explained_in_table: list[Outcome] = []
         if self.is_json:
             self.say_json(self._as_json())
         elif failed or not (self.is_quiet or (self.is_cron and not shown)):
-            if sys.stdout.isatty() and sys.stderr.isatty():  # one screen has both: below the table it would repeat
-                told = [outcomes[0] for _, _, outcomes in problems if len(outcomes) == 1]
-            self._print_table(shown, told)
+            # If both streams go to one screen, a problem printed below the table would repeat its row.
+            if sys.stdout.isatty() and sys.stderr.isatty():
+                explained_in_table = [outcomes[0] for _, _, outcomes in problems if len(outcomes) == 1]
+            self._print_table(shown, explained_in_table)
         for kind, problem, outcomes in problems:
-            if outcomes[0] not in told:
+            if outcomes[0] not in explained_in_table:
                 self.problem(problem, kind)
         return self.result.exit_code
 
-    def _problems_in(self, outcomes: Sequence[Outcome]) -> list[tuple[Problem, list[Outcome]]]:
-        """The problems, each with its outcomes. One that several nodes share is listed once, with their names."""
-        shared: dict[Problem, dict[str, Outcome]] = {}
+    def _group_by_problem(self, outcomes: Sequence[Outcome]) -> list[tuple[Problem, list[Outcome]]]:
+        """Return each problem with its outcomes. A problem shared by several nodes is listed once, with their names."""
+        by_problem: dict[Problem, dict[str, Outcome]] = {}
         for outcome in outcomes:
             problem = Problem(self._what_without_names(outcome), outcome.why, outcome.cure)
-            shared.setdefault(problem, {}).setdefault(outcome.node, outcome)
-        found = []
-        for problem, by_node in shared.items():
-            own = list(by_node.values())
-            what = f"{', '.join(by_node)}: {problem.what}" if len(own) > 1 else own[0].what
-            found.append((problem._replace(what=what), own))
-        return found
+            by_problem.setdefault(problem, {}).setdefault(outcome.node, outcome)
+        groups = []
+        for problem, by_node in by_problem.items():
+            node_outcomes = list(by_node.values())
+            what = f"{', '.join(by_node)}: {problem.what}" if len(node_outcomes) > 1 else node_outcomes[0].what
+            groups.append((problem._replace(what=what), node_outcomes))
+        return groups
 
     def _what_without_names(self, outcome: Outcome) -> str:
-        """The outcome's text without the names of its node and VM, to compare it with those of other nodes."""
+        """Return the outcome's text without its node and VM names, so that it can be compared across nodes."""
         node = next((node for node in self.result.planned if node.name == outcome.node), None)
         what = without_name(outcome.what, outcome.node)
-        for name in (node.facts.vm_title, f"VM {node.config.vm_name}", node.config.vm_name) if node else ():
+        if node is None:
+            return what
+        for name in (node.facts.vm_title, f"VM {node.config.vm_name}", node.config.vm_name):
             what = what.replace(name, "VM")
         return what
 
     # --- with --cron: only what is new -----------------------------------------------------------------------
 
     def _outcomes_to_show(self) -> Sequence[Outcome]:
-        """All outcomes; with --cron only changes and what was not reported before. Also prints new warnings then."""
+        """Return the outcomes to print, and record the current notices as reported.
+
+        With --cron, return only changes and unreported outcomes, and print the warnings that are new.
+        """
         if self.is_dry_run or self.result.is_interrupted:
             return self.result.outcomes
         notices = cron_filter.lasting_notices(self.result.outcomes, self.result.planned)
         warnings = {Notice("", text, is_trouble=False): text for text in self._warnings} if self.is_cron else {}
         examined = {"", "k3s", *(node.name for node in self.result.planned)}
         examined.update(outcome.node for outcome in self.result.outcomes)
-        new = self._unreported([*warnings, *notices.values()], examined)
+        unreported = self._select_unreported([*warnings, *notices.values()], examined)
         if not self.is_cron:
             return self.result.outcomes
-        for notice in new:
+        for notice in unreported:
             if notice in warnings:
-                self._error_line(f"warning: {notice.text}")
-        return cron_filter.changes_and_news(self.result.outcomes, notices, new)
+                self._print_to_stderr(f"warning: {notice.text}")
+        return cron_filter.changes_and_news(self.result.outcomes, notices, unreported)
 
-    def _unreported(self, notices: Sequence[Notice], examined: Collection[str]) -> Sequence[Notice]:
-        """The notices that were not reported before; all of them if that is not recorded or cannot be read."""
+    def _select_unreported(self, notices: Sequence[Notice], examined: Collection[str]) -> Sequence[Notice]:
+        """Return the notices that have not been reported yet, or all of them if there is no readable record."""
         if self.news is None:
             return notices
         try:
@@ -416,37 +428,42 @@ class Report:
     # --- printing --------------------------------------------------------------------------------------------
 
     def in_full(self) -> str:
-        """The whole result as text, also what was not printed since it is not new."""
-        rows = ["".join(text for text, _ in row).rstrip() for row in self._rows(self.result.outcomes, str)]
-        lines = [*rows, *([self._summary()] if self.result.plan else []), *map(str, self._broken_off_by)]
-        return "\n".join(map(self._redacted, lines))
+        """Return the whole result as text, including the parts that --cron suppressed as already reported."""
+        lines = ["".join(text for text, _ in row).rstrip() for row in self._build_rows(self.result.outcomes, str)]
+        if self.result.plan:
+            lines.append(self._format_summary())
+        lines.extend(map(str, self._fatal_problems))
+        return "\n".join(map(self._sanitize, lines))
 
-    def _rows(self, shown: Sequence[Outcome], text_of: Callable[[Outcome], str]) -> Iterator[Row]:
+    def _build_rows(self, shown: Sequence[Outcome], format_outcome: Callable[[Outcome], str]) -> Iterator[Row]:
         labels = DRY_RUN_LABELS if self.is_dry_run else STATUS_LABELS
-        width = max((len(one.node) for one in shown), default=0)
-        for one in shown:
-            text = without_name(text_of(one), one.node)
-            status = (f"{labels[one.status]:<7}", STATUS_STYLES[one.status])
-            yield (f"{one.node:<{width}}  ", ""), status, ("  ", ""), (text, "")
+        width = max((len(outcome.node) for outcome in shown), default=0)
+        for outcome in shown:
+            text = without_name(format_outcome(outcome), outcome.node)
+            status = (f"{labels[outcome.status]:<7}", STATUS_STYLES[outcome.status])
+            yield (f"{outcome.node:<{width}}  ", ""), status, ("  ", ""), (text, "")
 
-    def _print_table(self, shown: Sequence[Outcome], told: Sequence[Outcome]) -> None:
-        """The rows of `told` have their reason and their cure, which is not wrapped, so that it can be pasted."""
+    def _print_table(self, shown: Sequence[Outcome], explained: Sequence[Outcome]) -> None:
+        """Print the table of outcomes and the summary.
 
-        def text_of(outcome: Outcome) -> str:
-            return _terminal_text(outcome) if sys.stdout.isatty() and outcome not in told else str(outcome)
+        The rows of `explained` include their reason and cure. The cure is not wrapped, so that it can be pasted.
+        """
 
-        for outcome, row in zip(shown, self._rows(shown, text_of), strict=True):
+        def format_outcome(outcome: Outcome) -> str:
+            return _terminal_text(outcome) if sys.stdout.isatty() and outcome not in explained else str(outcome)
+
+        for outcome, row in zip(shown, self._build_rows(shown, format_outcome), strict=True):
             self.print_row(*row)
-            if outcome in told and outcome.cure:
+            if outcome in explained and outcome.cure:
                 self.say(f"{'':<{sum(len(text) for text, _ in row[:-1])}}try: {outcome.cure}")
-        self.say(self._summary())
-        if self.is_dry_run and sys.stdout.isatty() and any(one.status is Status.CHANGED for one in shown):
+        self.say(self._format_summary())
+        if self.is_dry_run and sys.stdout.isatty() and any(outcome.status is Status.CHANGED for outcome in shown):
             self.say("next: the same command without plan (or --dry-run) carries this out")
 
-    def _summary(self) -> str:
+    def _format_summary(self) -> str:
         failed = self.result.count(Status.FAILED)
         changed = self.result.count(Status.CHANGED)
-        count = len(self._left_out) + len(self.result.planned)
+        count = len(self._skipped_nodes) + len(self.result.planned)
         nodes = f"{count} node{'s' * (count != 1)}"
         if self.is_dry_run:
             return f"{nodes}; {changed} to change, {failed} with a problem; nothing was changed"
@@ -471,15 +488,15 @@ class Report:
             ],
             "outcomes": [outcome_to_json(outcome) for outcome in self.result.outcomes],
             "warnings": list(self.warnings),
-            **(_broken_off(self._broken_off_by) if self._broken_off_by else {}),
+            **(_problems_to_json(self._fatal_problems) if self._fatal_problems else {}),
         }
 
-    def _error_line(self, text: str) -> None:
-        text = self._redacted(text)
+    def _print_to_stderr(self, text: str) -> None:
+        text = self._sanitize(text)
         self._printed.append(text)
         self._output.to_stderr(text)
 
-    def _redacted(self, text: str) -> str:
+    def _sanitize(self, text: str) -> str:
         return printable(redact.redacted(text, self.secrets))
 
 
@@ -501,10 +518,10 @@ def size_to_json(size: Size) -> dict[str, object]:
     return {"cores": size.cores, "memory_mib": size.memory_mib, "disk_bytes": size.disk_bytes}
 
 
-def _broken_off(problems: Sequence[Problem]) -> dict[str, object]:
+def _problems_to_json(problems: Sequence[Problem]) -> dict[str, object]:
     return {"problems": [problem_to_json(problem) for problem in problems]}
 
 
 def _terminal_text(outcome: Outcome) -> str:
-    """Without the reason of a problem: on a terminal that follows just below the table."""
+    """Return the outcome's text, omitting a problem's reason, which a terminal shows just below the table."""
     return outcome.what if outcome.cure or outcome.status is Status.FAILED else str(outcome)

@@ -22,7 +22,7 @@ STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "
 
 @dataclass(slots=True)
 class Output:
-    """Thread-safe. If stdout cannot be written, its lines go to stderr."""
+    """A thread-safe writer for stdout and stderr. If stdout cannot be written, its lines go to stderr."""
 
     _drawn: tuple[str, ...] = ()
     _is_drawing_paused: bool = False
@@ -49,7 +49,7 @@ class Output:
         """Write a line to stderr, above the drawn lines."""
         with self._lock:
             if not self._is_closed:
-                _write(sys.stderr, f"{_cursor_up(self._drawn)}{text}\n{_lines(self._drawn)}")
+                _write(sys.stderr, f"{_cursor_up(self._drawn)}{text}\n{_render_lines(self._drawn)}")
 
     def draw(self, lines: Sequence[str]) -> None:
         """Replace the drawn lines at the bottom of the terminal by these."""
@@ -57,17 +57,19 @@ class Output:
             if self._is_drawing_paused or self._is_closed:
                 return
             columns, rows = _terminal_size()
-            new = tuple(cut(line, columns - 1) for line in lines[: rows - 1])
-            if new != self._drawn:
-                _write(sys.stderr, f"{_cursor_up(self._drawn, clears=False)}{_lines(new)}{CLEAR_BELOW}")
-                self._drawn = new
+            visible_lines = tuple(cut(line, columns - 1) for line in lines[: rows - 1])
+            if visible_lines != self._drawn:
+                _write(
+                    sys.stderr, f"{_cursor_up(self._drawn, clears=False)}{_render_lines(visible_lines)}{CLEAR_BELOW}"
+                )
+                self._drawn = visible_lines
 
     def can_draw(self) -> bool:
-        """Is stderr a terminal that can move the cursor?"""
+        """Return True if stderr is a terminal that can move the cursor."""
         return sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
     def has_colours(self) -> bool:
-        """Is stdout a terminal with colours, and NO_COLOR not set? See no-color.org."""
+        """Return True if stdout is a colour terminal and NO_COLOR is not set. See no-color.org."""
         return sys.stdout.isatty() and os.environ.get("TERM", "dumb") != "dumb" and not os.environ.get("NO_COLOR")
 
     @contextmanager
@@ -89,23 +91,23 @@ class Output:
 
 
 def styled(text: str, style: str) -> str:
-    """The text with the escape codes for a style such as "bold red"; unchanged if the style is empty."""
-    codes = ";".join(STYLES[word] for word in style.split())
+    """Wrap the text in the escape codes for a style such as "bold red". An empty style leaves it unchanged."""
+    codes = ";".join(STYLES[name] for name in style.split())
     return f"\x1b[{codes}m{text}\x1b[0m" if codes else text
 
 
 def _cursor_up(drawn: Sequence[str], *, clears: bool = True) -> str:
-    """The codes that move the cursor to the first drawn line. Overwriting lines without clearing avoids flicker."""
+    """Return the codes that move the cursor to the first drawn line. Overwriting without clearing avoids flicker."""
     up = f"\r\x1b[{len(drawn)}A" if drawn else ""
     return f"{up}{CLEAR_BELOW}" if drawn and clears else up
 
 
-def _lines(drawn: Sequence[str]) -> str:
+def _render_lines(drawn: Sequence[str]) -> str:
     return "".join(f"{line}{CLEAR_LINE}\n" for line in drawn)
 
 
 def _terminal_size() -> tuple[int, int]:
-    """Columns and rows of the terminal on stderr."""
+    """Return the columns and rows of the terminal on stderr."""
     with suppress(OSError, ValueError):
         columns, rows = os.get_terminal_size(sys.stderr.fileno())
         if columns and rows:
@@ -115,15 +117,21 @@ def _terminal_size() -> tuple[int, int]:
 
 def cut(line: str, columns: int) -> str:
     """Shorten the line to this many terminal columns; wide characters count as two."""
-    widths = [0 if combining(one) else 2 if east_asian_width(one) in "WF" else 1 for one in line]
+    widths = [_character_width(character) for character in line]
     if sum(widths) <= columns:
         return line
-    room = columns - len(CUT)
+    remaining_columns = columns - len(CUT)
     end = 0
-    while room >= widths[end]:
-        room -= widths[end]
+    while remaining_columns >= widths[end]:
+        remaining_columns -= widths[end]
         end += 1
     return f"{line[:end]}{CUT}"
+
+
+def _character_width(character: str) -> int:
+    if combining(character):
+        return 0
+    return 2 if east_asian_width(character) in "WF" else 1
 
 
 def _write(stream: TextIO, text: str) -> OSError | None:
