@@ -257,8 +257,9 @@ def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -
         )
     elif node.is_etcd_voter and not k3s.has_quorum_after_removal(node, extra_voters=extra_voters):
         healthy_count = sum(voter != node for voter in k3s.healthy_voters)
+        verb = "is" if healthy_count == 1 else "are"
         yield Guard(
-            f"etcd would lose its quorum: only {healthy_count} of the remaining voters {'is' if healthy_count == 1 else 'are'} healthy",
+            f"etcd would lose its quorum: only {healthy_count} of the remaining voters {verb} healthy",
             RESTORE_SERVERS,
         )
     elif (
