@@ -61,10 +61,11 @@ def with_machines_off(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts
     fresh_vmids = {vm.vmid for vm in vms}
     rows = [row for row in context.pve.cluster_vms() if not row.is_container and row.vmid not in fresh_vmids]
     running = [vm.config for vm in vms if vm.is_running and vm.node not in down_hosts]
-    stopped = {vm.config.uuid for vm in vms} | {
-        row.name.lower() for row in rows if row.node in down_hosts or not row.is_running
-    }
-    stopped -= {"", *(config.uuid for config in running), *(config.name.lower() for config in running)}
+    stopped = {vm.config.uuid for vm in vms}
+    stopped |= {row.name.lower() for row in rows if row.node in down_hosts or not row.is_running}
+    stopped.discard("")
+    for config in running:
+        stopped -= {config.uuid, config.name.lower()}
     nodes = (
         node._replace(is_ready=False) if {node.system_uuid, node.name} & stopped else node for node in cluster.nodes
     )

@@ -45,13 +45,15 @@ def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tup
     if someone else created the VM, if it once had a single disk that may still hold volumes, or if it has a snapshot.
     """
     record = vm_notes.read(config)
-    data = record.data_disk
-    unused = {drive.volume for drive in config.unused_drives}
-    is_settled = data_disk.is_in_use(config) and not (record.rebuild or data_disk.is_restored(config))
-    had_one_disk = data is not None and data.since - config.created_at > DAY_S
-    must_keep = had_one_disk or DESCRIPTION not in config.notes or config.is_protected or "parent" in config.values
-    if keep_days is None or data is None or must_keep or not is_settled:
+    if keep_days is None or record.data_disk is None:
         return ()
+    if not data_disk.is_in_use(config) or record.rebuild or data_disk.is_restored(config):
+        return ()
+    had_one_disk = record.data_disk.since - config.created_at > DAY_S
+    has_snapshot = "parent" in config.values
+    if had_one_disk or DESCRIPTION not in config.notes or config.is_protected or has_snapshot:
+        return ()
+    unused = {drive.volume for drive in config.unused_drives}
     redundant = (old for old in record.old_systems if old.volume in unused and record.is_redundant(old))
     return tuple(old for old in redundant if now - old.replaced_at >= keep_days * DAY_S)
 
@@ -97,8 +99,10 @@ def is_disk_of(old: OldSystem, row: VolumeRow) -> bool:
     if row.volume != old.volume or row.changed_at is None:
         return False
     is_file = "/" in old.volume
-    sizes = {show_size(row.size_bytes - added_mib * MIB) for added_mib in range(1 if is_file else EXTENT_MIB)}
-    return old.size in sizes and row.changed_at <= old.replaced_at + is_file * SHUTDOWN_S
+    roundings_mib = range(1 if is_file else EXTENT_MIB)
+    sizes = {show_size(row.size_bytes - added_mib * MIB) for added_mib in roundings_mib}
+    slack_s = SHUTDOWN_S if is_file else 0
+    return old.size in sizes and row.changed_at <= old.replaced_at + slack_s
 
 
 def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Outcome]:

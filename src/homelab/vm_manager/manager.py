@@ -39,13 +39,13 @@ class VmManager:
         self.context = context
         self.pve = context.pve
         self.k3s = k3s
-        self.maker = Maker(context, images, k3s)
+        self.creator = Maker(context, images, k3s)
         self.starter = Starter(context, health)
-        self.replacer = Replacer(context, k3s, self.maker, self.starter)
+        self.replacer = Replacer(context, k3s, self.creator, self.starter)
 
     def reserve_vmids(self, plan: Plan) -> None:
         """Reserve the VMIDs of new VMs, so that they follow the order of the nodes."""
-        self.maker.reserve_vmids(plan)
+        self.creator.reserve_vmids(plan)
 
     def provision(self, node: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Provision the VM's OS if it is new, and return the warnings. Raises HomelabError if k3s must not start."""
@@ -70,14 +70,14 @@ class VmManager:
             remove_test_vm(self.pve, node.name, vmid)
         match node.action:
             case Action.CREATE:
-                return self.maker.create(node)
+                return self.creator.create(node)
             case Action.REPLACE:
-                return self.maker.make_again(node) if node.facts.is_half_made else self.replacer.replace(node)
+                return self.creator.make_again(node) if node.facts.is_half_made else self.replacer.replace(node)
             case Action.START:
                 return self.starter.start(node)
             case Action.FINISH:
                 pending_rebuild = node.facts.past.rebuild
-                return self.replacer.finish(node, pending_rebuild) if pending_rebuild else self.maker.finish(node)
+                return self.replacer.finish(node, pending_rebuild) if pending_rebuild else self.creator.finish(node)
             case Action.UNDO:
                 return self.replacer.undo(node)
             case Action.MOVE_DATA:

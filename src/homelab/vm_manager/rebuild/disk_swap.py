@@ -272,7 +272,13 @@ class Rebuilder:
             # Change only the disk in this request. Combined with other changes, it could be lost.
             self._pve.put_disk(host, vmid, rebuild.drive, rebuild.disk)
         self._delete_rolled_back_disk(vm, rebuild)
-        config = self._pve.vm_config(host, vmid)
+        self._restore_settings(vm, rebuild, is_image_bad=is_image_bad)
+        if rebuild.was_running:
+            self._start_old_os(vm)
+
+    def _restore_settings(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool) -> None:
+        """Restore the settings that the rebuild changed, and clear the rebuild from the VM's notes and tags."""
+        config = self._pve.vm_config(vm.node, vm.vmid)
         previous = {key: text for key, text in rebuild.settings.items() if CHANGED.fullmatch(key)}
         to_restore = {
             key: text for key, text in previous.items() if text is not None and config.values.get(key) != text
@@ -283,13 +289,15 @@ class Rebuilder:
         previously_unset = [key for key, text in rebuild.settings.items() if text is None and key in config.values]
         to_delete = [key for key in previously_unset if CHANGED.fullmatch(key) or ADDED.fullmatch(key)]
         vm_notes.save(self._pve, vm, record, settings=to_restore, delete=to_delete)
-        if rebuild.was_running:
-            try:
-                self._pve.start_vm(host, vmid, timeout_s=self._guest.start_timeout_s)
-            except Interrupted:
-                raise
-            except HomelabError as error:
-                self._progress(f"{host}: VM {vm.config.name} has its old system, but does not start: {error}")
+
+    def _start_old_os(self, vm: VmFacts) -> None:
+        """Start the VM after a rollback. A failure is only reported as progress."""
+        try:
+            self._pve.start_vm(vm.node, vm.vmid, timeout_s=self._guest.start_timeout_s)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            self._progress(f"{vm.node}: VM {vm.config.name} has its old system, but does not start: {error}")
 
     def _delete_rolled_back_disk(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """Delete the new OS disk that a rollback detached, in this run or an earlier one.

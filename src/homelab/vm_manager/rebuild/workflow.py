@@ -46,15 +46,15 @@ from homelab.vm_manager.start_probe import require_start
 
 
 class Replacer:
-    """Runs rebuilds and undos. The image and the specification come from the object that creates VMs."""
+    """Runs rebuilds and undos. The VM creator supplies the image and the specification."""
 
-    def __init__(self, context: Context, k3s: K3sManager, maker: Maker, starter: Starter) -> None:
+    def __init__(self, context: Context, k3s: K3sManager, creator: Maker, starter: Starter) -> None:
         self.context = context
         self.pve = context.pve
         self.config = context.config
         self.journal = context.journal
         self.k3s = k3s
-        self.maker = maker
+        self.creator = creator
         self.starter = starter
         self.say = context.report.progress
         self.stakes = StakesReader(context, k3s)
@@ -70,7 +70,7 @@ class Replacer:
     def _rebuild_single_disk_vm(self, node: NodePlan) -> Result:
         """Give a single-disk k3s node a data disk, and then rebuild it."""
         try:
-            self.maker.images.ensure(node.config)
+            self.creator.images.ensure(node.config)
             node, cluster = single_disk.Preparation(self.context, self.k3s, self.changes.turn).prepare(node)
         except Interrupted:
             raise
@@ -150,11 +150,11 @@ class Replacer:
         check = check_same_member if self.changes.stays_member(node) else check_replaceable
         check(self.context, self.k3s, node.config.vm_name)
         has_disk = pending_rebuild is not None and self.rebuilder.has_new_disk(vm, pending_rebuild)
-        image = ImageOnNode("", needs_root=False) if has_disk else self.maker.images.ensure(node.config)
-        spec = self.maker.spec(node, image)
+        image = ImageOnNode("", needs_root=False) if has_disk else self.creator.images.ensure(node.config)
+        spec = self.creator.spec(node, image)
         if vm.status.status == "running" and pending_rebuild is None and node.facts.verdict is not Verdict.STOPPED:
             self.say(f"{node.name}: testing whether the host can start VMs")
-            require_start(self.pve, self.journal, spec, self.maker.vmids.next_free(node.name))
+            require_start(self.pve, self.journal, spec, self.creator.vmids.next_free(node.name))
         return new_system(spec, image, self.config.guest, vm)
 
     def _find_old_disk(self, volume: str, node: NodePlan) -> SystemDisk:
@@ -182,7 +182,8 @@ class Replacer:
 
     def _report_rebuilt(self, node: NodePlan, vm: VmFacts, what: str = "") -> Result:
         """Report the change of OS, with the command to undo it if the old disk is still usable."""
-        text = f"{node.facts.vm_title} {what or f'recreated ({node.reason})'}"
+        what = what or f"recreated ({node.reason})"
+        text = f"{node.facts.vm_title} {what}"
         rebuild = vm_notes.read(vm.config).rebuild
         had_data_disk = is_in_use(node.facts.found.config) or not is_in_use(vm.config)  # required for undo
         if rebuild and not (rebuild.is_lost or rebuild.copies_data) and had_data_disk:
