@@ -1,4 +1,4 @@
-"""A lock between runs on different machines: a resource pool whose comment says who runs, and until when."""
+"""Locks out runs on other machines, using a Proxmox resource pool whose comment names the holder and the expiry."""
 
 from __future__ import annotations
 
@@ -22,14 +22,13 @@ COMMENT = re.compile(r"run of (?P<owner>\S+) until (?P<until>[0-9TZ:-]+)")
 
 @dataclass(slots=True)
 class RunMarker:
-    """The lock of this run. `owner` identifies the state directory.
-
-    `pve` must be a client that does not record its writes in the journal, since `write` takes the lock for those.
-    """
+    """This run's lock on the Proxmox cluster."""
 
     pve: Proxmox
+    """A client that does not record its writes in the journal, because journaled writes take this lock."""
     clock: Clock
     owner: str
+    """The ID of the state directory."""
     progress: Callable[[str], None]
     journal: Journal
     _renewed_at: float | None = None
@@ -38,9 +37,9 @@ class RunMarker:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def acquire(self) -> None:
-        """Take or renew the lock; called before every write. Raises Locked while a run on another machine holds it.
+        """Take or renew the lock before a write. Raises Locked while a run on another machine holds it.
 
-        If the pool cannot be created, the run continues without the lock and says so.
+        If the pool cannot be created, report that and continue without the lock.
         """
         with self._lock:
             if self._renewed_at is None:
@@ -49,16 +48,16 @@ class RunMarker:
                 self._renew()
 
     def write(self, what: str, node: str, vmid: int) -> AbstractContextManager[Callable[[str], None]]:
-        """As Journal.write, under the lock."""
+        """Acquire the lock, then record a write with `Journal.write`."""
         self.acquire()
         return self.journal.write(what, node, vmid)
 
     def note_pools(self, pools: frozenset[str]) -> None:
-        """Remember whether the pool exists already; a killed run may have left it."""
+        """Remember whether the pool already exists, since a killed run may have left it behind."""
         self._was_seen = POOL in pools
 
     def release(self) -> None:
-        """Remove the pool, also one that a killed run left, unless another machine still holds the lock."""
+        """Delete the pool, even if a killed run left it behind, unless another machine still holds the lock."""
         if not (self._is_held or self._was_seen):
             return
         self._is_held = False
@@ -90,7 +89,7 @@ class RunMarker:
         self.pve.set_pool_comment(POOL, self._comment())
 
     def _create(self) -> bool:
-        """Create the pool. Returns False if it exists now: another run created it, or the answer to ours was lost."""
+        """Create the pool. Return False if it exists because another run created it or our response was lost."""
         try:
             self.pve.create_pool(POOL, self._comment())
         except Refused as error:
@@ -104,7 +103,7 @@ class RunMarker:
         return True
 
     def _require_visible(self) -> None:
-        """Raise Refused if the token cannot read the pool, since it could not recognize its own lock then."""
+        """Delete the pool and raise Refused if the token cannot read it, and so could not recognize its own lock."""
         if self.pve.pool_comment(POOL) is None:
             self.pve.delete_pool(POOL)
             raise Refused(
@@ -112,7 +111,7 @@ class RunMarker:
             )
 
     def _renew(self) -> None:
-        """Raises Locked if the lock expired during a long wait and another machine has taken it."""
+        """Extend the lock. Raises Locked if it expired during a long wait and another machine has taken it."""
         with suppress(Refused, Unreachable, Undecided, Misunderstood, TimedOut):
             self._write()
             self._renewed_at = self.clock.now()
@@ -121,15 +120,15 @@ class RunMarker:
         return f"homelab: run of {self.owner} until {stamp(self.clock.now() + VALID_S)}"
 
     def _is_ours(self, comment: str) -> bool:
-        found = COMMENT.search(comment)
-        return found is not None and found["owner"] == self.owner
+        match = COMMENT.search(comment)
+        return match is not None and match["owner"] == self.owner
 
     def _is_free(self, comment: str) -> bool:
-        """Is the lock expired or our own? An unreadable comment counts as held by another machine."""
-        found = COMMENT.search(comment)
-        if found is None:
+        """Check whether the lock has expired or is ours. An unreadable comment counts as held by another machine."""
+        match = COMMENT.search(comment)
+        if match is None:
             return False
         if self._is_ours(comment):
             return True
-        until = read_stamp(found["until"])
+        until = read_stamp(match["until"])
         return until is not None and self.clock.now() > until

@@ -1,7 +1,7 @@
 """Sets up what all parts of a run share: settings, connections, report, clock and state.
 
-A node whose API does not answer is used over SSH for the rest of the run (clients/proxmox/connection.py); one that
-answers on neither is in `unreached`, and only its own work fails.
+If a node's API does not answer, the run uses SSH for that node from then on (see clients/proxmox/connection.py). A node
+that answers on neither is listed in `unreached`, and only the work on that node fails.
 """
 
 from __future__ import annotations
@@ -43,30 +43,31 @@ from homelab.state.reported import is_lock_due, unreported
 from homelab.state.trust_store import TrustStore
 
 RELEASE_AFTER_CTRL_C_S = 1.0
-"""How long to wait for the removal of the run marker after Ctrl-C."""
+"""How long to wait for the cluster lock to be released after Ctrl-C."""
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What all parts of one run share.
-
-    `config` has the nodes' names in Proxmox; `unreached` says why some nodes cannot be reached; `silent` ones seem to
-    be off. `clock` ends every wait when the run is interrupted. `folder` holds the state of this Proxmox cluster. By
-    `own_macs` a VM is known in which homelab itself runs.
-    """
+    """The settings, connections and state that all parts of one run share."""
 
     config: Config
+    """The settings, with each node named as it is in Proxmox."""
     pve: Proxmox
     shells: Shells
     report: Report
     clock: Clock
+    """A clock whose waits end when the run is interrupted."""
     journal: Journal
     marker: RunMarker
     folder: Path
+    """The state directory of this Proxmox cluster."""
     cluster: ClusterStatus | None = None
     own_macs: frozenset[str] = frozenset()
+    """This machine's MAC addresses, which identify a VM in which homelab itself is running."""
     unreached: Mapping[str, Problem] = field(default_factory=dict)
+    """The problem for each node that cannot be reached."""
     silent: frozenset[str] = frozenset()
+    """The nodes that appear to be powered off."""
 
     @property
     def is_dry_run(self) -> bool:
@@ -79,62 +80,69 @@ class Context:
 
     def asking(self, vms: Mapping[int, VmRequest]) -> Context:
         """Return a copy for a pass that carries out these requests and leaves all other VMs alone."""
-        own = self.config.request
+        current = self.config.request
         request = Request(
-            is_unattended=own.is_unattended, only=frozenset(vms), vms=vms, skips_setup_script=own.skips_setup_script
+            is_unattended=current.is_unattended,
+            only=frozenset(vms),
+            vms=vms,
+            skips_setup_script=current.skips_setup_script,
         )
         return replace(self, config=replace(self.config, request=request))
 
 
 @contextmanager
 def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run: bool = False) -> Iterator[Context]:
-    """Open the state and find the nodes; close all connections at the end.
+    """Open the state directory, discover the nodes, and yield the context. Close all connections afterwards.
 
-    Raises Locked, before contacting any node, if another run is going on, except for a dry run.
+    Unless this is a dry run, raises Locked before contacting any node if another run is in progress.
     """
     report.secrets = secrets_in(config, report)
     report.dropped(config)
     identities = Identities(trust_store(report), None if is_dry_run else Questions(report), is_dry_run)
-    cluster = _cluster(config)
-    folder_by_name = state_folder(config)
+    cluster = _configured_cluster(config)
+    dir_by_name = state_folder(config)
     with (
-        _journal_in(folder_by_name, clock, report, is_dry_run=is_dry_run) as first_journal,
+        _open_journal(dir_by_name, clock, report, is_dry_run=is_dry_run) as first_journal,
         report.show_steps(clock.now),
         report.details(),
         shells_for(config, identities) as shells,
     ):
-        report.news = _news(first_journal, config)
+        report.news = _unreported_filter(first_journal, config)
         with report.at_work(text="looking for the nodes"):
-            found = _find_nodes(config, via, shells, report, clock, identities)
-        pve = Proxmox(found.links, clock)
-        if not is_identified(folder_by_name, cluster) or first_journal.unfinished():
-            cluster = cluster._replace(identity=_identity(pve))
-        folder = folder_by_identity(state_root(), folder_by_name, cluster)
-        own_journal = None if folder == folder_by_name else _journal_in(folder, clock, report, is_dry_run=is_dry_run)
-        with own_journal or nullcontext(first_journal) as journal:
-            report.news = _news(journal, config)
+            discovered = _find_nodes(config, via, shells, report, clock, identities)
+        pve = Proxmox(discovered.links, clock)
+        if not is_identified(dir_by_name, cluster) or first_journal.unfinished():
+            cluster = cluster._replace(identity=_read_cluster_identity(pve))
+        state_dir = folder_by_identity(state_root(), dir_by_name, cluster)
+        other_journal = (
+            None if state_dir == dir_by_name else _open_journal(state_dir, clock, report, is_dry_run=is_dry_run)
+        )
+        with other_journal or nullcontext(first_journal) as journal:
+            report.news = _unreported_filter(journal, config)
             if not is_dry_run:
-                note_cluster(folder, cluster)
-            marker = RunMarker(pve, clock, journal.owner, report.note, journal)
-            waiting = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
+                note_cluster(state_dir, cluster)
+            cluster_lock = RunMarker(pve, clock, journal.owner, report.note, journal)
+            interruptible_clock = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
             release_timeout_s = None
             try:
                 yield Context(
-                    config=found.config,
-                    pve=Proxmox(found.links, clock, marker.write, Patience(waiting, report.progress)),
+                    config=discovered.config,
+                    pve=Proxmox(
+                        discovered.links, clock, cluster_lock.write, Patience(interruptible_clock, report.progress)
+                    ),
                     shells=shells,
                     report=report,
-                    clock=waiting,
+                    clock=interruptible_clock,
                     journal=journal,
-                    marker=marker,
-                    folder=folder,
-                    cluster=found.status,
+                    marker=cluster_lock,
+                    folder=state_dir,
+                    cluster=discovered.status,
                     own_macs=own_macs(),
-                    unreached=found.problems,
-                    silent=found.silent,
+                    unreached=discovered.problems,
+                    silent=discovered.silent,
                 )
             except NoNodeReached:
-                for problem in found.problems.values():
+                for problem in discovered.problems.values():
                     report.problem(problem)
                 raise
             except KeyboardInterrupt:
@@ -142,7 +150,7 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
                 raise
             finally:
                 if not is_dry_run:
-                    start_thread(marker.release, "marker").wait(release_timeout_s)
+                    start_thread(cluster_lock.release, "marker").wait(release_timeout_s)
 
 
 def _find_nodes(
@@ -154,27 +162,30 @@ def _find_nodes(
         return all_missing(Proxmox({hidden.link.node: hidden.link}, clock), config, hidden)
 
     try:
-        found = find_nodes(
+        discovered = find_nodes(
             config, via=via, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities
         )
     except MembersHidden as hidden:
         raise missing_privileges(hidden) from hidden
-    if found.hidden:
-        refused = missing_privileges(found.hidden)
-        for link in found.links.values():
-            link.trouble = Unreachable(refused.what, refused.why, refused.cure)
-    return found
+    if discovered.hidden:
+        refused = missing_privileges(discovered.hidden)
+        for connection in discovered.links.values():
+            connection.trouble = Unreachable(refused.what, refused.why, refused.cure)
+    return discovered
 
 
 def shells_for(config: Config, identities: Identities) -> Shells:
-    """SSH connections to nodes, VMs and k3s servers, configured by .env and ssh_config."""
+    """Return the pool of SSH connections to nodes, VMs and k3s servers, configured by .env and ssh_config."""
     ssh = config.ssh
     settings = SshSettings(ssh.user, ssh.key_path, ssh.known_hosts, home(), identities.store.known_hosts)
     return Shells(settings, identities.confirm_host_key)
 
 
 def trust_store(report: Report) -> TrustStore:
-    """The known host keys and certificates, in one store for all clusters: they are needed to identify the cluster."""
+    """Open the store of trusted host keys and certificates, and warn if it is unreadable.
+
+    All clusters share one store, because it is needed before the cluster can be identified.
+    """
     store = TrustStore(state_root() / "trust")
     if problem := store.read_problem():
         report.warn(f"{problem}; {problem.cure}")
@@ -182,47 +193,48 @@ def trust_store(report: Report) -> TrustStore:
 
 
 @contextmanager
-def _journal_in(folder: Path, clock: Clock, report: Report, *, is_dry_run: bool) -> Iterator[Journal]:
-    """The journal in a locked folder; a dry run neither creates nor locks it, and says that a run is going on.
+def _open_journal(state_dir: Path, clock: Clock, report: Report, *, is_dry_run: bool) -> Iterator[Journal]:
+    """Lock the state directory and yield its journal.
 
-    With --cron, `report` tells only once a day that another run holds the lock.
+    A dry run neither creates nor locks the directory, and warns if another run is in progress. With --cron, a held lock
+    is reported only once a day.
     """
     with ExitStack() as lock:
         if not is_dry_run:
-            make_folder(folder)
+            make_folder(state_dir)
             try:
-                lock.enter_context(locked(folder, clock.now()))
+                lock.enter_context(locked(state_dir, clock.now()))
             except Locked:
-                report.news = lambda notices, _: notices if is_lock_due(folder, clock.now()) else ()
+                report.news = lambda notices, _: notices if is_lock_due(state_dir, clock.now()) else ()
                 raise
-        elif running := holder(folder):
+        elif running := holder(state_dir):
             report.warn(f"a run is going on ({running}): what follows will change")
-        yield Journal(folder / "journal.jsonl", clock, is_read_only=is_dry_run, owner=owner(folder))
+        yield Journal(state_dir / "journal.jsonl", clock, is_read_only=is_dry_run, owner=owner(state_dir))
 
 
-def _news(journal: Journal, config: Config) -> News:
+def _unreported_filter(journal: Journal, config: Config) -> News:
     return lambda notices, examined: unreported(journal, notices, examined, is_told=config.request.is_unattended)
 
 
-def _identity(pve: Proxmox) -> str:
-    """Empty if it cannot be read; then the cluster is identified by its node names."""
+def _read_cluster_identity(pve: Proxmox) -> str:
+    """Return the cluster's identity, or "" if it cannot be read. The cluster is then identified by its node names."""
     with suppress(HomelabError):
         return pve.cluster_identity()
     return ""
 
 
 def state_folder(config: Config) -> Path:
-    """That of the cluster with these names and addresses; Proxmox is not asked. Raises HomelabError."""
-    return find_folder(state_root(), _cluster(config))
+    """Return the state directory for the configured nodes, without querying Proxmox. Raises HomelabError."""
+    return find_folder(state_root(), _configured_cluster(config))
 
 
-def _cluster(config: Config) -> Cluster:
+def _configured_cluster(config: Config) -> Cluster:
     addresses = filter(None, (*config.fallback_addresses, *(node.host for node in config.nodes)))
     return Cluster(frozenset(node.name for node in config.nodes), frozenset(addresses))
 
 
 def secrets_in(config: Config, report: Report) -> tuple[Secret, ...]:
-    """The values to redact. A password equal to the user name is left out, since redacting it would hide the name."""
+    """Return the values to redact. Warn about a password that equals the user name, and omit it to keep the name."""
     token = config.api.token
     password = config.guest.password
     if password and password.reveal() == config.guest.user:
@@ -232,20 +244,20 @@ def secrets_in(config: Config, report: Report) -> tuple[Secret, ...]:
 
 
 def own_macs() -> frozenset[str]:
-    """The MAC addresses of this machine, in upper case; none where the system does not list them, as on macOS."""
-    found = set()
+    """Return this machine's MAC addresses in upper case. The set is empty on systems without sysfs, such as macOS."""
+    macs = set()
     for file in Path("/sys/class/net").glob("*/address"):
         with suppress(OSError):
-            found.add(file.read_text().strip().upper())
-    return frozenset(found - {"", "00:00:00:00:00:00"})
+            macs.add(file.read_text().strip().upper())
+    return frozenset(macs - {"", "00:00:00:00:00:00"})
 
 
 def state_root() -> Path:
-    """$XDG_STATE_HOME/homelab, with a folder for each cluster. A relative path is ignored."""
-    given = Path(os.environ.get("XDG_STATE_HOME", ""))
-    return (given if given.is_absolute() else home() / ".local" / "state") / "homelab"
+    """Return $XDG_STATE_HOME/homelab, which has a directory for each cluster. A relative setting is ignored."""
+    configured = Path(os.environ.get("XDG_STATE_HOME", ""))
+    return (configured if configured.is_absolute() else home() / ".local" / "state") / "homelab"
 
 
 def cache_folder() -> Path:
-    """$XDG_CACHE_HOME/homelab, for downloaded files."""
+    """Return $XDG_CACHE_HOME/homelab, the directory for downloaded files."""
     return Path(os.environ.get("XDG_CACHE_HOME") or home() / ".cache") / "homelab"

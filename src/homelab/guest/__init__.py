@@ -1,1 +1,1 @@
-"""What concerns a VM's operating system: address, login, first boot, packages, updates, and what people put there."""
+"""Manages a VM's operating system: its address, login, first boot, packages, updates and user data."""

@@ -1,4 +1,4 @@
-"""Where a VM can be reached: its static address, what its guest agent reports, or its link-local address."""
+"""Finds a VM's address: the static one, the one that its guest agent reports, or the link-local one."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ def net0_mac(config: VmConfig) -> str:
 
 
 def link_local_address(config: VmConfig) -> str:
-    """The address at which the VM's Proxmox node can reach it, such as `fe80::be24:11ff:feb5:99b2%vmbr0`.
+    """Return the address at which the Proxmox node can reach the VM, such as `fe80::be24:11ff:feb5:99b2%vmbr0`.
 
-    Derived from the MAC of net0 (RFC 4291, appendix A). Empty if net0 has no bridge, or has a VLAN tag and so is not
-    in the node's own network.
+    It is derived from the MAC of net0 (RFC 4291, appendix A). Return "" if net0 has no bridge, or if it has a VLAN tag
+    and is therefore not in the node's own network.
     """
-    card = property_string(config.values.get("net0", ""))
+    nic = property_string(config.values.get("net0", ""))
     mac = bytes.fromhex(net0_mac(config).replace(":", ""))
-    if not mac or not card.get("bridge") or card.get("tag"):
+    if not mac or not nic.get("bridge") or nic.get("tag"):
         return ""
     interface_id = bytes([mac[0] ^ 2, *mac[1:3], 0xFF, 0xFE, *mac[3:]])
-    return f"{IPv6Address(bytes([0xFE, 0x80, *bytes(6), *interface_id]))}%{card['bridge']}"
+    return f"{IPv6Address(bytes([0xFE, 0x80, *bytes(6), *interface_id]))}%{nic['bridge']}"
 
 
 def address_of(interfaces: Iterable[AgentInterface], mac: str) -> str:
-    """The first routable address of the interface with this MAC, IPv4 preferred; empty if it has none yet."""
-    addresses = [one for interface in interfaces if interface.mac.upper() == mac for one in interface.addresses]
-    usable = [one for one in addresses if not is_link_local(one) and not one.startswith("169.254.")]
-    return min(usable, key=lambda one: ":" in one, default="")
+    """Return the first routable address of the interface with this MAC, preferring IPv4, or "" if it has none yet."""
+    addresses = [address for interface in interfaces if interface.mac.upper() == mac for address in interface.addresses]
+    routable = [address for address in addresses if not is_link_local(address) and not address.startswith("169.254.")]
+    return min(routable, key=lambda address: ":" in address, default="")
 
 
 def known_address(pve: Proxmox, node: str, vmid: int, config: VmConfig, *, is_running: bool = True) -> str:
-    """A VM's static address, else the one that its guest agent reports; empty if neither is known."""
+    """Return the VM's static address, or else the one that its guest agent reports, or "" if neither is known."""
     static = vm_spec.static_address(config.values.get("ipconfig0", "")) or ""
     if static or not is_running:
         return static

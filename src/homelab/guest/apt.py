@@ -1,4 +1,4 @@
-"""Runs apt in VMs: waits while its lock is held, and installs what can be had."""
+"""Runs apt in VMs, waiting for its lock and installing the packages that are available."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from homelab.runtime.clock import Clock, Pace, Wait, wait_for
 
 AGENT = "qemu-guest-agent"
 SERVICES = {"open-iscsi": ("enable", "--now", "iscsid"), AGENT: ("start", AGENT)}
-"""Arguments of systemctl. Longhorn wants iscsid to run; the agent is started by udev at later boots."""
+"""The systemctl arguments to run after installing a package.
+
+Longhorn requires a running iscsid. At later boots, udev starts the guest agent.
+"""
 LOCK_TIMEOUT_S = 120
-"""How long to wait for apt's lock: Ubuntu installs updates by itself soon after the first boot."""
+"""How long to wait for apt's lock. Ubuntu installs updates automatically soon after the first boot."""
 INSTALL_TIMEOUT_S = 900
 START_TIMEOUT_S = 100
-"""More than systemd's own 90 s for a device that does not appear."""
+"""Longer than the 90 s that systemd waits for a device to appear."""
 AS_ROOT = ("sudo", "-n", "env", "LC_ALL=C", "DEBIAN_FRONTEND=noninteractive", "NEEDRESTART_SUSPEND=1")
 APT = (
     *AS_ROOT,
@@ -25,11 +28,10 @@ APT = (
 
 
 def install(shell: Shell, packages: Sequence[str], clock: Clock) -> dict[str, str]:
-    """Install packages and start their services. Returns those that cannot be had, with the reason.
+    """Install packages and start their services. Return the reason for each package that failed.
 
-    If apt fails to install them together, an installation that was cut off is finished, and each package is tried by
-    itself. Waits while another program holds apt's lock. Raises HomelabError if that takes too long, or if the
-    connection is lost.
+    If apt cannot install them together, finish any interrupted installation and try each package separately. Waits
+    while another program holds apt's lock. Raises HomelabError if that takes too long or the connection is lost.
     """
     updated = apt_get(shell, clock, "update")
     missing = {}
@@ -51,33 +53,33 @@ def install(shell: Shell, packages: Sequence[str], clock: Clock) -> dict[str, st
 def apt_get(
     shell: Shell,
     clock: Clock,
-    *words: str,
+    *args: str,
     timeout_s: float = INSTALL_TIMEOUT_S,
     lock_timeout_s: float = LOCK_TIMEOUT_S,
     say: Callable[[str], None] = lambda _: None,
 ) -> Result:
-    """Run apt-get, again while its lock is held by another program, which `say` is told. Raises HomelabError."""
+    """Run apt-get, and retry while another program holds its lock. Each wait is reported. Raises HomelabError."""
 
     def run() -> Result:
-        result = shell.run([*APT, *words], timeout_s=timeout_s)
+        result = shell.run([*APT, *args], timeout_s=timeout_s)
         if is_locked(result):
             say(f"{shell.where}: waiting until apt is free: {reason(result)}")
         return result
 
     cure = f"see what uses it: {shell.login} \"pgrep -a 'apt|dpkg|unattended'\"; then run again"
     wait = Wait("apt is not free", lock_timeout_s, clock, cure, Pace(first_s=5, longest_s=10))
-    return wait_for(run, lambda seen: not is_locked(seen), wait, reason)
+    return wait_for(run, lambda attempt: not is_locked(attempt), wait, reason)
 
 
 def is_locked(result: Result) -> bool:
-    """Did apt fail with `Could not get lock` or `Unable to acquire the dpkg frontend lock`?"""
+    """Check whether apt failed with `Could not get lock` or `Unable to acquire the dpkg frontend lock`."""
     return result.exit_code != 0 and re.search(r"^E: .*\block\b", result.stderr, re.MULTILINE) is not None
 
 
 def reason(*results: Result) -> str:
-    """The first error of apt, or a package list that it could not download; else the last line on stderr."""
+    """Return apt's first error or failed download of a package list, or else the last line on stderr."""
     for result in results:
-        if found := re.search(r"^(?:E: |W: (?=Failed to fetch))(.+)$", result.stderr, re.MULTILINE):
-            return " ".join(found[1].split())
+        if match := re.search(r"^(?:E: |W: (?=Failed to fetch))(.+)$", result.stderr, re.MULTILINE):
+            return " ".join(match[1].split())
     last = results[-1]
     return (last.stderr.strip().splitlines() or [f"exit code {last.exit_code}"])[-1]

@@ -1,4 +1,4 @@
-"""Waits for a VM's cloud-init, reads what it reports, and has it keep the SSH host keys."""
+"""Waits for a VM's cloud-init, parses its status, and configures it to keep the SSH host keys."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from homelab.runtime.clock import Clock, Wait, wait_for
 CLOUD_INIT_TIMEOUT_S = 900
 FINAL_STATES = frozenset({"done", "error", "disabled", "degraded done"})
 IGNORED_KINDS = frozenset({"DEPRECATED"})
-"""Kinds of recoverable errors. Proxmox itself writes `user: ubuntu`, which cloud-init reports as deprecated."""
+"""The kinds of recoverable errors to ignore. Proxmox writes `user: ubuntu`, which cloud-init calls deprecated."""
 PACKAGE_ERROR = re.compile(r"\('package[-_]update[-_]upgrade[-_]install'")
-"""An error of cloud-init's package upgrade, which the VM can do without. Source: modules of cloud-init."""
+"""Matches a failed package upgrade, which leaves the VM usable. Source: cloud-init's modules."""
 NOT_INSTALLED = 127
 MAX_TEXT_CHARS = 300
 
 
 def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None:
-    """Wait until cloud-init has finished. Returns errors that leave the VM usable, None if there are none.
+    """Wait until cloud-init has finished. Return any errors that leave the VM usable, or None.
 
-    Raises NodeFailed if cloud-init failed, TimedOut if it does not finish.
+    Raises NodeFailed if cloud-init failed, and TimedOut if it does not finish.
     """
     login = shell.machine.login
     cure = f"look at it: {login} 'cloud-init status --long'; when it is fixed: {login} 'sudo reboot', then run again"
 
-    def look() -> tuple[int, str]:
+    def poll() -> tuple[int, str]:
         try:
-            return _cloud_init_status(shell)
+            return _read_status(shell)
         except ChangedHostKey:
             raise
         except CONNECTION_ERRORS as error:
@@ -44,16 +44,16 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
 
     try:
         exit_code, text = wait_for(
-            look,
-            lambda seen: seen[0] == NOT_INSTALLED or cloud_init_state(seen[1]) in FINAL_STATES,
+            poll,
+            lambda status: status[0] == NOT_INSTALLED or cloud_init_state(status[1]) in FINAL_STATES,
             Wait(f"VM {name}: cloud-init does not end", CLOUD_INIT_TIMEOUT_S, clock, cure),
-            describe=lambda seen: cloud_init_progress(seen[1]),
+            describe=lambda status: cloud_init_progress(status[1]),
         )
     except TimedOut as error:
-        raise TimedOut(error.what, f"{error.why}; its log ends with: {_log_end(shell)}", error.cure) from error
+        raise TimedOut(error.what, f"{error.why}; its log ends with: {_read_log_tail(shell)}", error.cure) from error
     errors = cloud_init_errors(text)
     if exit_code == 1 and not has_failed_only_packages(text):
-        why = "; ".join(filter(None, (errors, f"its log ends with: {_log_end(shell)}")))
+        why = "; ".join(filter(None, (errors, f"its log ends with: {_read_log_tail(shell)}")))
         raise NodeFailed(f"VM {name}: cloud-init failed", why, cure)
     if exit_code in (1, 2) and errors:
         return Problem(f"VM {name}: cloud-init reported errors, and went on", errors, cure)
@@ -61,9 +61,9 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
 
 
 def keep_host_keys(shell: Shell) -> None:
-    """Have cloud-init never make new SSH host keys, as far as that can be done.
+    """Configure cloud-init never to regenerate the SSH host keys. Errors are ignored.
 
-    Proxmox gives it the DNS servers of the node. When those change, cloud-init takes the VM for a new one.
+    Proxmox passes the node's DNS servers to cloud-init. When they change, cloud-init treats the VM as a new instance.
     """
     content = b"ssh_deletekeys: false\n"
     path = "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
@@ -71,16 +71,16 @@ def keep_host_keys(shell: Shell) -> None:
         put_file(Sudo(shell), Target(path, hashlib.sha256(content).hexdigest(), "0644", 30), content)
 
 
-def _cloud_init_status(shell: Shell) -> tuple[int, str]:
-    """Exit code and output of `cloud-init status`: JSON, or plain text from releases without `--format`."""
+def _read_status(shell: Shell) -> tuple[int, str]:
+    """Return the exit code and output of `cloud-init status`: JSON, or plain text on releases without `--format`."""
     result = shell.run(["cloud-init", "status", "--format", "json"], timeout_s=60)
     if result.exit_code != NOT_INSTALLED and not cloud_init_state(result.stdout):
         result = shell.run(["cloud-init", "status"], timeout_s=60)
     return result.exit_code, result.stdout
 
 
-def _log_end(shell: Shell) -> str:
-    """The last lines of cloud-init's output log, joined with |."""
+def _read_log_tail(shell: Shell) -> str:
+    """Return the last lines of cloud-init's output log, joined with `|`."""
     with suppress(*CONNECTION_ERRORS):
         if log := shell.run(["tail", "-n", "5", "/var/log/cloud-init-output.log"]).stdout.strip():
             return " | ".join(line.strip() for line in log.splitlines())
@@ -88,46 +88,46 @@ def _log_end(shell: Shell) -> str:
 
 
 def cloud_init_state(text: str) -> str:
-    """The status, from JSON or (cloud-init before 23.1) from `status: ...`; empty if there is none."""
-    if status := _document(text).get("status"):
+    """Return the status from JSON output or, before cloud-init 23.1, from `status: ...`. Return "" if there is none."""
+    if status := _parse_json_object(text).get("status"):
         return str(status)
     plain = re.search(r"^status:\s*(.+?)\s*$", text, re.MULTILINE)
     return plain[1] if plain else ""
 
 
 def cloud_init_progress(text: str) -> str:
-    """The status, with the current stage in brackets if it is known."""
-    document = _document(text)
+    """Return the status, followed by the current stage in parentheses if it is known."""
+    document = _parse_json_object(text)
     return f"{document.get('status')} ({document.get('detail')})" if document.get("detail") else in_one_line(text)
 
 
 def has_failed_only_packages(text: str) -> bool:
-    """Was the package upgrade the only step that failed?"""
-    errors = _texts(_document(text).get("errors"))
+    """Check whether the package upgrade was the only step that failed."""
+    errors = _as_strings(_parse_json_object(text).get("errors"))
     return bool(errors) and all(PACKAGE_ERROR.match(error) for error in errors)
 
 
 def cloud_init_errors(text: str) -> str:
-    """Errors, then recoverable errors without deprecations; empty if there are none."""
-    document = _document(text)
+    """Return the errors and then the recoverable errors, except deprecations, as one line. It may be empty."""
+    document = _parse_json_object(text)
     by_kind = document.get("recoverable_errors")
     kinds = by_kind.items() if isinstance(by_kind, Mapping) else ()
-    recoverable = [one for kind, found in kinds if kind not in IGNORED_KINDS for one in _texts(found)]
-    return in_one_line("; ".join(dict.fromkeys([*_texts(document.get("errors")), *recoverable])))
+    recoverable = [error for kind, errors in kinds if kind not in IGNORED_KINDS for error in _as_strings(errors)]
+    return in_one_line("; ".join(dict.fromkeys([*_as_strings(document.get("errors")), *recoverable])))
 
 
 def in_one_line(text: str) -> str:
-    """The text without line breaks, cut after MAX_TEXT_CHARS."""
+    """Return the text without line breaks, truncated to MAX_TEXT_CHARS."""
     line = " ".join(text.split())
     return line if len(line) <= MAX_TEXT_CHARS else f"{line[:MAX_TEXT_CHARS]} ..."
 
 
-def _texts(found: object) -> list[str]:
-    return [str(one) for one in found] if isinstance(found, list) else []
+def _as_strings(value: object) -> list[str]:
+    return [str(item) for item in value] if isinstance(value, list) else []
 
 
-def _document(text: str) -> Mapping[str, Any]:
-    """The JSON object in `text`; empty if it is none, as with the plain text of older releases."""
+def _parse_json_object(text: str) -> Mapping[str, Any]:
+    """Return the JSON object in `text`, or an empty mapping for anything else, such as older releases' plain text."""
     try:
         document = safe_json.read(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""The lines of a VM's /etc/fstab: those for its data disk and the folders on it, and its owner's. Pure functions."""
+"""Parses and edits a VM's /etc/fstab: the entries for the data disk and the user's own. Pure functions."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from homelab.planning.data_disk import FOLDERS
 FSTAB = "/etc/fstab"
 MOUNTS_OF_IMAGE = frozenset({"/", "/boot", "/boot/efi"})
 DATA = "/var/lib/homelab/data"
-"""Where the disk is mounted. Its FOLDERS have the same path there as in the system."""
+"""The mount point of the data disk. Each of the FOLDERS has the same path below it as in the OS."""
 SYSTEM_ID = "/var/lib/homelab/system-id"
 DATA_ID = f"{DATA}/system-id"
-"""They hold the same text in the system that k3s last ran on."""
-# no x-systemd.growfs: without the disk, the whole boot would wait for it, and SSH with it
-# private, since a mount below one of the folders would show up a second time below DATA
+"""SYSTEM_ID and DATA_ID have the same content in the OS on which k3s last ran."""
+# Without x-systemd.growfs, because a missing disk would then block the whole boot, including SSH.
+# With `private`, because a mount below one of the directories would otherwise appear again below DATA.
 OPTIONS = "nofail,private,x-systemd.device-timeout=300s"
 FOLDER_LINES = tuple(f"{DATA}{folder} {folder} none bind,nofail 0 0" for folder in FOLDERS)
 LONGHORN = "/var/lib/longhorn"
-"""The one of the FOLDERS for which the owner may have another disk."""
+"""The only one of the FOLDERS at which the user may mount a different disk."""
 BEFORE_K3S = ("x-systemd.before=k3s.service", "x-systemd.before=k3s-agent.service")
-"""Nothing else waits for a mount with `nofail`, so that pods could write to the folder beneath it."""
+"""Makes k3s wait for a mount. With `nofail` alone, pods could write to the directory underneath it."""
 SOURCE = re.compile(rf"^([ \t]*)[^#\s]\S*(?=[ \t]+{DATA}[ \t])", re.MULTILINE)
-"""What is mounted at DATA, with the blanks before it."""
+"""Matches the source of the entry for DATA, including any leading white space."""
 DISABLED = re.compile(r"^# (.+) # homelab: (?!it would hide ).*$", re.MULTILINE)
 """A user's line that homelab has commented out until what the mount needs is available."""
 
 
 class Line(NamedTuple):
-    """A line of fstab. Its fields are as they are written there, with `\\040` for a space."""
+    """An fstab entry. Its fields are stored as written, with `\\040` for a space."""
 
     source: str
     target: str
@@ -46,17 +46,17 @@ class Line(NamedTuple):
 
     @property
     def place(self) -> str:
-        """The folder at which it is mounted; for swap, the file or device."""
+        """Return the mount point, or the file or device for swap."""
         return posixpath.normpath(unescaped(self.source if self.kind == "swap" else self.target))
 
     @property
     def is_ours(self) -> bool:
-        """Is it for the data disk, or for a folder that has the same path there?"""
+        """Check whether the entry is for the data disk, or for a directory that is bind-mounted from it."""
         return self.place == DATA or self.source == f"{DATA}{self.target}"
 
     @property
     def is_users(self) -> bool:
-        """Tell whether neither the image, nor cloud-init, nor homelab has written it."""
+        """Check whether the entry was written by the user, and not by the image, cloud-init or homelab."""
         return not (self.is_ours or self.place in MOUNTS_OF_IMAGE or self.has("comment=cloudconfig"))
 
     def has(self, option: str) -> bool:
@@ -83,28 +83,31 @@ def escaped(path: str) -> str:
 
 
 def unescaped(field: str) -> str:
-    """A field of fstab or /proc/mounts, with characters in place of their octal numbers."""
+    """Return a field of fstab or /proc/mounts with its octal escapes decoded."""
     return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field)
 
 
 def has_disk_by_uuid(text: str) -> bool:
-    """Is the data disk found whatever Proxmox calls it? Its names in /dev/disk/by-id depend on the release."""
-    sources = [found[0].strip() for found in SOURCE.finditer(text)]
+    """Check whether the data disk is mounted by UUID. Its names in /dev/disk/by-id depend on the Proxmox release."""
+    sources = [match[0].strip() for match in SOURCE.finditer(text)]
     return bool(sources) and all(source.startswith("UUID=") for source in sources)
 
 
 def with_disk(text: str, uuid: str) -> str:
-    """Have the file system with this UUID mounted at DATA, in place of what was mounted there."""
+    """Return the fstab with the file system of this UUID mounted at DATA, replacing any previous source."""
     source = f"UUID={uuid}"
     if SOURCE.search(text):
         return SOURCE.sub(rf"\g<1>{source}", text)
     return with_lines(text, f"{source} {DATA} ext4 {OPTIONS} 0 2")
 
 
-def host_path_line(folder: str) -> str:
-    """The line for a folder of pods on the data disk. k3s does not start without it: an older copy lies beneath."""
+def host_path_line(directory: str) -> str:
+    """Return the entry that mounts a hostPath directory from the data disk.
+
+    k3s requires this mount in order to start, because an outdated copy lies underneath it.
+    """
     required = (option.replace("before", "required-by") for option in BEFORE_K3S)
-    field = escaped(folder)
+    field = escaped(directory)
     return str(Line(f"{DATA}{field}", field, "none", "bind,nofail").with_options(*BEFORE_K3S, *required))
 
 
@@ -133,23 +136,27 @@ def _host_path_lines(text: str) -> list[Line]:
     return [line for line in lines_in(text) if line.is_ours and line.place not in (DATA, *FOLDERS)]
 
 
-def with_host_paths(text: str, folders: Iterable[str]) -> str:
-    return with_lines(text, *(host_path_line(folder) for folder in folders if folder not in host_paths_in(text)))
+def with_host_paths(text: str, directories: Iterable[str]) -> str:
+    return with_lines(
+        text, *(host_path_line(directory) for directory in directories if directory not in host_paths_in(text))
+    )
 
 
 def folders_in(text: str) -> tuple[str, ...]:
-    """The folders that are to be on the data disk: not that of Longhorn if the owner mounts something else there."""
-    has_own = any(line.place == LONGHORN and not line.is_ours for line in lines_in(text))
-    return (*(folder for folder in FOLDERS if not (has_own and folder == LONGHORN)), *host_paths_in(text))
+    """Return the directories that belong on the data disk, without Longhorn's if the user mounts something there."""
+    has_user_mount = any(line.place == LONGHORN and not line.is_ours for line in lines_in(text))
+    return (*(path for path in FOLDERS if not (has_user_mount and path == LONGHORN)), *host_paths_in(text))
 
 
 def with_folders(text: str) -> str:
-    """Have the folders on the data disk mounted where k3s looks for them, and no other ones of the FOLDERS."""
+    """Return the fstab with entries for exactly those of the FOLDERS that belong on the data disk."""
     lines = text.splitlines()
-    folders = folders_in(text)
-    wanted = [line for folder, line in zip(FOLDERS, FOLDER_LINES, strict=True) if folder in folders]
-    kept = [line for line in lines if line in wanted or line not in FOLDER_LINES]
-    return with_lines(text if kept == lines else "\n".join([*kept, ""]), *(one for one in wanted if one not in lines))
+    directories = folders_in(text)
+    required = [line for path, line in zip(FOLDERS, FOLDER_LINES, strict=True) if path in directories]
+    kept = [line for line in lines if line in required or line not in FOLDER_LINES]
+    if kept != lines:
+        text = "\n".join([*kept, ""])
+    return with_lines(text, *(line for line in required if line not in lines))
 
 
 def with_lines(text: str, *lines: str) -> str:

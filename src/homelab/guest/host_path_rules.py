@@ -1,9 +1,9 @@
 """Decides from its name alone whether a host path can hold workload data. Pure functions.
 
-Workload data is a directory that a workload or volume mounts writable, that no package owns, and that holds no files
-of a package or of k3s. Only the VM's disk can settle that (see member_data/path_inspection.py). The lists here exist so
-that the host paths of ordinary cluster add-ons never make it necessary to read the disk of a stopped VM. Keep them
-narrow: an entry that is too broad hides user data.
+Workload data is a directory that a workload or volume mounts writable, that no package owns, and that holds no files of
+a package or of k3s. Only the VM's disk can settle that (see path_inspection.py). The lists here exist so that the host
+paths of ordinary cluster add-ons never make it necessary to read the disk of a stopped VM. Keep them narrow: an entry
+that is too broad hides user data.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def is_system_path(path: str) -> bool:
     """Tell whether a canonical path is never workload data, whatever is on the disk."""
     if path in SYSTEM_ENTRIES or SSH_DIRECTORY.fullmatch(path) or is_below(path, (*SYSTEM_TREES, *K3S_PATHS)):
         return True
-    return any(is_below(own, [path]) for own in K3S_PATHS)
+    return any(is_below(k3s_path, [path]) for k3s_path in K3S_PATHS)
 
 
 def can_move(path: str) -> bool:

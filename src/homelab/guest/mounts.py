@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 
 def mounted_devices(shell: Shell) -> dict[str, str]:
-    """What is mounted in the VM, by place."""
+    """Return the source of each mount in the VM, by mount point."""
     return {line.place: line.source for line in lines_in(shell.run(["cat", "/proc/mounts"]).stdout)}
 
 
@@ -28,10 +28,10 @@ def write_fstab(shell: Shell, text: str, path: str = FSTAB, *, like: str = FSTAB
 
 def restrict_fstab(shell: Shell, like: str) -> None:
     """Remove the permissions from /etc/fstab that the file `like` does not have. Raises HomelabError."""
-    present = _mode(shell, FSTAB)
-    wanted = present & _mode(shell, like)
-    if wanted != present:
-        _run(shell, ["chmod", f"{wanted:04o}", FSTAB], f"cannot set the mode of {FSTAB}")
+    current_mode = _mode(shell, FSTAB)
+    new_mode = current_mode & _mode(shell, like)
+    if new_mode != current_mode:
+        _run(shell, ["chmod", f"{new_mode:04o}", FSTAB], f"cannot set the mode of {FSTAB}")
 
 
 def remove_misplaced_mounts(shell: Shell, fstab: str) -> str:

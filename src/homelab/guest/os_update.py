@@ -1,4 +1,4 @@
-"""Installs Ubuntu's updates in a VM, and reboots it from inside. Both can be repeated after they were killed."""
+"""Installs Ubuntu updates in a VM and reboots it from the inside. Both can be repeated after an interruption."""
 
 from __future__ import annotations
 
@@ -13,27 +13,29 @@ from homelab.guest.apt import AS_ROOT, apt_get, reason
 from homelab.runtime.clock import Clock
 
 TIMEOUT_S = 1800
-"""For the updates, and for Ubuntu's own ones before, which hold apt's lock."""
+"""The timeout for the updates, and for waiting on Ubuntu's automatic updates, which hold apt's lock."""
 KEEP_SETTINGS = "--force-confold"
-"""dpkg asks nobody whether a settings file that people have changed stays as it is."""
+"""Makes dpkg keep modified configuration files without prompting."""
 UPGRADE = ("-o", f"Dpkg::Options::={KEEP_SETTINGS}", "--with-new-pkgs", "upgrade")
 REPAIR = ("-o", f"Dpkg::Options::={KEEP_SETTINGS}", "--fix-broken", "install")
 FETCHED = re.compile(r"^(Hit|Get):", re.MULTILINE)
 COUNTS = re.compile(r"^(\d+) upgraded, (\d+) newly installed", re.MULTILINE)
 REBOOT_REQUIRED = "/run/reboot-required"
-"""Written by packages such as the kernel's; gone after a reboot."""
+"""Created by packages such as the kernel, and removed by a reboot."""
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
 class Patched(NamedTuple):
-    """What became of a system: was anything installed now, and does it wait for a reboot, maybe for longer?"""
+    """The result of updating an OS."""
 
     has_changed: bool
+    """This update installed something."""
     needs_reboot: bool
+    """A reboot is pending, possibly from an earlier update."""
 
 
 def patch(shell: Shell, clock: Clock, say: Callable[[str], None]) -> Patched:
-    """Install all updates, and finish those that were cut off. Raises HomelabError."""
+    """Install all updates, and finish any that were interrupted. Raises HomelabError."""
     apt = partial(apt_get, shell, clock, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S, say=say)
     say(f"{shell.where}: looking for updates of Ubuntu")
     updated = apt("update")
@@ -57,7 +59,7 @@ def patch(shell: Shell, clock: Clock, say: Callable[[str], None]) -> Patched:
 
 
 def needs_reboot(shell: Shell) -> bool:
-    """Does the system run on something that an update has replaced? Raises HomelabError."""
+    """Check whether an update requires a reboot to take effect. Raises HomelabError."""
     result = shell.run([*AS_ROOT, "ls", REBOOT_REQUIRED])
     if result.exit_code and "No such file" not in result.stderr:
         cure = f"look at it: {shell.login} ls {REBOOT_REQUIRED}; then run again"
@@ -66,14 +68,14 @@ def needs_reboot(shell: Shell) -> bool:
 
 
 def reboot(shell: Shell) -> str:
-    """Have the system reboot itself, for Proxmox without a stop of the VM. Returns the boot ID that it has until then.
+    """Reboot from inside the OS, so that Proxmox does not stop the VM. Return the boot ID from before the reboot.
 
-    Does not wait: the system is back when a new login finds another boot ID. Raises HomelabError.
+    This does not wait. The reboot is complete when a new login finds a different boot ID. Raises HomelabError.
     """
     before = boot_id(shell)
     try:
         result = shell.run([*AS_ROOT, "systemctl", "reboot"])
-    except (TimedOut, Undecided):  # the connection ends with the system
+    except (TimedOut, Undecided):  # the reboot closes the connection
         return before
     if result.exit_code and not result.is_inconclusive:
         cure = f"{shell.login} sudo reboot; then run again"
@@ -82,9 +84,9 @@ def reboot(shell: Shell) -> str:
 
 
 def boot_id(shell: Shell) -> str:
-    """An ID that is new at each boot. Raises HomelabError."""
-    found = shell.run(["cat", BOOT_ID]).stdout.strip()
-    if not re.fullmatch(r"[0-9a-f-]{36}", found):
+    """Return the kernel's boot ID, which changes at each boot. Raises HomelabError."""
+    value = shell.run(["cat", BOOT_ID]).stdout.strip()
+    if not re.fullmatch(r"[0-9a-f-]{36}", value):
         cure = f"look at it: {shell.login} cat {BOOT_ID}; then run again"
-        raise Misunderstood(f"{shell.where}: its boot ID is unknown", f"{BOOT_ID} holds {found[:80]!r}", cure)
-    return found
+        raise Misunderstood(f"{shell.where}: its boot ID is unknown", f"{BOOT_ID} holds {value[:80]!r}", cure)
+    return value

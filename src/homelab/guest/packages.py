@@ -1,4 +1,4 @@
-"""Installs packages in VMs: the guest agent, what pods need for their volumes, and those of CLOUD_PACKAGES."""
+"""Installs packages in VMs: the guest agent, the storage clients that pods need, and CLOUD_PACKAGES."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from homelab.state import vm_notes
 from homelab.state.journal import Journal
 
 FOR_VOLUMES = ("nfs-common", "open-iscsi")
-"""For volumes by NFS and iSCSI, and for Longhorn, which needs both."""
+"""The clients for NFS and iSCSI volumes. Longhorn needs both."""
 NOT_INSTALLED = "no-packages"
-"""The journal's event for a VM that could not have all its packages."""
+"""The journal event for a VM in which some packages could not be installed."""
 
 
 def has_new_system(vm: VmFacts) -> bool:
-    """Has the VM a system that no run has finished yet, and that is not an old one which came back?"""
+    """Check whether the VM has a fresh OS that no run has finished setting up. A rolled-back OS does not count."""
     rebuild = vm_notes.read(vm.config).rebuild
     if TAG_UNFINISHED not in vm.config.tags:
         return False
@@ -37,7 +37,7 @@ def has_new_system(vm: VmFacts) -> bool:
 
 
 def needs_packages(context: Context, vm: VmFacts, agent: AgentAnswer) -> bool:
-    """Is the VM's system new, or its guest agent missing? With --cron, a failure is tried again after a day."""
+    """Check whether the OS is new or lacks the guest agent. With --cron, a failure is retried only after a day."""
     if has_new_system(vm):
         return True
     is_waiting = context.config.request.is_unattended and _has_failed_today(context.journal, vm)
@@ -74,7 +74,7 @@ class PackageInstaller:
             installed.result()
 
     def finish(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-        """Install the packages unless this run has done so. Returns what cannot be had. Raises Interrupted."""
+        """Install the packages unless this run already has. Return an outcome for any failure. Raises Interrupted."""
         if vm.config.uuid not in self._missing:
             try:
                 shell = self._ensure_mounted(plan.config, vm)
@@ -97,7 +97,7 @@ class PackageInstaller:
         title = vm.title
         why = str(error).replace(f"{title}: ", "").replace(f"{title} ", "it ")
         what = f"{title} did not get its packages"
-        self._note(vm, Outcome(plan.name, Status.SKIPPED, what, why, error.cure or "run again"))
+        self._record_result(vm, Outcome(plan.name, Status.SKIPPED, what, why, error.cure or "run again"))
 
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
         agent = [AGENT] if has_agent_enabled(vm) else []
@@ -109,9 +109,9 @@ class PackageInstaller:
             raise
         except HomelabError as error:
             missing = dict.fromkeys(packages, str(error))
-        self._note(vm, *([_outcome(node, vm, missing, shell.login)] if missing else []))
+        self._record_result(vm, *([_missing_packages_outcome(node, vm, missing, shell.login)] if missing else []))
 
-    def _note(self, vm: VmFacts, *missing: Outcome) -> None:
+    def _record_result(self, vm: VmFacts, *missing: Outcome) -> None:
         with self._lock:
             self._missing[vm.config.uuid] = missing
         if missing:
@@ -119,11 +119,11 @@ class PackageInstaller:
                 self._context.journal.note(NOT_INSTALLED, uuid=vm.config.uuid)
 
 
-def _outcome(node: NodeConfig, vm: VmFacts, missing: Mapping[str, str], login: str) -> Outcome:
-    """What to say of packages that cannot be had, by their reasons."""
+def _missing_packages_outcome(node: NodeConfig, vm: VmFacts, missing: Mapping[str, str], login: str) -> Outcome:
+    """Return the warning for packages that could not be installed. `missing` has the reason for each."""
     what = f"{vm.title} lacks {', '.join(missing)}"
-    by_hand = f"{login} 'sudo apt-get update; sudo apt-get install {' '.join(missing)}'"
-    cure = f"run again; or: {by_hand}" if AGENT in missing else by_hand
+    manual_command = f"{login} 'sudo apt-get update; sudo apt-get install {' '.join(missing)}'"
+    cure = f"run again; or: {manual_command}" if AGENT in missing else manual_command
     if set(missing) <= set(node.packages):
-        cure = f"if a name or version is wrong, correct CLOUD_PACKAGES; in this VM: {by_hand}"
+        cure = f"if a name or version is wrong, correct CLOUD_PACKAGES; in this VM: {manual_command}"
     return Outcome(node.name, Status.SKIPPED, what, "; ".join(dict.fromkeys(missing.values())), cure)

@@ -74,15 +74,15 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
         real = resolved[path]
         if mount := _innermost_mount(real, mounts):
             is_share = NETWORK_FILE_SYSTEM.fullmatch(mount.kind) is not None
-            found = Finding.NETWORK_SHARE if is_share else Finding.USER_MOUNT
+            finding = Finding.NETWORK_SHARE if is_share else Finding.USER_MOUNT
         elif is_system_path(real) or real in packaged:
             return Finding.SYSTEM
         elif real in entries and entries[real].kind not in ("d", "l"):
             return Finding.FILE
         else:
-            found = Finding.DIRECTORY if real in directories else Finding.MISSING
+            finding = Finding.DIRECTORY if real in directories else Finding.MISSING
         is_linked = real != path or (real in entries and entries[real].kind == "l")
-        return Finding.BEHIND_LINK if is_linked else found
+        return Finding.BEHIND_LINK if is_linked else finding
 
     return {path: classify(path) for path in paths}
 
@@ -150,7 +150,7 @@ def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]
     if result.exit_code not in (0, 1):
         raise _failure(shell, result.stderr or f"grep ended with exit code {result.exit_code}")
     owned = {canonical(line) for line in result.stdout.split("\n") if line}
-    return {path for path in directories if any(f"{one}/".startswith(f"{path}/") for one in owned)}
+    return {path for path in directories if any(f"{owned_path}/".startswith(f"{path}/") for owned_path in owned)}
 
 
 def _failure(shell: Shell, why: str) -> NodeFailed:

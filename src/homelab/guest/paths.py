@@ -1,4 +1,4 @@
-"""How absolute paths in a VM lie to one another. Pure functions."""
+"""Compares absolute paths in a VM. Pure functions."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from pathlib import PurePosixPath
 
 
-def is_below(path: str, folders: Iterable[str]) -> bool:
-    """Is it one of the folders, or in one of them?"""
-    return any(PurePosixPath(path).is_relative_to(one) for one in folders)
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Check whether the path is one of the directories or lies below one of them."""
+    return any(PurePosixPath(path).is_relative_to(directory) for directory in directories)
 
 
 def with_parents(path: str) -> set[str]:
-    """The path and all folders above it, up to `/`."""
+    """Return the path and all of its parent directories, including `/`."""
     return {path, *map(str, PurePosixPath(path).parents)}

@@ -1,4 +1,4 @@
-"""Whether a VM has the guest agent of Proxmox, and what that tells of its file systems."""
+"""Queries a VM's QEMU guest agent: whether it is running, and which file systems it reports."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, property_string
 
 
 def has_agent_enabled(vm: VmFacts) -> bool:
-    """Does Proxmox give the VM the port for a guest agent?"""
+    """Check whether the guest agent is enabled in the VM's Proxmox configuration."""
     option = property_string(vm.config.values.get("agent", "0"))
     return "1" in (option.get(""), option.get("enabled"))
 
 
 def does_agent_answer(pve: Proxmox, vm: VmFacts) -> bool:
-    """True proves that the VM's system is alive; False proves nothing."""
+    """Check whether the guest agent answers. True proves that the OS is running, but False proves nothing."""
     try:
         pve.agent_interfaces(vm.node, vm.vmid)
     except HomelabError:
@@ -26,16 +26,18 @@ def does_agent_answer(pve: Proxmox, vm: VmFacts) -> bool:
 
 
 class AgentAnswer(NamedTuple):
-    """What came of asking a VM's guest agent; `file_systems` is empty if it told none."""
+    """The result of querying a VM's guest agent."""
 
     is_missing: bool = False
     file_systems: tuple[AgentFileSystem, ...] = ()
+    """Empty if the agent reported none."""
 
 
 def ask_agent(pve: Proxmox, vm: VmFacts) -> AgentAnswer:
-    """One request to the agent of a VM that homelab manages and that has it enabled; none to other VMs.
+    """Query the guest agent once, provided that homelab manages the VM and the agent is enabled.
 
-    If Proxmox does not let the token ask the agent, only a new VM counts as lacking it. Other errors count as present.
+    If the token may not query the agent, it counts as missing only in a new VM. If Proxmox gives no answer, the agent
+    counts as present.
     """
     tags = vm.config.tags
     if not vm.is_ours or TAG_KEEP in tags or not has_agent_enabled(vm):
@@ -49,5 +51,5 @@ def ask_agent(pve: Proxmox, vm: VmFacts) -> AgentAnswer:
 
 
 def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
-    """See ask_agent."""
+    """Check whether the guest agent counts as missing. This sends one request to Proxmox."""
     return ask_agent(pve, vm).is_missing

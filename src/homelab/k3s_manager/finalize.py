@@ -1,4 +1,4 @@
-"""Ends the work on a VM, whether it has joined or not, and on the cluster: notes what is so now, and tells it."""
+"""Performs the last steps for each VM and for the cluster: recording the new state and reporting the result."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ class Completion:
         self._members_seen: set[str] = set()
 
     def give_up(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts, error: HomelabError) -> tuple[Outcome, ...]:
-        """Say why the VM is no member, and let other VMs and runs go on without it."""
+        """Return the failure for a VM that could not join, and release its claim and role for other VMs and runs."""
         vm_tags.release_claim(self._context, vm)
-        hanging = None if isinstance(error, Interrupted) else self._k3s.guests.hanging.get(vm.config.uuid)
-        if hanging and facts.problem:  # k3s may not answer because this is its server
-            error = hanging
-        if error is hanging and (plan.was_running or plan.action is Action.START):  # else it has a new system already
+        unresponsive = None if isinstance(error, Interrupted) else self._k3s.guests.hanging.get(vm.config.uuid)
+        if unresponsive and facts.problem:  # k3s may not answer because this is its server
+            error = unresponsive
+        if error is unresponsive and (plan.was_running or plan.action is Action.START):  # otherwise it was just rebuilt
             self._context.result.unresponsive[plan.config.number] = error.problem
         what = error.what
         name = plan.config.vm_name
@@ -59,30 +59,30 @@ class Completion:
             what = f"{state}: {_without_name(name, what)}"
         cure = error.cure or "run again"
         may_be_server = not facts.known_servers and TAG_AGENT not in vm.config.tags
-        if facts.problem and may_be_server and plan.action is Action.START and error is not hanging:
+        if facts.problem and may_be_server and plan.action is Action.START and error is not unresponsive:
             cure += f"; if this VM is that server, and no longer boots: {command('--replace', name)}"
         return (Outcome(plan.name, Status.FAILED, what, error.why, cure),)
 
     def note_member(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-        """Note in Proxmox which cluster the VM is in, and give its Node what people had given to the one before it."""
-        lines = self._k3s.members.take_over(plan, vm)
+        """Record the VM's cluster in Proxmox, and restore the user's settings from its previous Node."""
+        outcomes = self._k3s.members.take_over(plan, vm)
         self._members_seen.add(vm.config.uuid)
         if vm.config.uuid in self._k3s.joining.started_uuids or TAG_UNFINISHED in vm.config.tags:
             self._k3s.joining.orders.delete_token_of(plan.config.vm_name)
-            return (*lines, *self._note_role(plan, vm))
+            return (*outcomes, *self._record_role(plan, vm))
         if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
-            self._look_at_data_disk(plan, vm)
+            self._record_data_disk_use(plan, vm)
         is_server = self._k3s.last_facts.knows_as_server(vm)
         if vm_tags.complete_notes(self._context, self._k3s.servers, vm, is_server=is_server):
             what = f"{plan.config.vm_name} is a k3s server, and is tagged {TAG_SERVER} now, not {TAG_AGENT}"
-            return (*lines, Outcome(plan.name, Status.CHANGED, what))
-        return lines
+            return (*outcomes, Outcome(plan.name, Status.CHANGED, what))
+        return outcomes
 
-    def _look_at_data_disk(self, plan: NodePlan, vm: VmFacts) -> None:
+    def _record_data_disk_use(self, plan: NodePlan, vm: VmFacts) -> None:
         """Mount the data disk of a k3s node, which records in the VM's notes that the disk is in use.
 
-        The note is missing after the disk was moved to another storage, and if `data-disk` was killed at its end, which
-        raises HomelabError.
+        The record is missing after the disk was moved to another storage, or if `data-disk` was killed just before it
+        finished. Only in the second case does a failure raise HomelabError.
         """
         name = plan.config.vm_name
         is_by_name = disk_names.may_mount_by_name(vm_notes.read(vm.config))
@@ -99,42 +99,45 @@ class Completion:
         if is_by_name:
             self._context.report.note(disk_names.note_after_login(name))
 
-    def _note_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-        """Write cluster and role to the VM's notes and tags, where they outlast its Node, and mark it finished.
+    def _record_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Write the cluster and role to the VM's notes and tags, which outlive its Node, and mark the VM finished.
 
-        Returns what the user has to know: an error, or the address of a new server, which must not change.
+        Return an outcome for an error, or for the address of a new server, which the user has to keep fixed.
         """
         try:
-            member = self._k3s.servers.node(vm.config.name.lower())
+            k3s_node = self._k3s.servers.node(vm.config.name.lower())
             installed = self._k3s.joining.joined_as.get(vm.config.uuid)
-            role = vm_tags.ROLE_TAGS[installed] if installed else vm_tags.role_tag(member)
-            if member and member.is_server:
-                self._k3s.guests.trust_by_address(vm, member.addresses)
+            role = vm_tags.ROLE_TAGS[installed] if installed else vm_tags.role_tag(k3s_node)
+            if k3s_node and k3s_node.is_server:
+                self._k3s.guests.trust_by_address(vm, k3s_node.addresses)
             vm_tags.note_member(self._context.pve, vm, role, self._k3s.servers.ca_hash)
         except HomelabError as error:
             what = f"VM {vm.config.name} has joined, but lacks the tag of its role"
             return (Outcome(plan.name, Status.FAILED, what, str(error), error.cure or "run again"),)
-        told = self._address_to_reserve(plan, vm, member) if member and member.is_server else ""
-        return (Outcome(plan.name, Status.OK, told),) if told else ()
+        advice = self._address_to_reserve(plan, vm, k3s_node) if k3s_node and k3s_node.is_server else ""
+        return (Outcome(plan.name, Status.OK, advice),) if advice else ()
 
     def _address_to_reserve(self, plan: NodePlan, vm: VmFacts, server: K3sNode) -> str:
-        """Empty if the server before it had the same address, and during create-cluster, which tells them all."""
+        """Return the advice to reserve a server's address.
+
+        It is empty if the previous server had the same address, and during create-cluster, which lists all addresses.
+        """
         address = next(filter(is_address, server.addresses), "")
         if address in self._k3s.addresses.remembered(server) or vm_of_new_cluster(self._context.journal):
             return ""
         return address_to_reserve(plan.config, vm.config, address)
 
     def finish(self, plan: NodePlan, vm: VmFacts, before: K3sFacts) -> tuple[Outcome, ...]:
-        """Install the packages that are missing, and tell of full disks. Without a cluster, mark the VM finished."""
+        """Install missing packages and report full disks. If no cluster is configured, also mark the VM finished."""
         try:
             self._context.journal.interruption.check()
             agent = ask_agent(self._context.pve, vm)
-            lines = self._k3s.package_installer.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
+            outcomes = self._k3s.package_installer.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
         except Interrupted:
             return ()
-        member = before.node(plan.config.vm_name) if plan.was_running else None
-        lines += tuple(full_disks(plan.name, vm, agent.file_systems, member))
-        return lines if self._config.is_join_wanted else (*lines, *self._mark_finished(plan.name, vm))
+        k3s_node = before.node(plan.config.vm_name) if plan.was_running else None
+        outcomes += tuple(full_disks(plan.name, vm, agent.file_systems, k3s_node))
+        return outcomes if self._config.is_join_wanted else (*outcomes, *self._mark_finished(plan.name, vm))
 
     def _mark_finished(self, node: str, vm: VmFacts) -> tuple[Outcome, ...]:
         if TAG_UNFINISHED not in vm.config.tags:
@@ -147,7 +150,7 @@ class Completion:
         return ()
 
     def summary(self, before: K3sFacts) -> tuple[Outcome, ...]:
-        """Outcomes about the cluster as a whole, once all nodes are done."""
+        """Return the outcomes for the cluster as a whole, and save it for later runs. Call after all nodes are done."""
         if not before.is_wanted:
             skipped = Outcome("k3s", Status.SKIPPED, NOT_WANTED, way_to_cluster(before))
             return () if self._config.is_new_cluster else (skipped,)
@@ -155,7 +158,7 @@ class Completion:
         return (*voters, *self._remember_cluster())
 
     def _remember_cluster(self) -> tuple[Outcome, ...]:
-        """Store the cluster, its servers and our VMs for later runs. They work without, so a failure only warns."""
+        """Save the cluster, its servers and the managed VMs. Later runs work without this, so a failure only warns."""
         if self._members_seen and not self._k3s.addresses.seen:  # no server answered before this run started one
             self._k3s.observe()
         if not (self._members_seen and self._k3s.addresses.seen and self._k3s.servers.cluster):
@@ -191,7 +194,7 @@ class Completion:
 
 
 def _without_name(name: str, what: str) -> str:
-    """`what` for a message that has named the VM already: `NAME is off` becomes `it is off`, `NAME: text` `text`."""
+    """Remove the VM's name from the start of a message: `NAME is off` becomes `it is off`, `NAME: x` becomes `x`."""
     if what.startswith(f"{name} "):
         return f"it{what.removeprefix(name)}"
     return without_name(what, name)

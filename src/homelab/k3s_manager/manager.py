@@ -1,4 +1,4 @@
-"""K3sManager: reads the k3s cluster, and holds the parts that work on it in one run."""
+"""Reads the k3s cluster, and holds the components that work on it during one run."""
 
 from __future__ import annotations
 
@@ -45,10 +45,7 @@ STARTING_S = 60
 
 
 class K3sManager(DeprecatedK3sMethods):
-    """The cluster behind K3S_EXISTING_NODE_IP. If that is not set, no server is contacted and no VM joins.
-
-    `last_facts` are those of the last `observe`.
-    """
+    """The cluster at K3S_EXISTING_NODE_IP. If that is not set, no server is contacted and no VM joins."""
 
     @shows_call(f"{OPENED}K3sManager(context)")
     def __init__(self, context: Context) -> None:
@@ -56,7 +53,7 @@ class K3sManager(DeprecatedK3sMethods):
         self._config = context.config.k3s
         self._progress = context.report.progress
         self.memory = ClusterMemory(context.folder, is_read_only=context.is_dry_run)
-        self.servers = self._make_servers()
+        self.servers = self._create_server_pool()
         self._api = ApiReader(self._config, self._kubeconfig, self.servers, self._progress)
         self.members = Members(self.servers, context.journal)
         self.roles = RoleAssignment(context.report.note)
@@ -68,28 +65,29 @@ class K3sManager(DeprecatedK3sMethods):
         self.addresses = ServerAddresses(context.config, self.servers)
         self.risks = Risks(context, self.servers, self.guests)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
+        """The result of the last call of `observe`."""
 
     @property
     def guests(self) -> Guests:
-        """Connects to VMs."""
+        """Return the component that connects to VMs."""
         return self._guests
 
     @property
     def joining(self) -> Joining:
-        """Joins VMs to the cluster."""
+        """Return the component that joins VMs to the cluster."""
         return self._joining
 
     @property
     def changes(self) -> MembershipChanges:
-        """Pauses members, and takes them out."""
+        """Return the component that drains and removes nodes."""
         return self.joining.changes
 
     @property
     def cluster(self) -> KnownCluster | None:
-        """The one that has answered in this run, else the one that earlier runs remember."""
+        """Return the cluster that has answered in this run, or else the one that an earlier run saved."""
         return self.servers.cluster or self.servers.known
 
-    def _make_servers(self) -> Servers:
+    def _create_server_pool(self) -> Servers:
         known = None
         memory_error = None
         pve = self._context.pve
@@ -108,21 +106,22 @@ class K3sManager(DeprecatedK3sMethods):
     def _kubeconfig(self) -> kubeconfig.Access | None:
         known = self.servers.known
 
-        def is_known(authority_pem: str) -> bool:
-            return known is not None and known.is_same_as(KnownCluster(ca.cluster_ids(authority_pem)))
+        def is_known(ca_pem: str) -> bool:
+            return known is not None and known.is_same_as(KnownCluster(ca.cluster_ids(ca_pem)))
 
-        found = kubeconfig.read_access(self._config.kubeconfigs, self._config.existing_servers, is_known)
-        self._context.report.hide(*(secret for secret in ((found.key_pem, found.token) if found else ()) if secret))
-        return found
+        credentials = kubeconfig.read_access(self._config.kubeconfigs, self._config.existing_servers, is_known)
+        secrets = (credentials.key_pem, credentials.token) if credentials else ()
+        self._context.report.hide(*(secret for secret in secrets if secret))
+        return credentials
 
     def observe(self) -> K3sFacts:
-        """The cluster's Nodes, or the problem why they cannot be read. A server that is just starting gets a minute."""
+        """Return the cluster's Nodes, or why they cannot be read. Wait up to a minute for a server that is starting."""
         facts = self._read_facts()
         if _is_starting(facts):
             self._progress("waiting for k3s, which is just starting")
             wait = Wait("k3s does not start", STARTING_S, self._context.clock, pace=Pace(first_s=2, longest_s=5))
             with suppress(TimedOut):
-                facts = wait_for(self._read_facts, lambda seen: not _is_starting(seen), wait)
+                facts = wait_for(self._read_facts, lambda polled: not _is_starting(polled), wait)
         self.last_facts = facts
         return facts
 
@@ -130,11 +129,14 @@ class K3sManager(DeprecatedK3sMethods):
         listed = self._config.existing_servers
         known = tuple(server.uuid for server in self.servers.known.servers) if self.servers.known else ()
         if not listed:
-            return K3sFacts(is_wanted=False, known_servers=known, remembered=self._remembered())
+            return K3sFacts(is_wanted=False, known_servers=known, remembered=self._remembered_addresses())
         try:
-            found = self._api.look()
-            # of a Node without a role only etcd knows more, which is asked on a server
-            address, answer = found if found and not without_role(found[1].nodes) else self._look_over_ssh()
+            api_result = self._api.look()
+            # Only etcd knows more about a Node without a role, and etcd has to be queried on a server.
+            if api_result and not without_role(api_result[1].nodes):
+                address, answer = api_result
+            else:
+                address, answer = self._read_over_ssh()
         except HomelabError as error:
             problem = Problem("k3s cannot be asked", str(error), error.cure or "check K3S_EXISTING_NODE_IP")
             return K3sFacts(
@@ -145,17 +147,17 @@ class K3sManager(DeprecatedK3sMethods):
             is_wanted=True, nodes=answer.nodes, server_address=address, answered_by=answer.host_name, listed=listed
         )
 
-    def _remembered(self) -> tuple[str, ...]:
-        """The addresses of the servers that earlier runs saw; none while `create-cluster` is not finished."""
+    def _remembered_addresses(self) -> tuple[str, ...]:
+        """Return the addresses of the servers that earlier runs saw, or none while `create-cluster` is unfinished."""
         known = self.servers.known
         if known is None or self._config.is_new_cluster or vm_of_new_cluster(self._context.journal):
             return ()
         return tuple(next(filter(is_address, server.addresses), server.name) for server in known.servers)
 
-    def _look_over_ssh(self) -> tuple[str, Answer]:
-        """The address that answered and the state it reported.
+    def _read_over_ssh(self) -> tuple[str, Answer]:
+        """Return the address that answered and the state that it reported.
 
-        If no listed server answers but a remembered one, the first listed address, so that guards keep that server.
+        If only a remembered server answers, return the first listed address, so that the guards protect that server.
         """
         server, answer = self.servers.look()
         if self.servers.is_unlisted(server):
@@ -163,14 +165,17 @@ class K3sManager(DeprecatedK3sMethods):
         return server.address, answer
 
     def keep_away_from(self, name: str) -> None:
-        """Stop using the server with this host name, which is about to go. Raises if no other server answers."""
+        """Stop using the server with this host name, which is about to be removed.
+
+        Raises if no other server answers.
+        """
         if self._config.is_join_wanted:
             self.servers.keep_away_from(name)
             self.joining.orders.forget_credentials()
 
     @contextmanager
     def working_on(self, node: NodePlan) -> Iterator[None]:
-        """While a server's VM is started or gets a new system, the time that others wait for k3s does not count."""
+        """Make other threads wait for k3s without a timeout while a server's VM is being started or rebuilt."""
         vm = node.facts.vm
         is_server = vm is not None and (TAG_SERVER in vm.config.tags or self.last_facts.knows_as_server(vm))
         if not (node.is_write and (is_server or (node.facts.moves_data and self.last_facts.problem))):
@@ -184,7 +189,10 @@ class K3sManager(DeprecatedK3sMethods):
             done.set()
 
     def keep_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
-        """See Joining.keep_member. A VM that was a Ready member before the run is not even logged in to."""
+        """Wait until the VM's existing Node is Ready. Return no outcomes if the VM has to join instead.
+
+        This does not log in to a VM that was a Ready node before the run.
+        """
         has_left = vm.config.uuid in self.changes.removed  # since `facts` were read
         node = facts.node(plan.config.vm_name) if facts.is_known and not has_left else None
         if plan.was_running and node and is_member(node, vm):

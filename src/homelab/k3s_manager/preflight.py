@@ -1,4 +1,4 @@
-"""What the cluster and this machine must have before a VM is made, or gets a new system, so that it can be a member."""
+"""Checks that a VM will be able to join the cluster before it is created or rebuilt."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from homelab.model import (
 
 
 def check_joinable(context: Context, k3s: K3sManager) -> None:
-    """Raise HomelabError unless a VM could join: one cluster, a valid token, and k3s can be downloaded."""
+    """Raise HomelabError unless a VM could join: the servers agree, the token is valid, and k3s can be downloaded."""
     if context.config.k3s.is_join_wanted:
         for version in k3s.joining.orders.versions():
             k3s.joining.releases.check(version)
 
 
 def note_obstacles(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
-    """Add a warning if VMs are to be made that could not join now. They are made all the same."""
+    """Return the plan with a warning if it creates VMs that could not join now. They are still created."""
     if not plan.k3s.is_known or not any(node.makes_vm and not node.facts.keeps_member for node in plan.nodes):
         return plan
     try:
         with context.report.at_work(text="checking that new VMs can join k3s"):
             check_joinable(context, k3s)
     except HomelabError as error:
-        k3s.joining.orders.forget_credentials()  # it may be fixed by the time that the VMs run
+        k3s.joining.orders.forget_credentials()  # the problem may be fixed by the time the VMs are running
         k3s.joining.releases.try_again()
         cure = f"; try: {error.cure}" if error.cure else ""
         return plan._replace(warnings=(*plan.warnings, f"new VMs cannot join k3s: {error}{cure}"))
@@ -36,27 +36,27 @@ def note_obstacles(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
 
 
 def settings_problems(context: Context, k3s: K3sManager, facts: K3sFacts) -> tuple[Problem, ...]:
-    """What the settings of the k3s servers lead to: they differ, or a new server would lack some of them."""
+    """Return the problems with the servers' settings: they differ, or a new server would lack some of them."""
     if not context.config.k3s.is_join_wanted:
         return ()
     differing = k3s_config.differences({node.name: node.settings for node in facts.nodes if node.is_server})
-    inherited = k3s.joining.orders.credentials().inherited
-    obstacle = inherited.obstacle.problem if inherited.obstacle else None
-    found = tuple(problem for problem in (inherited.not_yet_running, obstacle) if problem)
+    shared = k3s.joining.orders.credentials().inherited
+    blocker = shared.obstacle.problem if shared.obstacle else None
+    problems = tuple(problem for problem in (shared.not_yet_running, blocker) if problem)
     if not differing:
-        return found
+        return problems
     names = " and ".join(sorted({name for others in differing.values() for name in others}))
     first = next(node.name for node in facts.nodes if node.is_server)
-    unequal = Problem(
+    mismatch = Problem(
         f"the k3s servers differ in {', '.join(differing)}",
         f"each applies its own settings to the whole cluster, and those of {names} are not those of {first}",
         f"make {k3s_config.CONFIG_FILE} alike on them, and restart k3s there, one after the other",
     )
-    return (unequal, *found)
+    return (mismatch, *problems)
 
 
 def check_replaceable(context: Context, k3s: K3sManager, name: str) -> None:
-    """Raise HomelabError unless a new VM could join in place of the one with this name, and in its role."""
+    """Raise HomelabError unless a new VM could replace the named one in the same role. Downloads k3s for it."""
     if context.config.k3s.is_join_wanted:
         context.report.progress(f"{name}: checking that a replacement could join")
         k3s.keep_away_from(name)
@@ -67,9 +67,9 @@ def check_replaceable(context: Context, k3s: K3sManager, name: str) -> None:
 
 
 def check_same_member(context: Context, k3s: K3sManager, name: str) -> None:
-    """Raise NodeFailed if the VM with this name could not go on as the same member on a new system.
+    """Raise NodeFailed if the named VM could not rejoin as the same node after a rebuild.
 
-    The cluster need not answer: the VM may be its only server.
+    The cluster does not have to answer, because the VM may be its only server.
     """
     node = None
     try:
@@ -84,8 +84,8 @@ def check_same_member(context: Context, k3s: K3sManager, name: str) -> None:
 
 
 def check_data_folder(name: str, node: K3sNode | None) -> None:
-    """Raise NodeFailed if k3s has its data where no data disk is mounted."""
-    folder = k3s_config.data_folder(node.settings or {}) if node else k3s_config.DATA_FOLDER
-    if folder != k3s_config.DATA_FOLDER:
+    """Raise NodeFailed if k3s keeps its data in a directory that is not on the data disk."""
+    data_dir = k3s_config.data_folder(node.settings or {}) if node else k3s_config.DATA_FOLDER
+    if data_dir != k3s_config.DATA_FOLDER:
         cure = "keep the VM as it is; or move that data by hand, and take data-dir out of its k3s settings"
-        raise NodeFailed(f"{name} keeps its k3s data in {folder}", "a data disk would not have it", cure)
+        raise NodeFailed(f"{name} keeps its k3s data in {data_dir}", "a data disk would not have it", cure)

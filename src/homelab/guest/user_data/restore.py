@@ -1,4 +1,4 @@
-"""Restores the mounts and the files in /home that a VM's previous OS saved, and records what came of it."""
+"""Restores the mounts and the files in /home that a VM's previous OS saved, and records the result."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from homelab.runtime import safe_json
 from homelab.state.vm_notes import stamp
 
 RESULT_FILE = "/var/lib/homelab/belongings.json"
-"""Holds a Restored, since the run that reports it may be a later one."""
+"""Stores the result of the restore, because a later run may be the one that reports it."""
 KEPT_ARCHIVES = f"{DATA}/os-changes"
 MOUNT_TIMEOUT_S = 100
-"""More than systemd's own 90 s for a share that does not answer."""
+"""Longer than the 90 s that systemd waits for an unresponsive share."""
 UNREADABLE = "/home/"
-"""Among the paths that are left out: the copy has failed for some files."""
+"""In the list of omitted paths, this means that some files could not be copied."""
 ROOM_TO_SPARE = 2
-"""So many times the size of the copy has to be free on the system disk."""
+"""The OS disk needs this multiple of the copy's size as free space."""
 
 
 class Restored(NamedTuple):
@@ -100,16 +100,16 @@ def _keep_archive(root: Sudo, scan: OsScan) -> str:
 
 
 def _restore_home(shell: Shell, result: Restored) -> Restored:
-    """Copy what this system lacks. A system that `undo` brings back also gets newer files, and keeps its own beside."""
+    """Copy the files that this OS lacks. After `undo`, also copy newer files, and keep the replaced ones as backups."""
     root = Sudo(shell)
     saved = f"{COPY}/home"
     suffix = f".homelab-{stamp(result.saved_at or 0).replace(':', '')}"
     result = result._replace(left_out=tuple(root.run(["cat", f"{COPY}/left-out"]).stdout.splitlines()))
-    if not _has_room(root, saved):
+    if not _has_free_space(root, saved):
         return result._replace(left_out=("/home",))
-    # files such as .profile are never replaced, nor the modes of folders: either can keep everybody from logging in
-    own = _found(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
-    differing = [path for path in own if root.run(["cmp", "-s", f"{COPY}{path}", path]).exit_code == 1]
+    # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
+    dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
+    differing = [path for path in dotfiles if root.run(["cmp", "-s", f"{COPY}{path}", path]).exit_code == 1]
     commands = [
         ["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"],
         *(["cp", "-p", f"{COPY}{path}", f"{path}{suffix}"] for path in differing),
@@ -119,23 +119,23 @@ def _restore_home(shell: Shell, result: Restored) -> Restored:
             *(f"{saved}/", "/home/"),
         ],
     ]
-    if any(root.run(words, timeout_s=SAVE_TIMEOUT_S).exit_code for words in commands):
+    if any(root.run(argv, timeout_s=SAVE_TIMEOUT_S).exit_code for argv in commands):
         return result._replace(left_out=(UNREADABLE,))
-    has_files = _found(root, saved, "-type", "f", "!", "-path", f"{saved}/*/.*", last="-quit")
-    beside = tuple(f"{path}{suffix}" for path in differing)
-    return result._replace(came=("/home",) if has_files else (), beside=beside)
+    has_files = _find(root, saved, "-type", "f", "!", "-path", f"{saved}/*/.*", last="-quit")
+    renamed = tuple(f"{path}{suffix}" for path in differing)
+    return result._replace(came=("/home",) if has_files else (), beside=renamed)
 
 
-def _has_room(root: Sudo, saved: str) -> bool:
-    """False too if there is no such folder."""
+def _has_free_space(root: Sudo, saved: str) -> bool:
+    """Check whether /home has enough free space for the saved copy. Return False if the copy does not exist."""
     size = root.run(["du", "-sxB1", saved], timeout_s=SAVE_TIMEOUT_S).stdout.partition("\t")[0]
     free = root.run(["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
     return size.isdigit() and free.isdigit() and int(size) * ROOM_TO_SPARE < int(free)
 
 
-def _found(root: Sudo, folder: str, *tests: str, last: str = "") -> list[str]:
-    listed = root.run(["find", folder, "-xdev", *tests, "-print0", *filter(None, [last])], timeout_s=SAVE_TIMEOUT_S)
-    return listed.stdout.split("\0")[:-1]
+def _find(root: Sudo, directory: str, *tests: str, last: str = "") -> list[str]:
+    result = root.run(["find", directory, "-xdev", *tests, "-print0", *filter(None, [last])], timeout_s=SAVE_TIMEOUT_S)
+    return result.stdout.split("\0")[:-1]
 
 
 # --- mounts -----------------------------------------------------------------------------------------------------------
@@ -148,11 +148,11 @@ def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> 
         restrict_fstab(shell, like=f"{COPY}/fstab")
     for path in misplaced_host_paths(saved):
         warn_of_removed_mount(shell, path)
-    if host_paths := host_paths_in(saved):  # they are mounted with the folders of k3s
+    if host_paths := host_paths_in(saved):  # they are mounted together with the directories of k3s
         write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
         result = result._replace(came=(*host_paths, *result.came))
-    theirs = {line.place for line in owners_lines(saved)}
-    if not theirs:
+    saved_mount_points = {line.place for line in owners_lines(saved)}
+    if not saved_mount_points:
         return result
     rows = (row.split() for row in root.run(["cat", f"{COPY}/uuids"]).stdout.splitlines())
     fstab = get_text(shell, FSTAB) or ""
@@ -163,24 +163,27 @@ def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> 
         write_fstab(shell, fstab)
     devices = mounted_devices(shell)
     if LONGHORN not in folders_in(fstab) and devices.get(LONGHORN) == devices.get(DATA):
-        root.run(["umount", LONGHORN])  # an earlier system has mounted it at its boot
-    wanted = (line for line in owners_lines(fstab) if line.kind != "swap" and not line.has("noauto"))
-    places = [line.place for line in wanted if line.place in theirs]
+        root.run(["umount", LONGHORN])  # an OS from before the rebuild mounted it at boot
+    automatic = (line for line in owners_lines(fstab) if line.kind != "swap" and not line.has("noauto"))
+    mount_points = [line.place for line in automatic if line.place in saved_mount_points]
     root.run(["systemctl", "daemon-reload"], timeout_s=MOUNT_TIMEOUT_S)
-    if places:
-        root.run(["timeout", str(MOUNT_TIMEOUT_S), "systemctl", "start", *places], timeout_s=MOUNT_TIMEOUT_S + 30)
+    if mount_points:
+        root.run(["timeout", str(MOUNT_TIMEOUT_S), "systemctl", "start", *mount_points], timeout_s=MOUNT_TIMEOUT_S + 30)
     devices = mounted_devices(shell)
-    comments = {one.line.place: f"{one.obstacle}, so its line is a comment" for one in mounts if one.obstacle}
-    failed = {place: "the mount has failed" for place in places if place not in devices}
-    came = tuple(place for place in places if place in devices)
-    return result._replace(came=(*came, *result.came), not_mounted=comments | failed)
+    disabled = {mount.line.place: f"{mount.obstacle}, so its line is a comment" for mount in mounts if mount.obstacle}
+    failed = {path: "the mount has failed" for path in mount_points if path not in devices}
+    mounted = tuple(path for path in mount_points if path in devices)
+    return result._replace(came=(*mounted, *result.came), not_mounted=disabled | failed)
 
 
 # --- the report -------------------------------------------------------------------------------------------------------
 
 
 def restored_in(shell: Shell) -> Restored:
-    """Nothing if the system has no data disk or is the first on it, or if the file is damaged. Raises HomelabError."""
+    """Read the result of the restore. Raises HomelabError.
+
+    It is empty if the OS has no data disk, if it is the first OS to use that disk, or if the file is damaged.
+    """
     try:
         return _from_json(safe_json.read(get_text(shell, RESULT_FILE) or ""))
     except (ValueError, TypeError, KeyError):
@@ -213,14 +216,14 @@ def _from_json(document: Any) -> Restored:
     )
 
 
-def missing_mounts(shell: Shell, folders: Collection[str]) -> dict[str, str]:
-    """The mounts that have not come along and hold one of these folders or a part of it, each with the reason."""
+def missing_mounts(shell: Shell, directories: Collection[str]) -> dict[str, str]:
+    """Return the reason for each mount that was not restored and overlaps one of these directories."""
 
-    def is_needed(place: str) -> bool:
-        return is_below(place, folders) or any(is_below(one, [place]) for one in folders)
+    def is_needed(path: str) -> bool:
+        return is_below(path, directories) or any(is_below(directory, [path]) for directory in directories)
 
     on_data_disk = set(FOLDERS) - {LONGHORN}
-    left = restored_in(shell).not_mounted
-    needed = [place for place in left if place not in on_data_disk and is_needed(place)]
-    devices = mounted_devices(shell) if needed else {}  # the owner may have mounted it since
-    return {place: left[place] for place in needed if devices.get(place) in (None, devices.get(DATA))}
+    not_mounted = restored_in(shell).not_mounted
+    needed = [path for path in not_mounted if path not in on_data_disk and is_needed(path)]
+    devices = mounted_devices(shell) if needed else {}  # the user may have mounted it since
+    return {path: not_mounted[path] for path in needed if devices.get(path) in (None, devices.get(DATA))}

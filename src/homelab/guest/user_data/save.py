@@ -29,7 +29,7 @@ SOURCES = {
     "/etc/cron.d/homelab-belongings": "homelab-belongings.cron",
     f"/etc/systemd/system/{UNIT}": UNIT,
 }
-"""The job's files in ubuntu/files, by their paths in the VM. After a change, raise HOURLY_JOB_VERSION."""
+"""The job's files in guest/files, by their paths in the VM. After a change, raise HOURLY_JOB_VERSION."""
 
 
 def save(shell: Shell, image: KnownImage | None = None) -> None:

@@ -1,1 +1,1 @@
-"""The data disk inside a VM: how it is mounted and filled, and what comes along on it to another system."""
+"""Mounts and fills the data disk inside a VM, so that its data is preserved across a rebuild."""

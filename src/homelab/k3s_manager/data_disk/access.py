@@ -87,16 +87,16 @@ class DataDisks:
                 return str(error)
 
         wait = Wait(f"{vm.title}: its k3s is still stopped", SWITCH_TIMEOUT_S, clock)
-        use = wait_for(mount, lambda seen: isinstance(seen, Use), wait)
+        use = wait_for(mount, lambda result: isinstance(result, Use), wait)
         if use is Use.FOUND_LATE:
             self.found_late.add(vm.config.uuid)
         if use is Use.NEW_SYSTEM or record.rebuild:
             shell = self._guests.follow_host_key(vm, shell)
         if use is not Use.NOT_YET and not is_use_noted(vm.config):
-            self._note_use(vm)
+            self._record_use(vm)
         return shell, use if isinstance(use, Use) else Use.NOT_YET
 
-    def _note_use(self, vm: VmFacts) -> None:
+    def _record_use(self, vm: VmFacts) -> None:
         """Record in the VM's notes that its data disk is in use and must never be formatted again."""
         pve = self._context.pve
         record = with_use_noted(vm_notes.load(pve, vm), self._context.clock.now())

@@ -1,4 +1,4 @@
-"""Asks the cluster what it would lose with a VM, or with its system, and remembers which folders have to move."""
+"""Assesses which cluster data would be lost with a VM or its OS disk, and tracks the directories to migrate."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ class Risks:
         self._mounted: dict[str, set[str]] = defaultdict(set)
 
     def of_deleting(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
-        """What the cluster would lose if this VM were deleted: local data, its vote in etcd."""
+        """Return what the cluster would lose if this VM were deleted: local data and its etcd vote."""
         return read_deletion_risks(self._servers, vm, facts, inspect=partial(self._inspect, vm, facts))
 
     def of_new_system(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
-        """What the cluster would miss if this VM kept only its data disk: local data elsewhere.
+        """Return the local data that the cluster would lose if this VM kept only its data disk.
 
-        `folders_to_move` do not count. To move them takes a system that runs, or one whose disk the next can read;
-        one without a data disk is started.
+        Directories that can be migrated are not counted, but remembered for the migration. Migrating them requires an
+        OS that is running, or one whose disk the next OS can read. A VM without a data disk is started for this.
         """
         record = vm_notes.read(vm.config)
         will_run = vm.is_running or not is_in_use(vm.config)
@@ -70,7 +70,7 @@ class Risks:
 
     def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, Finding]:
         """Examine the paths in the VM without changing it. Return nothing if the VM cannot be asked."""
-        node = next((one for one in self._context.config.nodes if one.vm_name == vm.config.name), None)
+        node = next((config for config in self._context.config.nodes if config.vm_name == vm.config.name), None)
         is_mid_rebuild = vm_notes.read(vm.config).rebuild is not None  # the data may be on the other OS disk
         if node is None or is_mid_rebuild or not (vm.is_running and facts.has_ready(vm)):
             return {}
@@ -81,5 +81,5 @@ class Risks:
         except HomelabError as error:
             self._context.report.progress(f"{vm.config.name}: assuming that all host paths hold data: {error}")
             return {}
-        self.dismiss(vm, [path for path, found in findings.items() if not found.has_to_move])
+        self.dismiss(vm, [path for path, finding in findings.items() if not finding.has_to_move])
         return findings

@@ -1,4 +1,4 @@
-"""Moves the k3s data of a VM that runs from its system disk to a data disk."""
+"""Migrates the k3s data of a running VM from its OS disk to a data disk."""
 
 from __future__ import annotations
 
@@ -22,51 +22,52 @@ from homelab.planning.data_disk import FOLDERS
 from homelab.runtime.clock import Clock, Pace, Wait, duration, wait_for
 
 JOB = "homelab-data-disk"
-"""A unit of systemd, which goes on if homelab is killed; the next call waits for it."""
+"""The systemd unit that copies the data. It keeps running if homelab is killed, and the next run waits for it."""
 JOB_FILE = "/var/lib/homelab/data-disk.sh"
 RESULT_FILE = "/var/lib/homelab/data-disk.result"
 NEW_FSTAB = f"{FSTAB}.homelab"
 PREVIOUS_FSTAB = f"{FSTAB}.homelab-previous"
-"""Exists while directories of pods are switched over, so that a failure can be undone."""
+"""Exists while hostPath directories are being switched over, so that a failure can be rolled back."""
 TO_DISK = (["sync", "-f", DATA], ["sync", NEW_FSTAB], ["mv", NEW_FSTAB, FSTAB])
-"""First all data, then its use."""
+"""Flushes all data to the disk before activating the fstab that uses it."""
 STAGED = "/var/lib/homelab/new"
-"""Where the files of k3s wait until it uses the disk. In their places, they would keep it from starting without it."""
+"""Holds the files of k3s until the switch. If installed earlier, they would keep k3s from starting without the disk."""
 VANISHED = "24"
-"""What rsync ends with if files went away while it copied, as they do below a k3s that runs."""
+"""rsync's exit code if files disappeared during the copy, which is normal while k3s is running."""
 TRIAL_MIB = 256
 PACE = Pace(first_s=1.0, longest_s=10.0)
 LONGEST_S = 24 * 3600
 SILENT_S = 600
-"""So long a VM may not answer while it copies; the copy itself goes on without a connection."""
+"""How long a VM may be unresponsive during the copy. The copy itself does not need a connection."""
 UP_TIMEOUT_S = 600
 
 
-def used_bytes(shell: Shell, folders: Sequence[str] = FOLDERS) -> int:
-    """How much the VM has in the folders that will be on the data disk. Raises HomelabError."""
-    found = Sudo(shell).run(["du", "-sxB1", *folders], timeout_s=600)  # a folder that is missing is an error to it
-    sizes = [line.partition("\t")[0] for line in found.stdout.splitlines()]
-    is_unknown = not sizes and "No such file" not in found.stderr
-    if is_unknown or found.is_inconclusive or not all(size.isdigit() for size in sizes):
-        why = (found.stderr or found.stdout).strip()[-200:] or f"du: exit code {found.exit_code}"
+def used_bytes(shell: Shell, directories: Sequence[str] = FOLDERS) -> int:
+    """Return the total size of the directories in the VM. Raises HomelabError."""
+    result = Sudo(shell).run(["du", "-sxB1", *directories], timeout_s=600)  # du fails for a missing directory
+    sizes = [line.partition("\t")[0] for line in result.stdout.splitlines()]
+    is_unknown = not sizes and "No such file" not in result.stderr
+    if is_unknown or result.is_inconclusive or not all(size.isdigit() for size in sizes):
+        why = (result.stderr or result.stdout).strip()[-200:] or f"du: exit code {result.exit_code}"
         raise NodeFailed(f"{shell.where}: the size of k3s' data is unknown", why, "run again")
     return sum(map(int, sizes))
 
 
 def check_folders(shell: Shell, title: str) -> None:
-    """Raise NodeFailed if a person has put one of the folders elsewhere, so that it cannot be mounted."""
+    """Raise NodeFailed if the user has made one of the FOLDERS a mount point or a link, so it cannot be mounted."""
     devices = mounted_devices(shell)
-    mounted = [] if are_mounted(shell, FOLDERS[0]) else [one for one in FOLDERS if one in devices]
+    mounted = [] if are_mounted(shell, FOLDERS[0]) else [path for path in FOLDERS if path in devices]
     kinds = shell.run(["stat", "-c", "%n %F", *FOLDERS]).stdout.splitlines()
     links = [line.partition(" ")[0] for line in kinds if line.endswith("symbolic link")]
     if mounted or links:
-        where = [f"{one} is mounted from {devices[one]}" for one in mounted] + [f"{one} is a link" for one in links]
+        reasons = [f"{path} is mounted from {devices[path]}" for path in mounted]
+        reasons += [f"{path} is a link" for path in links]
         cure = "leave the VM as it is, or have that folder on its system disk first"
-        raise NodeFailed(f"{title} gets no data disk", "; ".join(where), cure)
+        raise NodeFailed(f"{title} gets no data disk", "; ".join(reasons), cure)
 
 
 class Mover:
-    """One VM's move. Each step can be repeated, so that the same command goes on after it was killed."""
+    """Migrates the data of one VM. Each step can be repeated, so the same command resumes after an interruption."""
 
     def __init__(self, shell: Shell, title: str, clock: Clock, say: Callable[[str], None]) -> None:
         self._shell = shell
@@ -75,16 +76,17 @@ class Mover:
         self._clock = clock
         self._say = say
         self._not_copied_bytes = 0
-        """What the data disk held before the copy, and is no part of its progress."""
+        """What the data disk held before the copy, which does not count as progress."""
 
     def move(self, total_bytes: int) -> None:
-        """Copy while k3s runs, then once more what has changed while it is stopped, and have it use the copy.
+        """Copy the data while k3s runs, then stop k3s, copy the remaining changes, and switch to the copy.
 
-        If that fails, k3s goes on with the data on the system disk, where it stays in any case. Raises HomelabError.
+        The data is never deleted from the OS disk, and k3s keeps using it there after a failure. Raises HomelabError.
         """
         units = list(unit_states(self._shell, self._title))
         self._check_pods_can_stop(units)
-        if not are_mounted(self._shell, FOLDERS[0]):  # else an earlier call was killed, and its last job has ended
+        # otherwise the job of an interrupted run has already switched over
+        if not are_mounted(self._shell, FOLDERS[0]):
             self._copy(units, total_bytes)
         for unit in units:
             self._wait_until_up(unit)
@@ -92,100 +94,105 @@ class Mover:
     def _copy(self, units: Sequence[str], total_bytes: int) -> None:
         staged = {f"{STAGED}{path}": text for path, text in K3S_FILES.items()}
         put_short_files(self._root, {**staged, SYSTEM_ID: uuid.uuid4().hex})
-        self._say(self._forecast(total_bytes))
-        self._copy_first(FOLDERS, total_bytes)
+        self._say(self._estimate_duration(total_bytes))
+        self._copy_live(FOLDERS, total_bytes)
         self._say(f"{self._title}: k3s and its pods are stopped while the rest is copied")
         write_fstab(self._shell, with_folders(get_text(self._shell, FSTAB) or ""), NEW_FSTAB)
-        folders = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
-        files = [folders, *(["cp", f"{STAGED}{path}", path] for path in K3S_FILES)]
-        self._switch(units, [*copying(FOLDERS), *TO_DISK, *files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM])
+        mkdir = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
+        install_files = [mkdir, *(["cp", f"{STAGED}{path}", path] for path in K3S_FILES)]
+        self._switch(units, [*copying(FOLDERS), *TO_DISK, *install_files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM])
 
-    def move_host_paths(self, folders: Sequence[str]) -> None:
-        """Bring further folders to the data disk that k3s uses, in the same two steps.
+    def move_host_paths(self, directories: Sequence[str]) -> None:
+        """Move more directories to a data disk that k3s already uses, in the same two phases as `move`.
 
         If one cannot be mounted, all stay on the OS disk and k3s starts as before. Raises HomelabError.
         """
         units = list(unit_states(self._shell, self._title))
         self._check_pods_can_stop(units)
-        self._say(f"{self._title}: moving {', '.join(folders)} to its data disk; k3s stops only at the end")
-        self._copy_first(folders, 0)
+        self._say(f"{self._title}: moving {', '.join(directories)} to its data disk; k3s stops only at the end")
+        self._copy_live(directories, 0)
         fstab = get_text(self._shell, FSTAB) or ""
         write_fstab(self._shell, fstab, PREVIOUS_FSTAB)
-        write_fstab(self._shell, with_host_paths(fstab, folders), NEW_FSTAB)
-        undo = [f"ls {PREVIOUS_FSTAB} >/dev/null 2>&1 && umount {shlex.quote(one)} 2>/dev/null" for one in folders]
+        write_fstab(self._shell, with_host_paths(fstab, directories), NEW_FSTAB)
+        undo = [
+            f"ls {PREVIOUS_FSTAB} >/dev/null 2>&1 && umount {shlex.quote(path)} 2>/dev/null" for path in directories
+        ]
         undo.append(f"mv {PREVIOUS_FSTAB} {FSTAB} 2>/dev/null && sync -f {FSTAB} && systemctl daemon-reload")
         undo.append(f"rm -f {NEW_FSTAB}")
-        self._switch(units, [*copying(folders), *TO_DISK, *mounting(folders), ["rm", PREVIOUS_FSTAB]], undo)
+        self._switch(units, [*copying(directories), *TO_DISK, *mounting(directories), ["rm", PREVIOUS_FSTAB]], undo)
 
     def run_all(self, lines: list[str], total_bytes: int) -> None:
-        """Run command lines that copy so much to the data disk. Raises HomelabError if any of them fails."""
-        self._not_copied_bytes += self._used_on_disk()
-        self._check(self._run(lines, total_bytes), {"0"})
+        """Run shell lines that copy about `total_bytes` to the data disk. Raises HomelabError if any of them fails."""
+        self._not_copied_bytes += self._copied_bytes()
+        self._check_exit_codes(self._run_job(lines, total_bytes), {"0"})
 
     def wait_for_switch(self) -> None:
-        """Wait until the one has ended that an earlier run began. Raises HomelabError."""
-        self._wait(0, SWITCH)
+        """Wait for a switch to the data disk that an earlier run started. Raises HomelabError."""
+        self._wait_for_job(0, SWITCH)
 
     def _check_pods_can_stop(self, units: Sequence[str]) -> None:
         if units and self._root.run(["ls", KILLALL]).exit_code:
             why = f"{KILLALL} is missing, by which pods are stopped"
-            raise self._failed(why, "run the install script of k3s in the VM again")
+            raise self._migration_error(why, "run the install script of k3s in the VM again")
 
-    def _copy_first(self, folders: Sequence[str], total_bytes: int) -> None:
-        """While k3s runs."""
-        codes = self._run([shlex.join(words) for words in (["mkdir", "-p", *folders], *copying(folders))], total_bytes)
-        self._check(codes, {"0", VANISHED})
+    def _copy_live(self, directories: Sequence[str], total_bytes: int) -> None:
+        """Make the first copy, while k3s is still running."""
+        commands = [["mkdir", "-p", *directories], *copying(directories)]
+        codes = self._run_job([shlex.join(argv) for argv in commands], total_bytes)
+        self._check_exit_codes(codes, {"0", VANISHED})
 
     def _switch(self, units: Sequence[str], commands: Sequence[Sequence[str]], cleanup: Sequence[str] = ()) -> None:
         """Run the commands, up to the first that fails, while k3s and its pods are stopped.
 
         The shell lines in `cleanup` run afterwards in any case, before k3s starts.
         """
-        stop = [shlex.join(words) for words in stopping(units)]
-        codes = self._run([*stop, " && ".join(map(shlex.join, commands)), *cleanup], 0, units, SWITCH)
-        self._check(codes[len(stop) : len(stop) + 1], {"0"}, SWITCH)
+        stop = [shlex.join(argv) for argv in stopping(units)]
+        codes = self._run_job([*stop, " && ".join(map(shlex.join, commands)), *cleanup], 0, units, SWITCH)
+        self._check_exit_codes(codes[len(stop) : len(stop) + 1], {"0"}, SWITCH)
 
-    def _forecast(self, total_bytes: int) -> str:
-        """Measured by writing: a copy is never faster than that."""
-        began = self._clock.now()
+    def _estimate_duration(self, total_bytes: int) -> str:
+        """Time a trial write to the data disk, and return a message with the minimum duration of the copy."""
+        started_at = self._clock.now()
         file = f"{DATA}/trial"
         trial = ["dd", "if=/dev/zero", f"of={file}", "bs=1M", f"count={TRIAL_MIB}", "conv=fsync", "status=none"]
         result = self._root.run(trial, timeout_s=600)
-        took_s = max(self._clock.now() - began, 0.1)
+        elapsed_s = max(self._clock.now() - started_at, 0.1)
         self._root.run(["rm", "-f", file])
         if result.exit_code:
-            raise self._failed(result.stderr.strip()[-300:])
-        left = duration(max(total_bytes / (TRIAL_MIB << 20) * took_s, 1))
+            raise self._migration_error(result.stderr.strip()[-300:])
+        estimate = duration(max(total_bytes / (TRIAL_MIB << 20) * elapsed_s, 1))
         size = f"{total_bytes / GIB:.1f} GiB"
-        return f"{self._title}: copying {size} takes {left} or more; k3s goes on meanwhile, and stops only at the end"
+        return (
+            f"{self._title}: copying {size} takes {estimate} or more; k3s goes on meanwhile, and stops only at the end"
+        )
 
-    def _run(self, lines: list[str], total_bytes: int, units: Sequence[str] = (), job: str = JOB) -> list[str]:
-        """Run lines in the VM, whatever becomes of this run, then start `units`. Returns the exit code of each line.
+    def _run_job(self, lines: list[str], total_bytes: int, units: Sequence[str] = (), job: str = JOB) -> list[str]:
+        """Run shell lines in a systemd unit that outlives this run, then start `units`. Return each line's exit code.
 
-        A job that an earlier run began is waited for first.
+        This first waits for any job that an earlier run started.
         """
-        self._wait(total_bytes)
-        text = [f"rm -f {RESULT_FILE} {RESULT_FILE}.new"]
+        self._wait_for_job(total_bytes)
+        script = [f"rm -f {RESULT_FILE} {RESULT_FILE}.new"]
         for line in lines:
-            text += [line, f"echo $? >> {RESULT_FILE}.new"]
-        text += [*(f"systemctl start --no-block {unit}" for unit in units), f"mv {RESULT_FILE}.new {RESULT_FILE}"]
-        put_short_files(self._root, {JOB_FILE: "\n".join([*text, ""])})
-        begun = self._root.run(["systemd-run", f"--unit={job}", "--collect", "sh", JOB_FILE])
-        if begun.exit_code:
-            raise self._failed(begun.stderr.strip()[-300:])
-        self._wait(total_bytes, job)
+            script += [line, f"echo $? >> {RESULT_FILE}.new"]
+        script += [*(f"systemctl start --no-block {unit}" for unit in units), f"mv {RESULT_FILE}.new {RESULT_FILE}"]
+        put_short_files(self._root, {JOB_FILE: "\n".join([*script, ""])})
+        result = self._root.run(["systemd-run", f"--unit={job}", "--collect", "sh", JOB_FILE])
+        if result.exit_code:
+            raise self._migration_error(result.stderr.strip()[-300:])
+        self._wait_for_job(total_bytes, job)
         return self._root.run(["cat", RESULT_FILE]).stdout.split()
 
-    def _check(self, codes: Sequence[str], allowed: Collection[str], job: str = JOB) -> None:
-        """Raise NodeFailed with the last words of a job that did not end well."""
+    def _check_exit_codes(self, codes: Sequence[str], allowed: Collection[str], job: str = JOB) -> None:
+        """Raise NodeFailed with the end of the job's log unless all exit codes are allowed."""
         if not codes or not set(codes) <= set(allowed):
             log = self._root.run(["journalctl", "-u", job, "-n", "5", "-o", "cat", "--no-pager"]).stdout
-            raise self._failed(" | ".join(log.strip().splitlines())[-300:] or "the copy was interrupted")
+            raise self._migration_error(" | ".join(log.strip().splitlines())[-300:] or "the copy was interrupted")
 
-    def _wait(self, total_bytes: int, job: str = JOB) -> None:
-        began = self._clock.now()
-        before = self._used_on_disk() if total_bytes else 0
-        answered_at = began
+    def _wait_for_job(self, total_bytes: int, job: str = JOB) -> None:
+        started_at = self._clock.now()
+        initial_bytes = self._copied_bytes() if total_bytes else 0
+        answered_at = started_at
 
         def is_running() -> bool:
             nonlocal answered_at
@@ -198,15 +205,15 @@ class Mover:
                 raise NodeFailed(f"{self._title} has stopped answering during the copy", str(error), cure) from error
             answered_at = self._clock.now()
             if state in ("active", "activating") and total_bytes:
-                self._say(self._progress(total_bytes, before, self._clock.now() - began))
+                self._say(self._describe_progress(total_bytes, initial_bytes, self._clock.now() - started_at))
             return state in ("active", "activating")
 
         cure = f"look at it: {self._shell.login} systemctl status {job}; then run again"
         wait_for(is_running, lambda busy: not busy, Wait(f"{self._title}: copying", LONGEST_S, self._clock, cure, PACE))
 
     def _wait_until_up(self, unit: str) -> None:
-        """systemd calls k3s active as soon as it says that it is up."""
-        began = time_in(self._shell)
+        """Wait until the unit is active, which systemd reports once k3s has signaled that it is ready."""
+        since = time_in(self._shell)
 
         def state() -> str:
             try:
@@ -218,22 +225,22 @@ class Mover:
         wait = Wait(f"{self._title}: {unit} does not start on its data disk", UP_TIMEOUT_S, self._clock, cure, PACE)
         wait_for(
             state,
-            lambda seen: seen == "active",
+            lambda status: status == "active",
             wait,
-            lambda seen: last_log_line(service_log(self._shell, unit, began)) or seen,
+            lambda status: last_log_line(service_log(self._shell, unit, since)) or status,
         )
 
-    def _progress(self, total_bytes: int, before: int, seconds: float) -> str:
-        done = self._used_on_disk()
+    def _describe_progress(self, total_bytes: int, initial_bytes: int, seconds: float) -> str:
+        done_bytes = self._copied_bytes()
         unit, name = (GIB, "GiB") if total_bytes >= GIB else (MIB, "MiB")
-        text = f"{self._title}: {min(done, total_bytes) / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
-        if seconds < PACE.longest_s or done <= before:
+        text = f"{self._title}: {min(done_bytes, total_bytes) / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
+        if seconds < PACE.longest_s or done_bytes <= initial_bytes:
             return text
-        return f"{text}, {duration(max(total_bytes - done, 0) / (done - before) * seconds)} left"
+        return f"{text}, {duration(max(total_bytes - done_bytes, 0) / (done_bytes - initial_bytes) * seconds)} left"
 
-    def _used_on_disk(self) -> int:
+    def _copied_bytes(self) -> int:
         used = self._root.run(["df", "-B1", "--output=used", DATA]).stdout.split()[-1:]
         return max(int(used[0]) - self._not_copied_bytes, 0) if used and used[0].isdigit() else 0
 
-    def _failed(self, why: str, cure: str = "run again") -> NodeFailed:
+    def _migration_error(self, why: str, cure: str = "run again") -> NodeFailed:
         return NodeFailed(f"{self._title}: its k3s data cannot be moved", f"{why}; it stays where it is", cure)

@@ -1,6 +1,7 @@
-"""Reads the disk of a VM's old system, which is plugged into its new one, and fills the data disk from it.
+"""Fills the data disk from a VM's old OS disk, which is attached to the new OS.
 
-The data disk is then as if the old system had used it. Nothing of that system is run, and its disk is only read.
+Afterwards the data disk looks as if the old OS had used it. Nothing from the old OS is executed, and its disk is only
+read.
 """
 
 from __future__ import annotations
@@ -37,57 +38,59 @@ from homelab.runtime import safe_json
 logger = logging.getLogger(__name__)
 
 SERIAL = "homelab-old"
-"""By this alone the disk is found: its labels and UUIDs may be those of the new system's disk."""
+"""The only way to identify the disk, because its labels and UUIDs may equal those of the new OS disk."""
 OLD = "/run/homelab-old"
-"""Where it is mounted."""
+"""The mount point of the old OS disk."""
 LOOKS = 30
-"""How often its partitions are looked for, a second apart; they take about three."""
+"""How many times to look for its partitions, one second apart. They take about three seconds to appear."""
 PLACES_OF_APPS = ("/var/lib/rook", "/var/openebs", "/var/www")
-"""Folders of pods that lie among those of Ubuntu."""
+"""Well-known workload directories that are located among Ubuntu's own."""
 NEW_ID = f"{COPY}/final"
-"""Becomes the data disk's DATA_ID, which also says that the old system has not run since the copy."""
+"""Becomes the data disk's DATA_ID, which also records that the old OS has not run since the copy."""
 
 
 class Contents(NamedTuple):
-    """What comes along of the old disk, by the paths that it has in the old system.
-
-    `folders` are those of k3s, `host_paths` those of pods. `left_out` is what is too large in /home.
-    """
+    """What is preserved from the old disk. All paths are as the old OS saw them."""
 
     folders: tuple[str, ...]
+    """The directories of k3s."""
     host_paths: tuple[str, ...]
+    """The directories of pods."""
     left_out: tuple[str, ...]
+    """The parts of /home that its copy omits, because they are too large or are host paths."""
     size_bytes: int
     fstab: str
     host_key: str
 
 
 def is_copied(shell: Shell) -> bool:
-    """May k3s have run on the data disk? Then nothing is copied to it any more. Raises HomelabError."""
+    """Check whether k3s may have run on the data disk, after which nothing may be copied to it. Raises HomelabError."""
     return get_text(shell, DATA_ID) is not None
 
 
-def mount(shell: Shell, sign: str = DATA_FOLDER) -> None:
-    """Mount the partition that has the path `sign`, read-only. Raises NodeFailed.
+def mount(shell: Shell, expected_path: str = DATA_FOLDER) -> None:
+    """Mount the partition that contains `expected_path`, read-only. Raises NodeFailed.
 
-    udev probes the partitions side by side, and may know /boot before the root partition.
+    udev probes the partitions in parallel, so /boot may appear before the root partition.
     """
     root = Sudo(shell)
     reasons: dict[str, str] = {}
     root.run(["mkdir", "-p", OLD])
-    for look in range(LOOKS):
-        if look:
+    for attempt in range(LOOKS):
+        if attempt:
             root.run(["sleep", "1"])
         for device, kind in _partitions(root).items():
             if device not in reasons:
-                reasons[device] = _try_mount(shell, device, sign) if kind == "ext4" else f"{device} holds {kind}"
+                reasons[device] = (
+                    _try_mount(shell, device, expected_path) if kind == "ext4" else f"{device} holds {kind}"
+                )
                 if not reasons[device]:
                     return
-    raise _unreadable("; ".join(reasons.values()) or "the VM sees no file system on it")
+    raise _unreadable_error("; ".join(reasons.values()) or "the VM sees no file system on it")
 
 
 def _partitions(root: Sudo) -> dict[str, str]:
-    """What they hold, by their devices, as far as udev knows it yet."""
+    """Return the file system type of each partition that udev has probed so far, by device."""
     disks = (row.split() for row in root.run(["lsblk", "-dnpo", "NAME,SERIAL"]).stdout.splitlines())
     if not (disk := next((row[0] for row in disks if row[1:] == [SERIAL]), "")):
         return {}
@@ -95,69 +98,78 @@ def _partitions(root: Sudo) -> dict[str, str]:
     return {row[0]: row[1] for row in rows if len(row) == 2}
 
 
-def _try_mount(shell: Shell, device: str, sign: str) -> str:
-    """Leave the partition mounted if it has the path `sign`; else return why not."""
+def _try_mount(shell: Shell, device: str, expected_path: str) -> str:
+    """Mount the partition and return "" if it contains `expected_path`. Otherwise return why it cannot be used."""
     root = Sudo(shell)
     if (mounted := root.run(["mount", "-o", "ro", device, OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
         return mounted.stderr.strip().partition("\n")[0] or f"{device} cannot be mounted"
-    if root.run(["ls", "-d", f"{OLD}{sign}"]).exit_code:
+    if root.run(["ls", "-d", f"{OLD}{expected_path}"]).exit_code:
         unmount(shell)
-        return f"{device} has no {sign}"
+        return f"{device} has no {expected_path}"
     return ""
 
 
 def unmount(shell: Shell) -> None:
-    """Raises NodeFailed: Proxmox would unplug a disk that is mounted without asking."""
+    """Unmount the old disk. Raises NodeFailed on failure, because Proxmox would detach it even while it is mounted."""
     if (result := Sudo(shell).run(["umount", OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
-        raise _unreadable(result.stderr.strip()[-300:])
+        raise _unreadable_error(result.stderr.strip()[-300:])
 
 
 def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
-    """Look at the disk that is mounted. Raises HomelabError, also if not all that pods use can come along.
+    """Return what to copy from the mounted disk. Raises HomelabError, including if pod data cannot be preserved.
 
-    `host_paths` are the folders of pods. None: the cluster cannot tell, so that all count that are not Ubuntu's own.
+    `host_paths` are the directories that pods use. If the cluster cannot list them, pass None, and every directory that
+    is not part of Ubuntu counts.
     """
     fstab = get_text(shell, f"{OLD}{FSTAB}") or ""
     if mounted := [line.place for line in lines_in(fstab) if line.place in FOLDERS and line.place != LONGHORN]:
-        raise _unreadable(f"{' and '.join(mounted)} is mounted from another disk there")
+        raise _unreadable_error(f"{' and '.join(mounted)} is mounted from another disk there")
     large = os_scan.find_too_large_in_home(shell, OLD)
-    return _found(shell, fstab, FOLDERS, _presumed_folders(shell, large) if host_paths is None else host_paths, large)
+    if host_paths is None:
+        host_paths = _guess_host_paths(shell, large)
+    return _collect_contents(shell, fstab, FOLDERS, host_paths, large)
 
 
-def contents_beside_data_disk(shell: Shell, host_paths: Collection[str] | None, noted: Collection[str]) -> Contents:
-    """As `contents`, of a system that had a data disk. `noted` are folders of pods that are known to be there.
+def contents_beside_data_disk(
+    shell: Shell, host_paths: Collection[str] | None, already_moved: Collection[str]
+) -> Contents:
+    """Return what to copy from the disk of an OS that already had a data disk. See `contents`.
 
-    What the old disk has beneath those is an older state, and never copied.
+    `already_moved` are host paths that are known to be on the data disk. What the old disk has at those paths is
+    outdated and is never copied.
     """
     fstab = get_text(shell, f"{OLD}{FSTAB}") or ""
     if all(line.place != DATA for line in lines_in(fstab)):
-        raise _unreadable(f"its {FSTAB} does not name the data disk")
-    moved = {*noted, *host_paths_in(fstab)}
-    wanted = _presumed_folders(shell, (), moved) if host_paths is None else host_paths
-    wanted = [one for one in wanted if not is_below(one, moved)]
-    found = _found(shell, fstab, (), wanted, os_scan.find_too_large_in_home(shell, OLD))
-    if around := [one for one in found.host_paths if any(is_below(path, [one]) for path in moved)]:
-        raise _unreadable(f"a part of {around[0]} is on the data disk already")
-    return found
+        raise _unreadable_error(f"its {FSTAB} does not name the data disk")
+    moved = {*already_moved, *host_paths_in(fstab)}
+    candidates = _guess_host_paths(shell, (), moved) if host_paths is None else host_paths
+    candidates = [candidate for candidate in candidates if not is_below(candidate, moved)]
+    result = _collect_contents(shell, fstab, (), candidates, os_scan.find_too_large_in_home(shell, OLD))
+    if overlapping := [parent for parent in result.host_paths if any(is_below(path, [parent]) for path in moved)]:
+        raise _unreadable_error(f"a part of {overlapping[0]} is on the data disk already")
+    return result
 
 
-def _found(shell: Shell, fstab: str, of_k3s: Sequence[str], wanted: Collection[str], large: Sequence[str]) -> Contents:
-    kinds = _kinds(Sudo(shell), of_k3s)
-    findings = inspect_paths(shell, wanted, OLD)
-    obstacles = [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]
-    obstacles += link_obstacles(findings)
-    if obstacles:
-        raise _unreadable("; ".join(obstacles))
-    folders = tuple(one for one in of_k3s if one in kinds)
-    of_pods = outermost(path for path, found in findings.items() if found is Finding.DIRECTORY)
-    left_out = tuple(
-        dict.fromkeys((*large, *(one for one in (*of_pods, *host_paths_in(fstab)) if one.startswith("/home/"))))
-    )
-    size_bytes = used_bytes(shell, [f"{OLD}{one}" for one in (*folders, *of_pods)]) if folders or of_pods else 0
-    return Contents(folders, of_pods, left_out, size_bytes, fstab, (get_text(shell, f"{OLD}{HOST_KEY}") or "").strip())
+def _collect_contents(
+    shell: Shell, fstab: str, k3s_dirs: Sequence[str], candidates: Collection[str], large: Sequence[str]
+) -> Contents:
+    kinds = _file_types(Sudo(shell), k3s_dirs)
+    findings = inspect_paths(shell, candidates, OLD)
+    blockers = [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]
+    blockers += link_obstacles(findings)
+    if blockers:
+        raise _unreadable_error("; ".join(blockers))
+    existing_dirs = tuple(directory for directory in k3s_dirs if directory in kinds)
+    pod_dirs = outermost(path for path, finding in findings.items() if finding is Finding.DIRECTORY)
+    moved_from_home = [path for path in (*pod_dirs, *host_paths_in(fstab)) if path.startswith("/home/")]
+    left_out = tuple(dict.fromkeys((*large, *moved_from_home)))
+    sources = [f"{OLD}{path}" for path in (*existing_dirs, *pod_dirs)]
+    size_bytes = used_bytes(shell, sources) if sources else 0
+    host_key = (get_text(shell, f"{OLD}{HOST_KEY}") or "").strip()
+    return Contents(existing_dirs, pod_dirs, left_out, size_bytes, fstab, host_key)
 
 
-def _presumed_folders(shell: Shell, large: Collection[str], moved: Collection[str] = ()) -> list[str]:
+def _guess_host_paths(shell: Shell, large: Collection[str], moved: Collection[str] = ()) -> list[str]:
     """Return the directories that count as workload data while the cluster is unreachable.
 
     These are the saved host paths of pods, and the directories with files that are at the top level, in /root, in
@@ -167,25 +179,25 @@ def _presumed_folders(shell: Shell, large: Collection[str], moved: Collection[st
 
     def children(path: str) -> list[str]:
         command = ["find", f"{OLD}{path}", "-mindepth", "1", "-maxdepth", "1", "-type", "d", "-print0"]
-        return [one.removeprefix(OLD) for one in _read(root, command).split("\0")[:-1]]
+        return [child.removeprefix(OLD) for child in _read(root, command).split("\0")[:-1]]
 
-    def around_moved(paths: Collection[str]) -> Iterator[str]:
+    def exclude_moved(paths: Collection[str]) -> Iterator[str]:
         for path in paths:
             if not can_move(canonical(path)) or is_below(path, (*FOLDERS, *moved)):
                 continue
-            if any(is_below(one, [path]) for one in moved):
-                yield from around_moved(children(path))
+            if any(is_below(moved_path, [path]) for moved_path in moved):
+                yield from exclude_moved(children(path))
             else:
                 yield path
 
     listed = (*children(""), *children("/root"), *PLACES_OF_APPS, *large)
-    guesses = list(around_moved([path for path in listed if not posixpath.basename(path).startswith(".")]))
-    saved = list(around_moved(_saved_pod_mounts(shell)))
+    guesses = list(exclude_moved([path for path in listed if not posixpath.basename(path).startswith(".")]))
+    saved = list(exclude_moved(_saved_pod_mounts(shell)))
     findings = inspect_paths(shell, {*guesses, *saved}, OLD)
     # A package in /opt must not keep its neighbours from moving.
     shared = [path for path in guesses if findings[path] is Finding.SYSTEM]
-    findings |= inspect_paths(shell, list(around_moved([one for path in shared for one in children(path)])), OLD)
-    directories = (path for path, found in findings.items() if found is Finding.DIRECTORY)
+    findings |= inspect_paths(shell, list(exclude_moved([child for path in shared for child in children(path)])), OLD)
+    directories = (path for path, finding in findings.items() if finding is Finding.DIRECTORY)
     first_file = ("-xdev", "-type", "f", "-print0", "-quit")
     return [path for path in directories if path in saved or _read(root, ["find", f"{OLD}{path}", *first_file])]
 
@@ -201,36 +213,39 @@ def _saved_pod_mounts(shell: Shell) -> list[str]:
     return [canonical(path) for path in paths if isinstance(path, str) and path.startswith("/")]
 
 
-def _kinds(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
-    """What stat calls those of these paths, and of the folders above them, that are there. A link would lead out."""
-    asked = sorted({f"{OLD}{one}" for path in paths for one in with_parents(path) - {"/"}})
-    rows = _read(root, ["stat", "-c", "%n %F", *asked]).splitlines() if asked else []
+def _file_types(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
+    """Return the file type of each of these paths and their parents that exists.
+
+    A link would point outside the disk.
+    """
+    candidates = sorted({f"{OLD}{part}" for path in paths for part in with_parents(path) - {"/"}})
+    rows = _read(root, ["stat", "-c", "%n %F", *candidates]).splitlines() if candidates else []
     return dict(row.removeprefix(OLD).partition(" ")[::2] for row in rows)
 
 
-def _read(root: Sudo, words: Sequence[str]) -> str:
-    """What a command prints. Raises NodeFailed at any complaint but that of a missing file: the disk is damaged."""
-    result = root.run(words, timeout_s=STEP_TIMEOUT_S)
-    complaints = [line for line in result.stderr.splitlines() if "No such file" not in line]
-    if result.exit_code and (complaints or not result.stderr):
-        raise _unreadable(complaints[0] if complaints else f"{words[0]}: exit code {result.exit_code}")
+def _read(root: Sudo, argv: Sequence[str]) -> str:
+    """Run a command and return its output. Any error except a missing file means disk damage and raises NodeFailed."""
+    result = root.run(argv, timeout_s=STEP_TIMEOUT_S)
+    errors = [line for line in result.stderr.splitlines() if "No such file" not in line]
+    if result.exit_code and (errors or not result.stderr):
+        raise _unreadable_error(errors[0] if errors else f"{argv[0]}: exit code {result.exit_code}")
     return result.stdout
 
 
-def copy(shell: Shell, mover: Mover, found: Contents, now: float, image: KnownImage | None) -> None:
-    """Copy to the data disk, which does not count until `complete`. Can be repeated. Raises HomelabError.
+def copy(shell: Shell, mover: Mover, to_copy: Contents, now: float, image: KnownImage | None) -> None:
+    """Copy to the data disk. The copy is unused until it is committed, so this can be repeated. Raises HomelabError.
 
-    The records that name what is there are written last: without them, a system ignores the folders of pods.
-    The disk is also scanned for what is not copied. `image` is the one that its OS was made from.
+    The records that list the copy's contents are written last, because an OS ignores hostPath directories without them.
+    The disk is also scanned for changes that are not copied. `image` is the one that its OS was created from.
     """
     root = Sudo(shell)
-    on_disk = {*found.host_paths, *host_paths_in(found.fstab)}
-    not_copied = to_rsync_patterns(found.left_out)
+    on_disk = {*to_copy.host_paths, *host_paths_in(to_copy.fstab)}
+    not_copied = to_rsync_patterns(to_copy.left_out)
     put_short_files(root, {f"{COPY}/not-copied": not_copied, **system_files.SCRIPTS})
-    mover.run_all(list(_commands(found)), found.size_bytes)
-    write_fstab(shell, with_host_paths(found.fstab, found.host_paths), f"{COPY}/fstab", like=f"{OLD}{FSTAB}")
+    mover.run_all(list(_copy_commands(to_copy)), to_copy.size_bytes)
+    write_fstab(shell, with_host_paths(to_copy.fstab, to_copy.host_paths), f"{COPY}/fstab", like=f"{OLD}{FSTAB}")
     records = {
-        f"{COPY}/left-out": to_lines(path for path in found.left_out if path not in on_disk),
+        f"{COPY}/left-out": to_lines(path for path in to_copy.left_out if path not in on_disk),
         f"{COPY}/saved-at": f"{int(now)}\n",
         NEW_ID: uuid4().hex,
     }
@@ -241,24 +256,24 @@ def copy(shell: Shell, mover: Mover, found: Contents, now: float, image: KnownIm
         logger.warning("%s: %s", shell.where, error)
 
 
-def _commands(found: Contents) -> Iterator[str]:
-    yield from map(shlex.join, copying((*found.folders, *found.host_paths), below=OLD))
+def _copy_commands(to_copy: Contents) -> Iterator[str]:
+    yield from map(shlex.join, copying((*to_copy.folders, *to_copy.host_paths), below=OLD))
     yield shlex.join([*save.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"])
-    if found.folders:  # else the data disk has k3s already
+    if to_copy.folders:  # otherwise k3s is already on the data disk
         yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
     yield shlex.join(system_files.save_command(OLD))
     yield f"sync -f {DATA}"
 
 
 def complete(shell: Shell) -> None:
-    """Have the copy count: the next login mounts it, and gives this system its k3s. Raises NodeFailed."""
+    """Commit the copy, so that the next login mounts it and restores k3s on this OS. Raises NodeFailed."""
     root = Sudo(shell)
     sync = ["sync", "-f", NEW_ID]
-    for words in (["cp", NEW_ID, f"{DATA_ID}.new"], sync, ["mv", f"{DATA_ID}.new", DATA_ID], sync):
-        if (result := root.run(words, timeout_s=STEP_TIMEOUT_S)).exit_code:
+    for argv in (["cp", NEW_ID, f"{DATA_ID}.new"], sync, ["mv", f"{DATA_ID}.new", DATA_ID], sync):
+        if (result := root.run(argv, timeout_s=STEP_TIMEOUT_S)).exit_code:
             raise NodeFailed("its data disk takes nothing", result.stderr.strip()[-300:], "run again")
 
 
-def _unreadable(why: str) -> NodeFailed:
+def _unreadable_error(why: str) -> NodeFailed:
     cure = "repair the old system in Proxmox' console, or restore the VM from a backup"
     return NodeFailed("its k3s data cannot be read from the old disk", why, cure)

@@ -40,29 +40,29 @@ OTHER_RANGES = {"cluster-cidr": "10.52.0.0/16", "service-cidr": "10.53.0.0/16"}
 
 
 class ClusterCreation:
-    """Creates the first cluster. The journal notes the VM meanwhile, so that a later run can finish a killed one."""
+    """Creates the first cluster. The journal records the VM meanwhile, so that an interrupted run can be resumed."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._progress = context.report.progress
-        self._memory = ClusterMemory(context.folder)
+        self._store = ClusterMemory(context.folder)
         self._guests = Guests(context)
         self._data_disks = DataDisks(context, self._guests)
         self._releases = releases_for(context)
 
     @property
     def is_begun(self) -> bool:
-        """Has an earlier run started to create the cluster, and not finished?"""
+        """Check whether an earlier run started to create the cluster and did not finish."""
         return vm_of_new_cluster(self._context.journal) != ""
 
     def obstacles(self) -> tuple[Problem, ...]:
-        """Signs of an existing cluster, each with the command that gives that cluster up.
+        """Return the signs of an existing cluster, each with the command that abandons that cluster.
 
-        What deletes the volumes in a VM is shown only once no cluster is known any more.
+        A command that deletes a VM's volumes is suggested only when no cluster is known any more.
         """
         answering = self._answering_servers()
-        known = self._known_cluster(",".join(answering.values()) or "ADDRESS")
-        return (known,) if known else tuple(map(self._k3s_in_vm, answering, answering.values()))
+        known = self._known_cluster_problem(",".join(answering.values()) or "ADDRESS")
+        return (known,) if known else tuple(map(self._running_k3s_problem, answering, answering.values()))
 
     def check_release(self) -> None:
         """Raise HomelabError unless k3s can be downloaded. Call before a VM is created."""
@@ -70,19 +70,19 @@ class ClusterCreation:
         self._releases.install_script()
 
     def known(self) -> KnownCluster | None:
-        """The cluster remembered on this machine; None until it has been created."""
-        return self._memory.recall()
+        """Return the cluster that is saved on this machine, or None if none has been created."""
+        return self._store.recall()
 
     def has_created(self, servers: Collection[str]) -> bool:
-        """Is one of these the address of the remembered cluster, and is that one on the VMs of `.env` alone?"""
+        """Check whether the saved cluster has a server at one of these addresses and runs only on the VMs in `.env`."""
         try:
             known = self.known()
         except HomelabError:
             return False
-        own = {node.vm_name for node in self._context.config.nodes}
+        managed_names = {node.vm_name for node in self._context.config.nodes}
         return (
             known is not None
-            and all(server.name in own for server in known.servers)
+            and all(server.name in managed_names for server in known.servers)
             and any(address in servers for server in known.servers for address in server.addresses)
         )
 
@@ -97,24 +97,24 @@ class ClusterCreation:
         if vm_of_new_cluster(self._context.journal) != vm.config.uuid:
             _refuse_other_k3s(name, shell, local)
             self._context.marker.acquire()
-            end_cluster_creation(self._context.journal)  # an earlier one, on another VM
+            end_cluster_creation(self._context.journal)  # abandon an earlier attempt on another VM
             self._context.journal.note(FOUNDING, uuid=vm.config.uuid)
         version = self._releases.wanted_for_new_cluster()
         self._progress(f"{name}: creating the k3s cluster, with k3s {version}")
-        order = self._order(node, vm, version, shell.run(ROUTES[0]).stdout)
-        since = install.install_k3s(shell, order, self._releases)
+        join_config = self._build_join_config(node, vm, version, shell.run(ROUTES[0]).stdout)
+        since = install.install_k3s(shell, join_config, self._releases)
         server = K3sServer(shell, shell.machine.host)
 
-        def look() -> K3sNode | None:
-            return next((one for one in server.nodes() if one.name == name), None)
+        def find_node() -> K3sNode | None:
+            return next((k3s_node for k3s_node in server.nodes() if k3s_node.name == name), None)
 
         self._progress(f"{name}: waiting until its Node is Ready")
-        log = partial(install.service_log, shell, order.unit, since)
+        log = partial(install.service_log, shell, join_config.unit, since)
         awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=True, is_etcd=True)
-        wait_until_member(look, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+        wait_until_member(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
         return self._remember(server, vm)
 
-    def _order(self, node: NodeConfig, vm: VmFacts, version: str, route: str) -> JoinOrder:
+    def _build_join_config(self, node: NodeConfig, vm: VmFacts, version: str, route: str) -> JoinOrder:
         url = self._context.config.k3s.server_url
         names = {"tls-san": [host_in(url)]} if url else {}
         labels = roles.zone(node, vm.node)
@@ -127,23 +127,26 @@ class ClusterCreation:
         self._guests.trust_by_address(vm)
         first = KnownServer(vm.config.name.lower(), vm.config.uuid, (server.address,))
         cluster = KnownCluster(ca.cluster_ids(server.authority_pem()), (first,), server.uid())
-        self._memory.keep(cluster)
+        self._store.keep(cluster)
         note_member(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
         return cluster
 
     # --- existing clusters -----------------------------------------------------------------------------------
 
-    def _known_cluster(self, answering: str) -> Problem | None:
-        """A cluster that this machine remembers or the VMs note. `answering`: addresses of k3s servers in them."""
+    def _known_cluster_problem(self, answering: str) -> Problem | None:
+        """Return a problem if this machine or the VMs record a cluster.
+
+        `answering` lists their k3s servers' addresses.
+        """
         try:
-            known = self._memory.recall()
+            known = self._store.recall()
         except HomelabError as error:
             return error.problem
         if known:
-            where = ", ".join(one.title for one in known.servers)
+            titles = ", ".join(server.title for server in known.servers)
             return existing_cluster_problem(
-                f"this machine remembers the cluster with the CA {known.ca_hash}, of {where}",
-                servers=",".join(address for one in known.servers for address in one.addresses[:1]),
+                f"this machine remembers the cluster with the CA {known.ca_hash}, of {titles}",
+                servers=",".join(address for server in known.servers for address in server.addresses[:1]),
             )
         pve = self._context.pve
         rows = MembershipReader(pve, self._context.config.nodes).rows()
@@ -153,14 +156,14 @@ class ClusterCreation:
         are_members = "is a member" if len(members) == 1 else "are members"
         return existing_cluster_problem(f"{', '.join(members)} {are_members} of one", servers=answering)
 
-    def _k3s_in_vm(self, name: str, address: str) -> Problem:
+    def _running_k3s_problem(self, name: str, address: str) -> Problem:
         context = self._context
         login = context.shells.server(address, context.config.ssh.guest_port, context.config.guest.user).login
         why = f"a k3s server answers in VM {name}, and its volumes would go with it"
         return existing_cluster_problem(why, f"{login} sudo k3s-uninstall.sh", servers=address)
 
     def _answering_servers(self) -> dict[str, str]:
-        """The addresses of the VMs in which a k3s server answers on port 6443, by name."""
+        """Return the address of each VM in which a k3s server answers on port 6443, by VM name."""
         probes = Probes()
         addresses = {name: address for name, address in self._addresses() if address}
         probes.start((address, K3S_PORT) for address in addresses.values())
@@ -168,7 +171,7 @@ class ClusterCreation:
         return {name: address for name, address in addresses.items() if probes.is_open((address, K3S_PORT))}
 
     def _addresses(self) -> Iterator[tuple[str, str]]:
-        """Name and address of each running VM, at last from `.env`; the address is empty if it is not known."""
+        """Yield the name and address of each running VM, falling back to `.env`. An unknown address is empty."""
         pve = self._context.pve
         nodes = self._context.config.nodes
         static = {node.vm_name: static_address(node.ip_config) for node in nodes}
@@ -179,15 +182,16 @@ class ClusterCreation:
 
 
 def ranges_beside(route: str) -> dict[str, str]:
-    """Other networks for pods and services if the VM's default route is in those of k3s, and would be cut off."""
+    """Return alternative pod and service networks if k3s's defaults would cut off the VM's default route."""
     addresses = map(ip_address, re.findall(r"\d+(?:\.\d+){3}", route))
     return OTHER_RANGES if any(address in USUAL_RANGES for address in addresses) else {}
 
 
 def existing_cluster_problem(why: str, instead: str = "", *, servers: str = "") -> Problem:
-    """`instead` is the command that gives that cluster up, if it is not forget-cluster.
+    """Return the problem that a cluster already exists.
 
-    `servers` are the addresses by which the VMs can join it, or ADDRESS if they are not known.
+    `instead` is the command that abandons that cluster, if it is not forget-cluster. `servers` are the addresses at
+    which the VMs can join it, or ADDRESS if they are unknown.
     """
     use = f"to have the VMs join it, set K3S_EXISTING_NODE_IP={servers} and run without a command; " if servers else ""
     return Problem(

@@ -73,18 +73,18 @@ def _pods_to_keep(servers: Servers, name: str, pods: Sequence[Document]) -> tupl
         volumes = servers.ask(lambda server: server.objects("pv"))
         workloads = servers.ask(lambda server: server.objects(WORKLOAD_KINDS, "-A"))
         data = local_data(name, labels, volumes, placed_pods(labels, running, volumes, workloads))
-        return tuple(dict.fromkeys(one.unpinned_pod for one in data if one.unpinned_pod))
+        return tuple(dict.fromkeys(item.unpinned_pod for item in data if item.unpinned_pod))
 
 
 def _run_kubectl_drain(server: K3sServer, name: str, kept: Sequence[str]) -> str:
     """Evict all pods except `kept`. Return the last line of kubectl's output if it failed, or an empty string."""
-    words = ["drain", name, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={DRAIN_TIMEOUT_S}s"]
+    args = ["drain", name, "--ignore-daemonsets", "--delete-emptydir-data", f"--timeout={DRAIN_TIMEOUT_S}s"]
     value = secrets.token_hex(4)
     for pod in kept:
         _label(server, pod, f"{KEEP_LABEL}={value}")
     if kept:
-        words.append(f"--pod-selector={KEEP_LABEL}!={value}")
-    result = server.attempt([*K3S, "kubectl", *words], timeout_s=DRAIN_TIMEOUT_S + COMMAND_MARGIN_S)
+        args.append(f"--pod-selector={KEEP_LABEL}!={value}")
+    result = server.attempt([*K3S, "kubectl", *args], timeout_s=DRAIN_TIMEOUT_S + COMMAND_MARGIN_S)
     for pod in kept:
         with suppress(*SERVER_FAILURES):
             _label(server, pod, f"{KEEP_LABEL}-")
@@ -117,8 +117,10 @@ def drain_error(name: str, remaining: Sequence[Document], budgets: Sequence[Docu
         why = f"no controller would recreate {_names(bare)} on another node"
         return StillMember(what, why, f"save any data that you need, delete the pod, and run again: {commands}")
     for pod in remaining:
-        if len(own := budgets_of(pod, budgets)) > 1:
-            why = f"Kubernetes cannot evict {name_of(pod)}, because several disruption budgets select it: {_names(own)}"
+        if len(pdbs := budgets_of(pod, budgets)) > 1:
+            why = (
+                f"Kubernetes cannot evict {name_of(pod)}, because several disruption budgets select it: {_names(pdbs)}"
+            )
             listing = f"kubectl get pdb -n {pod['metadata']['namespace']}"
             return StillMember(what, why, f"delete or narrow all but one of them, and run again: {listing}")
     if stopping := [pod for pod in remaining if is_terminating(pod)]:
@@ -133,8 +135,8 @@ def drain_error(name: str, remaining: Sequence[Document], budgets: Sequence[Docu
 
 
 def _is_held_by_budget(pod: Document, budgets: Sequence[Document]) -> bool:
-    own = budgets_of(pod, budgets)
-    return _has_controller(pod) and len(own) == 1 and refuses(own[0], pod)
+    pdbs = budgets_of(pod, budgets)
+    return _has_controller(pod) and len(pdbs) == 1 and refuses(pdbs[0], pod)
 
 
 def _has_controller(pod: Document) -> bool:

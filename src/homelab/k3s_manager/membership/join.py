@@ -1,4 +1,4 @@
-"""Makes running VMs Ready members of the cluster: those that were members before, and new ones."""
+"""Makes running VMs Ready nodes of the cluster, whether they are returning or joining for the first time."""
 
 from __future__ import annotations
 
@@ -44,26 +44,21 @@ from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
 
 OLDER_MINORS = 3
-"""So many minor versions may a member be older than the servers. Source: Kubernetes' version skew policy."""
+"""How many minor versions a node may be behind the servers. Source: the Kubernetes version skew policy."""
 BACK_TIMEOUT_S = 300
-"""For a VM that has a Node already to become Ready again."""
+"""How long to wait for an existing Node to become Ready again."""
 REPEATED_S = 30
-"""For a k3s that is refused by its server to log that once more."""
+"""How long to wait for a k3s that its server rejects to log the error again."""
 RESTART_S = 30
-"""For a server whose k3s is just restarting, as after etcd had no quorum for a while."""
+"""How long to wait for a server whose k3s is restarting, for example after etcd has lost its quorum."""
 REBOOT_S = 90
-"""For a VM that may just be rebooting, which its uptime in Proxmox does not show."""
+"""How long to wait for a VM that may be rebooting, which its uptime in Proxmox does not show."""
 READY_TIMEOUT_S = {Role.AGENT: 300, Role.SERVER: 600}
-"""For a VM that has just been joined."""
+"""How long to wait for a newly joined node to become Ready."""
 
 
 class Joining:
-    """The joins of one run. Thread-safe.
-
-    `started_uuids` are the system UUIDs of the VMs in which an installation was started, `joined_as` the roles that
-    were installed in those that have joined.
-    Each of `server_vms_done` is set once a server's VM is up, or has failed.
-    """
+    """Joins VMs to the cluster during one run. Thread-safe."""
 
     def __init__(
         self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment, data_disks: DataDisks
@@ -86,47 +81,51 @@ class Joining:
         self.releases = releases_for(context)
         self.orders = JoinOrders(context, servers, self.releases)
         self.started_uuids: set[str] = set()
+        """The system UUIDs of the VMs in which an installation was started."""
         self.joined_as: dict[str, Role] = {}
+        """The role that was installed in each VM that has joined, by system UUID."""
         self.server_vms_done: list[threading.Event] = []
+        """Each event is set when a server's VM is up or has failed."""
         self._has_started_k3s = False
-        self._looked_at: set[str] = set()
+        self._checked_hosts: set[str] = set()
 
     # --- a VM that has a Node ------------------------------------------------------------------------------------
 
     def keep_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:
         """Wait until the VM's Node is Ready again, and start its k3s service if that is stopped. Raises HomelabError.
 
-        Returns nothing if the VM has to join: it has no Node, or k3s has been removed from it. Its name is free then.
+        Return no outcomes if the VM has to join, because it has no Node or k3s has been removed from it. In that case,
+        any stale Node with its name has been removed.
         """
         name = plan.config.vm_name
         if _has_kept_running(plan, vm):
             plan = plan._replace(action=Action.KEEP)
         try:
-            started = self._bring_up_k3s(plan, vm) if is_in_use(vm.config) else ()
+            started = self._ensure_k3s_started(plan, vm) if is_in_use(vm.config) else ()
         finally:
-            self._looked_at.add(plan.name)
+            self._checked_hosts.add(plan.name)
         nodes = self._wait_for_nodes(facts)
         node = next((node for node in nodes if node.name == name), None)
         if node and node.system_uuid == vm.config.uuid:
-            if lines := self._wait_for_member(plan, vm, node, facts):
+            if outcomes := self._wait_for_member(plan, vm, node, facts):
                 self._members.uncordon(node)
-                return (*started, *lines, *self._members.follow_settings(plan, node))
+                return (*started, *outcomes, *self._members.follow_settings(plan, node))
             self._progress(f"{name}: it is no longer in the cluster, so it joins anew")
         else:
             _check_not_under_another_name(plan, vm, nodes)
             if node:
                 check_name(self._context, plan.facts._replace(vm=vm), node)
-        self.orders.credentials()  # nothing is removed before it is known that the VM can join
+        self.orders.credentials()  # check that the VM can join before removing anything
         if node:
-            self._note_start(vm)
+            self._begin_change(vm)
             with self.changes.one_at_a_time() if node.is_etcd else nullcontext():
                 self.changes.remove(name, node.system_uuid)
         return ()
 
-    def _bring_up_k3s(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
-        """Start the k3s on the VM's data disk if it did not come up with the VM: others may wait for this server.
+    def _ensure_k3s_started(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+        """Start the k3s on the VM's data disk if it did not start at boot, because other VMs may wait for this server.
 
-        Raises UnusableDisk. A VM that cannot be logged in to may become Ready all the same.
+        Raises UnusableDisk. A failed login is only reported, since the VM may still become Ready.
         """
         try:
             was_off = start_k3s(self.data_disks.ensure_mounted(plan.config, vm), plan.facts.vm_title)
@@ -142,30 +141,37 @@ class Joining:
         return (Outcome(plan.name, Status.CHANGED, what),) if plan.was_running else ()
 
     def _wait_for_nodes(self, facts: K3sFacts) -> tuple[K3sNode, ...]:
-        """The current Nodes. Waits for a server that may just be starting, longer if it may be a VM of this run."""
+        """Return the current Nodes.
+
+        Wait for a server that may be starting, and longer if this run may have started it.
+        """
         clock = self._context.clock
-        began = clock.now()
+        started_at = clock.now()
         while True:
             try:
                 return self._servers.nodes()
-            except UnknownHostKey:  # it answers, and no wait makes it known
+            except UnknownHostKey:  # the server answers, and waiting will not make its key known
                 raise
-            except (*SERVER_FAILURES, Misunderstood):  # one that is just starting may answer in part
-                for done in [one for one in self.server_vms_done if not one.is_set()]:
+            except (*SERVER_FAILURES, Misunderstood):  # a server that is starting may give a partial answer
+                for done in [event for event in self.server_vms_done if not event.is_set()]:
                     self._progress("waiting for a k3s server to answer")
                     done.wait()
-                    began = clock.now()
-                may_be_started = not facts.is_known and bool(self._roles.with_data_disk - self._looked_at)
+                    started_at = clock.now()
+                may_be_started = not facts.is_known and bool(self._roles.with_data_disk - self._checked_hosts)
                 is_starting = may_be_started or self._roles.has_started_vms or self._has_started_k3s
-                if clock.now() >= began + (self._context.config.guest.start_timeout_s if is_starting else RESTART_S):
+                timeout_s = self._context.config.guest.start_timeout_s if is_starting else RESTART_S
+                if clock.now() >= started_at + timeout_s:
                     raise
             self._progress("waiting for a k3s server to answer")
             clock.sleep(PACE.longest_s)
 
     def _wait_for_member(self, plan: NodePlan, vm: VmFacts, node: K3sNode, facts: K3sFacts) -> tuple[Outcome, ...]:
-        """Wait until the Node is Ready again; start the k3s service if it is stopped. Empty if k3s is not installed."""
+        """Wait until the Node is Ready again, starting k3s if it is stopped.
+
+        Return no outcomes if the VM must rejoin.
+        """
         if not facts.is_known:
-            node = self._once_judged(node)
+            node = self._wait_for_current_status(node)
         stale_boot_id = _stale_boot_id(plan, facts)
         ready = (Outcome(plan.name, Status.CHANGED, f"{node.name} is Ready again"),)
         if is_member(node, vm) and node.boot_id != stale_boot_id:
@@ -174,15 +180,15 @@ class Joining:
         timeout_s = BACK_TIMEOUT_S
         if not plan.was_running or node.is_ready:
             with suppress(NotReady):
-                self._wait(node.name, vm, BACK_TIMEOUT_S, lambda: "", stale_boot_id)
+                self._wait_until_ready(node.name, vm, BACK_TIMEOUT_S, lambda: "", stale_boot_id)
                 return ready
             timeout_s = REPEATED_S
         return ready if self._start_service(plan, vm, node, timeout_s) else ()
 
-    def _once_judged(self, node: K3sNode) -> K3sNode:
-        """The Node once its machine has reported, or k3s has noticed that it does not.
+    def _wait_for_current_status(self, node: K3sNode) -> K3sNode:
+        """Return the Node once its kubelet has reported, or once k3s has noticed that it does not.
 
-        For a cluster that could not be asked until now: its Nodes are still as they were before.
+        A cluster that was unreachable until now still shows its Nodes in their earlier state.
         """
         name = node.name
         clock = self._context.clock
@@ -199,9 +205,9 @@ class Joining:
     def _start_service(self, plan: NodePlan, vm: VmFacts, node: K3sNode, timeout_s: float) -> bool:
         """Start the k3s service if it is stopped, and wait for the Node.
 
-        False if k3s is not installed, or is a server that etcd no longer has, as after a restore: it joins anew.
-
-        `timeout_s` applies if the service is running already; after a start it is BACK_TIMEOUT_S.
+        Return False if the VM has to join again, because k3s is not installed or because it is a server that is no
+        longer an etcd member, as after a restore. `timeout_s` applies if the service is already running. After a start,
+        BACK_TIMEOUT_S applies.
         """
         shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
         unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)
@@ -221,7 +227,7 @@ class Joining:
             raise NodeFailed(f"{node.name}: {unit} is stopped in the VM", "somebody may be working on it", start)
         if node.is_etcd and self._has_left_etcd(node.name, local.etcd_name):
             return False
-        if local.state == "activating":  # if it starts again and again, it repeats what is wrong, unless that is over
+        if local.state == "activating":  # a restart loop logs its error again, unless the cause is gone
             since = install.time_in(shell)
         elif local.is_running:
             since = f"@{int(self._context.clock.now() - BACK_TIMEOUT_S)}"
@@ -230,9 +236,9 @@ class Joining:
             since = install.restart_service(shell, unit)
             timeout_s = BACK_TIMEOUT_S
         try:
-            self._wait(node.name, vm, timeout_s, lambda: install.service_log(shell, unit, since))
+            self._wait_until_ready(node.name, vm, timeout_s, lambda: install.service_log(shell, unit, since))
         except NotReady as error:
-            if not self._helps_to_renew(error, node, shell):
+            if not self._would_renewal_help(error, node, shell):
                 raise
             if error.known is known_errors.OTHER_PASSWORD:
                 self._servers.ask(lambda server: server.delete_password(node.name))
@@ -240,58 +246,65 @@ class Joining:
         return True
 
     def _has_left_etcd(self, name: str, etcd_name: str) -> bool:
-        """False if etcd cannot be asked: it may need this very server for its quorum."""
+        """Check whether the server has left etcd.
+
+        Return False if etcd is unavailable, since it may need this server.
+        """
         try:
             return not self._is_still_server(name, etcd_name)
         except SERVER_FAILURES:
             return False
 
-    def _helps_to_renew(self, error: NotReady, node: K3sNode, shell: MountedShell) -> bool:
-        """Is it the token or the server's address that keeps k3s from the cluster? False if that cannot be told."""
+    def _would_renewal_help(self, error: NotReady, node: K3sNode, shell: MountedShell) -> bool:
+        """Check whether an outdated token or server address keeps k3s out of the cluster. Return False if unknown."""
         try:
-            is_outdated = (error.known and error.known.is_renewable) or self._was_sent_elsewhere(shell)
-            return is_outdated and not self._is_alone(node)
+            is_outdated = (error.known and error.known.is_renewable) or self._has_stale_server_url(shell)
+            return is_outdated and not self._lacks_other_server(node)
         except Interrupted:
             raise
         except HomelabError:
             return False
 
-    def _is_alone(self, node: K3sNode) -> bool:
-        """Is it a server without another one to join at? Named in its own config.yaml, it would wait for itself."""
-        others = any(one.is_etcd and one.name != node.name for one in self._servers.nodes())
-        own = {url_at(address) for address in node.addresses}
-        return node.is_server and (not others or self.orders.credentials().server_url in own)
+    def _lacks_other_server(self, node: K3sNode) -> bool:
+        """Check whether the node is a server with no other server to join. Pointed at itself, it would wait forever."""
+        has_other_server = any(other.is_etcd and other.name != node.name for other in self._servers.nodes())
+        own_urls = {url_at(address) for address in node.addresses}
+        return node.is_server and (not has_other_server or self.orders.credentials().server_url in own_urls)
 
-    def _was_sent_elsewhere(self, shell: MountedShell) -> bool:
-        """Does no server of the cluster answer where k3s in the VM looks for one, as after a change of address?"""
+    def _has_stale_server_url(self, shell: MountedShell) -> bool:
+        """Check whether the cluster no longer answers at the VM's configured server URL, as after an address change."""
         url = k3s_config.document(install.CONFIG, get_text(shell, install.CONFIG) or "").get("server")
-        if not url or url == self.orders.credentials().server_url:  # what it would be told again
+        if not url or url == self.orders.credentials().server_url:  # a renewal would write the same URL
             return False
         return not self.orders.leads_to_cluster(shell, str(url))
 
     def _renew_token(self, plan: NodePlan, vm: VmFacts, shell: MountedShell, local: LocalK3s) -> None:
-        """For a member whose token was rotated, or whose certificate has expired. Restarts k3s."""
+        """Restart k3s with a new token, for a node whose token was rotated or whose certificate has expired."""
         name = plan.config.vm_name
         role = UNITS[local.unit]
         check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
         self._progress(f"{name}: restarting k3s with a new token")
-        self._note_start(vm)
+        self._begin_change(vm)
         with (
             self.changes.one_at_a_time() if role is Role.SERVER else nullcontext(),
-            self.orders.order_for(plan, vm, role, self.orders.server_url(name, shell)) as order,
+            self.orders.order_for(plan, vm, role, self.orders.server_url(name, shell)) as join_config,
         ):
-            since = install.renew_token(shell, order)
-            self._wait(name, vm, BACK_TIMEOUT_S, lambda: install.service_log(shell, order.unit, since))
+            since = install.renew_token(shell, join_config)
+            self._wait_until_ready(
+                name, vm, BACK_TIMEOUT_S, lambda: install.service_log(shell, join_config.unit, since)
+            )
 
-    def _wait(self, name: str, vm: VmFacts, timeout_s: float, log: Callable[[], str], stale_boot_id: str = "-") -> None:
-        """Wait for a member that is back."""
+    def _wait_until_ready(
+        self, name: str, vm: VmFacts, timeout_s: float, log: Callable[[], str], stale_boot_id: str = "-"
+    ) -> None:
+        """Wait until a returning node is Ready."""
         awaited = Awaited(name, vm, log, stale_boot_id)
         wait_until_member(lambda: self._servers.node(name), awaited, self._context.clock, timeout_s)
 
     # --- a VM without a Node -------------------------------------------------------------------------------------
 
     def wait_for_cloud_init(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
-        """Returns errors that leave the VM usable. Raises HomelabError."""
+        """Wait for cloud-init if necessary, and return any errors that leave the VM usable. Raises HomelabError."""
         name = plan.config.vm_name
         if has_new_system(vm):  # provisioning has waited already
             return ()
@@ -305,7 +318,7 @@ class Joining:
         name = plan.config.vm_name
         local = look_at_k3s(shell, name)
         check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
-        role, role_problem = self._role(plan, local)
+        role, role_problem = self._choose_role(plan, local)
         again = "again " if local.has_joined_as(role) else ""
         if role is Role.SERVER:
             self._progress(f"{name}: waiting for its turn, since servers join one after the other")
@@ -324,15 +337,16 @@ class Joining:
         return (joined, *settings, *notes)
 
     def pass_role_on(self, plan: NodePlan, vm: VmFacts) -> None:
-        """Let another VM become a server in place of this one, which has failed, unless this one is in the cluster."""
+        """Give the server role of a failed VM to another VM, unless the failed one may be in the cluster."""
         if not self._may_be_in_cluster(plan.config.vm_name, vm):
             self._roles.reassign_failed(plan)
 
-    def _role(self, plan: NodePlan, local: LocalK3s) -> tuple[Role, Problem | None]:
-        """The role that the VM has joined with before, if it still applies; else the assigned one.
+    def _choose_role(self, plan: NodePlan, local: LocalK3s) -> tuple[Role, Problem | None]:
+        """Return the role that the VM had before, if it still applies, or else the assigned role.
 
-        A new server that would lack settings of the others becomes an agent; the second value says why. A former server
-        keeps its role only if the cluster has no etcd, or etcd still has it as a member: else it would add a voter.
+        A new server that would lack settings of the others becomes an agent, and the second value explains why. A
+        former server keeps its role only if the cluster has no etcd or it is still an etcd member. Otherwise it would
+        add a voter.
         """
         role = self._roles.begin(plan, self._servers.nodes)
         if local.has_joined_as(role):
@@ -343,29 +357,30 @@ class Joining:
             role = UNITS[local.unit]
             self._roles.keep(plan, role)
             return role, None
-        obstacle = self.orders.credentials().inherited.obstacle
-        if role is Role.AGENT or obstacle is None:
+        blocker = self.orders.credentials().inherited.obstacle
+        if role is Role.AGENT or blocker is None:
             return role, None
         self._roles.settle_for_agent(plan)
-        _, why, cure = obstacle.problem
-        if obstacle.can_be_removed:
+        _, why, cure = blocker.problem
+        if blocker.can_be_removed:
             cure = f"{cure}; then, to make it a server: {roles.making_servers([plan.config], 1)}"
         elif plan.config.role is Role.SERVER:
             cure = f"set {plan.config.key('K3S_ROLE')}=agent; {cure}"
         return Role.AGENT, Problem(f"{plan.config.vm_name} is an agent, not a server", why, cure)
 
     def _is_still_server(self, name: str, etcd_name: str) -> bool:
-        """Is the former server still a member of etcd? Always true for a cluster without etcd."""
+        """Check whether a former server is still an etcd member. This is always true for a cluster without etcd."""
         if not any(node.is_etcd for node in self._servers.nodes()):
             return True
         members = self._servers.ask(K3sServer.etcd_members)
         return any(etcd_name == member.name or name == member.node for member in members)
 
     def _install_and_wait(self, plan: NodePlan, vm: VmFacts, shell: MountedShell, role: Role, local: LocalK3s) -> None:
-        """Run the last checks, install k3s and wait until the Node is Ready, has its role, and votes if it is to.
+        """Run the final checks, install k3s, and wait until the Node is Ready, has its role and, with etcd, is a voter.
 
-        If a server fails before it is in the cluster, its service is disabled: it must not join later, when another VM
-        has its place. Once it is in the cluster it is left running, since stopping it could cost etcd the quorum.
+        If a server fails before it is in the cluster, its service is disabled, so that it cannot join after another VM
+        has taken its role. Once it is in the cluster it is left running, because stopping it could cost etcd its
+        quorum.
         """
         name = vm.config.name.lower()
         clock = self._context.clock
@@ -376,31 +391,32 @@ class Joining:
             join_checks.check_vpn(shell, name)
         is_server = role is Role.SERVER
         is_etcd = is_server and self._check_etcd(plan, shell, local)
-        self._note_start(vm)
+        self._begin_change(vm)
         remove_leftovers(self._servers, name, role, local.etcd_name)
-        with self.orders.order_for(plan, vm, role, server_url) as order:
+        with self.orders.order_for(plan, vm, role, server_url) as join_config:
             try:
-                since = self._install(shell, order, local)
+                since = self._install(shell, join_config, local)
                 self._progress(f"{name}: waiting until its Node is Ready")
-                log = partial(install.service_log, shell, order.unit, since)
+                log = partial(install.service_log, shell, join_config.unit, since)
                 awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=is_server, is_etcd=is_etcd)
                 wait_until_member(lambda: self._servers.node(name), awaited, clock, READY_TIMEOUT_S[role])
             except HomelabError:
                 if is_server and not self._may_be_in_cluster(name, vm):
                     with suppress(HomelabError):
-                        install.disable_service(shell, order.unit)
+                        install.disable_service(shell, join_config.unit)
                 raise
 
-    def _note_start(self, vm: VmFacts) -> None:
-        """Call before the first change to the VM. Raises Interrupted, or Locked during a run of another machine."""
+    def _begin_change(self, vm: VmFacts) -> None:
+        """Take the cluster lock and record the VM as started, before its first change. Raises Interrupted or Locked."""
         self._context.journal.interruption.check()
         self._context.marker.acquire()
         self.started_uuids.add(vm.config.uuid)
 
     def _check_etcd(self, plan: NodePlan, shell: MountedShell, local: LocalK3s) -> bool:
-        """Raise unless etcd can take another server now, and the VM and the servers reach each other's etcd ports.
+        """Raise unless etcd can accept another server now, and the VM and the servers can reach each other's etcd
+        ports.
 
-        Returns whether the cluster has etcd.
+        Return whether the cluster has etcd.
         """
         nodes = self._servers.nodes()
         name = plan.config.vm_name
@@ -419,17 +435,17 @@ class Joining:
         join_checks.check_reached_by_peers(self._servers, shell, name, clock)
         return True
 
-    def _install(self, shell: MountedShell, order: JoinOrder, local: LocalK3s) -> str:
-        """Install and start k3s, or restart it with a new token. Returns the start time, as `restart_service` does."""
-        if local.has_joined_as(order.role):
-            has_left_etcd = local.etcd_name != "" and not self._is_still_server(order.name, local.etcd_name)
-            return install.renew_token(shell, order, has_left_etcd=has_left_etcd)
-        if local.unit not in ("", order.unit):
+    def _install(self, shell: MountedShell, config: JoinOrder, local: LocalK3s) -> str:
+        """Install and start k3s, or restart it with a new token. Return the start time, as `restart_service` does."""
+        if local.has_joined_as(config.role):
+            has_left_etcd = local.etcd_name != "" and not self._is_still_server(config.name, local.etcd_name)
+            return install.renew_token(shell, config, has_left_etcd=has_left_etcd)
+        if local.unit not in ("", config.unit):
             install.remove_service(shell, local.unit)
-        return install.install_k3s(shell, order, self.releases)
+        return install.install_k3s(shell, config, self.releases)
 
     def _may_be_in_cluster(self, name: str, vm: VmFacts) -> bool:
-        """Does the VM have a Node, or an etcd member, which a server gets first? True if no server answers."""
+        """Check whether the VM has a Node or an etcd member, which a server gets first. True if no server answers."""
         try:
             nodes = self._servers.nodes()
             members = self._servers.ask(K3sServer.etcd_members) if any(node.is_etcd for node in nodes) else ()
@@ -439,24 +455,24 @@ class Joining:
         return has_node or any(member.node == name for member in members)
 
 
-def _has_kept_running(plan: NodePlan, now: VmFacts) -> bool:
-    """Has the VM run without a restart since it was planned? True for one whose replacement was given up early."""
-    found = plan.facts.vm
-    if found is None or not found.is_running or found.config.uuid != now.config.uuid:
+def _has_kept_running(plan: NodePlan, current: VmFacts) -> bool:
+    """Check whether the VM has run without a restart since planning, as it has if its rebuild was abandoned early."""
+    planned = plan.facts.vm
+    if planned is None or not planned.is_running or planned.config.uuid != current.config.uuid:
         return False
-    return now.status.uptime_s >= found.status.uptime_s
+    return current.status.uptime_s >= planned.status.uptime_s
 
 
 def _check_not_under_another_name(plan: NodePlan, vm: VmFacts, nodes: tuple[K3sNode, ...]) -> None:
-    if own := next((node for node in nodes if node.system_uuid == vm.config.uuid), None):
+    if other := next((node for node in nodes if node.system_uuid == vm.config.uuid), None):
         raise NodeFailed(
-            f"the VM is in the cluster already, under the name {own.name}",
-            f"the Node {own.name} has its system UUID {own.system_uuid}",
-            f"set {plan.config.key('VM_NAME')}={own.name}, and on {vm.node}: qm set {vm.vmid} --name {own.name}",
+            f"the VM is in the cluster already, under the name {other.name}",
+            f"the Node {other.name} has its system UUID {other.system_uuid}",
+            f"set {plan.config.key('VM_NAME')}={other.name}, and on {vm.node}: qm set {vm.vmid} --name {other.name}",
         )
 
 
 def _stale_boot_id(plan: NodePlan, facts: K3sFacts) -> str:
-    """The boot ID of a Node that was still Ready although its VM was off; `-` if there is none."""
+    """Return the boot ID of a Node that was still Ready although its VM was off, or `-` if there is none."""
     node = None if plan.was_running else facts.node(plan.config.vm_name)
     return node.boot_id if node and node.is_ready else "-"

@@ -24,7 +24,7 @@ from homelab.runtime.urls import with_port
 
 
 BOOT_TIMEOUT_S = 60
-"""For a VM that has just booted to set its clock and get its network and default route."""
+"""How long a VM that has just booted may take to set its clock and get its network and default route."""
 PACE_S = 5
 MAX_SKEW_S = 30
 ROUTES = tuple(("ip", family, "route", "show", "default") for family in ("-4", "-6"))
@@ -50,7 +50,7 @@ CURL_CURES: Mapping[int, str] = MappingProxyType(
 
 
 class Expected(NamedTuple):
-    """What a VM has to report: its name, and these CA fingerprints at `server_url`."""
+    """The host name that a VM must have, and the CA fingerprints that it must get from `server_url`."""
 
     name: str
     server_url: str
@@ -58,25 +58,23 @@ class Expected(NamedTuple):
 
 
 class VmState(NamedTuple):
-    """What a VM reports about itself, and the CA fingerprints that it gets from the server.
-
-    `ahead_s` is how far its clock is ahead of the server's; 0 if that is not known.
-    """
+    """What a VM reports about itself, and the CA fingerprints that it gets from the server."""
 
     name: str
     has_route: bool
     curl_code: int
     ahead_s: float
+    """How far the VM's clock is ahead of the server's, or 0 if that is unknown."""
     authorities: frozenset[str]
 
 
-def check_vm(shell: Shell, wanted: Expected, clock: Clock) -> None:
+def check_vm(shell: Shell, expected: Expected, clock: Clock) -> None:
     """Raise NodeFailed unless k3s can be installed in the VM. Waits for errors that may go away after a boot."""
     deadline = clock.now() + BOOT_TIMEOUT_S
     while True:
-        state = read_vm_state(shell, wanted.server_url)
-        _check_identity(state, wanted)
-        error = _temporary_error(state, wanted)
+        state = read_vm_state(shell, expected.server_url)
+        _check_identity(state, expected)
+        error = _temporary_error(state, expected)
         if error is None:
             return
         if clock.now() >= deadline:
@@ -85,53 +83,53 @@ def check_vm(shell: Shell, wanted: Expected, clock: Clock) -> None:
 
 
 def read_vm_state(shell: Shell, server_url: str) -> VmState:
-    """Source: hostname, date, ip route; GET /cacerts on the server, which needs no authentication."""
+    """Read the VM's host name, routes and clock, and fetch the server's /cacerts, which needs no authentication."""
     name, *routes = run_all(shell, [["hostname"], *ROUTES])
     before = shell.run(TIME).stdout
-    shown = shell.run(["curl", "-sfik", "--noproxy", "*", "--max-time", "10", f"{server_url}/cacerts"])
+    response = shell.run(["curl", "-sfik", "--noproxy", "*", "--max-time", "10", f"{server_url}/cacerts"])
     after = shell.run(TIME).stdout
     return VmState(
         name.stdout.strip(),
         any(route.stdout.strip() for route in routes),
-        shown.exit_code,
-        _ahead_s(before, after, shown.stdout),
-        ca.fingerprints(shown.stdout),
+        response.exit_code,
+        _clock_skew_s(before, after, response.stdout),
+        ca.fingerprints(response.stdout),
     )
 
 
-def _ahead_s(before: str, after: str, response: str) -> float:
-    """The VM's clock minus the `Date` header of a response that arrived between `before` and `after`; else 0."""
-    dated = re.search(r"^date: (.+?)\s*$", response, re.MULTILINE | re.IGNORECASE)
+def _clock_skew_s(before: str, after: str, response: str) -> float:
+    """Return the VM's clock minus the `Date` of a response that arrived between `before` and `after`, or else 0."""
+    date_header = re.search(r"^date: (.+?)\s*$", response, re.MULTILINE | re.IGNORECASE)
     try:
-        server_s = parsedate_to_datetime(dated[1] if dated else "").timestamp()
+        server_s = parsedate_to_datetime(date_header[1] if date_header else "").timestamp()
         return max(int(before) - server_s, 0.0) + min(int(after) - server_s, 0.0)
     except ValueError:
         return 0.0
 
 
-def _check_identity(state: VmState, wanted: Expected) -> None:
+def _check_identity(state: VmState, expected: Expected) -> None:
     """Raise NodeFailed if the VM has the wrong host name, or reaches another cluster."""
-    if state.name != wanted.name:
+    if state.name != expected.name:
         raise NodeFailed(
-            f"{wanted.name}: the VM calls itself {state.name or '(nothing)'}",
+            f"{expected.name}: the VM calls itself {state.name or '(nothing)'}",
             "it would join under the wrong name",
-            f"in the VM: sudo hostnamectl set-hostname {wanted.name}; then run again",
+            f"in the VM: sudo hostnamectl set-hostname {expected.name}; then run again",
         )
-    if state.authorities and not state.authorities & wanted.authorities:
+    if state.authorities and not state.authorities & expected.authorities:
         raise NodeFailed(
-            f"{wanted.name}: another cluster answers in the VM at {wanted.server_url}",
+            f"{expected.name}: another cluster answers in the VM at {expected.server_url}",
             "the CA that it shows there is not that of the cluster it is to join",
             "check K3S_SERVER_URL and NETWORK_IFACES_n, and whether another machine has that address too",
         )
 
 
-def _temporary_error(state: VmState, wanted: Expected) -> NodeFailed | None:
+def _temporary_error(state: VmState, expected: Expected) -> NodeFailed | None:
     if not state.has_route:
         return NodeFailed(
-            f"{wanted.name}: the VM has no default route",
+            f"{expected.name}: the VM has no default route",
             "k3s does not start without one",
             "check DHCP; or set CLOUD_IP_CONFIG_n with gw=, and make the VM anew: "
-            + command(f"--replace {wanted.name}"),
+            + command(f"--replace {expected.name}"),
         )
     if not state.authorities:
         cure = CURL_CURES.get(
@@ -140,22 +138,22 @@ def _temporary_error(state: VmState, wanted: Expected) -> NodeFailed | None:
             "reaches the server at another address only, set K3S_SERVER_URL",
         )
         return NodeFailed(
-            f"{wanted.name}: the k3s server cannot be reached from the VM",
-            f"{wanted.server_url}/cacerts: {CURL_ERRORS.get(state.curl_code, f'curl exit code {state.curl_code}')}",
+            f"{expected.name}: the k3s server cannot be reached from the VM",
+            f"{expected.server_url}/cacerts: {CURL_ERRORS.get(state.curl_code, f'curl exit code {state.curl_code}')}",
             cure,
         )
     skew_s = abs(state.ahead_s)
     if skew_s > MAX_SKEW_S:
         return NodeFailed(
-            f"{wanted.name}: the clock of the VM is {skew_s:.0f} s {'fast' if state.ahead_s > 0 else 'slow'}",
-            f"compared with that of {wanted.server_url}; certificates and tokens are refused then",
+            f"{expected.name}: the clock of the VM is {skew_s:.0f} s {'fast' if state.ahead_s > 0 else 'slow'}",
+            f"compared with that of {expected.server_url}; certificates and tokens are refused then",
             "timedatectl on both shows which of them is wrong; let it reach a time server (NTP, UDP port 123)",
         )
     return None
 
 
 def check_vpn(shell: Shell, name: str) -> None:
-    """Raise NodeFailed unless the VM has the VPN by which the members of this cluster reach one another."""
+    """Raise NodeFailed unless the VM has Tailscale, through which the nodes of this cluster communicate."""
     if not shell.run(["stat", "-L", "-c", "%n", "/usr/bin/tailscale", "/usr/local/bin/tailscale"]).stdout.strip():
         raise NodeFailed(
             f"{name}: the VM has no Tailscale",
@@ -169,10 +167,10 @@ def check_vpn(shell: Shell, name: str) -> None:
 
 PORTS = (2379, 2380)
 PEERS_TIMEOUT_S = 15
-"""For etcd on a server that is just restarting."""
+"""How long to wait for etcd on a server that is restarting."""
 TIMED_OUT = 28
 NOT_CONNECTED = frozenset({6, 7, TIMED_OUT})
-"""Exit codes of curl if there was no connection. Where there was one, it has also printed an address."""
+"""curl's exit codes for a failed connection. If it did connect, it has also printed the remote address."""
 CURE = "open ports 2379 and 2380 between all servers, in both directions (Proxmox firewall, ufw)"
 
 
@@ -181,7 +179,7 @@ def check_peers(shell: Shell, name: str, members: Iterable[EtcdMember], clock: C
     urls = sorted({url for member in members for url in member.urls})
     what = f"{name}: etcd on the other servers cannot be reached from the VM"
     wait = Wait(what, PEERS_TIMEOUT_S, clock, CURE, PACE)
-    wait_for(lambda: _failed_probes(shell, urls, NOT_CONNECTED), lambda found: not found, wait, ", ".join)
+    wait_for(lambda: _failed_probes(shell, urls, NOT_CONNECTED), lambda failures: not failures, wait, ", ".join)
 
 
 def check_reached_by_peers(servers: Servers, shell: Shell, name: str, clock: Clock) -> None:
@@ -193,16 +191,16 @@ def check_reached_by_peers(servers: Servers, shell: Shell, name: str, clock: Clo
     what = f"{name}: its etcd could not be reached from the other servers"
     wait = Wait(what, PEERS_TIMEOUT_S, clock, CURE, PACE)
 
-    def look() -> tuple[str, ...]:
+    def poll() -> tuple[str, ...]:
         return servers.ask(lambda server: _failed_probes(server.remote, urls, {TIMED_OUT}))
 
-    wait_for(look, lambda found: not found, wait, ", ".join)
+    wait_for(poll, lambda failures: not failures, wait, ", ".join)
 
 
 def check_release(name: str, release: str, nodes: tuple[K3sNode, ...]) -> None:
-    """Raise NodeFailed if a former server, which keeps its k3s, has an etcd that must not join those of the others.
+    """Raise NodeFailed if a former server, which keeps its k3s version, has an etcd that is too new for the others.
 
-    A new server needs no check: it gets the lowest release of the servers.
+    A new server needs no check, because it gets the lowest version among the servers.
     """
     others = [
         node for node in nodes if node.is_etcd and node.name != name and not versions.may_join(release, node.version)
@@ -217,17 +215,17 @@ def check_release(name: str, release: str, nodes: tuple[K3sNode, ...]) -> None:
 
 
 def _failed_probes(remote: Shell | GuestByAgent, urls: Sequence[str], codes: Collection[int]) -> tuple[str, ...]:
-    """Request the URLs from a machine. Returns one text for each that ends with one of these curl exit codes."""
+    """Request the URLs from a machine. Return a message for each that fails with one of these curl exit codes."""
     results = run_all(remote, [probe(url) for url in urls])
-    found = ((url, result.exit_code) for url, result in zip(urls, results, strict=True) if not result.stdout.strip())
-    return tuple(f"{url} from {remote.where}: {CURL_ERRORS[code]}" for url, code in found if code in codes)
+    failures = ((url, result.exit_code) for url, result in zip(urls, results, strict=True) if not result.stdout.strip())
+    return tuple(f"{url} from {remote.where}: {CURL_ERRORS[code]}" for url, code in failures if code in codes)
 
 
 def probe(url: str) -> list[str]:
-    """The curl command that prints the other machine's address if there was a connection.
+    """Return a curl command that prints the remote address if it could connect.
 
-    Its exit code does not tell: an etcd without its quorum accepts connections and never answers, and then curl ends as
-    behind a firewall.
+    The exit code is not enough. An etcd without quorum accepts connections but never answers, so curl times out just as
+    it does behind a firewall.
     """
     limits = ["--connect-timeout", "3", "--max-time", "5"]
     return ["curl", "-sko", "/dev/null", "-w", "%{remote_ip}", "--noproxy", "*", *limits, url]

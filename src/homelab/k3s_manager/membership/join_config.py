@@ -1,4 +1,4 @@
-"""Puts together what k3s in a VM needs to join the cluster: token, address, version and settings."""
+"""Assembles what k3s in a VM needs to join the cluster: the token, server address, version and settings."""
 
 from __future__ import annotations
 
@@ -24,28 +24,29 @@ from homelab.model.settings import Role, Secret, is_address
 from homelab.runtime.invocation import command
 
 OLDER_MINORS = 3
-"""So many minor versions may a member be older than the servers. Source: Kubernetes' version skew policy."""
+"""How many minor versions a node may be behind the servers. Source: the Kubernetes version skew policy."""
 
 
 class Credentials(NamedTuple):
-    """What a VM needs to join the cluster. `version` is that of an agent, `server_version` that of a server.
-
-    `server_url` is K3S_SERVER_URL, else that of the server they were read from; `authorities` are CA fingerprints;
-    `inherited` is what a new member takes over from that server.
-    """
+    """What a VM needs to join the cluster, as read from one server."""
 
     tokens: Tokens
     version: str
+    """The k3s version for a new agent."""
     server_version: str
+    """The k3s version for a new server."""
     script: str
     shared_flags: dict[str, object]
     server_url: str
+    """K3S_SERVER_URL, or else the URL of the server that was queried."""
     authorities: frozenset[str]
+    """The fingerprints of the cluster's CAs."""
     inherited: Inheritance
+    """The settings that a new node copies from that server."""
 
 
 class JoinOrders:
-    """Makes the JoinOrder of each VM. Thread-safe."""
+    """Builds the join configuration of each VM. Thread-safe."""
 
     def __init__(self, context: Context, servers: Servers, releases: Releases) -> None:
         self._context = context
@@ -56,7 +57,7 @@ class JoinOrders:
 
     @contextmanager
     def order_for(self, plan: NodePlan, vm: VmFacts, role: Role, server_url: str) -> Iterator[JoinOrder]:
-        """What k3s in the VM is told. The token of an agent is valid meanwhile."""
+        """Yield the k3s configuration for the VM. An agent's token is valid only until the block ends."""
         credentials = self.credentials()
         name = plan.config.vm_name
         if role is Role.SERVER and credentials.inherited.has_datastore:
@@ -76,7 +77,10 @@ class JoinOrders:
 
     @contextmanager
     def _token_for(self, name: str, role: Role) -> Iterator[Secret]:
-        """The cluster's token for a server; for an agent a temporary one, deleted afterwards, if k3s supports that."""
+        """Yield the cluster token for a server.
+
+        For an agent, yield a temporary token if k3s supports that, then delete it.
+        """
         credentials = self.credentials()
         if role is Role.SERVER:
             yield credentials.tokens.server
@@ -84,7 +88,7 @@ class JoinOrders:
             yield credentials.tokens.agent
         else:
             hide = self._context.report.hide
-            token = self._servers.ask(lambda asked: create_token(asked, name, credentials.tokens, hide))
+            token = self._servers.ask(lambda server: create_token(server, name, credentials.tokens, hide))
             try:
                 yield token
             finally:
@@ -93,28 +97,33 @@ class JoinOrders:
     def delete_token_of(self, name: str) -> None:
         """Delete the agent's temporary token. Errors are ignored, since it expires after some minutes anyway."""
         with suppress(HomelabError):
-            self._servers.ask(lambda asked: delete_token(asked, name))
+            self._servers.ask(lambda server: delete_token(server, name))
 
     def server_url(self, name: str, shell: Shell) -> str:
-        """Where this VM joins: K3S_SERVER_URL, else the first own address of a server that it reaches.
+        """Return the URL at which this VM joins: K3S_SERVER_URL, or else the first server Node address that it can
+        reach.
 
-        k3s checks the name in the server's certificate, which has the addresses of its Node. K3S_EXISTING_NODE_IP may
-        be another name of it, from DNS or ssh_config, or an address of a VPN or router.
+        k3s verifies the name against the server's certificate, which lists the addresses of its Node.
+        K3S_EXISTING_NODE_IP may not be among them, since it can be a name from DNS or ssh_config, or the address of a
+        VPN or router.
         """
         url = self.credentials().server_url
         if self._context.config.k3s.server_url:
             return url
         servers = [node for node in self._servers.nodes() if node.is_server and node.name != name]
-        own = [url_at(address) for node in servers for address in node.addresses if is_address(address)]
-        own.sort(key=lambda one: one != url)  # the server that was asked first
-        return next((one for one in own if self.leads_to_cluster(shell, one)), url)
+        candidates = [url_at(address) for node in servers for address in node.addresses if is_address(address)]
+        candidates.sort(key=lambda candidate: candidate != url)  # try the queried server first
+        return next((candidate for candidate in candidates if self.leads_to_cluster(shell, candidate)), url)
 
     def leads_to_cluster(self, shell: Shell, url: str) -> bool:
-        """Does a server of the cluster answer to the VM there?"""
+        """Check whether the VM reaches a server of this cluster at the URL."""
         return bool(join_checks.read_vm_state(shell, url).authorities & self.credentials().authorities)
 
     def credentials(self) -> Credentials:
-        """Read from a server once per run. After a failure, each later call raises the same HomelabError."""
+        """Return the credentials, which are read once per run.
+
+        After a failure, later calls raise the same HomelabError.
+        """
         with self._lock:
             if self._credentials is None:
                 try:
@@ -127,31 +136,33 @@ class JoinOrders:
             return self._credentials
 
     def forget_credentials(self) -> None:
-        """They name the server to join at, which may be about to go."""
+        """Discard the cached credentials, because they name a server that may be about to be removed."""
         with self._lock:
             self._credentials = None
 
     def versions(self) -> list[str]:
-        """The releases of k3s that new members may need."""
+        """Return the k3s versions that new nodes may need."""
         credentials = self.credentials()
+        versions = [credentials.version]
         may_be_server = any(node.is_enabled and node.role is not Role.AGENT for node in self._context.config.nodes)
-        is_etcd = may_be_server and any(one.is_etcd for one in self._servers.nodes())
-        return list(dict.fromkeys([credentials.version, *([credentials.server_version] if is_etcd else [])]))
+        if may_be_server and any(node.is_etcd for node in self._servers.nodes()):
+            versions.append(credentials.server_version)
+        return list(dict.fromkeys(versions))
 
     def check_inheritance(self, name: str) -> None:
-        """Raise NodeFailed if a new VM would lack what the one with this name has: the role of a server, or the VPN."""
-        inherited = self.credentials().inherited
+        """Raise NodeFailed if a replacement for the named VM would lack its server role or its VPN."""
+        shared = self.credentials().inherited
         node = self._servers.node(name)
-        config = next((one for one in self._context.config.nodes if one.vm_name == name), None)
-        if inherited.obstacle and node and node.is_server and config and config.role is not Role.AGENT:
-            _, why, cure = inherited.obstacle.problem
+        config = next((host for host in self._context.config.nodes if host.vm_name == name), None)
+        if shared.obstacle and node and node.is_server and config and config.role is not Role.AGENT:
+            _, why, cure = shared.obstacle.problem
             cure = f"{cure}; or, to have an agent in its place: {config.key('K3S_ROLE')}=agent"
             raise NodeFailed(f"{name} is a k3s server, and a new VM could not be one", why, cure)
-        if inherited.has_vpn and node:
+        if shared.has_vpn and node:
             raise self.lacking_vpn(name)
 
     def lacking_vpn(self, name: str) -> NodeFailed:
-        """The error if the VM with this name reaches the other members by a VPN, which a new system would not have."""
+        """Return the error for a VM that reaches the other nodes through a VPN, which a new OS would not have."""
         vm = next((row for row in self._context.pve.cluster_vms() if row.name.lower() == name), None)
         delete = command(f"delete-vm {vm.node} {vm.vmid}" if vm else "delete-vm NODE VMID")
         return NodeFailed(
@@ -160,52 +171,53 @@ class JoinOrders:
             f"to make it anew all the same: {delete}; then run again, and install Tailscale in the new VM",
         )
 
-    def _read_credentials(self, asked: K3sServer) -> Credentials:
-        authority_pem = asked.authority_pem()
-        settings = asked.settings()
-        tokens = read_tokens(asked, authority_pem, self._context.report.hide, k3s_config.data_folder(settings))
-        nodes = asked.nodes()
-        inherited = read_inheritance(asked, settings, nodes)
-        self._context.report.hide(*inherited.secrets)
-        shared_flags = dict(inherited.for_servers)
+    def _read_credentials(self, server: K3sServer) -> Credentials:
+        ca_pem = server.authority_pem()
+        settings = server.settings()
+        tokens = read_tokens(server, ca_pem, self._context.report.hide, k3s_config.data_folder(settings))
+        nodes = server.nodes()
+        shared = read_inheritance(server, settings, nodes)
+        self._context.report.hide(*shared.secrets)
+        shared_flags = dict(shared.for_servers)
         if password := tokens.agent_password:
             self._context.report.hide(password)
             shared_flags["agent-token"] = password
-        server_version = _lowest_version(asked, nodes)
+        server_version = _lowest_version(server, nodes)
         script = self._releases.install_script()
-        version = self._version(server_version)
-        server_url = self._context.config.k3s.server_url or url_at(asked.address)
-        authorities = ca.fingerprints(authority_pem)
-        return Credentials(tokens, version, server_version, script, shared_flags, server_url, authorities, inherited)
+        version = self._choose_version(server_version)
+        server_url = self._context.config.k3s.server_url or url_at(server.address)
+        ca_fingerprints = ca.fingerprints(ca_pem)
+        return Credentials(tokens, version, server_version, script, shared_flags, server_url, ca_fingerprints, shared)
 
-    def _version(self, lowest: str) -> str:
-        """K3S_VERSION, else that of the servers. Raises NodeFailed if K3S_VERSION is newer, or too old."""
-        wanted = self._context.config.k3s.version
-        if wanted and parse_version(wanted) > parse_version(lowest):
+    def _choose_version(self, lowest: str) -> str:
+        """Return K3S_VERSION, or else the servers' version. Raises NodeFailed if K3S_VERSION is newer or too old."""
+        configured = self._context.config.k3s.version
+        if configured and parse_version(configured) > parse_version(lowest):
             raise NodeFailed(
-                f"K3S_VERSION={wanted} is newer than the cluster",
+                f"K3S_VERSION={configured} is newer than the cluster",
                 f"the servers run {lowest}, and a newer member would not work with them",
                 f"set K3S_VERSION to {lowest} or remove it, or upgrade the servers first",
             )
-        if wanted and _is_too_old(parse_version(wanted), parse_version(lowest)):
+        if configured and _is_too_old(parse_version(configured), parse_version(lowest)):
             raise NodeFailed(
-                f"K3S_VERSION={wanted} is too old for the cluster",
+                f"K3S_VERSION={configured} is too old for the cluster",
                 f"the servers run {lowest}, and so old a member may get no network",
                 f"set K3S_VERSION to {lowest} or remove it",
             )
-        return wanted or lowest
+        return configured or lowest
 
 
-def _lowest_version(asked: K3sServer, nodes: tuple[K3sNode, ...]) -> str:
-    """The lowest version of the Ready servers. One without an agent has no Node, and says it itself."""
+def _lowest_version(server: K3sServer, nodes: tuple[K3sNode, ...]) -> str:
+    """Return the lowest version among the Ready servers. An agentless server has no Node, so it is queried directly."""
     servers = [node for node in nodes if node.is_server]
     versions = [node.version for node in servers if node.is_ready] or [node.version for node in servers]
-    return min(versions, key=parse_version) if versions else asked.version()
+    return min(versions, key=parse_version) if versions else server.version()
 
 
 def _is_too_old(version: tuple[int, ...], servers: tuple[int, ...]) -> bool:
-    """Would the member get no network?
+    """Check whether a node of this version would get no pod network.
 
-    Since Kubernetes 1.32 a node sees no others, which flannel of older k3s needs (k3s issues 11551, 12819).
+    Since Kubernetes 1.32, a node cannot list other nodes, which the flannel in older k3s versions requires (k3s issues
+    11551 and 12819).
     """
     return servers[1] - version[1] > OLDER_MINORS or version < (1, 31, 5) < (1, 32) <= servers

@@ -1,4 +1,4 @@
-"""Removes a VM from the cluster: saves etcd, drains the Node, deletes Node and etcd member."""
+"""Removes a VM from the cluster: takes an etcd snapshot, drains the Node, and deletes it and its etcd member."""
 
 from __future__ import annotations
 
@@ -25,62 +25,64 @@ from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, not
 
 
 MARGIN_S = 15
-"""Between two changes of etcd's membership; a server that restarts sooner may undo a removal (k3s issue 12908)."""
+"""The pause between etcd membership changes. A server that restarts sooner may undo a removal (k3s issue 12908)."""
 MEMBER_REMOVAL_TIMEOUT_S = 120
 NOT_SUPPORTED = ("No help topic", "not defined", "unknown command")
 VOTES_TIMEOUT_S = 180
-"""For the other servers to become healthy: they may have just been started."""
+"""How long to wait for the other servers to become healthy, since they may have just started."""
 
 
 @dataclass(slots=True)
 class MembershipChanges:
-    """Takes VMs out of the cluster, and lets servers join and leave one at a time, with a pause in between.
-
-    `journal` notes which Nodes homelab has cordoned. `note_role` is told the role of a VM that is about to leave, by
-    its UUID; `removed` are those that have left. Unless a cluster `is_wanted`, no VM is a member.
-    """
+    """Removes VMs from the cluster, and makes servers join and leave one at a time, with a pause in between."""
 
     servers: Servers
     clock: Clock
     progress: Callable[[str], None]
     journal: Journal
+    """Records which Nodes homelab has cordoned."""
     is_wanted: bool = True
+    """False if no cluster is configured, in which case no VM counts as a node."""
     note_role: Callable[[str, str], None] = lambda _uuid, _role: None
+    """Called with the system UUID and the role of a VM that is about to leave."""
     warn: Callable[[str], None] = lambda _text: None
     removed: set[str] = field(default_factory=set)
-    _turn: threading.Lock = field(default_factory=threading.Lock)
-    _last_at: float | None = None
+    """The system UUIDs of the VMs that have left."""
+    _change_lock: threading.Lock = field(default_factory=threading.Lock)
+    _last_change_at: float | None = None
 
     @contextmanager
     def one_at_a_time(self) -> Iterator[None]:
         """Hold this while a server joins or leaves. Waits for other changes in this run, and MARGIN_S after each."""
-        with self._turn:
-            if self._last_at is not None:
-                self.clock.sleep(min(max(self._last_at + MARGIN_S - self.clock.now(), 0), MARGIN_S))
+        with self._change_lock:
+            if self._last_change_at is not None:
+                self.clock.sleep(min(max(self._last_change_at + MARGIN_S - self.clock.now(), 0), MARGIN_S))
             self._wait_for_new_voter()
             try:
                 yield
             finally:
-                self._last_at = self.clock.now()
+                self._last_change_at = self.clock.now()
 
     def wait_for_votes(self, name: str) -> None:
-        """Wait until all other etcd members vote and are healthy: until then, etcd accepts no new member.
+        """Wait until all other etcd members are healthy voters, because etcd accepts no new member before that.
 
-        Raises TimedOut with the names of those that are not. Servers that `k3s server --cluster-reset` has left out of
-        etcd still have their Nodes, and are not waited for.
+        Raises TimedOut with the names of those that are not. Servers that `k3s server --cluster-reset` has removed from
+        etcd still have their Nodes, but are not waited for.
         """
 
-        def without_vote() -> tuple[str, ...]:
+        def find_non_voters() -> tuple[str, ...]:
             try:
-                silent = [node.name for node in self.servers.nodes() if node.name != name and not _votes(node)]
-                members = self.servers.ask(K3sServer.etcd_members) if silent else ()
+                unhealthy = [
+                    node.name for node in self.servers.nodes() if node.name != name and not _is_healthy_for_etcd(node)
+                ]
+                members = self.servers.ask(K3sServer.etcd_members) if unhealthy else ()
             except SERVER_FAILURES as error:
                 return (f"a k3s server that answers ({error})",)
-            return tuple(one for one in silent if one in {member.node for member in members})
+            return tuple(server for server in unhealthy if server in {member.node for member in members})
 
-        if not (seen := without_vote()):
+        if not (pending := find_non_voters()):
             return
-        self.progress(f"{name}: waiting for {', '.join(seen)}, without which etcd lets no further server in")
+        self.progress(f"{name}: waiting for {', '.join(pending)}, without which etcd lets no further server in")
         wait = Wait(
             f"{name} cannot join as a server now",
             VOTES_TIMEOUT_S,
@@ -90,11 +92,14 @@ class MembershipChanges:
             PACE,
         )
         reason = "these do not vote, or are not Ready: "
-        wait_for(without_vote, lambda names: not names, wait, lambda names: reason + ", ".join(names))
+        wait_for(find_non_voters, lambda names: not names, wait, lambda names: reason + ", ".join(names))
         self._wait_for_new_voter()
 
     def _wait_for_new_voter(self) -> None:
-        """Wait until the newest etcd voter, of this run or another, has voted for MARGIN_S; that long if unknown."""
+        """Wait until the newest etcd voter, from any run, has been voting for MARGIN_S.
+
+        If unknown, wait the full time.
+        """
         try:
             newest = max((node.voting_since or 0.0 for node in self.servers.nodes()), default=0.0)
             left_s = newest + MARGIN_S - self.servers.ask(K3sServer.time_s) if newest else 0.0
@@ -106,15 +111,15 @@ class MembershipChanges:
 
     @contextmanager
     def prepared(self, uuid: str, *, is_running: bool) -> Iterator[bool]:
-        """Drain the Node of the VM with this system UUID if it runs, and save an etcd snapshot if it is a server.
+        """Prepare a VM for deletion: take an etcd snapshot if it is a server, and drain its Node if it is running.
 
-        Meanwhile no other server joins or leaves; after an error the Node takes pods again. Yields whether this took
-        time, so that the guards have to be checked again. Raises StillMember.
+        No other server joins or leaves during the block, and an error uncordons the Node. Yield whether this took time,
+        in which case the guards have to be checked again. Raises StillMember.
         """
         node = None
         if self.is_wanted:
             self.journal.interruption.check()
-            node = self._node_of(uuid)
+            node = self._find_node(uuid)
             self.note_role(uuid, role_tag(node))
         if node is None:
             yield False
@@ -130,9 +135,9 @@ class MembershipChanges:
 
     @contextmanager
     def paused(self, uuid: str, *, is_running: bool) -> Iterator[bool]:
-        """For a member that gets a new system, and keeps its data: move its pods away if other Nodes can take them.
+        """Drain a node that is rebuilt and keeps its data, provided that other Nodes can take its pods.
 
-        Yields whether this took time. Its Node takes pods again once it is back, or after an error. Raises StillMember.
+        Yield whether this took time. The Node is uncordoned when it returns, or after an error. Raises StillMember.
         """
         if self.is_wanted:
             self.journal.interruption.check()
@@ -140,8 +145,10 @@ class MembershipChanges:
             nodes = self.servers.nodes() if is_running and self.is_wanted else ()
         except SERVER_FAILURES:
             nodes = ()  # it may be the only server
-        node = next((one for one in nodes if one.system_uuid == uuid != ""), None)
-        others = [one for one in nodes if one != node and one.is_ready and not one.is_cordoned]
+        node = next((candidate for candidate in nodes if candidate.system_uuid == uuid != ""), None)
+        others = [
+            candidate for candidate in nodes if candidate != node and candidate.is_ready and not candidate.is_cordoned
+        ]
         if node is None or not node.is_ready or not others:
             yield False
             return
@@ -149,7 +156,7 @@ class MembershipChanges:
         with self.one_at_a_time() if node.is_etcd else nullcontext(), self._drained(node, comes_back=True):
             yield True
 
-    def _node_of(self, uuid: str) -> K3sNode | None:
+    def _find_node(self, uuid: str) -> K3sNode | None:
         try:
             return next(iter(nodes_of(uuid, self.servers.nodes())), None)
         except SERVER_FAILURES as error:
@@ -159,19 +166,19 @@ class MembershipChanges:
         """Save an etcd snapshot on the current server, if its k3s release supports that."""
         self.progress(f"{node.name}: saving etcd before this server is taken out")
         try:
-            where, text = self.servers.ask(lambda server: (server.where, save_etcd(server, server.settings())))
+            where, output = self.servers.ask(lambda server: (server.where, save_etcd(server, server.settings())))
         except SERVER_FAILURES as error:
-            raise _not_saved(str(error)) from error
-        if text and any(words in text for words in NOT_SUPPORTED):
+            raise _snapshot_error(str(error)) from error
+        if output and any(marker in output for marker in NOT_SUPPORTED):
             self.progress(f"{node.name}: k3s on {where} cannot save etcd, so nothing is saved")
-        elif text:
-            raise _not_saved(f"{where}: {last_line(text)}")
+        elif output:
+            raise _snapshot_error(f"{where}: {last_line(output)}")
 
     @contextmanager
     def _drained(self, node: K3sNode, *, comes_back: bool = False) -> Iterator[None]:
-        """Keep the Node drained. On an error, uncordon it again, unless it was cordoned before.
+        """Keep the Node drained during the block. On an error, uncordon it unless it was already cordoned.
 
-        One that `comes_back` stays cordoned by us until then.
+        If it `comes_back`, the journal keeps it marked as cordoned by homelab until then.
         """
         self.progress(f"{node.name}: moving its pods away, {DRAIN_TIMEOUT_S} s at most")
         if not node.is_cordoned:
@@ -207,10 +214,11 @@ class MembershipChanges:
     # --- removing Node and etcd member -----------------------------------------------------------------------
 
     def remove(self, name: str, uuid: str, *, is_off: bool = True) -> None:
-        """Remove etcd member, Node and node-password secret of the machine with this system UUID.
+        """Remove the etcd member, Node and node-password secret of the machine with this system UUID.
 
-        A Node of the same name with another UUID is kept, with its secret. Raises StillMember if nothing was removed,
-        because no server answers or etcd would lose its quorum. `is_off` says whether the machine is switched off.
+        A Node with the same name but another UUID is kept, along with its secret. Raises StillMember if nothing was
+        removed because no server answers or etcd would lose its quorum. `is_off` says whether the machine is powered
+        off.
         """
         if self.is_wanted:
             self.journal.interruption.check()
@@ -255,36 +263,37 @@ class MembershipChanges:
             self.servers.ask(lambda server: server.delete_node(node.name))
         except SERVER_FAILURES as error:
             if not self._is_gone(node):
-                self.journal.note(TAKEN_OVER, uuid=node.system_uuid)  # it still has all that it had
+                self.journal.note(TAKEN_OVER, uuid=node.system_uuid)  # the Node still has all of its settings
                 raise StillMember(error.what, error.why, error.cure) from error
         if node.is_etcd:
             self._wait_for_member_removal(node.name)
         self.servers.ask(lambda server: server.delete_password(node.name))
 
     def _is_gone(self, node: K3sNode) -> bool:
-        """Is the Node gone, although nothing answered its deletion? Raises HomelabError for a server if unknown.
+        """Check whether the Node is gone although its deletion got no response.
 
-        An agent counts as still there then, since it registers again when its VM is started.
+        If that is unknown, raise HomelabError for a server. An agent counts as still present, because it registers
+        again when its VM starts.
         """
         try:
-            return all(one.name != node.name or one.is_being_deleted for one in self.servers.nodes())
+            return all(other.name != node.name or other.is_being_deleted for other in self.servers.nodes())
         except SERVER_FAILURES:
             if node.is_etcd:
                 raise
             return False
 
     def _wait_for_member_removal(self, name: str) -> None:
-        """A failed look is repeated: the server that is asked may be busy with the removal."""
+        """Wait until the etcd member is gone. Failed queries are retried, since the server may be busy removing it."""
 
-        def left() -> tuple[str, ...]:
+        def list_remaining() -> tuple[str, ...]:
             try:
-                return tuple(one.name for one in self.servers.ask(K3sServer.etcd_members) if one.node == name)
+                return tuple(member.name for member in self.servers.ask(K3sServer.etcd_members) if member.node == name)
             except SERVER_FAILURES as error:
                 return (str(error),)
 
         wait_for(
-            left,
-            lambda found: not found,
+            list_remaining,
+            lambda remaining: not remaining,
             Wait(
                 f"{name}: its etcd member is still there",
                 MEMBER_REMOVAL_TIMEOUT_S,
@@ -297,8 +306,8 @@ class MembershipChanges:
 
 
 def check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
-    """Raise StillMember if etcd stops while this server is down, and would not if all others were well."""
-    down = [other.name for other in nodes if other != node and not _votes(other)]
+    """Raise StillMember if etcd would lose its quorum during this server's restart because another server is down."""
+    down = [other.name for other in nodes if other != node and not _is_healthy_for_etcd(other)]
     if node.is_etcd_voter and down and not K3sFacts(is_wanted=True, nodes=nodes).has_quorum_while_off(node):
         why = f"{', '.join(down)} is down already, and k3s stops working without both"
         cure = (
@@ -307,33 +316,33 @@ def check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
         raise StillMember(f"{node.name} cannot be restarted now", why, cure)
 
 
-def _votes(node: K3sNode) -> bool:
+def _is_healthy_for_etcd(node: K3sNode) -> bool:
     return not node.is_etcd or (node.is_ready and node.is_etcd_voter and node.is_etcd_healthy)
 
 
-def _not_saved(why: str) -> StillMember:
+def _snapshot_error(why: str) -> StillMember:
     return StillMember("etcd cannot be saved before a server is taken out", why, SAVE_BY_HAND)
 
 
 def nodes_of(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
-    """The Nodes with this system UUID. Raises StillMember if it is empty and several machines could be meant."""
-    own = [node for node in nodes if node.system_uuid == uuid]
-    if own and not uuid:
+    """Return the Nodes with this system UUID. Raises StillMember if an empty UUID matches, since that is ambiguous."""
+    matches = [node for node in nodes if node.system_uuid == uuid]
+    if matches and not uuid:
         raise StillMember(
             "a machine without system UUID is not taken out of the cluster",
-            f"these Nodes have none either, and any of them may be it: {', '.join(node.name for node in own)}",
+            f"these Nodes have none either, and any of them may be it: {', '.join(node.name for node in matches)}",
             "see which one it is (kubectl get nodes -o wide), and delete that Node; then give the VM one: "
             "qm set VMID --smbios1 uuid=$(uuidgen)",
         )
-    return own
+    return matches
 
 
 def remove_leftovers(servers: Servers, name: str, role: Role, own_etcd_name: str = "") -> None:
-    """Delete the node password of an earlier machine of this name, so that a new one can join.
+    """Delete the node password of an earlier machine with this name, so that a new one can join.
 
-    Before a server joins, also raises NodeFailed if etcd has a member without a Node: that one counts for the quorum
-    but does not vote, so another server would weaken it. `own_etcd_name` is ignored in that check: the etcd name of the
-    machine that joins, if it is a member already.
+    For a server, also raise NodeFailed if etcd has a member without a Node. Such a member counts toward the quorum but
+    does not vote, so another server would weaken the quorum. The check ignores `own_etcd_name`, which is the etcd name
+    of the joining machine if it is already a member.
     """
     nodes = servers.nodes()
     names = {node.name for node in nodes}

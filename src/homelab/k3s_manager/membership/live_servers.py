@@ -1,4 +1,4 @@
-"""Finds out whether a k3s cluster that is to be forgotten still lives. Read-only."""
+"""Checks whether a k3s cluster that is about to be forgotten is still running. Read-only."""
 
 from __future__ import annotations
 
@@ -22,117 +22,117 @@ from homelab.model.settings import is_address
 
 @dataclass(slots=True)
 class Survivors:
-    """What was found of the cluster.
-
-    `living` are the names of the servers that answer, by address, and `silent` those of machines on which k3s does not
-    run, or is that of another cluster. `unclear` are the errors of machines that may be such servers and cannot be
-    asked, by address or name.
-    """
+    """The state of each server of the cluster."""
 
     living: dict[str, str] = field(default_factory=dict)
+    """The names of the servers that answer, by address."""
     silent: set[str] = field(default_factory=set)
+    """The names of the machines on which k3s is not running, or belongs to another cluster."""
     unclear: dict[str, HomelabError] = field(default_factory=dict)
+    """The error for each machine that may be a server but cannot be queried, by address or name."""
 
 
 def find_survivors(servers: Servers, known: KnownCluster | None, listed: KnownCluster | None) -> Survivors:
-    """Ask all servers of the remembered cluster; if none is remembered here, the VMs that are members of one.
+    """Query all servers of the saved cluster or, if none is saved on this machine, the VMs that are marked as nodes.
 
-    `listed` is the cluster at K3S_EXISTING_NODE_IP. It is not looked for: the next run finds it there again.
+    `listed` is the cluster at K3S_EXISTING_NODE_IP. It is ignored, because the next run finds it there again.
     """
-    found = Survivors()
+    result = Survivors()
     if known is None:
-        _ask_members(servers, listed, found)
+        _query_member_vms(servers, listed, result)
     elif listed is None or not _is_same(known, listed):
         pve = servers.memberships.pve
         vms = {pve.vm_config(row.node, row.vmid).uuid: row for row in servers.memberships.rows()}
         for server in known.servers:
-            _ask_server(servers, known, server, found)
-            if server.name not in (*found.living.values(), *found.silent) and (vm := vms.get(server.uuid)):
-                found.unclear[server.name] = _off(vm)
-    return found
+            _query_server(servers, known, server, result)
+            if server.name not in (*result.living.values(), *result.silent) and (vm := vms.get(server.uuid)):
+                result.unclear[server.name] = _server_down_error(vm)
+    return result
 
 
-def _is_same(known: KnownCluster, seen: KnownCluster) -> bool:
-    return known.is_same_as(seen) and not known.has_other_data(seen)
+def _is_same(known: KnownCluster, other: KnownCluster) -> bool:
+    return known.is_same_as(other) and not known.has_other_data(other)
 
 
-def _ask_server(servers: Servers, known: KnownCluster, server: KnownServer, found: Survivors) -> None:
-    """Ask a VM through its guest agent, wherever it is by now, and other machines at the addresses that they had."""
-    unclear: dict[str, HomelabError] = {}
-    for asked in _ways_to(servers, server, unclear):
+def _query_server(servers: Servers, known: KnownCluster, server: KnownServer, result: Survivors) -> None:
+    """Add one server's state to `result`. Query a VM through its guest agent, and other machines at saved addresses."""
+    errors: dict[str, HomelabError] = {}
+    for connection in _connections_to(servers, server, errors):
         try:
-            seen = _cluster_at(asked.remote, API)
+            cluster = _identify_cluster_at(connection.remote, API)
         except Unreachable:
             continue
         except HomelabError as error:
-            unclear[asked.address] = error
+            errors[connection.address] = error
             continue
-        if seen and _is_same(known, seen):
-            found.living[asked.address] = server.name
+        if cluster and _is_same(known, cluster):
+            result.living[connection.address] = server.name
             return
-        found.silent.add(server.name)
-        if isinstance(asked.remote, GuestByAgent):
-            return  # it is this very machine, whoever has its old address
-        unclear.pop(asked.address, None)  # what its guest agent could not tell
-    found.unclear |= unclear
+        result.silent.add(server.name)
+        if isinstance(connection.remote, GuestByAgent):
+            return  # this is the right machine, whatever now has its old address
+        errors.pop(connection.address, None)  # SSH has answered what the guest agent could not
+    result.unclear |= errors
 
 
-def _ways_to(servers: Servers, server: KnownServer, unclear: dict[str, HomelabError]) -> Iterator[K3sServer]:
-    """Adds to `unclear` the machines that are there and do not let this one in."""
+def _connections_to(servers: Servers, server: KnownServer, errors: dict[str, HomelabError]) -> Iterator[K3sServer]:
+    """Yield each available connection to the server. Add the machines that answer but refuse a login to `errors`."""
     yield from servers.guests.find((), {server.uuid} - {""})
     for address in filter(is_address, server.addresses):
         shell = servers.connect(address)
         try:
             shell.connect()
         except (UnknownHostKey, ChangedIdentity, LoginRefused) as error:
-            unclear[address] = error
+            errors[address] = error
         except Unreachable:
             continue
         else:
             yield K3sServer(shell, address)
 
 
-def _off(vm: VmRow) -> NodeFailed:
-    """The cluster is not gone while a server of it is only switched off, as after a power cut."""
+def _server_down_error(vm: VmRow) -> NodeFailed:
+    """Return the error for a server VM that does not answer. It may only be powered off, as after a power cut."""
     cure = f"if it is off, on {vm.node}: qm start {vm.vmid}; then this command again"
     return NodeFailed(f"VM {vm.name} (vmid={vm.vmid}) is a server of it, and does not answer", "", cure)
 
 
-def _ask_members(servers: Servers, listed: KnownCluster | None, found: Survivors) -> None:
-    """Ask the VMs that are marked as members for the server in them, and for the one that they joined at."""
+def _query_member_vms(servers: Servers, listed: KnownCluster | None, result: Survivors) -> None:
+    """Add to `result` the servers that run in the VMs marked as nodes, and the servers that those VMs joined."""
     pve = servers.memberships.pve
     for row in servers.memberships.rows():
         config = pve.vm_config(row.node, row.vmid)
-        member = membership_of(config)
-        if not member.is_member or (listed and listed.is_called(member.ca_hash)):
+        membership = membership_of(config)
+        if not membership.is_member or (listed and listed.is_called(membership.ca_hash)):
             continue
         if not row.is_running:
             if TAG_SERVER in config.tags:
-                found.unclear[row.name] = _off(row)
+                result.unclear[row.name] = _server_down_error(row)
             continue
         guest = GuestByAgent(pve, row.node, row.vmid)
         try:
             joined_at = k3s_config.document(CONFIG, guest.run(["cat", CONFIG]).stdout).get("server")
-            for url in (API, *([str(joined_at)] if joined_at else [])):
-                seen = _cluster_at(guest, url)
-                if seen and not (listed and _is_same(listed, seen)):
+            urls = [API, str(joined_at)] if joined_at else [API]
+            for url in urls:
+                cluster = _identify_cluster_at(guest, url)
+                if cluster and not (listed and _is_same(listed, cluster)):
                     address = known_address(pve, row.node, row.vmid, config) if url == API else host_in(url)
-                    found.living[address] = row.name if url == API else f"the server of {row.name}"
+                    result.living[address] = row.name if url == API else f"the server of {row.name}"
         except HomelabError as error:
-            found.unclear[row.name] = error
+            result.unclear[row.name] = error
 
 
-def _cluster_at(remote: Shell | GuestByAgent, url: str) -> KnownCluster | None:
-    """The cluster whose server answers a machine at this URL; None if none listens. Raises HomelabError if unknown.
+def _identify_cluster_at(remote: Shell | GuestByAgent, url: str) -> KnownCluster | None:
+    """Return the cluster that a machine reaches at this URL, or None if nothing listens.
 
-    A server that accepts the connection and does not answer in time is there: curl has printed its address.
+    Raises HomelabError if that is unknown. A server that accepts the connection but times out counts as present, which
+    shows in the address that curl prints.
     """
     command = ["curl", "-sfk", "-w", "%{remote_ip}", "--noproxy", "*", "--max-time", "10", f"{url}/cacerts"]
-    shown = remote.run(command)
-    if shown.exit_code in NOT_CONNECTED and not shown.stdout.strip():
+    response = remote.run(command)
+    if response.exit_code in NOT_CONNECTED and not response.stdout.strip():
         return None
-    if not ca.fingerprints(shown.stdout):
-        why = f"{url}/cacerts gives no certificate there (curl exit code {shown.exit_code})"
-        raise Refused(f"{remote.where}: the k3s server does not say its cluster", why, status=shown.exit_code)
+    if not ca.fingerprints(response.stdout):
+        why = f"{url}/cacerts gives no certificate there (curl exit code {response.exit_code})"
+        raise Refused(f"{remote.where}: the k3s server does not say its cluster", why, status=response.exit_code)
     uid = remote.run(UID).stdout.strip() if url == API else ""
-    return KnownCluster(ca.cluster_ids(shown.stdout), uid=uid)
+    return KnownCluster(ca.cluster_ids(response.stdout), uid=uid)

@@ -1,4 +1,4 @@
-"""Decides whether a new member may take the name of a Node: only one that a VM of this Proxmox has left behind."""
+"""Decides whether a new VM may take the name of an existing Node. Only Nodes of deleted local VMs qualify."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from homelab.state.trust_store import GuestKeys
 
 
 def taken_name(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | None:
-    """Why the new VM of a node could not join under its name; None if it could.
+    """Return why a new VM could not join under its name, or None if it could.
 
-    A Ready Node of that name is seen to by the plan; that of a VM which was just deleted will soon not be Ready.
+    The plan already handles a Ready Node with that name. The Node of a VM that was just deleted soon stops being Ready.
     """
     node = k3s.node(plan.config.vm_name)
     old = plan.facts.vm
     replacing = plan.facts.past.replacing
     if node is None or node.is_ready:
         return None
-    own = {old.config.uuid if old else "", replacing.uuid if replacing else ""}
-    if node.system_uuid and node.system_uuid in own:
+    previous_uuids = {old.config.uuid if old else "", replacing.uuid if replacing else ""}
+    if node.system_uuid and node.system_uuid in previous_uuids:
         return None
     try:
         check_name(context, plan.facts, node)
@@ -43,8 +43,8 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
             f"its system UUID is {uuid}, the VM's is {vm.config.uuid if vm else 'not known yet'}",
             f"kubectl get node {name} -o wide shows where it is; {RENAMING}",
         )
-    _check_no_vm_has(context.pve, node)
-    if not _was_here(context, uuid):
+    _check_no_vm_has_uuid(context.pve, node)
+    if not _was_local_vm(context, uuid):
         rename = f", and on {vm.node}: qm set {vm.vmid} --name NAME" if vm else ""
         raise NodeFailed(
             f"the name {name} is taken in k3s by another machine, which is off",
@@ -54,12 +54,12 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
         )
 
 
-def _was_here(context: Context, uuid: str) -> bool:
-    """Has a run from here seen a VM with this system UUID in this Proxmox?"""
+def _was_local_vm(context: Context, uuid: str) -> bool:
+    """Check whether a run on this machine has seen a VM with this system UUID in this Proxmox cluster."""
     return uuid != "" and (GuestKeys(context.folder).has_seen(uuid) or has_replaced(context.journal, uuid))
 
 
-def _check_no_vm_has(pve: Proxmox, node: K3sNode) -> None:
+def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode) -> None:
     """Raise NodeFailed if a VM in Proxmox has this Node's UUID, or if the token cannot see all VMs."""
     if not pve.sees_all_vms():
         raise NodeFailed(
@@ -71,10 +71,10 @@ def _check_no_vm_has(pve: Proxmox, node: K3sNode) -> None:
     for row in pve.cluster_vms():
         if row.is_container:
             continue
-        found = identified(pve, row, offline)
-        if found is None and any(now.vmid == row.vmid for now in pve.cluster_vms()):
+        identity = identified(pve, row, offline)
+        if identity is None and any(current.vmid == row.vmid for current in pve.cluster_vms()):
             raise NodeFailed(f"VM {row.vmid} cannot be checked", f"it is being moved away from {row.node}", "run again")
-        if found and found.uuid == node.system_uuid:
+        if identity and identity.uuid == node.system_uuid:
             raise NodeFailed(
                 f"the Node {node.name} is that of another VM, which is still there",
                 f"VM {row.vmid} on {row.node} has its system UUID {node.system_uuid}",
