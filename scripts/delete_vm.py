@@ -11,7 +11,7 @@ def main() -> int:
     own_python.go_on()
     from homelab.runtime import process
 
-    process.begin()
+    process.set_up()
     from homelab.cli import app
 
     return app.main(["delete-vm", *sys.argv[1:]], prog="scripts/delete_vm.py")

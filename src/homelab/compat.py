@@ -13,19 +13,19 @@ from contextlib import AbstractContextManager, suppress
 from functools import cached_property, wraps
 from typing import TYPE_CHECKING, NoReturn, ParamSpec, TypeVar, cast
 
-from homelab.errors import HomelabError, Problem
+from homelab.errors import ExitCode, HomelabError, Problem
 
 if TYPE_CHECKING:
     from homelab.clients.ssh.shell import Shell
     from homelab.context import Context
-    from homelab.guest.login import Guests, MountedShell
+    from homelab.guest.login import GuestAccess, MountedShell
     from homelab.guest.packages import PackageInstaller
-    from homelab.health_checker.risks import StakesReader
+    from homelab.health_checker.risks import RiskAssessor
     from homelab.k3s_manager import K3sManager
     from homelab.k3s_manager.data_disk.access import DataDisks
-    from homelab.k3s_manager.finalize import Completion
-    from homelab.k3s_manager.membership.live_servers import Survivors
-    from homelab.k3s_manager.upgrade.workflow import Upgrading
+    from homelab.k3s_manager.finalize import Finalizer
+    from homelab.k3s_manager.membership.live_servers import LiveServers
+    from homelab.k3s_manager.upgrade.workflow import Upgrader
     from homelab.model import (
         DeletionRisks,
         Guard,
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         VmConfig,
         VmFacts,
     )
+    from homelab.model.run_result import RunResult
     from homelab.model.settings import NodeConfig, Secret
     from homelab.runtime.clock import Clock
 
@@ -88,10 +89,31 @@ def deprecated(method: Callable[Arguments, Returned]) -> Callable[Arguments, Ret
     return warn_and_call
 
 
+class DeprecatedReportAttributes:
+    """What Report offered before the state of a run moved to `Report.result`. Report inherits these."""
+
+    result: RunResult
+
+    @property
+    @deprecated
+    def exit_code(self) -> ExitCode:
+        return self.result.exit_code
+
+    @property
+    @deprecated
+    def outcomes(self) -> tuple[Outcome, ...]:
+        return self.result.outcomes
+
+    @property
+    @deprecated
+    def plan(self) -> Plan | None:
+        return self.result.plan
+
+
 class DeprecatedHealthMethods:
     """The deprecated methods of VMHealthChecker, which inherits them."""
 
-    _stakes: StakesReader
+    _stakes: RiskAssessor
 
     @deprecated
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s: K3sFacts) -> tuple[Guard, ...]:
@@ -111,7 +133,7 @@ class DeprecatedGuestsMethods:
     def _data_disks(self) -> DataDisks:
         from homelab.k3s_manager.data_disk.access import DataDisks
 
-        return DataDisks(self._context, cast("Guests", self))
+        return DataDisks(self._context, cast("GuestAccess", self))
 
     @deprecated
     def login(self, node: NodeConfig, vm: VmFacts, least_s: float = 15) -> MountedShell:
@@ -132,19 +154,19 @@ class DeprecatedK3sMethods:
         return cast("K3sManager", self)
 
     @cached_property
-    def _completion(self) -> Completion:
+    def _completion(self) -> Finalizer:
         """Return the one instance in which `note_member` records what `give_up` and `summary` read."""
-        from homelab.k3s_manager.finalize import Completion
+        from homelab.k3s_manager.finalize import Finalizer
 
-        return Completion(self._context, self._k3s)
+        return Finalizer(self._context, self._k3s)
 
     # --- reading the cluster ---
 
     @deprecated
     def admin_access(self) -> tuple[Secret, str]:
-        from homelab.k3s_manager.cluster.admin_kubeconfig import admin_access
+        from homelab.k3s_manager.cluster.admin_kubeconfig import fetch_admin_access
 
-        return admin_access(self._context, self._k3s.servers)
+        return fetch_admin_access(self._context, self._k3s.servers)
 
     @deprecated
     def boot_id(self, uuid: str) -> str:
@@ -152,21 +174,21 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def deletion_risks(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
-        return self._k3s.risks.of_deleting(vm, facts)
+        return self._k3s.risks.assess_deletion(vm, facts)
 
     @deprecated
     def risks_of_new_system(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
         """Report all data outside the data disk, because `move_data` does not move host paths as a rebuild does."""
-        from homelab.k3s_manager.cluster.local_data import Survival, read_deletion_risks
-        from homelab.planning.data_disk import FOLDERS
+        from homelab.k3s_manager.cluster.local_data import DataSurvival, read_deletion_risks
+        from homelab.planning.data_disk import MOUNTED_DIRS
 
-        return read_deletion_risks(self._k3s.servers, vm, facts, Survival(FOLDERS))
+        return read_deletion_risks(self._k3s.servers, vm, facts, DataSurvival(MOUNTED_DIRS))
 
     @deprecated
-    def find_survivors(self, known: KnownCluster | None, listed: KnownCluster | None) -> Survivors:
-        from homelab.k3s_manager.membership.live_servers import find_survivors
+    def find_survivors(self, known: KnownCluster | None, listed: KnownCluster | None) -> LiveServers:
+        from homelab.k3s_manager.membership.live_servers import find_live_servers
 
-        return find_survivors(self._k3s.servers, known, listed)
+        return find_live_servers(self._k3s.servers, known, listed)
 
     @deprecated
     def first_answering(self) -> tuple[str, KnownCluster]:
@@ -198,9 +220,9 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def stays_member(self, node: NodeConfig, vm: VmFacts) -> bool:
-        from homelab.health_checker.risks import StakesReader
+        from homelab.health_checker.risks import RiskAssessor
 
-        return StakesReader(self._context, self._k3s).stays_member(node, vm)
+        return RiskAssessor(self._context, self._k3s).stays_member(node, vm)
 
     @deprecated
     def unreachable_servers(self) -> tuple[Problem, ...]:
@@ -222,21 +244,21 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def check_same_member(self, name: str) -> None:
-        from homelab.k3s_manager.preflight import check_same_member
+        from homelab.k3s_manager.preflight import check_can_rejoin
 
-        check_same_member(self._context, self._k3s, name)
+        check_can_rejoin(self._context, self._k3s, name)
 
     @deprecated
     def note_obstacles(self, plan: Plan) -> Plan:
-        from homelab.k3s_manager.preflight import note_obstacles
+        from homelab.k3s_manager.preflight import add_join_warnings
 
-        return note_obstacles(self._context, self._k3s, plan)
+        return add_join_warnings(self._context, self._k3s, plan)
 
     @deprecated
     def settings_problems(self, facts: K3sFacts) -> tuple[Problem, ...]:
-        from homelab.k3s_manager.preflight import settings_problems
+        from homelab.k3s_manager.preflight import find_settings_problems
 
-        return settings_problems(self._context, self._k3s, facts)
+        return find_settings_problems(self._context, self._k3s, facts)
 
     # --- working inside a VM ---
 
@@ -247,7 +269,7 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def keep_host_key(self, config: VmConfig) -> None:
-        self._k3s.guests.keep_for_disk(config)
+        self._k3s.guests.store_key_for_disk(config)
 
     @deprecated
     def log_in(self, plan: NodePlan, vm: VmFacts, *, stays_member: bool) -> None:
@@ -261,19 +283,19 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def move_data(self, plan: NodePlan, vm: VmFacts, size_bytes: int) -> None:
-        from homelab.k3s_manager.data_disk.migrate import Mover
+        from homelab.k3s_manager.data_disk.migrate import DataMigrator
 
         data_disks = self._k3s.data_disks
         data_disks.mount_again(plan.config, vm)
         shell = data_disks.ensure_mounted(plan.config, vm)
-        Mover(shell, plan.facts.vm_title, self._context.clock, self._context.report.progress).move(size_bytes)
+        DataMigrator(shell, plan.facts.vm_title, self._context.clock, self._context.report.progress).move(size_bytes)
         data_disks.mount_again(plan.config, vm)
 
     @deprecated
     def prepare_new_join(self, plan: NodePlan, vm: VmFacts) -> None:
-        from homelab.k3s_manager.data_disk.mount import leave_k3s
+        from homelab.k3s_manager.data_disk.mount import reset_k3s
 
-        leave_k3s(self._k3s.data_disks.ensure_mounted(plan.config, vm), plan.facts.vm_title)
+        reset_k3s(self._k3s.data_disks.ensure_mounted(plan.config, vm), plan.facts.vm_title)
 
     @deprecated
     def shell(self, plan: NodePlan, *, is_restarted: bool = False) -> MountedShell:
@@ -283,18 +305,18 @@ class DeprecatedK3sMethods:
 
     @deprecated
     def size_of_data(self, plan: NodePlan) -> int:
-        from homelab.vm_manager.rebuild.add_data_disk import size_of_data
+        from homelab.vm_manager.rebuild.add_data_disk import measure_data_bytes
 
-        return size_of_data(self._k3s, plan)
+        return measure_data_bytes(self._k3s, plan)
 
     @deprecated
     def wait_for_cloud_init(self, plan: NodePlan, shell: Shell) -> tuple[Outcome, ...]:
         from homelab.guest.cloud_init import wait_for_cloud_init
-        from homelab.k3s_manager.service.install import unit_states
+        from homelab.k3s_manager.service.install import read_unit_states
         from homelab.model import Outcome
 
         name = plan.config.vm_name
-        if unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
+        if read_unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
             return ()
         return Outcome.noted(plan.name, wait_for_cloud_init(name, shell, self._context.clock))
 
@@ -347,8 +369,8 @@ class DeprecatedK3sMethods:
                 self._k3s.members.uncordon(node)
 
     @deprecated
-    def upgrading(self, vms: Sequence[NodeFacts], clock: Clock) -> Upgrading:
-        from homelab.k3s_manager.upgrade.workflow import Upgrading
+    def upgrading(self, vms: Sequence[NodeFacts], clock: Clock) -> Upgrader:
+        from homelab.k3s_manager.upgrade.workflow import Upgrader
 
         k3s = self._k3s
-        return Upgrading(self._context, (k3s.servers, k3s.joining, k3s.members), vms, clock)
+        return Upgrader(self._context, (k3s.servers, k3s.joining, k3s.members), vms, clock)

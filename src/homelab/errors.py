@@ -40,7 +40,7 @@ class HomelabError(Exception):
         self.what, self.why, self.cure = self.problem
         super().__init__(str(self.problem))
 
-    def reworded(self, what: str, why: str, cure: str) -> Self:
+    def with_message(self, what: str, why: str, cure: str) -> Self:
         """Return a copy of this error with a different message. Its type and other attributes are preserved."""
         copy = type(self).__new__(type(self))
         copy.__dict__.update(self.__dict__)
@@ -121,7 +121,7 @@ class StillMember(NodeFailed):
     """A machine that was to be removed is still a full member of the cluster, and the cluster needs it."""
 
 
-class TakenBack(NodeFailed):
+class RolledBack(NodeFailed):
     """The VM was rolled back to its old OS, because the new one failed to start or to rejoin k3s."""
 
 
@@ -143,7 +143,7 @@ class Locked(HomelabError):
     exit_code = ExitCode.LOCKED
 
 
-GO_ON = "run again to go on from here"
+RESUME_CURE = "run again to go on from here"
 """The cure for interrupted work. The report substitutes a command if resuming needs a different one."""
 
 

@@ -18,8 +18,8 @@ from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.roles import check_roles
-from homelab.k3s_manager.finalize import Completion
-from homelab.k3s_manager.preflight import note_obstacles
+from homelab.k3s_manager.finalize import Finalizer
+from homelab.k3s_manager.preflight import add_join_warnings
 from homelab.model import K3sFacts, NodePlan, Plan, RunResult, VmFacts
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, recovery
@@ -36,7 +36,7 @@ class Managers:
     preflight: Preflight
     vms: VmManager
     k3s: K3sManager
-    completion: Completion
+    completion: Finalizer
 
     @classmethod
     def create(cls, context: Context, k3s: K3sManager | None = None) -> Managers:
@@ -46,17 +46,17 @@ class Managers:
         images = ImageManager(context)
         preflight = Preflight(context, images, check_bridges=network_validator.check)
         vms = VmManager(context, health, images, k3s)
-        return cls(health, images, preflight, vms, k3s, Completion(context, k3s))
+        return cls(health, images, preflight, vms, k3s, Finalizer(context, k3s))
 
 
 def reconcile(context: Context) -> RunResult:
     """Run one pass, and return the command's result so far. A dry run stops after showing the plan."""
-    recovery.settle_earlier_runs(context)
+    recovery.recover_earlier_runs(context)
     managers = Managers.create(context)
     plan = make_plan(context, managers)
     plan = managers.images.note_age(plan)
-    plan = note_obstacles(context, managers.k3s, plan)
-    plan = disk_retention.with_expired(context, plan)
+    plan = add_join_warnings(context, managers.k3s, plan)
+    plan = disk_retention.plan_expired_disks(context, plan)
     if context.is_dry_run:
         plan = os_changes.with_previews(context, managers.k3s, plan)
     context.report.show_plan(plan)
@@ -121,7 +121,7 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
         if cluster.is_wanted:
             report.add(managers.completion.note_member(node, vm))
         if cluster.is_wanted and not before.is_known:
-            report.add(host_paths.folders_left_behind(context, k3s, node, vm))
+            report.add(host_paths.report_lost_host_paths(context, k3s, node, vm))
         report.add(managers.completion.finish(node, vm, cluster))  # installs missing packages
         report.add(managers.vms.delete_old_disks(node, vm))
     except HomelabError as error:

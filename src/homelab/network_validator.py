@@ -15,7 +15,7 @@ VLAN = re.compile(r"(.+)\.([1-9]\d{0,3})")
 LAST_VLAN = 4094
 
 
-def with_vlans(pve: Proxmox, node: NodeConfig) -> NodeConfig:
+def resolve_vlans(pve: Proxmox, node: NodeConfig) -> NodeConfig:
     """Return the node with each VLAN in NETWORK_IFACES_n in Proxmox notation: `vmbr0.40` becomes `vmbr0,tag=40`.
 
     Raises HomelabError if the node's bridges are needed and cannot be read.
@@ -23,10 +23,10 @@ def with_vlans(pve: Proxmox, node: NodeConfig) -> NodeConfig:
     if not any(map(VLAN.fullmatch, node.bridges)):
         return node
     existing = pve.bridges(node.name)
-    return node._replace(bridges=tuple(network(name, existing) for name in node.bridges))
+    return node._replace(bridges=tuple(resolve_network(name, existing) for name in node.bridges))
 
 
-def network(name: str, existing: Sequence[BridgeState]) -> str:
+def resolve_network(name: str, existing: Sequence[BridgeState]) -> str:
     """Return the Proxmox notation for a name in NETWORK_IFACES_n. A bridge called vmbr0.40 wins over the VLAN."""
     match = VLAN.fullmatch(name)
     if match is None or int(match[2]) > LAST_VLAN or any(bridge.name == name for bridge in existing):
@@ -35,17 +35,17 @@ def network(name: str, existing: Sequence[BridgeState]) -> str:
     return f"{match[1]},tag={match[2]}" if has_bridge else name
 
 
-def as_path(network: str) -> str:
+def to_permission_path(network: str) -> str:
     """Return the network as it appears in permission paths, such as vmbr0/40 for `vmbr0,tag=40`."""
     return network.replace(",tag=", "/")
 
 
 def check(pve: Proxmox, node: NodeConfig) -> tuple[Problem, ...]:
     """Return the problems with the bridges in NETWORK_IFACES_n. Raises HomelabError if they cannot be read."""
-    return bridge_problems(node, pve.bridges(node.name))
+    return find_bridge_problems(node, pve.bridges(node.name))
 
 
-def bridge_problems(node: NodeConfig, bridges: Sequence[BridgeState]) -> tuple[Problem, ...]:
+def find_bridge_problems(node: NodeConfig, bridges: Sequence[BridgeState]) -> tuple[Problem, ...]:
     by_name = {bridge.name: bridge for bridge in bridges}
     required = list(dict.fromkeys(network.partition(",")[0] for network in node.bridges))
     problems: list[Problem] = []

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from homelab.config.build import Texts, build
+from homelab.config.build import RawValues, build
 from homelab.config.keys import KEYS, NAMES
 from homelab.errors import ConfigError
 from homelab.main import main
@@ -30,7 +30,7 @@ def home(monkeypatch):
 
 
 def read(values: dict[str, str]) -> Config:
-    return build(Texts(values | {"API_TOKEN": TOKEN}), Via.AUTO)
+    return build(RawValues(values | {"API_TOKEN": TOKEN}), Via.AUTO)
 
 
 def comments() -> dict[str, str]:
@@ -59,7 +59,7 @@ def test_example_has_each_key_once() -> None:
 
 def test_example_asks_only_for_the_token() -> None:
     with pytest.raises(ConfigError) as error:
-        build(Texts(assignments(commented=False)), Via.AUTO)
+        build(RawValues(assignments(commented=False)), Via.AUTO)
     assert [problem.what for problem in error.value.problems] == ["API_TOKEN is not set"]
 
 

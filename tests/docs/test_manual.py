@@ -68,7 +68,7 @@ def test_scenario_that_users_know_is_kept(number):
 
 @pytest.mark.parametrize("arguments", commands())
 def test_command_that_is_shown_can_be_typed(arguments):
-    words = parser.in_plain_form(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
+    words = parser.expand_aliases(shlex.split(arguments.replace("<node-name>", "pve1").replace("<vmid>", "100")))
     if words[-1:] == ["--help"] or words == ["--version"]:
         return
     parser.parse_arguments(words)

@@ -9,7 +9,7 @@ import pytest
 
 from e2e.conftest import homelab, lab, no_names, processes, requests_as_published, session_lab, shared_clock
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import Shell, Shells
+from homelab.clients.ssh.shell import Shell, SshPool
 from pvelab.lab import Lab
 from support.scenarios.harness import WIRES
 
@@ -21,7 +21,7 @@ NAME = "k3s-vm-pve3"
 class AnyKey:
     """Trusts every machine."""
 
-    def key_kinds(self, *_: object) -> tuple[str, ...]:
+    def preferred_key_types(self, *_: object) -> tuple[str, ...]:
         return ()
 
     def check(self, *_: object) -> None: ...
@@ -35,7 +35,7 @@ def via(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def new_login(lab: Lab, tmp_path: Path) -> Iterator[Callable[[], Shell]]:
     """Logs in to the VM of pve3."""
-    with Shells(SshSettings(None, Path(lab.env["SSH_KEY_PATH"]), None, tmp_path)) as shells:
+    with SshPool(SshSettings(None, Path(lab.env["SSH_KEY_PATH"]), None, tmp_path)) as shells:
 
         def log_in() -> Shell:
             address = lab.shell(NAME, "hostname -I").split()[0]

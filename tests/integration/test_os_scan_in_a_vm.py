@@ -6,7 +6,7 @@ import pytest
 
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError
-from homelab.guest.os_update import patch
+from homelab.guest.os_update import install_updates
 from homelab.guest.user_data.os_scan import describe, scan_running_os
 from homelab.model import KnownImage
 from pvelab.lab import Lab
@@ -25,13 +25,13 @@ def test_untouched_vm_without_a_marker_has_only_what_homelab_installs(lab: Lab, 
     expected = "packages nfs-common, open-iscsi, qemu-guest-agent; account ubuntu"
     assert describe(scan_running_os(shell, image)) == expected
 
-    patch(shell, SteppingClock(), lambda _: None)
+    install_updates(shell, SteppingClock(), lambda _: None)
 
     assert describe(scan_running_os(shell, image)) == expected
 
 
 def test_untouched_vm_has_no_changes_after_updates(shell: Shell) -> None:
-    patch(shell, SteppingClock(), lambda _: None)
+    install_updates(shell, SteppingClock(), lambda _: None)
 
     assert scan_running_os(shell, IMAGE).is_empty
 

@@ -18,8 +18,8 @@ def test_updates_are_installed_once_and_wait_for_a_reboot(lab: Lab, shell: Shell
     said: list[str] = []
     lab.shell(NAME, "mkdir -p /var/lib/dpkg/updates && touch /var/lib/dpkg/updates/0001")
 
-    assert os_update.patch(shell, SteppingClock(), said.append) == (True, True)
-    assert os_update.patch(shell, SteppingClock(), said.append) == (False, True)
+    assert os_update.install_updates(shell, SteppingClock(), said.append) == (True, True)
+    assert os_update.install_updates(shell, SteppingClock(), said.append) == (False, True)
 
     assert "linux-image-6.8.0-84-generic" in lab.shell(NAME, "cat /var/lib/dpkg/status")
     assert said[:2] == [f"{shell.where}: looking for updates of Ubuntu", f"{shell.where}: installing updates of Ubuntu"]
@@ -30,19 +30,19 @@ def test_updates_wait_until_ubuntu_has_installed_its_own(lab: Lab, shell: Shell,
     lab.fault("apt-lock", machine=NAME)
     lab.later(600, lab.clear_faults)
 
-    assert os_update.patch(shell, shared_clock, said.append).has_changed
+    assert os_update.install_updates(shell, shared_clock, said.append).has_changed
 
     assert any("waiting until apt is free: Unable to acquire the dpkg frontend lock" in line for line in said)
     lab.fault("apt-lock", machine=NAME)
     with pytest.raises(TimedOut, match="apt is not free"):
-        os_update.patch(shell, shared_clock, said.append)
+        os_update.install_updates(shell, shared_clock, said.append)
 
 
 def test_without_internet_nobody_says_that_there_are_no_updates(lab: Lab, shell: Shell) -> None:
     lab.fault("no-internet", machine=NAME)
 
     with pytest.raises(HomelabError, match=r"the list of updates cannot be fetched: .*Temporary failure resolving"):
-        os_update.patch(shell, SteppingClock(), lambda _: None)
+        os_update.install_updates(shell, SteppingClock(), lambda _: None)
 
 
 def test_vm_reboots_itself_and_is_back_with_another_boot_id(
@@ -53,13 +53,13 @@ def test_vm_reboots_itself_and_is_back_with_another_boot_id(
         guest.systemd.reboot = lambda: world.guests.power_on(world.vms[VMID])
 
     lab.look(allow)
-    os_update.patch(shell, shared_clock, lambda _: None)
+    os_update.install_updates(shell, shared_clock, lambda _: None)
 
     before = os_update.reboot(shell)
 
     def seen() -> str:
         try:
-            return os_update.boot_id(shell)
+            return os_update.read_boot_id(shell)
         except HomelabError:
             return before
 

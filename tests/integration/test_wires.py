@@ -14,10 +14,10 @@ import pytest
 from homelab import config
 from homelab.clients.proxmox import discovery
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import FoundNodes
-from homelab.clients.proxmox.transport import Place, Upload
+from homelab.clients.proxmox.discovery import DiscoveredNodes
+from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import Shells
+from homelab.clients.ssh.shell import SshPool
 from homelab.errors import HomelabError, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model import GIB
 from homelab.model.settings import Secret, Via
@@ -38,11 +38,11 @@ class Wired:
         self._folder = folder
 
     @contextmanager
-    def find(self, via: Via, **changes: str | None) -> Iterator[FoundNodes]:
+    def find(self, via: Via, **changes: str | None) -> Iterator[DiscoveredNodes]:
         env_file = self.lab.write_env(self._folder / "wires.env", **changes)
         settings = config.load(env_file, via, environment={"HOME": str(self._folder)})
         ssh = settings.ssh
-        with Shells(SshSettings(ssh.user, ssh.key_path, ssh.known_hosts, self._folder)) as shells:
+        with SshPool(SshSettings(ssh.user, ssh.key_path, ssh.known_hosts, self._folder)) as shells:
             yield discovery.find_nodes(
                 settings,
                 via=via,
@@ -62,7 +62,7 @@ class Wired:
             data: bytes = answer.read()
         source = self._folder / "noble.qcow2"
         source.write_bytes(data)
-        return Upload(source, node, Place("local", "import", "noble.qcow2"), hashlib.sha256(data).hexdigest())
+        return Upload(source, node, StorageLocation("local", "import", "noble.qcow2"), hashlib.sha256(data).hexdigest())
 
 
 @pytest.fixture
@@ -128,10 +128,10 @@ def test_vm_lives_from_image_to_removal(wired: Wired, pve: Proxmox) -> None:
 
 def test_node_fetches_an_image_itself(wired: Wired, pve: Proxmox) -> None:
     url, sha256 = wired.lab.env["ISO_URL"], wired.upload("pve2").sha256
-    volume = pve.download_url("pve2", Place("local", "import", "own.qcow2"), url, sha256)
+    volume = pve.download_url("pve2", StorageLocation("local", "import", "own.qcow2"), url, sha256)
     assert volume in {row.volume for row in pve.storage_content("pve2", "local", content="import")}
     with pytest.raises(TaskFailed, match="checksum mismatch"):
-        pve.download_url("pve2", Place("local", "import", "bad.qcow2"), url, "00" * 32)
+        pve.download_url("pve2", StorageLocation("local", "import", "bad.qcow2"), url, "00" * 32)
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def facts(pve: Proxmox, vms: Mapping[str, int]) -> list[object]:
             pve.tasks(node, vmid=vmid, limit=5),
             pve.tasks(node, is_active=True),
             pve.has_snapshots(node, vmid),
-            pve.own_firewall(node, vmid),
+            pve.firewall_settings(node, vmid),
             pve.replication_jobs(node, vmid),
             pve.vm_acl_paths(vmid),
             pve.agent_interfaces(node, vmid),
@@ -199,7 +199,7 @@ def test_both_wires_read_the_same(wired: Wired) -> None:
         vms = {row.node: row.vmid for row in by_api.cluster_vms()}
         wired.lab.shell("pve1", f"pvesh set /nodes/pve1/qemu/{vms['pve1']}/firewall/options --enable 1")
         assert facts(by_api, vms) == facts(by_ssh, vms)
-        assert [by_ssh.own_firewall(node, vms[node]) for node in sorted(vms)] == [("enable",), (), ()]
+        assert [by_ssh.firewall_settings(node, vms[node]) for node in sorted(vms)] == [("enable",), (), ()]
 
 
 # --- changing over ---------------------------------------------------------------------------------------------------

@@ -6,17 +6,17 @@ import asyncio
 import shlex
 from collections.abc import Callable, Sequence
 
-from homelab.clients.ssh.connect import Machine
+from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.options import HostOptions
-from homelab.clients.ssh.shell import Readable, Result, Shell
+from homelab.clients.ssh.shell import CommandResult, Readable, Shell
 from lab.shell_machine import plain_machine
 from pvelab.shell.command_line import run
 
-Respond = Callable[[str, bytes], Result]
+Respond = Callable[[str, bytes], CommandResult]
 
 
-def done(stdout: str = "", stderr: str = "", exit_code: int = 0) -> Result:
-    return Result(exit_code, stdout, stderr, stdout.encode())
+def done(stdout: str = "", stderr: str = "", exit_code: int = 0) -> CommandResult:
+    return CommandResult(exit_code, stdout, stderr, stdout.encode())
 
 
 def _no_options() -> HostOptions:
@@ -27,7 +27,7 @@ class FakeShell(Shell):
     """Remembers its commands; `hostname` is answered with the name it was given, if that is not empty."""
 
     def __init__(self, respond: Respond, name: str = "pve1") -> None:
-        super().__init__(_no_options, Machine(name, user="root"))
+        super().__init__(_no_options, SshTarget(name, user="root"))
         self.commands: list[str] = []
         self.inputs: list[bytes] = []
         self.limits_s: list[float] = []
@@ -37,7 +37,9 @@ class FakeShell(Shell):
     def connect(self) -> None:
         """It is always there."""
 
-    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+    def run(
+        self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> CommandResult:
         line = shlex.join(command)
         if line == "hostname" and self._name:
             return done(f"{self._name}\n")
@@ -58,16 +60,16 @@ def _everything(source: Readable) -> bytes:
 class FileShell(FakeShell):
     """A machine of the lab without SSH: what `respond` has no answer to is carried out on files of its own."""
 
-    def __init__(self, respond: Callable[[str, bytes], Result | None] = lambda *_: None) -> None:
+    def __init__(self, respond: Callable[[str, bytes], CommandResult | None] = lambda *_: None) -> None:
         loop = asyncio.new_event_loop()
         loop.close()
         machine = plain_machine(loop)
         self.files = machine.files
 
-        def answer(line: str, typed: bytes) -> Result:
+        def answer(line: str, typed: bytes) -> CommandResult:
             if (given := respond(line, typed)) is not None:
                 return given
             ended = asyncio.run(run(machine, "root", line, typed))
-            return Result(ended.exit_code, ended.out.decode(), ended.err.decode(), ended.out)
+            return CommandResult(ended.exit_code, ended.out.decode(), ended.err.decode(), ended.out)
 
         super().__init__(answer)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from homelab.clients.proxmox.transport import Params, Upload
-from homelab.clients.ssh.shell import Readable, Result, Shell
+from homelab.clients.ssh.shell import CommandResult, Readable, Shell
 from homelab.errors import Unreachable
 from support.fake_shell import FakeShell, done
 
@@ -25,7 +25,7 @@ class FakeTransport:
         self.commands: list[str] = []
         self.inputs: list[object] = []
         self.limits_s: list[float] = []
-        self.respond: Callable[[str], Result] = lambda _command: done()
+        self.respond: Callable[[str], CommandResult] = lambda _command: done()
         self.unreachable: Unreachable | None = None
 
     def call(self, method: str, path: str, params: Params | None = None, *, timeout_s: float = 30) -> Any:
@@ -49,7 +49,9 @@ class FakeTransport:
         if self.unreachable is not None:
             raise self.unreachable
 
-    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+    def run(
+        self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> CommandResult:
         self.commands.append(" ".join(command))
         self.inputs.append(stdin)
         self.limits_s.append(timeout_s)

@@ -14,12 +14,12 @@ from homelab.model import (
     K3sNode,
     NodeFacts,
     NodePlan,
-    Past,
     PowerHistory,
     StorageState,
     Verdict,
     VmConfig,
     VmFacts,
+    VmHistory,
     VmSpec,
     VmStatus,
 )
@@ -187,9 +187,9 @@ def stopped(number: int = 1, values: Mapping[str, str] | None = None, **changes:
     return node_facts(Verdict.STOPPED, found, number=number, **changes)
 
 
-def past(**when: Any) -> Past:
+def past(**when: Any) -> VmHistory:
     """What is known at NOW of earlier runs."""
-    return Past(now=NOW, **when)
+    return VmHistory(now=NOW, **when)
 
 
 def node_plan(action: Action, facts: NodeFacts | None = None, **changes: Any) -> NodePlan:

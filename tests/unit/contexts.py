@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.ssh.shell import Shells
+from homelab.clients.ssh.shell import SshPool
 from homelab.context import Context
-from homelab.context.cluster_lock import RunMarker
+from homelab.context.cluster_lock import ClusterLock
 from homelab.report import Report
 from homelab.state.journal import Journal
 from support.clock import SteppingClock
@@ -18,6 +18,6 @@ def context(pve: object, **changes: Any) -> Context:
     clock = changes.pop("clock", None) or SteppingClock()
     pve = cast(Proxmox, pve)
     journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
-    marker = RunMarker(pve, clock, "", print, journal)
-    usual = {"config": CONFIG, "shells": cast(Shells, None), "report": Report(), "folder": Path("no-folder")}
+    marker = ClusterLock(pve, clock, "", print, journal)
+    usual = {"config": CONFIG, "shells": cast(SshPool, None), "report": Report(), "folder": Path("no-folder")}
     return Context(**usual | changes, pve=pve, clock=clock, journal=journal, marker=marker)

@@ -9,7 +9,7 @@ from typing import Any, cast
 from homelab.errors import Problem, Unreachable
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
-from homelab.model import ClusterStatus, DeletionRisks, Facts, K3sFacts, Member, NodeFacts, VmFacts
+from homelab.model import ClusterStatus, DeletionRisks, Facts, K3sFacts, NodeFacts, ProxmoxHost, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning import guards
 from unit.builders import config, node_config
@@ -17,7 +17,7 @@ from unit.contexts import context
 from unit.proxmox_reads import ProxmoxReads
 
 NO_ANSWER = Unreachable("no answer", "connection refused", "is it switched on?")
-QUORATE = ClusterStatus((Member("pve1", "192.0.2.1", is_online=True, is_local=True),), is_quorate=True)
+QUORATE = ClusterStatus((ProxmoxHost("pve1", "192.0.2.1", is_online=True, is_local=True),), is_quorate=True)
 NO_K3S = K3sFacts(is_wanted=False)
 
 
@@ -30,7 +30,7 @@ def observe(
 ) -> Facts:
     run = context(pve, config=config(*nodes), cluster=cluster, unreached=unreached or {})
     facts = VMHealthChecker(run, cast(K3sManager, Asked(k3s))).observe()
-    return facts._replace(nodes=tuple(guards.of_node(node, k3s, run.config.request) for node in facts.nodes))
+    return facts._replace(nodes=tuple(guards.evaluate_guards(node, k3s, run.config.request) for node in facts.nodes))
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Asked:
     def risks(self) -> Asked:
         return self
 
-    def of_deleting(self, _vm: VmFacts, _k3s: K3sFacts) -> DeletionRisks:
+    def assess_deletion(self, _vm: VmFacts, _k3s: K3sFacts) -> DeletionRisks:
         return DeletionRisks()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from homelab.clients.proxmox.queries import Reads
+from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import HomelabError, NotThere, Unreachable
 from homelab.model import HostStatus, Resources, TaskRow, VmConfig, VmFacts, VmRow, VmStatus, VolumeRow
 from support.changes import replace
@@ -72,7 +72,7 @@ class ProxmoxReads:
         self._ask("offline_vms", node)
         return tuple(row for row in self.offline[node] if row.vmid not in self.vanished)
 
-    def is_slow(self):
+    def uses_ssh_anywhere(self):
         return False
 
     def vm_status(self, node: str, vmid: int) -> VmStatus:
@@ -113,7 +113,7 @@ class ProxmoxReads:
         self._ask("has_snapshots", node, vmid)
         return False
 
-    def own_firewall(self, node: str, vmid: int) -> tuple[str, ...]:
+    def firewall_settings(self, node: str, vmid: int) -> tuple[str, ...]:
         self._ask("own_firewall", node, vmid)
         return ()
 
@@ -125,10 +125,10 @@ class ProxmoxReads:
         self._ask("replication_jobs", node, vmid)
         return ()
 
-    def disks_of_vm(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...]:
+    def list_vm_disks(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...]:
         """Every disk is where its VM's config says."""
         self._ask("disks_of_vm", node, vmid)
         volumes = [drive.volume for drive in self._vm(node, vmid).config.drives]
         return tuple(VolumeRow(volume, "images", 0, vmid) for volume in volumes if volume.startswith(f"{storage}:"))
 
-    missing_disks = Reads.missing_disks
+    missing_disks = ProxmoxQueries.missing_disks

@@ -14,4 +14,4 @@ def record_in(text: str) -> VmRecord:
 
 def noted(text: str = "", **fields: Any) -> str:
     """These notes, with the fields of their record replaced."""
-    return vm_notes.text_of(record_in(text)._replace(**fields))
+    return vm_notes.render_notes(record_in(text)._replace(**fields))

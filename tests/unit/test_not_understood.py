@@ -11,13 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.clients.proxmox import parsers
-from homelab.clients.proxmox.ssh_transport import Ssh
-from homelab.clients.proxmox.transport import Place, Upload
+from homelab.clients.proxmox.ssh_transport import SshTransport
+from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.clients.ssh.host_keys import HostKey
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import Misunderstood
 from homelab.k3s_manager.cluster import server
-from homelab.k3s_manager.cluster.k3s_config import settings_of
+from homelab.k3s_manager.cluster.k3s_config import merge_settings
 from homelab.model.sizes import parse_size
 from homelab.runtime import safe_json
 from support.fake_shell import FakeShell, done
@@ -91,40 +91,40 @@ def test_any_text_is_json_that_can_be_written_again_or_a_value_error(text: str |
 )
 def test_row_with_a_senseless_field_is_misunderstood_not_left_out(row: dict[str, Any]) -> None:
     with pytest.raises(Misunderstood) as said:
-        parsers.cluster_vms([{"type": "qemu", "node": "pve1", "name": "a", **row}])
+        parsers.parse_cluster_vms([{"type": "qemu", "node": "pve1", "name": "a", **row}])
     assert len(said.value.why) < 200
 
 
 def test_name_that_no_vm_can_have_is_one_that_is_not_known() -> None:
     names = ["", "-", "a b", "x" * 300, "k3s\ufffd", "k3s-vm-pve1", "a", "A.b"]
     data = [{"type": "qemu", "vmid": 100, "node": "pve1", "name": name} for name in names]
-    assert [row.name for row in parsers.cluster_vms(data)] == ["", "", "", "", "", "k3s-vm-pve1", "a", "A.b"]
+    assert [row.name for row in parsers.parse_cluster_vms(data)] == ["", "", "", "", "", "k3s-vm-pve1", "a", "A.b"]
 
 
 @pytest.mark.parametrize("value", ["-", 2, "yes", [1], -1])
 def test_flag_that_is_neither_yes_nor_no_is_misunderstood(value: object) -> None:
     node = {"type": "node", "name": "pve1", "online": value}
     with pytest.raises(Misunderstood, match="online"):
-        parsers.cluster_status([node])
+        parsers.parse_cluster_status([node])
 
 
 @pytest.mark.parametrize("value", ["-", "pve1", "192.0.2.1/24", "192.0.2.1\n", "\0", "x" * 100_000, 1, ["192.0.2.1"]])
 def test_address_that_is_none_is_misunderstood(value: object) -> None:
     with pytest.raises(Misunderstood, match="the field 'ip'"):
-        parsers.cluster_status([{"type": "node", "name": "pve1", "ip": value}])
+        parsers.parse_cluster_status([{"type": "node", "name": "pve1", "ip": value}])
     with pytest.raises(Misunderstood, match="the field 'ip-address'"):
-        parsers.agent_interfaces({"result": [{"name": "eth0", "ip-addresses": [{"ip-address": value}]}]})
+        parsers.parse_agent_interfaces({"result": [{"name": "eth0", "ip-addresses": [{"ip-address": value}]}]})
 
 
 @pytest.mark.parametrize("value", ["", "192.0.2.1", "fd00::1", "fe80::1%eth0"])
 def test_address_is_as_it_is_written(value: str) -> None:
-    (member,) = parsers.cluster_status([{"type": "node", "name": "pve1", "ip": value}]).members
+    (member,) = parsers.parse_cluster_status([{"type": "node", "name": "pve1", "ip": value}]).members
     assert member.address == value
 
 
 @pytest.mark.parametrize("ctime", ["\u00b2", "9" * 5000, "-1", "", "x"])
 def test_vm_whose_making_has_a_senseless_time_counts_as_without_one(ctime: str) -> None:
-    assert parsers.vm_config({"meta": f"creation-qemu=9.0,ctime={ctime}"}).created_at == 0
+    assert parsers.parse_vm_config({"meta": f"creation-qemu=9.0,ctime={ctime}"}).created_at == 0
 
 
 @pytest.mark.parametrize("size", ["", "G", "-1G", "1e9", "9" * 5000, "\u0663G", "1.G", "x" * 100_000])
@@ -143,18 +143,18 @@ FIELDS = (
     *("user", "ha", "managed", "mem"),
 )
 PARSERS: dict[str, Callable[[Any], object]] = {
-    "cluster status": parsers.cluster_status,
-    "VMs of the cluster": parsers.cluster_vms,
-    "VMs of a node": lambda data: parsers.node_vms(data, "pve1"),
-    "host": parsers.host_status,
-    "VM status": parsers.vm_status,
-    "VM config": parsers.vm_config,
-    "storages": lambda data: parsers.storages(data, "pve1"),
-    "volumes": lambda data: parsers.volumes(data, "local"),
-    "bridges": lambda data: parsers.bridges(data, "pve1"),
-    "tasks": lambda data: parsers.tasks(data, "pve1"),
-    "interfaces in the guest": parsers.agent_interfaces,
-    "file systems in the guest": parsers.agent_file_systems,
+    "cluster status": parsers.parse_cluster_status,
+    "VMs of the cluster": parsers.parse_cluster_vms,
+    "VMs of a node": lambda data: parsers.parse_node_vms(data, "pve1"),
+    "host": parsers.parse_host_status,
+    "VM status": parsers.parse_vm_status,
+    "VM config": parsers.parse_vm_config,
+    "storages": lambda data: parsers.parse_storages(data, "pve1"),
+    "volumes": lambda data: parsers.parse_volumes(data, "local"),
+    "bridges": lambda data: parsers.parse_bridges(data, "pve1"),
+    "tasks": lambda data: parsers.parse_tasks(data, "pve1"),
+    "interfaces in the guest": parsers.parse_agent_interfaces,
+    "file systems in the guest": parsers.parse_agent_file_systems,
     "Nodes": lambda data: server.parse_nodes(json.dumps(data), WHERE),
     "etcd members": lambda data: server.parse_members(json.dumps(data), WHERE),
 }
@@ -211,21 +211,21 @@ def test_node_object_with_a_senseless_field_is_misunderstood(item: dict[str, Any
 @pytest.mark.parametrize("text", ["[" * 1200, "disable: 2024-99-99", "a: !!int x", "\x00", "[1]", "a: b: c"])
 def test_config_of_a_server_that_makes_no_sense_is_misunderstood(text: str) -> None:
     with pytest.raises(Misunderstood, match="config is not understood") as said:
-        settings_of({"config": text}, "")
+        merge_settings({"config": text}, "")
     assert said.value.cure
 
 
 # --- outputs of commands ---------------------------------------------------------------------------------------------
 
 
-def node(printed: dict[str, str]) -> tuple[Ssh, FakeShell]:
+def node(printed: dict[str, str]) -> tuple[SshTransport, FakeShell]:
     """A node whose commands print this, by their first word."""
 
-    def respond(line: str, _: bytes) -> Result:
+    def respond(line: str, _: bytes) -> CommandResult:
         return done(printed.get(line.split()[0], ""))
 
     shell = FakeShell(respond)
-    return Ssh("pve1", shell, "root"), shell
+    return SshTransport("pve1", shell, "root"), shell
 
 
 SHA256_OF_X = "2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881"
@@ -241,7 +241,7 @@ def test_file_whose_check_prints_nonsense_is_removed_and_not_put_in_place(tmp_pa
     source = tmp_path / "x"
     source.write_bytes(b"x")
     with pytest.raises(Misunderstood):
-        ssh.put_file(Upload(source, "pve1", Place("local", "iso", "x"), SHA256_OF_X))
+        ssh.put_file(Upload(source, "pve1", StorageLocation("local", "iso", "x"), SHA256_OF_X))
 
     assert shell.commands[-1] == (
         f"rm -f {part}" if command == "sha256sum" else "mktemp " + part.replace("0123abcd", "X" * 8)
@@ -257,7 +257,7 @@ def test_volume_whose_path_is_none_is_not_written(odd: str) -> None:
 
 
 def test_output_of_pvesh_that_is_not_utf_8_is_misunderstood() -> None:
-    ssh = Ssh("pve1", FakeShell(lambda *_: Result(0, '{"a": "\ufffd"}', "", b'{"a": "\xff"}')), "root")
+    ssh = SshTransport("pve1", FakeShell(lambda *_: CommandResult(0, '{"a": "\ufffd"}', "", b'{"a": "\xff"}')), "root")
     with pytest.raises(Misunderstood):
         ssh.call("GET", "/nodes/pve1/qemu")
 

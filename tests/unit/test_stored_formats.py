@@ -19,21 +19,28 @@ from homelab.cli.commands import backup, doctor, trust
 from homelab.cli.commands.status import command as status_command
 from homelab.cli.commands.status import latest_releases
 from homelab.errors import HomelabError, Problem, TaskFailed
-from homelab.k3s_manager.backup.manifest import Manifest, Member, Vm, Volume, manifest_from_json, manifest_to_json
+from homelab.k3s_manager.backup.manifest import (
+    Manifest,
+    SavedNode,
+    SavedVm,
+    VolumeRecord,
+    manifest_from_json,
+    manifest_to_json,
+)
 from homelab.model import (
     Action,
-    CarriedOver,
-    Creation,
     Finding,
     FormerNode,
     K3sFacts,
     KnownImage,
     Outcome,
+    PreservedSettings,
     Rebuild,
-    Size,
     Status,
     Verdict,
     VmConfig,
+    VmCreation,
+    VmSize,
 )
 from homelab.model.settings import Role, Secret
 from homelab.report import Report
@@ -59,7 +66,7 @@ REBUILD = Rebuild(
     True,
     False,
 )
-CARRIED = CarriedOver(
+CARRIED = PreservedSettings(
     100,
     "uuid-1",
     {"net0": "BC:24:11:00:00:01"},
@@ -69,10 +76,10 @@ CARRIED = CarriedOver(
     ("local:vm-100-disk-0",),
     True,
 )
-CREATION = Creation("pve1", 100, "local", ("local:vm-100-disk-1",))
+CREATION = VmCreation("pve1", 100, "local", ("local:vm-100-disk-1",))
 FORMER_NODE = FormerNode("k3s-server", ("zone=a",), ("gpu=1:NoSchedule",))
 RECEIVER = Secret("https://ntfy.example/topic")
-RECEIVER_STATE = notified.ReceiverState("failed", NOW, "recovered", True, NOW + 1)
+RECEIVER_STATE = notified.NotificationState("failed", NOW, "recovered", True, NOW + 1)
 MANIFEST = Manifest(
     int(NOW),
     "vm1",
@@ -81,29 +88,29 @@ MANIFEST = Manifest(
     ("ca-1",),
     "uid-1",
     (
-        Member("vm1", True, ("192.0.2.1",), "uuid-1", Vm(1, "pve1", 100, {"cores": "2"}, "pool-1")),
-        Member("pi", False, (), "uuid-2"),
+        SavedNode("vm1", True, ("192.0.2.1",), "uuid-1", SavedVm(1, "pve1", 100, {"cores": "2"}, "pool-1")),
+        SavedNode("pi", False, (), "uuid-2"),
     ),
-    (Volume("pv-1", "default/data", "local", "vm1", "/srv/data", "2Gi", 4096, True),),
+    (VolumeRecord("pv-1", "default/data", "local", "vm1", "/srv/data", "2Gi", 4096, True),),
 )
-PUBLISHED = latest_releases.Published({"v1.33": "v1.33.5+k3s1"}, IMAGE)
+PUBLISHED = latest_releases.LatestReleases({"v1.33": "v1.33.5+k3s1"}, IMAGE)
 OUTCOME = Outcome("pve1", Status.FAILED, *PROBLEM)
-SIZE = Size(2, 4096, 1 << 35)
-TRUST_ROW = trust.Row("pve1:22", "SHA256:abc", "trusted", True)
+SIZE = VmSize(2, 4096, 1 << 35)
+TRUST_ROW = trust.TrustRow("pve1:22", "SHA256:abc", "trusted", True)
 CLOCK: Any = SimpleNamespace(now=lambda: NOW)
 
 
 def write_journal(path: Path) -> None:
     log = journal.Journal(path, CLOCK)
-    journal.note_deleting(log, "vm1", "pve1", CARRIED)
-    journal.note_creating(log, CREATION)
-    journal.note_leaving(log, "uuid-1", FORMER_NODE)
+    journal.record_deletion(log, "vm1", "pve1", CARRIED)
+    journal.record_creation(log, CREATION)
+    journal.record_leaving_node(log, "uuid-1", FORMER_NODE)
     with suppress(TaskFailed), log.write("start", "pve1", 100):
         raise TaskFailed("start")
 
 
 def status_of(disk: status_command.KeptDisk) -> status_command.StatusSnapshot:
-    row = status_command.Row(
+    row = status_command.StatusRow(
         "pve1",
         "stopped",
         "start it",
@@ -291,7 +298,7 @@ def entries_in(path: Path) -> list[object]:
 
 def test_rebuild_in_vm_notes_is_read_and_written_with_one_more_key() -> None:
     assert vm_notes.read(VmConfig({"description": OLD_NOTES})).rebuild == REBUILD
-    written = vm_notes.text_of(vm_notes.read(VmConfig({}))._replace(rebuild=REBUILD))
+    written = vm_notes.render_notes(vm_notes.read(VmConfig({}))._replace(rebuild=REBUILD))
     assert written == OLD_NOTES.removesuffix("}") + ', "setup_script": ""}'
 
 
@@ -303,15 +310,15 @@ def test_journal_is_written_as_before(tmp_path: Path) -> None:
 def test_old_journal_is_read(tmp_path: Path) -> None:
     (tmp_path / "journal").write_text("\n".join(map(json.dumps, OLD_JOURNAL)))
     log = journal.Journal(tmp_path / "journal", CLOCK)
-    assert journal.past_of(log, "vm1").replacing == CARRIED
-    assert journal.creation_of(log, "pve1", 100) == CREATION
-    assert journal.former_node(log, "vm1", VmConfig({"smbios1": "uuid=uuid-1"})) == FORMER_NODE
+    assert journal.read_vm_history(log, "vm1").replacing == CARRIED
+    assert journal.find_creation(log, "pve1", 100) == CREATION
+    assert journal.find_former_node(log, "vm1", VmConfig({"smbios1": "uuid=uuid-1"})) == FORMER_NODE
     assert log.unfinished() == ()
 
 
 def test_failed_backup_is_recorded_and_read_as_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make = Mock(side_effect=HomelabError(*PROBLEM))
-    monkeypatch.setattr(backup, "make", make)
+    monkeypatch.setattr(backup, "create_backup", make)
     monkeypatch.setattr(backup, "K3sManager", Mock())
     for _ in range(2):
         with pytest.raises(HomelabError) as raised:
@@ -339,7 +346,7 @@ def test_cache_of_latest_releases_is_written_and_read_as_before() -> None:
 
 def test_status_prints_the_same_json_with_two_more_keys() -> None:
     disk = status_command.KeptDisk("pve1", "unused0", "local:vm-100-disk-0", "32G", NOW - 4, True, "digest-1", False)
-    printed: Any = status_command.as_json(status_of(disk))
+    printed: Any = status_command.to_json(status_of(disk))
     assert printed["newer"].pop("setup_scripts") == []
     assert printed["nodes"][0]["old_systems"][0].pop("is_redundant") is False
     assert json.dumps(printed) == json.dumps(OLD_STATUS)
@@ -355,7 +362,7 @@ def test_trust_prints_rows_as_before() -> None:
 
 
 def test_doctor_prints_findings_as_before(capsys: pytest.CaptureFixture[str]) -> None:
-    doctor.show(Report(is_json=True), ["pve1"], [Finding("pve1", PROBLEM)])
+    doctor.print_result(Report(is_json=True), ["pve1"], [Finding("pve1", PROBLEM)])
     assert json.loads(capsys.readouterr().out) == OLD_DOCTOR
 
 

@@ -37,5 +37,5 @@ def main(
 
 def start() -> NoReturn:
     """Run the `homelab` executable and exit the process."""
-    process.begin()
-    process.end(main())
+    process.set_up()
+    process.exit_now(main())

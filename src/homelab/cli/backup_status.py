@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from homelab.clients.proxmox.backups import LastBackup, jobs_of, last_backup
+from homelab.clients.proxmox.backups import LastBackup, find_backup_jobs, find_last_backup
 from homelab.context import Context
 from homelab.model import StorageState, VmFacts
-from homelab.runtime.clock import duration
-from homelab.runtime.thread_pool import Workers
-from homelab.state.vm_notes import stamp
+from homelab.runtime.clock import format_duration
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.vm_notes import format_time
 
-NEW_JOB = "--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep-last=3"
+NEW_JOB_OPTIONS = "--schedule 01:00 --mode snapshot --compress zstd --prune-backups keep-last=3"
 
 
-class Saved(NamedTuple):
+class VmBackupStatus(NamedTuple):
     """The backup status of one VM."""
 
     vm: VmFacts
@@ -24,21 +24,21 @@ class Saved(NamedTuple):
     """The IDs of the backup jobs that cover the VM, or None if they are unknown."""
 
 
-def read(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool = False) -> list[Saved]:
+def read_statuses(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool = False) -> list[VmBackupStatus]:
     """Return the backup status of each VM. The VMs are queried in parallel."""
-    with context.report.at_work(text="looking for backups"), Workers() as pool:
-        last_backups = pool.map(lambda vm: last_backup(context.pve, vm), vms)
-        jobs = (jobs_of(context.pve, vms) if with_jobs and vms else None) or {}
-        return [Saved(vm, last, jobs.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
+    with context.report.at_work(text="looking for backups"), ThreadPool() as pool:
+        last_backups = pool.map(lambda vm: find_last_backup(context.pve, vm), vms)
+        jobs = (find_backup_jobs(context.pve, vms) if with_jobs and vms else None) or {}
+        return [VmBackupStatus(vm, last, jobs.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
 
 
-def announce(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> None:
+def announce_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> None:
     """Print one line with the expected downtime, the rollback method and the age of these VMs' backups."""
-    backups = f" Last backup: {ages(read(context, vms), context.clock.now())}." if vms else ""
+    backups = f" Last backup: {format_ages(read_statuses(context, vms), context.clock.now())}." if vms else ""
     context.report.say(f"{downtime}. Way back: {rollback}.{backups}")
 
 
-def ages(statuses: Sequence[Saved], now: float) -> str:
+def format_ages(statuses: Sequence[VmBackupStatus], now: float) -> str:
     """Return the ages of the backups, such as `k3s-vm-pve1 5h ago on nas; k3s-vm-pve2, k3s-vm-pve3 none`."""
     names_by_age: dict[str, list[str]] = {}
     for vm, last, _ in statuses:
@@ -50,12 +50,12 @@ def _format_age(last: LastBackup, now: float) -> str:
     if last.saved_at is None:
         return f"unknown ({last.doubt})" if last.doubt else "none"
     caveat = f", or later ({last.doubt})" if last.doubt else ""
-    return f"{duration(now - last.saved_at)} ago on {last.storage}{caveat}"
+    return f"{format_duration(now - last.saved_at)} ago on {last.storage}{caveat}"
 
 
-def findings(statuses: Sequence[Saved], now: float) -> list[tuple[str, str]]:
+def list_findings(statuses: Sequence[VmBackupStatus], now: float) -> list[tuple[str, str]]:
     """Return (text, cure) pairs for the ages of the backups and for VMs without a job. A cure may be empty."""
-    lines = [(f"the last one: {ages(statuses, now)}", "")] if statuses else []
+    lines = [(f"the last one: {format_ages(statuses, now)}", "")] if statuses else []
     if any(status.jobs is None for status in statuses):
         lines.append(("whether a job saves the VMs is unknown: the jobs cannot be read", ""))
     for storage, vms in _group_vms_without_job(statuses).items():
@@ -65,7 +65,7 @@ def findings(statuses: Sequence[Saved], now: float) -> list[tuple[str, str]]:
     return lines
 
 
-def as_json(statuses: Sequence[Saved]) -> Mapping[int, Mapping[str, object]]:
+def to_json(statuses: Sequence[VmBackupStatus]) -> Mapping[int, Mapping[str, object]]:
     """Return the backup status by VMID. `exists` and `jobs` are None if they are unknown."""
     commands = {
         vm.vmid: _format_job_command(storage, vms)
@@ -75,7 +75,7 @@ def as_json(statuses: Sequence[Saved]) -> Mapping[int, Mapping[str, object]]:
     return {
         vm.vmid: {
             "exists": _backup_exists(last),
-            "saved_at": None if last.saved_at is None else stamp(last.saved_at),
+            "saved_at": None if last.saved_at is None else format_time(last.saved_at),
             "volume": last.volume or None,
             "doubt": last.doubt or None,
             "jobs": None if jobs is None else list(jobs),
@@ -91,7 +91,7 @@ def _backup_exists(last: LastBackup) -> bool | None:
     return None if last.doubt else False
 
 
-def _group_vms_without_job(statuses: Sequence[Saved]) -> dict[str, list[VmFacts]]:
+def _group_vms_without_job(statuses: Sequence[VmBackupStatus]) -> dict[str, list[VmFacts]]:
     """Group the VMs that no job covers by the storage to suggest. The key is empty if no storage was found."""
     vms: dict[str, list[VmFacts]] = {}
     for vm, last, jobs in statuses:
@@ -108,4 +108,4 @@ def _rank_storage(storage: StorageState) -> tuple[bool, int]:
 
 def _format_job_command(storage: str, vms: Sequence[VmFacts]) -> str:
     vmids = ",".join(str(vm.vmid) for vm in vms)
-    return f"pvesh create /cluster/backup --vmid {vmids} --storage {storage or 'STORAGE'} {NEW_JOB}"
+    return f"pvesh create /cluster/backup --vmid {vmids} --storage {storage or 'STORAGE'} {NEW_JOB_OPTIONS}"

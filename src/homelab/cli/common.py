@@ -11,14 +11,14 @@ from pathlib import Path
 
 from homelab import config, context
 from homelab.cli.command_table import COMMANDS
-from homelab.cli.vm_names import with_vmids_looked_up
+from homelab.cli.vm_names import resolve_request_by_vmid
 from homelab.config.node_names import needs_vmids
 from homelab.context import Context
 from homelab.errors import CannotBegin, HomelabError
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
-from homelab.runtime.clock import Clock, SystemClock, ended_like_ctrl_c
-from homelab.runtime.invocation import reading
+from homelab.runtime.clock import Clock, SystemClock, handle_termination_signals
+from homelab.runtime.invocation import use_env_file
 
 NO_REQUEST = RequestByName()
 NO_TERMINAL = "there is no terminal to ask on"
@@ -43,9 +43,9 @@ class App:
         Proxmox is contacted only if the request names a VM by its VMID.
         """
         settings = config.load(self.env_file, self.via)
-        with ended_like_ctrl_c():
+        with handle_termination_signals():
             if needs_vmids(settings, request):
-                yield with_vmids_looked_up(settings, request, self.via, self.report, self.clock)
+                yield resolve_request_by_vmid(settings, request, self.via, self.report, self.clock)
             else:
                 yield config.with_request(settings, request)
 
@@ -64,21 +64,21 @@ def run_command(name: str, args: Namespace, clock: Clock | None, ask: Ask | None
     command = COMMANDS[name].load()
     report = Report(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose)
     app = App(report, clock or SystemClock(), ask, args.env, Via(args.via))
-    with reading(args.env):  # commands in messages name the same file
+    with use_env_file(args.env):  # commands in messages name the same file
         return report.exit_code_of(lambda: int(command.run(args, app)))
 
 
-def can_ask(ask: Ask | None) -> bool:
+def can_prompt(ask: Ask | None) -> bool:
     """Return True if there is a terminal, or a callback that answers prompts."""
     return ask is not None or (sys.stdin is not None and sys.stdin.isatty())
 
 
-def typed(question: str, ask: Ask | None, no_terminal_error: HomelabError) -> str:
+def prompt_text(question: str, ask: Ask | None, no_terminal_error: HomelabError) -> str:
     """Prompt the user and return the stripped answer, which is empty at the end of input.
 
     Raise `no_terminal_error` if the user cannot be prompted.
     """
-    if not can_ask(ask):
+    if not can_prompt(ask):
         raise no_terminal_error
     try:
         return (ask or input)(question).strip()
@@ -86,9 +86,9 @@ def typed(question: str, ask: Ask | None, no_terminal_error: HomelabError) -> st
         return ""
 
 
-def agrees(question: str, ask: Ask | None) -> bool:
+def prompt_yes_no(question: str, ask: Ask | None) -> bool:
     """Return True if the user answers y or yes. Raise CannotBegin if there is no terminal."""
     no_terminal_error = CannotBegin(
         "nothing was changed", f"{NO_TERMINAL}: {question}", "add --yes to do it without a question"
     )
-    return typed(f"{question} [y/N] ", ask, no_terminal_error).lower() in ("y", "yes")
+    return prompt_text(f"{question} [y/N] ", ask, no_terminal_error).lower() in ("y", "yes")

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from homelab.cli.command_table import COMMANDS
 from homelab.model.settings import RequestByName, Via
-from homelab.runtime.invocation import as_called, version
+from homelab.runtime.invocation import program_command, version
 
-VM_NAME = "the VM, by its node, its name or its VMID"
-SKIP_SETUP_SCRIPT = "do not run VM_SETUP_SCRIPT on a new OS"
+VM_NAME_HELP = "the VM, by its node, its name or its VMID"
+SKIP_SETUP_SCRIPT_HELP = "do not run VM_SETUP_SCRIPT on a new OS"
 STDOUT = Path("/dev/stdout")
 """What `--output -` means."""
 
@@ -53,7 +53,7 @@ class CommandParser(argparse.ArgumentParser):
     def __init__(self, command: str, prog: str) -> None:
         super().__init__(prog=prog)
         self.command = command
-        self.read_words: Callable[[Sequence[str]], argparse.Namespace] = self.parse_args
+        self.parse_argv: Callable[[Sequence[str]], argparse.Namespace] = self.parse_args
         """Parses the command line, without the command's name. A command may replace it."""
         self.set_defaults(env=None, via=Via.AUTO.value, json=False, quiet=False, verbose=False)
 
@@ -62,9 +62,9 @@ class CommandParser(argparse.ArgumentParser):
         return [option for action in self._actions for option in action.option_strings]
 
 
-def add_usual_options(parser: argparse.ArgumentParser) -> None:
+def add_connection_options(parser: argparse.ArgumentParser) -> None:
     """Add --env, --verbose and --via, which every command that connects to Proxmox has."""
-    parser.add_argument("--env", type=path, metavar="FILE", help="read this file instead of .env")
+    parser.add_argument("--env", type=parse_path, metavar="FILE", help="read this file instead of .env")
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
     parser.add_argument(
         "--via",
@@ -83,14 +83,14 @@ def add_shared_options(
     shared options are parsed too, so that the error can say which command they belong to. With `takes_names`, a
     positional NAME means --node NAME.
     """
-    parser.prog = as_called()
+    parser.prog = program_command()
     parser.usage = f"%(prog)s {parser.command} [-h] [OPTIONS]"
     if takes_names:
         parser.usage += " [NAME ...]"
         parser.description = f"{parser.description}\n\nNAME is a node, or the name or VMID of its VM; default: all."
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.allow_abbrev = False
-    parser.read_words = partial(_parse_shared_options, parser, accepted={*listed, *hidden}, takes_names=takes_names)
+    parser.parse_argv = partial(_parse_shared_options, parser, accepted={*listed, *hidden}, takes_names=takes_names)
 
     def help_for(option: str, text: str) -> str:
         return text if option in listed else argparse.SUPPRESS
@@ -106,7 +106,7 @@ def add_shared_options(
         add(option, action="append", default=[], metavar="NAME", help=help_for(option, text))
     for option, text in (
         ("--dry-run", "show what would be done and change nothing"),
-        ("--skip-setup-script", SKIP_SETUP_SCRIPT),
+        ("--skip-setup-script", SKIP_SETUP_SCRIPT_HELP),
         ("--yes", "do not ask"),
     ):
         add(option, action="store_true", help=help_for(option, text))
@@ -122,7 +122,7 @@ def add_shared_options(
     verbosity.add_argument("--cron", action="store_true", help=help_for("--cron", unattended))
     verbosity.add_argument("--quiet", action="store_true", help="show only warnings, errors and what failed")
     verbosity.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
-    add("--env", type=path, metavar="FILE", help="read this file instead of searching for .env")
+    add("--env", type=parse_path, metavar="FILE", help="read this file instead of searching for .env")
     add(
         "--via",
         choices=[via.value for via in Via],
@@ -151,7 +151,7 @@ def _parse_shared_options(
     args, rest = parser.parse_known_args(argv)
     names = [word for word in rest if word != "--"]
     if unknown := next((word for word in names if word.startswith("-")), ""):
-        guess = suggest(unknown.partition("=")[0], parser.options)
+        guess = suggest_similar(unknown.partition("=")[0], parser.options)
         parser.error(f"unrecognized arguments: {' '.join(names)}{guess and '; '}{guess}")
     if names and (not takes_names or any(word in COMMANDS for word in names)):
         parser.error(f"unrecognized arguments: {' '.join(names)}")
@@ -166,13 +166,13 @@ def _parse_shared_options(
     return args
 
 
-def suggest(word: str, known: Iterable[str]) -> str:
+def suggest_similar(word: str, known: Iterable[str]) -> str:
     """Return a question such as `did you mean status?`, or an empty string if nothing is similar."""
     matches = [name for name in known if name.startswith(word)] or get_close_matches(word.lower(), list(known), 1)
     return f"did you mean {' or '.join(matches)}?" if word and matches else ""
 
 
-def path(text: str) -> Path:
+def parse_path(text: str) -> Path:
     """Convert an argument to a path. Expand ~, because the shell does not do so in --option=~/FILE."""
     try:
         return Path(text).expanduser()
@@ -181,7 +181,7 @@ def path(text: str) -> Path:
 
 
 def _parse_output_path(text: str) -> Path:
-    return STDOUT if text == "-" else path(text)
+    return STDOUT if text == "-" else parse_path(text)
 
 
 class _ShowVersion(argparse.Action):

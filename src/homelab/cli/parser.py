@@ -6,11 +6,11 @@ import argparse
 from collections.abc import Sequence
 
 from homelab.cli.command_table import COMMANDS, PLAN, RUN, format_overview
-from homelab.cli.options import RUN_OPTIONS, CommandParser, add_shared_options, suggest
-from homelab.runtime.invocation import as_called
+from homelab.cli.options import RUN_OPTIONS, CommandParser, add_shared_options, suggest_similar
+from homelab.runtime.invocation import program_command
 
 HELP = "help"
-PLANNED = ("upgrade", "renew", "backup")
+PLANNABLE_COMMANDS = ("upgrade", "renew", "backup")
 """The commands for which `plan COMMAND` is another name for `COMMAND --dry-run`."""
 _OPTIONS_WITH_VALUE = ("--env", "--via", "--output", "--node", "--replace", "--force-replace", "--allow-data-loss")
 """Options whose value may look like a command, as a node called demo does."""
@@ -21,24 +21,24 @@ def parse_arguments(arguments: Sequence[str], prog: str = "") -> tuple[str, argp
 
     Raises SystemExit as argparse does: 0 after --help, 2 on wrong usage.
     """
-    argv = in_plain_form(arguments)
+    argv = expand_aliases(arguments)
     index = _find_command_index(argv)
     if index is None:
-        return RUN, _TopLevelParser().read_words(argv)
+        return RUN, _TopLevelParser().parse_argv(argv)
     name = argv.pop(index)
     if name not in COMMANDS:
-        _TopLevelParser().error(f"{name} is not a command; {suggest(name, COMMANDS) or '--help lists them'}")
-    return name, build_parser(name, prog).read_words(argv)
+        _TopLevelParser().error(f"{name} is not a command; {suggest_similar(name, COMMANDS) or '--help lists them'}")
+    return name, build_parser(name, prog).parse_argv(argv)
 
 
 def build_parser(name: str, prog: str = "") -> CommandParser:
     """Import the command and return its parser."""
-    parser = CommandParser(name, prog or f"{as_called()} {name}")
+    parser = CommandParser(name, prog or f"{program_command()} {name}")
     COMMANDS[name].load().add_arguments(parser)
     return parser
 
 
-def in_plain_form(arguments: Sequence[str]) -> list[str]:
+def expand_aliases(arguments: Sequence[str]) -> list[str]:
     """Expand aliases: `plan renew` becomes `renew --dry-run`, and `help status` becomes `status --help`."""
     argv = list(arguments)
     index = _find_command_index(arguments)
@@ -50,7 +50,7 @@ def in_plain_form(arguments: Sequence[str]) -> list[str]:
     rest = argv[index + 2 :]
     if command == HELP:
         return [*following, "--help"]
-    if command == PLAN and following and following[0] in PLANNED:
+    if command == PLAN and following and following[0] in PLANNABLE_COMMANDS:
         return [*before, *following, "--dry-run", *rest]
     return argv
 
@@ -69,7 +69,7 @@ class _TopLevelParser(CommandParser):
     """The parser for a command line without a command. It takes the options of `run`; its help lists the commands."""
 
     def __init__(self) -> None:
-        super().__init__(RUN, as_called())
+        super().__init__(RUN, program_command())
         add_shared_options(self, *RUN_OPTIONS, "--dry-run")
         self.usage = "%(prog)s [-h] [--version] [COMMAND] [OPTIONS]"
 

@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from homelab.config import node_names
 from homelab.context import Context, opened
-from homelab.context.lifecycle import secrets_in
+from homelab.context.lifecycle import collect_secrets
 from homelab.errors import CannotBegin, ConfigError, HomelabError, NodeFailed
 from homelab.health_checker import VMHealthChecker
-from homelab.health_checker.vm_lookup import Inventory, vm_of_node
+from homelab.health_checker.vm_lookup import VmInventory, find_node_vm
 from homelab.main import Managers
 from homelab.model import NodeFacts, Verdict
 from homelab.model.settings import Config, RequestByName, Via
@@ -17,10 +17,10 @@ from homelab.report import Report
 from homelab.runtime.clock import Clock
 
 
-def with_vmids_looked_up(config: Config, by_name: RequestByName, via: Via, report: Report, clock: Clock) -> Config:
+def resolve_request_by_vmid(config: Config, by_name: RequestByName, via: Via, report: Report, clock: Clock) -> Config:
     """Look up the VMIDs in Proxmox and return the config with the request. Raise CannotBegin for an unknown name."""
     silent_report = Report(is_cron=True)  # the command itself prints the same warnings later
-    report.hide(*secrets_in(config, silent_report))
+    report.hide(*collect_secrets(config, silent_report))
     with opened(config, via, silent_report, clock, is_dry_run=True) as context:
         vmids = _find_vmids(context.config, _create_health_checker(context).inventory())
     try:
@@ -29,7 +29,7 @@ def with_vmids_looked_up(config: Config, by_name: RequestByName, via: Via, repor
         raise CannotBegin(*error.problems[0]) from error
 
 
-def named_vm(context: Context, command: str, name: str) -> NodeFacts:
+def find_named_vm(context: Context, command: str, name: str) -> NodeFacts:
     """Return the facts of the node that the name refers to. Its `vm` is None only if it certainly has no VM.
 
     Raise CannotBegin for an unknown name, and HomelabError if the VM's state cannot be determined.
@@ -38,9 +38,9 @@ def named_vm(context: Context, command: str, name: str) -> NodeFacts:
     health = _create_health_checker(context)
     inventory = health.inventory()
     vmids = _find_vmids(config, inventory)
-    number = node_names.node_numbers(config, vmids).get(name.lower())
+    number = node_names.node_numbers_by_name(config, vmids).get(name.lower())
     if number is None:
-        raise CannotBegin(*node_names.unknown_name(config, command, name, vmids))
+        raise CannotBegin(*node_names.unknown_name_problem(config, command, name, vmids))
     if problem := next((node.problems[0] for node in config.dropped if node.number == number), None):
         raise NodeFailed(*problem)
     facts = health.observe_node(next(node for node in config.nodes if node.number == number), inventory)
@@ -53,7 +53,7 @@ def _create_health_checker(context: Context) -> VMHealthChecker:
     return Managers.create(context).health
 
 
-def _find_vmids(config: Config, inventory: Inventory) -> dict[int, int]:
+def _find_vmids(config: Config, inventory: VmInventory) -> dict[int, int]:
     """Return the VMID of each node's VM by node number. A node is omitted if two VMs have its VM's name.
 
     Raise HomelabError if the VMs cannot be listed.
@@ -63,6 +63,6 @@ def _find_vmids(config: Config, inventory: Inventory) -> dict[int, int]:
     vmids = {}
     for node in config.nodes:
         with suppress(NodeFailed):
-            if row := vm_of_node(node, inventory):
+            if row := find_node_vm(node, inventory):
                 vmids[node.number] = row.vmid
     return vmids

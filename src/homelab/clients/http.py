@@ -35,7 +35,7 @@ SEND_RETRIES = 2
 """How often `send` retries a connection that could not be established."""
 ATTEMPTS = 4
 FIRST_PAUSE_S = 1.0
-LONGEST_PAUSE_S = 10.0
+MAX_PAUSE_S = 10.0
 CHUNK_BYTES = 1 << 20
 MIN_BYTES_PER_S = 50_000
 SLOW_START_S = 60.0
@@ -50,42 +50,42 @@ TEMPORARY_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 HTML_PREFIXES = (b"<!doctype html", b"<html")
 
 
-class NotFetched(HomelabError):
+class DownloadFailed(HomelabError):
     """The download failed, or returned something other than the expected file."""
 
 
-class TemporaryFailure(NotFetched):
+class TemporaryDownloadFailure(DownloadFailed):
     """A failure that may be transient, so the download is retried."""
 
 
-class Source(NamedTuple):
+class DownloadSource(NamedTuple):
     """The URL to download, and the setting to name in errors."""
 
     url: str
     setting: str = "ISO_URL"
 
-    def failed(self, why: str) -> NotFetched:
-        return NotFetched(f"download of {self.url}", why, f"set {self.setting} to an address that has the file")
+    def failed(self, why: str) -> DownloadFailed:
+        return DownloadFailed(f"download of {self.url}", why, f"set {self.setting} to an address that has the file")
 
-    def wrong_checksum(self, actual: str, expected: str) -> NotFetched:
+    def wrong_checksum(self, actual: str, expected: str) -> DownloadFailed:
         cure = f"set {self.setting} to a mirror that has it whole"
         if self.setting == "ISO_URL":
             cure = "compare IMAGE_SHA256 with the SHA256SUMS beside it, or remove it; else set ISO_URL to a mirror"
-        return NotFetched(f"download of {self.url}", f"its sha256 is {actual}, wanted {expected}", cure)
+        return DownloadFailed(f"download of {self.url}", f"its sha256 is {actual}, wanted {expected}", cure)
 
-    def interrupted(self, why: str) -> TemporaryFailure:
+    def interrupted(self, why: str) -> TemporaryDownloadFailure:
         cure = f"run again; if it stays so, set {self.setting} to another mirror or check HTTPS_PROXY"
-        return TemporaryFailure(f"download of {self.url}", why, cure)
+        return TemporaryDownloadFailure(f"download of {self.url}", why, cure)
 
 
-class Beginning(NamedTuple):
+class FilePrefix(NamedTuple):
     """The first bytes of a file, and its full size, which is 0 if the server does not report it."""
 
     content: bytes
     total_bytes: int
 
 
-class Small(NamedTuple):
+class SmallFile(NamedTuple):
     """A small file, and the time of its Last-Modified header in Unix seconds."""
 
     content: bytes
@@ -133,7 +133,7 @@ class _PartialFile(NamedTuple):
 
 
 def fetch(
-    source: Source,
+    source: DownloadSource,
     target: Path,
     *,
     sha256: str | None = None,
@@ -152,9 +152,9 @@ def fetch(
     def attempt() -> int:
         nonlocal partial
         try:
-            private_files.make_folder(target.parent)
+            private_files.create_directory(target.parent)
             with _open_locked(partial, f"download of {source.url}", clock, say) as (partial, file):
-                if sha256 is not None and is_whole(target, sha256):
+                if sha256 is not None and has_sha256(target, sha256):
                     partial.remove()
                     return target.stat().st_size
                 return _finish_download(source, partial, file, sha256, on_progress)
@@ -162,7 +162,7 @@ def fetch(
             with suppress(OSError):
                 partial.remove()
             cure = f"free some space there, or make {target.parent} writable"
-            raise NotFetched(f"file {target}", error.strerror or str(error), cure) from error
+            raise DownloadFailed(f"file {target}", error.strerror or str(error), cure) from error
 
     return _retry(attempt, clock)
 
@@ -175,33 +175,33 @@ def fetch_text(url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: s
     try:
         return fetch_small(url, max_bytes=max_bytes, clock=clock, setting=setting).content.decode()
     except UnicodeDecodeError as error:
-        raise Source(url, setting).failed("it is no text") from error
+        raise DownloadSource(url, setting).failed("it is no text") from error
 
 
 def fetch_small(
     url: str, *, max_bytes: int = 1_000_000, clock: Clock, setting: str = "ISO_URL", attempts: int = ATTEMPTS
-) -> Small:
+) -> SmallFile:
     """Download a small file, such as SHA256SUMS. Raises DownloadFailed on failure, or if it is too large or is HTML."""
-    source = Source(url, setting)
+    source = DownloadSource(url, setting)
 
-    def attempt() -> Small:
+    def attempt() -> SmallFile:
         data = bytearray()
         with _get(source) as response:
             for chunk in _read_chunks(source, response):
                 data += chunk
                 if len(data) > max_bytes:
                     raise source.failed(f"it is larger than {max_bytes} bytes, so it is something else")
-            return Small(bytes(data), _modified_at(response))
+            return SmallFile(bytes(data), _modified_at(response))
 
     return _retry(attempt, clock, attempts)
 
 
-def first_bytes(url: str, count: int) -> Beginning:
+def fetch_prefix(url: str, count: int) -> FilePrefix:
     """Download the first bytes of a file: at least `count`, unless it is shorter.
 
     Not retried. Raises DownloadFailed.
     """
-    source = Source(url)
+    source = DownloadSource(url)
     data = bytearray()
     with _get(source, {"Range": f"bytes=0-{count - 1}"}, (PARTIAL,)) as response:
         for chunk in _read_chunks(source, response):
@@ -209,7 +209,7 @@ def first_bytes(url: str, count: int) -> Beginning:
             if len(data) >= count:
                 break
         total = re.fullmatch(r"bytes \d+-\d+/(\d+)", response.headers.get("Content-Range", ""))
-        return Beginning(bytes(data), int(total[1]) if total else _content_length(response))
+        return FilePrefix(bytes(data), int(total[1]) if total else _content_length(response))
 
 
 def send(method: str, url: str, **content: Any) -> str:
@@ -227,20 +227,20 @@ def send(method: str, url: str, **content: Any) -> str:
                 method, url, timeout=SEND_TIMEOUT_S, allow_redirects=False, stream=True, **content
             )
     except (requests.RequestException, OSError, ValueError) as error:
-        return short_reason(error)
+        return describe_error(error)
     return "" if response.status_code < 300 else f"it answered {response.status_code} {response.reason}"
 
 
-def sha256_of(path: Path) -> str:
+def hash_file(path: Path) -> str:
     """Return the file's SHA-256 in hex. Raises OSError."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def is_whole(path: Path, sha256: str) -> bool:
+def has_sha256(path: Path, sha256: str) -> bool:
     """Return whether the file exists and has this SHA-256."""
     try:
-        return sha256_of(path) == sha256.lower()
+        return hash_file(path) == sha256.lower()
     except OSError:
         return False
 
@@ -286,7 +286,7 @@ def _try_lock(file: BufferedRandom) -> bool:
 
 
 def _finish_download(
-    source: Source,
+    source: DownloadSource,
     partial: _PartialFile,
     file: BufferedRandom,
     sha256: str | None,
@@ -312,7 +312,7 @@ def _finish_download(
             partial.remove()
 
 
-def remove_others(target: Path, pattern: str, clock: Clock) -> None:
+def remove_other_versions(target: Path, pattern: str, clock: Clock) -> None:
     """Remove the other files next to `target` that match `pattern`, and partial files unchanged for a day."""
     directory = target.parent
     cutoff = clock.now() - ABANDONED_AFTER_S
@@ -325,7 +325,7 @@ def remove_others(target: Path, pattern: str, clock: Clock) -> None:
 
 
 def _download_remainder(
-    source: Source, partial: _PartialFile, file: BufferedRandom, on_progress: Callable[[int, int], None] | None
+    source: DownloadSource, partial: _PartialFile, file: BufferedRandom, on_progress: Callable[[int, int], None] | None
 ) -> tuple[int, str]:
     """Download to the end of the file and flush it to disk.
 
@@ -359,7 +359,7 @@ def _download_remainder(
     return position, digest.hexdigest()
 
 
-def _resume_offset(source: Source, partial: _PartialFile, response: Response, existing_bytes: int) -> int:
+def _resume_offset(source: DownloadSource, partial: _PartialFile, response: Response, existing_bytes: int) -> int:
     """Return the file offset at which the response starts: `existing_bytes`, or 0 if it is the whole file."""
     content_range = response.headers.get("Content-Range", "")
     if response.status_code == 200:
@@ -373,7 +373,9 @@ def _resume_offset(source: Source, partial: _PartialFile, response: Response, ex
 
 
 @contextmanager
-def _get(source: Source, headers: Mapping[str, str] | None = None, accepted: Sequence[int] = ()) -> Iterator[Response]:
+def _get(
+    source: DownloadSource, headers: Mapping[str, str] | None = None, accepted: Sequence[int] = ()
+) -> Iterator[Response]:
     """Send a GET through the proxies of the environment.
 
     Raises DownloadFailed unless the status is 200 or `accepted`.
@@ -397,10 +399,10 @@ def _get(source: Source, headers: Mapping[str, str] | None = None, accepted: Seq
         raise source.failed(why) from None
     except requests.exceptions.SSLError as error:
         cure = "check the clock here; behind a proxy that opens TLS, set REQUESTS_CA_BUNDLE to its CA"
-        why = f"its certificate is not trusted: {short_reason(error)}"
-        raise NotFetched(f"download of {source.url}", why, cure) from error
+        why = f"its certificate is not trusted: {describe_error(error)}"
+        raise DownloadFailed(f"download of {source.url}", why, cure) from error
     except requests.RequestException as error:
-        raise source.interrupted(f"no connection: {short_reason(error)}") from error
+        raise source.interrupted(f"no connection: {describe_error(error)}") from error
     with response:
         if response.status_code in TEMPORARY_STATUSES:
             raise source.interrupted(f"the server answered {response.status_code} {response.reason}")
@@ -409,7 +411,7 @@ def _get(source: Source, headers: Mapping[str, str] | None = None, accepted: Seq
         yield response
 
 
-def _read_chunks(source: Source, response: Response) -> Iterator[bytes]:
+def _read_chunks(source: DownloadSource, response: Response) -> Iterator[bytes]:
     """Yield the body in chunks.
 
     Raises DownloadFailed if the body is HTML, arrives too slowly, or is shorter than Content-Length (which urllib3
@@ -428,7 +430,7 @@ def _read_chunks(source: Source, response: Response) -> Iterator[bytes]:
             if time.monotonic() - started_at > SLOW_START_S + done_bytes / MIN_BYTES_PER_S:
                 raise source.interrupted(f"slower than {MIN_BYTES_PER_S // 1000} kB/s: {done_bytes} bytes so far")
     except HTTPError as error:
-        raise source.interrupted(f"cut off after {done_bytes} bytes: {short_reason(error)}") from error
+        raise source.interrupted(f"cut off after {done_bytes} bytes: {describe_error(error)}") from error
 
 
 def _content_length(response: Response) -> int:
@@ -448,16 +450,16 @@ def _retry(attempt: Callable[[], Result], clock: Clock, attempts: int = ATTEMPTS
     import tenacity
 
     retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception_type(TemporaryFailure),
+        retry=tenacity.retry_if_exception_type(TemporaryDownloadFailure),
         stop=tenacity.stop_after_attempt(attempts),
-        wait=tenacity.wait_exponential(multiplier=FIRST_PAUSE_S, max=LONGEST_PAUSE_S),
+        wait=tenacity.wait_exponential(multiplier=FIRST_PAUSE_S, max=MAX_PAUSE_S),
         sleep=clock.sleep,
         reraise=True,
     )
     return retrying(attempt)
 
 
-def short_reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return the message of the innermost error in a requests exception, which holds the actual reason."""
     inner: BaseException = error
     while True:
@@ -484,16 +486,16 @@ class DownloadCache(NamedTuple):
         return path.open("rb")
 
     def text(self, name: str) -> str:
-        """Return the text that `keep_text` stored, or an empty string if it cannot be read."""
+        """Return the text that `save_text` stored, or an empty string if it cannot be read."""
         try:
             return (self.folder / name).read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError):
             return ""
 
-    def keep_text(self, name: str, text: str) -> None:
+    def save_text(self, name: str, text: str) -> None:
         """Store a text for later runs. Failures are ignored."""
         if self.is_read_only:
             return
         with suppress(OSError):
-            private_files.make_folder(self.folder)
-            private_files.write_whole(self.folder / name, text)
+            private_files.create_directory(self.folder)
+            private_files.write_atomically(self.folder / name, text)

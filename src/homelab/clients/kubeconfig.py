@@ -19,10 +19,10 @@ from homelab.runtime import private_files
 
 
 KINDS = ("clusters", "contexts", "users")
-PROGRAMS = ("exec", "auth-provider")
+AUTH_PLUGIN_KEYS = ("exec", "auth-provider")
 
 
-class Access(NamedTuple):
+class Credentials(NamedTuple):
     """The credentials of one context. `source` is the kubeconfig file, for messages."""
 
     source: Path
@@ -55,9 +55,9 @@ class _NamedEntry(NamedTuple):
             raise _unusable_error(self.file, f"its {key} cannot be read: {error.strerror}") from error
 
 
-def read_access(
+def read_credentials(
     files: Sequence[Path], hosts: Sequence[str], is_known: Callable[[str], bool] = lambda _: False
-) -> Access | None:
+) -> Credentials | None:
     """Return the credentials of the context whose server is one of `hosts`, or otherwise of the current context.
 
     Return None if no file exists. Files are merged as kubectl merges them: the first definition of a name or of the
@@ -109,16 +109,16 @@ def _choose_context(
     current_context = contexts.get(current)
     matching = [context for context in contexts.values() if host_of(context) in hosts]
     with_known_ca = list(filter(has_known_ca, matching))
-    if contexts.get(CONTEXT) in with_known_ca:
-        return contexts[CONTEXT]
+    if contexts.get(CONTEXT_NAME) in with_known_ca:
+        return contexts[CONTEXT_NAME]
     matching = with_known_ca or matching
     if not matching or current_context in matching:
         return current_context
     return matching[0]
 
 
-def _read_credentials(cluster: _NamedEntry, user: _NamedEntry) -> Access:
-    for program in PROGRAMS:
+def _read_credentials(cluster: _NamedEntry, user: _NamedEntry) -> Credentials:
+    for program in AUTH_PLUGIN_KEYS:
         if user.values.get(program):
             raise _unusable_error(user.file, f"its user logs in by a program ({program}), and homelab runs none")
     ca_pem = cluster.content("certificate-authority")
@@ -129,7 +129,7 @@ def _read_credentials(cluster: _NamedEntry, user: _NamedEntry) -> Access:
     token = user.text("token")
     if not (certificate and key) and not token:
         raise _unusable_error(user.file, "its user has neither a client certificate nor a token")
-    return Access(user.file, ca_pem, certificate, Secret(key) if key else None, Secret(token) if token else None)
+    return Credentials(user.file, ca_pem, certificate, Secret(key) if key else None, Secret(token) if token else None)
 
 
 def _load_file(file: Path) -> Mapping[str, Any] | None:
@@ -178,7 +178,7 @@ def _unusable_error(file: Path, why: str) -> HomelabError:
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-CONTEXT = "homelab"
+CONTEXT_NAME = "homelab"
 """The name of the cluster, user and context in the user's kubeconfig.
 
 If it is taken, `homelab-2` and so on are used.
@@ -196,7 +196,7 @@ class NewContext(NamedTuple):
         return self.document.get("current-context") == self.name
 
 
-def access_in(text: str, source: Path) -> Access:
+def parse_credentials(text: str, source: Path) -> Credentials:
     """Return the credentials in the admin kubeconfig that k3s writes. `source` is its name in messages."""
     document = _parse(text, source)
     entries = {kind: _merge_entries({source: document}, kind) for kind in KINDS}
@@ -214,22 +214,22 @@ def add_context(path: Path, text: str, url: str, merged: Sequence[Path] = ()) ->
     import yaml
 
     existing = _load_file(path) or {"apiVersion": "v1", "kind": "Config"}
-    new = with_context(dict(existing), _parse(text, Path("k3s.yaml")), url, path, _read_other_files(path, merged))
+    new = merge_context(dict(existing), _parse(text, Path("k3s.yaml")), url, path, _read_other_files(path, merged))
     try:
-        private_files.make_folder(path.resolve().parent)
-        private_files.write_whole(path.resolve(), yaml.safe_dump(new.document, sort_keys=False))
+        private_files.create_directory(path.resolve().parent)
+        private_files.write_atomically(path.resolve(), yaml.safe_dump(new.document, sort_keys=False))
     except OSError as error:
         cure = "name another file with --output"
         raise HomelabError(f"{path} cannot be written", error.strerror or type(error).__name__, cure) from error
     return new
 
 
-def with_cluster_alone(text: str, url: str) -> str:
+def render_standalone(text: str, url: str) -> str:
     """Return a kubeconfig for only the cluster at `url`, with the credentials from the k3s kubeconfig `text`."""
     import yaml
 
     source = Path("k3s.yaml")
-    new = with_context({"apiVersion": "v1", "kind": "Config"}, _parse(text, source), url, source)
+    new = merge_context({"apiVersion": "v1", "kind": "Config"}, _parse(text, source), url, source)
     return yaml.safe_dump(new.document, sort_keys=False)
 
 
@@ -243,7 +243,7 @@ def is_current(files: Sequence[Path], text: str, url: str) -> bool:
         context = _merge_entries(documents, "contexts").get(_current_context_name(documents))
         cluster = _merge_entries(documents, "clusters").get(context.text("cluster")) if context else None
         if cluster and cluster.text("server") == url:
-            return cluster.content("certificate-authority") == access_in(text, Path("k3s.yaml")).authority_pem
+            return cluster.content("certificate-authority") == parse_credentials(text, Path("k3s.yaml")).authority_pem
     return False
 
 
@@ -260,7 +260,7 @@ def _read_other_files(path: Path, merged: Sequence[Path]) -> list[Mapping[str, A
     return documents
 
 
-def with_context(
+def merge_context(
     document: dict[str, Any],
     new: Mapping[str, Any],
     url: str,
@@ -281,7 +281,7 @@ def with_context(
     }
     all_documents = (document, *other_documents)
     taken = {str(entry.get("name")) for other in all_documents for kind in KINDS for entry in other.get(kind) or []}
-    candidates = [CONTEXT, *(f"{CONTEXT}-{number}" for number in range(2, len(taken) + 3))]
+    candidates = [CONTEXT_NAME, *(f"{CONTEXT_NAME}-{number}" for number in range(2, len(taken) + 3))]
     name = next((candidate for candidate in candidates if _is_same_access(entries, candidate, values)), "")
     if not name:
         name = next(candidate for candidate in candidates if candidate not in taken)
@@ -317,7 +317,7 @@ def _values_of(entries: Mapping[str, Sequence[Mapping[str, Any]]], kind: str, na
 # --- the file that kubectl reads by default ---------------------------------------------------------------------------
 
 
-class DefaultFile(NamedTuple):
+class DefaultKubeconfig(NamedTuple):
     """~/.kube/config. homelab creates it only if it is missing, and replaces or deletes only a file that it wrote.
 
     The first line holds a checksum of the rest of the file and of `env_id`. Any edit therefore makes it the user's
@@ -338,7 +338,7 @@ class DefaultFile(NamedTuple):
         """Replace the managed file or create one, and return whether it was written. Raises HomelabError on failure."""
         try:
             if self.is_ours():
-                private_files.write_whole(self.path, self._add_checksum_line(kubeconfig))
+                private_files.write_atomically(self.path, self._add_checksum_line(kubeconfig))
             elif may_create and not (self.path.exists() or self.path.is_symlink()):
                 private_files.write_new(self.path, self._add_checksum_line(kubeconfig))
             else:

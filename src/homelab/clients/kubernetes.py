@@ -8,9 +8,9 @@ import tempfile
 import urllib3
 from urllib3.exceptions import HTTPError, ReadTimeoutError, SSLError
 
-from homelab.clients.kubeconfig import Access
+from homelab.clients.kubeconfig import Credentials
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
-from homelab.runtime.urls import with_port
+from homelab.runtime.urls import join_host_port
 
 CONNECT_TIMEOUT_S = 3.0
 READ_TIMEOUT_S = 10.0
@@ -21,15 +21,15 @@ class UntrustedServer(Unreachable):
     """The server's certificate was not issued by the CA in the kubeconfig."""
 
 
-def url_at(address: str) -> str:
+def build_api_url(address: str) -> str:
     """Return the API URL of the server at an address."""
-    return f"https://{with_port(address, 6443)}"
+    return f"https://{join_host_port(address, 6443)}"
 
 
 class KubernetesApi:
     """Sends requests to any server of the kubeconfig's cluster. Credentials are sent only after the TLS check."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Credentials) -> None:
         """Create a client. Raises HomelabError if the certificates or the key in the kubeconfig are invalid."""
         self._source = access.source
         self._headers = {"Authorization": f"Bearer {access.token.reveal()}"} if access.token else {}
@@ -60,7 +60,7 @@ class KubernetesApi:
         return response.data.decode(errors="replace")
 
 
-def _create_tls_context(access: Access) -> ssl.SSLContext:
+def _create_tls_context(access: Credentials) -> ssl.SSLContext:
     """Create the TLS context. Raises HomelabError if the certificates or the key in the kubeconfig are invalid.
 
     VERIFY_X509_STRICT, the default since Python 3.13, is disabled because the CAs of older k3s releases lack a key

@@ -17,7 +17,7 @@ from homelab.model.settings import is_address
 
 CONNECT_TIMEOUT_S = 5.0
 NAME_NOT_KNOWN = "name not known"
-NAME_NOT_ANSWERED = "the name server does not answer"
+DNS_TIMED_OUT = "the name server does not answer"
 POLL_INTERVAL_S = 0.2
 """How often to check for attempts that have timed out."""
 
@@ -26,7 +26,7 @@ Endpoint = tuple[str, int]
 
 
 @dataclass(slots=True)
-class Probes:
+class TcpProber:
     """Tries to connect to endpoints and stores the results. Uses real time, also in tests with a simulated clock."""
 
     timeout_s: float = CONNECT_TIMEOUT_S
@@ -66,7 +66,7 @@ class Probes:
 
     def try_again(self, endpoints: Collection[Endpoint]) -> None:
         """Retry these endpoints in parallel, and wait for the results."""
-        retry = Probes(self.timeout_s)
+        retry = TcpProber(self.timeout_s)
         retry.start(endpoints)
         retry.wait_until(retry.all_done)
         for endpoint, address in dict(retry._addresses).items():
@@ -93,10 +93,10 @@ class Probes:
     def trouble(self, endpoint: Endpoint) -> str:
         """Return why the connection to an endpoint failed."""
         is_looked_up = is_address(endpoint[0]) or endpoint[0] in self._looked_up
-        return self._errors.get(endpoint, self._timeout_message if is_looked_up else NAME_NOT_ANSWERED)
+        return self._errors.get(endpoint, self._timeout_message if is_looked_up else DNS_TIMED_OUT)
 
     def is_unresolved(self, endpoint: Endpoint) -> bool:
-        return self.trouble(endpoint) in (NAME_NOT_KNOWN, NAME_NOT_ANSWERED)
+        return self.trouble(endpoint) in (NAME_NOT_KNOWN, DNS_TIMED_OUT)
 
     def _resolve_and_connect(self, host: str, ports: Sequence[int]) -> None:
         try:
@@ -125,7 +125,7 @@ class Probes:
             for endpoint, addresses in targets.items():
                 for address in addresses:
                     try:
-                        attempt = begin_connecting(address, endpoint[1])
+                        attempt = start_connecting(address, endpoint[1])
                     except OSError as error:
                         record_failure(endpoint, (error.strerror or str(error)).lower())
                     else:
@@ -160,7 +160,7 @@ class Probes:
             self._changed.notify_all()
 
 
-def begin_connecting(address: str, port: int) -> socket.socket:
+def start_connecting(address: str, port: int) -> socket.socket:
     """Return a non-blocking socket that becomes writable once it has connected or failed. Raises OSError."""
     family, kind, _, _, socket_address = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
     attempt = socket.socket(family, kind)
@@ -178,7 +178,7 @@ def _connect_error(attempt: socket.socket) -> str:
     return os.strerror(error_number).lower() if error_number else ""
 
 
-def first_resolvable(names: Sequence[str], limit_s: float) -> str:
+def find_resolvable_name(names: Sequence[str], limit_s: float) -> str:
     """Return the first of these names that resolves within `limit_s`, or an empty string. Connects to nothing."""
     is_resolved: dict[str, bool] = {}
     finished = {name: threading.Event() for name in names}

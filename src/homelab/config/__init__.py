@@ -4,16 +4,23 @@ keys.py has the table of all keys.
 """
 
 from homelab.config.env_file import example
-from homelab.config.loader import file_id, is_found_by_itself, load, messages, path_for_new, without_file
+from homelab.config.loader import (
+    choose_new_env_path,
+    file_id,
+    is_default_file,
+    load,
+    load_message_config,
+    load_without_file,
+)
 from homelab.config.node_names import with_request
 
 __all__ = [
+    "choose_new_env_path",
     "example",
     "file_id",
-    "is_found_by_itself",
+    "is_default_file",
     "load",
-    "messages",
-    "path_for_new",
+    "load_message_config",
+    "load_without_file",
     "with_request",
-    "without_file",
 ]

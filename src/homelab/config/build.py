@@ -24,21 +24,21 @@ from homelab.config.parsers import (
 )
 from homelab.errors import ConfigError, Problem
 from homelab.model.settings import (
-    USUAL_BACKUPS,
+    DEFAULT_BACKUP_CONFIG,
     ApiConfig,
     Config,
     DroppedNode,
     GuestConfig,
     ImageConfig,
     K3sConfig,
-    MessageConfig,
     NodeConfig,
+    NotificationConfig,
     Policy,
     ScriptSource,
     SigningKey,
     SshConfig,
     Via,
-    each_package_once,
+    deduplicate_packages,
     is_address,
 )
 
@@ -55,7 +55,7 @@ _LOOKS_SECRET = re.compile(
 )
 
 
-class Texts(NamedTuple):
+class RawValues(NamedTuple):
     """The unparsed values by key. They include the environment variables of other programs."""
 
     by_key: Mapping[str, str]
@@ -118,7 +118,7 @@ class Texts(NamedTuple):
 # --- the keys of a node -----------------------------------------------------------------------------------------------
 
 
-class Entry(NamedTuple):
+class NodeEntry(NamedTuple):
     """The parsed keys of one node."""
 
     number: int
@@ -145,12 +145,12 @@ class Entry(NamedTuple):
 # --- node numbers -----------------------------------------------------------------------------------------------------
 
 
-def node_numbers(texts: Texts) -> list[int]:
+def list_node_numbers(texts: RawValues) -> list[int]:
     """Return the n of every NODE_n that is set, in ascending order."""
     return sorted(int(number) for number in _numbers_in_keys(texts) if _is_node_number(number))
 
 
-def invalid_numbers(texts: Texts) -> list[Problem]:
+def find_invalid_numbers(texts: RawValues) -> list[Problem]:
     """Return a problem for each NODE_n whose number is out of range or has leading zeros."""
     return [
         Problem(f"NODE_{number} is not read", "the numbers of nodes go from 1 to 9999", "give the node another number")
@@ -159,9 +159,9 @@ def invalid_numbers(texts: Texts) -> list[Problem]:
     ]
 
 
-def number_warnings(texts: Texts) -> list[str]:
+def number_warnings(texts: RawValues) -> list[str]:
     """Return warnings about skipped numbers, and about the keys of a node whose NODE_n is not set."""
-    numbers = node_numbers(texts)
+    numbers = list_node_numbers(texts)
     unused: dict[int, list[str]] = {}
     for key in sorted(filter(texts.get, texts.by_key)):
         name, _, number = key.rpartition("_")
@@ -181,7 +181,7 @@ def number_warnings(texts: Texts) -> list[str]:
     return warnings
 
 
-def _numbers_in_keys(texts: Texts) -> list[str]:
+def _numbers_in_keys(texts: RawValues) -> list[str]:
     return [key.removeprefix("NODE_") for key in texts.by_key if re.fullmatch("NODE_[0-9]+", key) and texts.get(key)]
 
 
@@ -192,19 +192,19 @@ def _is_node_number(number: str) -> bool:
 # --- each node --------------------------------------------------------------------------------------------------------
 
 
-def read_entries(texts: Texts, general: Mapping[str, Any]) -> list[Entry]:
+def read_entries(texts: RawValues, general: Mapping[str, Any]) -> list[NodeEntry]:
     """Return an entry for each NODE_n. A key such as VM_DISK_SIZE_n defaults to the value of VM_DISK_SIZE."""
     defaults = {key.name: general.get(key.name.removesuffix("_n"), key.default_value) for key in NODE_KEYS}
-    entries = [_read_entry(texts, number, defaults, general["VM_NAME_TEMPLATE"]) for number in node_numbers(texts)]
+    entries = [_read_entry(texts, number, defaults, general["VM_NAME_TEMPLATE"]) for number in list_node_numbers(texts)]
     _add_duplicate_problems(texts, entries)
     return entries
 
 
-def _read_entry(texts: Texts, number: int, defaults: Mapping[str, Any], name_template: str) -> Entry:
+def _read_entry(texts: RawValues, number: int, defaults: Mapping[str, Any], name_template: str) -> NodeEntry:
     values, invalid = texts.parsed(NODE_KEYS, defaults, number)
     general_packages = defaults["CLOUD_PACKAGES_n"] or ()
     node_packages = values["CLOUD_PACKAGES_n"] or ()
-    values["CLOUD_PACKAGES_n"] = each_package_once([*general_packages, *node_packages])
+    values["CLOUD_PACKAGES_n"] = deduplicate_packages([*general_packages, *node_packages])
     scripts = {"VM_SETUP_SCRIPT": defaults["VM_SETUP_SCRIPT_n"]}
     if texts.get(f"VM_SETUP_SCRIPT_{number}"):
         scripts[f"VM_SETUP_SCRIPT_{number}"] = values["VM_SETUP_SCRIPT_n"]
@@ -225,10 +225,10 @@ def _read_entry(texts: Texts, number: int, defaults: Mapping[str, Any], name_tem
             problems.append(
                 Problem(what, f"with VM_NAME_TEMPLATE {error.why}", f"set VM_NAME_{number} to {error.wanted}")
             )
-    return Entry(number, values, problems, address_problem, is_vm_named)
+    return NodeEntry(number, values, problems, address_problem, is_vm_named)
 
 
-def _add_duplicate_problems(texts: Texts, entries: Iterable[Entry]) -> None:
+def _add_duplicate_problems(texts: RawValues, entries: Iterable[NodeEntry]) -> None:
     """Add a problem to each node that has the name, VMID or VM name of an earlier one."""
     taken: dict[tuple[str, object], str] = {}
 
@@ -253,7 +253,7 @@ def _add_duplicate_problems(texts: Texts, entries: Iterable[Entry]) -> None:
         entry.problems.extend(same_node or same_vm)
 
 
-def node_config(entry: Entry, api_port: int) -> NodeConfig:
+def build_node_config(entry: NodeEntry, api_port: int) -> NodeConfig:
     """Build the settings of a node that has no problems. `api_port` is used if NODE_HOST_n has no port."""
     fields = {key.fills.removeprefix("node."): entry.values[key.name] for key in NODE_KEYS}
     host, node_api_port = fields["host"] or (None, None)
@@ -267,11 +267,11 @@ def node_config(entry: Entry, api_port: int) -> NodeConfig:
     return NodeConfig(number=entry.number, **fields)
 
 
-def dropped_node(entry: Entry) -> DroppedNode:
+def build_dropped_node(entry: NodeEntry) -> DroppedNode:
     return DroppedNode(entry.number, entry.node or f"NODE_{entry.number}", tuple(entry.problems))
 
 
-def address_problems(texts: Texts, entries: Sequence[Entry], general: Mapping[str, Any]) -> list[Problem]:
+def find_address_problems(texts: RawValues, entries: Sequence[NodeEntry], general: Mapping[str, Any]) -> list[Problem]:
     """Return a problem for each static address that is invalid, or that `.env` also assigns to another machine."""
     problems = [entry.address_problem for entry in entries if entry.address_problem and entry.values["NODE_ENABLED_n"]]
     enabled = [entry for entry in entries if entry.values["NODE_ENABLED_n"] and not entry.address_problem]
@@ -323,7 +323,7 @@ SECTIONS = {
     "image": ImageConfig,
     "k3s": K3sConfig,
     "policy": Policy,
-    "messages": MessageConfig,
+    "messages": NotificationConfig,
 }
 """The fields of Config that are groups of settings, with their types."""
 TOKEN_KEYS = ("API_TOKEN", "API_TOKEN_FILE")
@@ -333,7 +333,7 @@ TOKEN_WANTED = (
 )
 
 
-def build(texts: Texts, via: Via) -> Config:
+def build(texts: RawValues, via: Via) -> Config:
     """Parse and check all keys. A node whose own keys are invalid is left out of the run.
 
     Raises ConfigError for any other problem, or if no node is left.
@@ -341,7 +341,7 @@ def build(texts: Texts, via: Via) -> Config:
     texts, warnings = without_legacy_mistakes(texts)
     defaults = {key.name: key.default_value for key in GENERAL_KEYS}
     values, invalid = texts.parsed(GENERAL_KEYS, defaults)
-    for key, error in contradictions(texts, values):
+    for key, error in find_contradictions(texts, values):
         invalid[key] = texts.invalid(key, error)
         values[key] = defaults[key]
     token_problems, token_warnings = check_token(texts, invalid, via)
@@ -350,28 +350,28 @@ def build(texts: Texts, via: Via) -> Config:
     problems += [
         *token_problems,
         *invalid.values(),
-        *missing_keys(texts, values),
-        *invalid_numbers(texts),
-        *address_problems(texts, entries, values),
+        *find_missing_keys(texts, values),
+        *find_invalid_numbers(texts),
+        *find_address_problems(texts, entries, values),
     ]
     if problems or all(entry.problems for entry in entries):
         raise ConfigError([*problems, *(problem for entry in entries for problem in entry.problems)])
-    combined, more_warnings = combined_fields(texts, values)
+    combined, more_warnings = combine_fields(texts, values)
     fields = {key.fills: values[key.name] for key in GENERAL_KEYS if key.fills} | combined
     return Config(
-        nodes=tuple(node_config(entry, values["PROXMOX_PORT"]) for entry in entries if not entry.problems),
-        dropped=tuple(dropped_node(entry) for entry in entries if entry.problems),
+        nodes=tuple(build_node_config(entry, values["PROXMOX_PORT"]) for entry in entries if not entry.problems),
+        dropped=tuple(build_dropped_node(entry) for entry in entries if entry.problems),
         warnings=(*warnings, *token_warnings, *number_warnings(texts), *more_warnings),
         **{field: value for field, value in fields.items() if "." not in field},
         **{section: kind(**_fields_in(section, fields)) for section, kind in SECTIONS.items()},
     )
 
 
-def messages_in(texts: Texts) -> MessageConfig:
+def build_message_config(texts: RawValues) -> NotificationConfig:
     """Return the notification settings, even if other keys are invalid."""
     keys = [key for key in GENERAL_KEYS if key.fills.startswith("messages.")]
     values, _ = texts.parsed(keys, dict.fromkeys(key.name for key in keys))
-    return MessageConfig(**_fields_in("messages", {key.fills: values[key.name] for key in keys}))
+    return NotificationConfig(**_fields_in("messages", {key.fills: values[key.name] for key in keys}))
 
 
 def _fields_in(section: str, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -380,7 +380,7 @@ def _fields_in(section: str, fields: Mapping[str, Any]) -> dict[str, Any]:
     return {path.removeprefix(prefix): value for path, value in fields.items() if path.startswith(prefix)}
 
 
-def without_legacy_mistakes(texts: Texts) -> tuple[Texts, list[str]]:
+def without_legacy_mistakes(texts: RawValues) -> tuple[RawValues, list[str]]:
     """Drop invalid values that older versions never checked, so that old files still work.
 
     Return the remaining values and any warnings. This drops entries of PVE_IPS that are not hosts, and UBUNTU_IMG_URL
@@ -397,7 +397,7 @@ def without_legacy_mistakes(texts: Texts) -> tuple[Texts, list[str]]:
     return texts._replace(by_key={**texts.by_key, **ignored, "PVE_IPS": ",".join(usable)}), warnings
 
 
-def check_token(texts: Texts, invalid: dict[str, Problem], via: Via) -> tuple[list[Problem], list[str]]:
+def check_token(texts: RawValues, invalid: dict[str, Problem], via: Via) -> tuple[list[Problem], list[str]]:
     """Return the problems and warnings about the API token, and remove the token keys from `invalid`.
 
     With --via ssh, which needs no token, every problem becomes a warning.
@@ -414,11 +414,11 @@ def check_token(texts: Texts, invalid: dict[str, Problem], via: Via) -> tuple[li
     return problems, []
 
 
-def contradictions(texts: Texts, values: Mapping[str, Any]) -> Iterator[tuple[str, BadValue]]:
+def find_contradictions(texts: RawValues, values: Mapping[str, Any]) -> Iterator[tuple[str, BadValue]]:
     """Yield the keys whose values are valid on their own but conflict with other keys."""
     template = values["VM_NAME_TEMPLATE"]
     sums_url = values["IMAGE_SHA256SUMS_URL"]
-    using_template = [f"NODE_{number}" for number in node_numbers(texts) if not texts.get(f"VM_NAME_{number}")]
+    using_template = [f"NODE_{number}" for number in list_node_numbers(texts) if not texts.get(f"VM_NAME_{number}")]
     if "{node" not in template and len(using_template) > 1:
         why = f"it gives the VMs of {', '.join(using_template)} the same name"
         yield "VM_NAME_TEMPLATE", BadValue(why, "a name with {node} in it, such as k3s-vm-{node}")
@@ -427,7 +427,7 @@ def contradictions(texts: Texts, values: Mapping[str, Any]) -> Iterator[tuple[st
         yield "IMAGE_SHA256SUMS_URL", BadValue("over http:// anybody on the way can change the list", expected)
 
 
-def missing_keys(texts: Texts, values: Mapping[str, Any]) -> Iterator[Problem]:
+def find_missing_keys(texts: RawValues, values: Mapping[str, Any]) -> Iterator[Problem]:
     """Yield a problem for each key that is not set although another key requires it."""
     pair = ("IMAGE_SIGNING_KEY", "IMAGE_SIGNING_FINGERPRINT")
     for missing, other in (pair, pair[::-1]):
@@ -442,7 +442,7 @@ def missing_keys(texts: Texts, values: Mapping[str, Any]) -> Iterator[Problem]:
             yield Problem("ISO_NAME is not set", why, f"set ISO_NAME to {error.wanted}")
 
 
-def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def combine_fields(texts: RawValues, values: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Return the fields of Config that depend on several keys or on existing files, and warnings about them."""
     warnings = []
     key_path = values["SSH_KEY_PATH"]
@@ -472,7 +472,7 @@ def combined_fields(texts: Texts, values: Mapping[str, Any]) -> tuple[dict[str, 
         "image.name": values["ISO_NAME"] or _name_in_url(values),
         "image.signing_key": SigningKey(signing_key, fingerprint) if signing_key else None,
         "k3s.existing_servers": values["K3S_EXISTING_NODE_IP"] or (),
-        "backup": values["BACKUP_DIR"] or USUAL_BACKUPS,
+        "backup": values["BACKUP_DIR"] or DEFAULT_BACKUP_CONFIG,
     }, warnings
 
 
@@ -492,7 +492,7 @@ def _default_public_keys(private_key: Path | None, warnings: list[str]) -> tuple
     for candidates in (configured, default_paths):
         for path in filter(files.is_file, candidates):
             try:
-                keys_by_file[path] = files.public_keys_in(path)
+                keys_by_file[path] = files.read_public_key_file(path)
                 break
             except BadValue as error:
                 warnings.append(f"{path} is not used as public key: {error.why}")

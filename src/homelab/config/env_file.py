@@ -39,7 +39,7 @@ _VALID_KEY = re.compile(r"\s*(?:export\s+)?'?(?P<key>[A-Z]\w*)'?\s*(?P<sign>=?)"
 """A key at the start of a line as python-dotenv reads it."""
 
 
-def number_of(key: str) -> str:
+def node_number_of(key: str) -> str:
     """Return the node number at the end of a key such as STORAGE_1, or an empty string if it has none."""
     match = _NODE_SUFFIX.search(key)
     return match[0][1:] if match else ""
@@ -55,7 +55,7 @@ def _is_placeholder(key: str) -> bool:
     return match is not None and f"{match['name']}_n" in NAMES
 
 
-def corrected_key(key: str) -> str | None:
+def correct_key(key: str) -> str | None:
     """Return the correct spelling, such as NODE_1 for node_1, NODE-1 or NODE_01.
 
     Return None if it is not a known key.
@@ -64,7 +64,7 @@ def corrected_key(key: str) -> str | None:
     return name if is_known(name) else None
 
 
-def with_corrected_keys(text: str) -> tuple[str, dict[int, str]]:
+def correct_keys(text: str) -> tuple[str, dict[int, str]]:
     """Correct lines such as `node_1=`, `NODE_01=`, `NODE-1=`, `NODE_1:` and `set NODE_1=`.
 
     Returns the new text, and the corrected keys by line number. A key without a number is left alone if the file also
@@ -75,8 +75,8 @@ def with_corrected_keys(text: str) -> tuple[str, dict[int, str]]:
     changed = {}
     for index, line in enumerate(lines):
         match = _ASSIGNMENT.fullmatch(line)
-        key = corrected_key(match["key"]) if match else None
-        if match and key and key != valid_keys[index] and (number_of(key) or key not in valid_keys):
+        key = correct_key(match["key"]) if match else None
+        if match and key and key != valid_keys[index] and (node_number_of(key) or key not in valid_keys):
             lines[index] = f"{key}={match['value'].strip()}"
             changed[index + 1] = key
     return "\n".join(lines), changed
@@ -88,7 +88,7 @@ def _assigned_key(line: str) -> str | None:
     return match["key"] if match and match["sign"] else None
 
 
-def known_keys_in(text: str) -> list[str]:
+def find_known_keys(text: str) -> list[str]:
     """Return the known keys at the start of lines.
 
     A key without a number could be an ordinary word. It counts only if it is followed by `=` or by a single value, as
@@ -100,10 +100,10 @@ def known_keys_in(text: str) -> list[str]:
 
 def _is_setting(match: re.Match[str]) -> bool:
     value = match.string[match.end() :].partition("#")[0]
-    return bool(number_of(match["key"])) or len(value.split()) == 1
+    return bool(node_number_of(match["key"])) or len(value.split()) == 1
 
 
-def similar(keys: Iterable[str]) -> dict[str, str]:
+def find_similar_keys(keys: Iterable[str]) -> dict[str, str]:
     """Map each unknown key to the known key that it resembles.
 
     Skip keys that are reported separately, such as NODE1.
@@ -129,7 +129,7 @@ MAX_FILE_BYTES = 256 * 1024
 SECRET_KEYS = ("API_TOKEN", "CLOUD_PASSWORD", "PING_URL", "NOTIFY_URL")
 
 
-class Line(NamedTuple):
+class EnvLine(NamedTuple):
     """One assignment of the file."""
 
     number: int
@@ -140,7 +140,7 @@ class Line(NamedTuple):
 class EnvFile(NamedTuple):
     """A parsed `.env` file."""
 
-    lines: tuple[Line, ...] = ()
+    lines: tuple[EnvLine, ...] = ()
     problems: tuple[Problem, ...] = ()
     """Problems with known keys."""
     unreadable: tuple[Problem, ...] = ()
@@ -197,15 +197,15 @@ def read(path: Path) -> EnvFile:
     """
     from dotenv.parser import parse_stream
 
-    text, corrected = with_corrected_keys(_read_text(path))
-    problems = [misspelled(f"{path}, line {number}", key) for number, key in corrected.items()]
-    lines: list[Line] = []
+    text, corrected = correct_keys(_read_text(path))
+    problems = [misspelled_key_problem(f"{path}, line {number}", key) for number, key in corrected.items()]
+    lines: list[EnvLine] = []
     unreadable: list[Problem] = []
     for binding in parse_stream(StringIO(text)):
         original = binding.original.string
         leading_whitespace = original.removesuffix(original.lstrip())
         number = binding.original.line + leading_whitespace.count("\n")
-        known_keys = known_keys_in(original.strip())
+        known_keys = find_known_keys(original.strip())
         if binding.error:
             problem = _unreadable(path, number, "it is not KEY=value, or a quote is not closed")
             if known_keys:
@@ -221,11 +221,11 @@ def read(path: Path) -> EnvFile:
                 cure = "save the file as UTF-8, or type the value anew"
                 problems.append(Problem(f"{path}, line {number} is not UTF-8", why, cure))
                 value = files.as_windows_1252(value)
-            lines.append(Line(number, binding.key, value))
+            lines.append(EnvLine(number, binding.key, value))
     duplicates, warnings = _duplicate_keys(path, lines)
     if any(line.key in SECRET_KEYS and line.value.strip() for line in lines):
         warnings += files.warning_if_shared(str(path), path)
-    problems += [*lost_nodes(path, lines), *unnumbered_keys(path, lines), *duplicates]
+    problems += [*find_malformed_node_keys(path, lines), *find_unnumbered_keys(path, lines), *duplicates]
     return EnvFile(tuple(lines), tuple(problems), tuple(unreadable), tuple(warnings))
 
 
@@ -235,7 +235,7 @@ def _read_text(path: Path) -> str:
         with path.open("rb") as stream:
             data = stream.read(MAX_FILE_BYTES + 1)
         if len(data) <= MAX_FILE_BYTES:
-            return files.decoded(data)
+            return files.decode_text(data)
         why = f"it is larger than {MAX_FILE_BYTES} bytes"
     except FileNotFoundError as error:
         why = str(error.strerror)
@@ -250,13 +250,13 @@ def _read_text(path: Path) -> str:
     raise ConfigError([Problem(f"{path} cannot be read", why, cure)])
 
 
-def misspelled(where: str, key: str) -> Problem:
+def misspelled_key_problem(where: str, key: str) -> Problem:
     """Return the problem to report for a misspelling of `key`. `where` names the line or variable."""
-    alternative = ", or remove it" if number_of(key) else f"; if another program reads it, add the line {key}="
+    alternative = ", or remove it" if node_number_of(key) else f"; if another program reads it, add the line {key}="
     return Problem(f"{where} is not read", f"the correct spelling is {key}=", f"write {key}=... there{alternative}")
 
 
-def similar_key(path: Path | None, key: str, intended: str, *, is_error: bool) -> Problem:
+def similar_key_problem(path: Path | None, key: str, intended: str, *, is_error: bool) -> Problem:
     """Return the problem to report for an unknown key that resembles a known one but may belong to another program."""
     alternative = f"; if another program reads it, add the line {intended}=" if is_error else ""
     return Problem(
@@ -264,7 +264,7 @@ def similar_key(path: Path | None, key: str, intended: str, *, is_error: bool) -
     )
 
 
-def lost_nodes(path: Path, lines: Sequence[Line]) -> list[Problem]:
+def find_malformed_node_keys(path: Path, lines: Sequence[EnvLine]) -> list[Problem]:
     """Return a problem for each key such as NODE= or NODE1=, whose node would be left out of the run.
 
     Another program may read such a key. It is therefore accepted if a NODE_n has the same value, or if the intended
@@ -278,11 +278,11 @@ def lost_nodes(path: Path, lines: Sequence[Line]) -> list[Problem]:
         value = line.value.strip()
         intended = f"NODE_{match[1] or free}" if match else ""
         if match and value and value not in nodes.values() and intended not in nodes:
-            problems.append(similar_key(path, line.key, intended, is_error=True))
+            problems.append(similar_key_problem(path, line.key, intended, is_error=True))
     return problems
 
 
-def unnumbered_keys(path: Path, lines: Sequence[Line]) -> list[Problem]:
+def find_unnumbered_keys(path: Path, lines: Sequence[EnvLine]) -> list[Problem]:
     """Return one problem for all keys such as NODE_N that were pasted from the manual without a number.
 
     Return no problem if the same node also has a numbered key.
@@ -299,7 +299,7 @@ def unnumbered_keys(path: Path, lines: Sequence[Line]) -> list[Problem]:
     return [Problem(what, "the last letter stands for a node's number", f"write {number_hint}: {intended}")]
 
 
-def _node_values(lines: Iterable[Line]) -> dict[str, str]:
+def _node_values(lines: Iterable[EnvLine]) -> dict[str, str]:
     return {line.key: line.value.strip() for line in lines if re.fullmatch(r"NODE_\d+", line.key)}
 
 
@@ -311,12 +311,12 @@ def _unreadable(path: Path, number: int, why: str) -> Problem:
     return Problem(f"{path}, line {number} cannot be read", why, "correct the line, or begin it with # to skip it")
 
 
-def _duplicate_keys(path: Path, lines: Iterable[Line]) -> tuple[list[Problem], list[str]]:
+def _duplicate_keys(path: Path, lines: Iterable[EnvLine]) -> tuple[list[Problem], list[str]]:
     """Return the problems and warnings about known keys that are set more than once.
 
     Different values for a node's key are a problem, because its block was probably copied without changing the number.
     """
-    by_key: dict[str, list[Line]] = {}
+    by_key: dict[str, list[EnvLine]] = {}
     for line in lines:
         if is_known(line.key):
             by_key.setdefault(line.key, []).append(line)
@@ -324,7 +324,7 @@ def _duplicate_keys(path: Path, lines: Iterable[Line]) -> tuple[list[Problem], l
     warnings = []
     for key, assignments in by_key.items():
         non_empty = [line for line in assignments if line.value.strip()]
-        if number_of(key) and len({line.value for line in non_empty}) > 1:
+        if node_number_of(key) and len({line.value for line in non_empty}) > 1:
             cure = "give each node a number of its own, or remove all but one of these lines"
             why = f"it is set in lines {_format_line_numbers(non_empty)}"
             problems.append(Problem(f"{path}: {key} has several values", why, cure))
@@ -333,5 +333,5 @@ def _duplicate_keys(path: Path, lines: Iterable[Line]) -> tuple[list[Problem], l
     return problems, warnings
 
 
-def _format_line_numbers(lines: Iterable[Line]) -> str:
+def _format_line_numbers(lines: Iterable[EnvLine]) -> str:
     return ", ".join(str(line.number) for line in lines)

@@ -13,7 +13,7 @@ import shlex
 import stat
 from pathlib import Path
 
-from homelab.config.parsers import BadValue, api_token, extra_around_token
+from homelab.config.parsers import BadValue, api_token, describe_token_extras
 from homelab.model.settings import ApiToken, BackupConfig
 
 MAX_FILE_BYTES = 4 * 1024**2
@@ -34,7 +34,7 @@ def home() -> Path:
         return Path("/")
 
 
-def as_typed(path: Path) -> str:
+def format_for_shell(path: Path) -> str:
     """Format the path for a shell command: quoted, and with `~` for the home directory."""
     try:
         return f"~/{shlex.quote(str(path.relative_to(home())))}"
@@ -42,7 +42,7 @@ def as_typed(path: Path) -> str:
         return shlex.quote(str(path))
 
 
-def identity(path: Path | None) -> str:
+def file_identity(path: Path | None) -> str:
     """Return eight hex digits that are the same for every path to a file, which need not exist. None gives ""."""
     return hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:8] if path else ""
 
@@ -71,13 +71,13 @@ def read_text(path: Path) -> str:
     if not stat.S_ISREG(path.stat().st_mode):
         raise OSError(errno.EINVAL, "it is not a regular file")
     with path.open("rb") as stream:
-        return as_windows_1252(decoded(stream.read(MAX_FILE_BYTES)))
+        return as_windows_1252(decode_text(stream.read(MAX_FILE_BYTES)))
 
 
 # --- encodings --------------------------------------------------------------------------------------------------------
 
 
-def decoded(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode UTF-8, or UTF-16 with a byte-order mark, and convert line ends to `\\n`.
 
     Bytes that are not UTF-8 become surrogates, as in os.environ. Raises UnicodeDecodeError for binary data, recognized
@@ -129,7 +129,7 @@ def file_path(text: str) -> Path:
     return Path(text)
 
 
-def backup_place(text: str) -> BackupConfig:
+def backup_dir(text: str) -> BackupConfig:
     """Parse a directory or `off`. Relative paths are rejected, because scheduled runs start in another directory."""
     if text.lower() == "off":
         return BackupConfig(is_scheduled=False)
@@ -155,7 +155,7 @@ def token_file(text: str) -> ApiToken:
     """Read the API token from a file that contains nothing else."""
     expected = "the path of a file that holds user@realm!tokenid=secret and nothing else"
     content = _content(file_path(text), expected).strip()
-    if extra := extra_around_token(content):
+    if extra := describe_token_extras(content):
         raise BadValue(f"the file has {extra}", expected)
     try:
         return api_token(content)
@@ -189,10 +189,10 @@ def openpgp_key(text: str) -> str:
 def public_keys(text: str) -> tuple[str, Path]:
     """Return the OpenSSH public keys in a file, one per line, and the file's path."""
     path = file_path(text)
-    return public_keys_in(path), path
+    return read_public_key_file(path), path
 
 
-def public_keys_in(path: Path) -> str:
+def read_public_key_file(path: Path) -> str:
     """Return the file's keys, one per line, without comments and blank lines.
 
     Raises BadValue if any line is not a valid key, because nobody could log in to a VM with damaged keys.

@@ -121,7 +121,7 @@ KEYS = (
     Key("RENEW_WINDOW", "policy.renew_window", parsers.window, "02:00-05:00"),
     Key("KEEP_OLD_DISK_DAYS", "policy.keep_old_disk_days", whole_number(1, 3650, "days")),
     # --- backups
-    Key("BACKUP_DIR", "backup", files.backup_place),
+    Key("BACKUP_DIR", "backup", files.backup_dir),
     # --- notifications
     Key("PING_URL", "messages.ping_url", parsers.secret_url),
     Key("NOTIFY_URL", "messages.notify_url", parsers.secret_url),

@@ -9,10 +9,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from homelab.config import env_file, files
-from homelab.config.build import TOKEN_KEYS, Texts, build, messages_in
-from homelab.config.env_file import SECRET_KEYS, EnvFile, Line, corrected_key, is_known, number_of, similar
+from homelab.config.build import TOKEN_KEYS, RawValues, build, build_message_config
+from homelab.config.env_file import (
+    SECRET_KEYS,
+    EnvFile,
+    EnvLine,
+    correct_key,
+    find_similar_keys,
+    is_known,
+    node_number_of,
+)
 from homelab.errors import ConfigError, Problem
-from homelab.model.settings import Config, MessageConfig, Via
+from homelab.model.settings import Config, NotificationConfig, Via
 from homelab.runtime import invocation
 
 PROTECTING_KEYS = ("STOPPED_VM", "MAX_REPLACEMENTS")
@@ -33,7 +41,7 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     problems += [*file.problems, *misspelled]
     warnings = [*file.unreadable, *maybe_misspelled]
     try:
-        config = build(Texts(texts, _why_missing(path), path.absolute().parent if path else Path()), via)
+        config = build(RawValues(texts, _why_missing(path), path.absolute().parent if path else Path()), via)
     except ConfigError as error:
         if path is None and not any(key.startswith("NODE_") and is_known(key) for key in texts):
             raise ConfigError([*problems, _missing_file_problem()]) from None
@@ -56,21 +64,21 @@ def _missing_file_problem() -> Problem:
     return Problem("there is no .env", f"looked for {searched}", cure)
 
 
-def messages(named: Path | None) -> MessageConfig:
+def load_message_config(named: Path | None) -> NotificationConfig:
     """Return the notification settings for a run whose `.env` is invalid. They are empty if it cannot even be read."""
     try:
         path = env_file.file_to_read(named, os.environ)
-        return messages_in(Texts(_merge_sources(env_file.read(path).lines if path else (), os.environ)))
+        return build_message_config(RawValues(_merge_sources(env_file.read(path).lines if path else (), os.environ)))
     except ConfigError:
-        return MessageConfig()
+        return NotificationConfig()
 
 
 def file_id(named: Path | None) -> str:
     """Return an ID of the file that load() reads, which distinguishes several setups on one machine."""
-    return files.identity(env_file.file_to_read(named, os.environ))
+    return files.file_identity(env_file.file_to_read(named, os.environ))
 
 
-def path_for_new(named: Path | None) -> Path:
+def choose_new_env_path(named: Path | None) -> Path:
     """Return where `init` should write the first `.env`, so that load() finds it.
 
     Raises ConfigError if the file exists or cannot be written. If no file is named, also raises it if there is another
@@ -89,13 +97,13 @@ def path_for_new(named: Path | None) -> Path:
     return path
 
 
-def is_found_by_itself(path: Path) -> bool:
+def is_default_file(path: Path) -> bool:
     """Return whether load() would read this file without --env."""
     default_file = env_file.file_to_read(None, os.environ)
     return default_file is not None and default_file.absolute() == path
 
 
-def without_file(environment: Mapping[str, str] | None = None) -> tuple[Config, dict[str, str]]:
+def load_without_file(environment: Mapping[str, str] | None = None) -> tuple[Config, dict[str, str]]:
     """Return the configuration to use before `.env` exists, and the values of all known keys in the environment.
 
     Per-node keys are ignored, and the configuration has one placeholder node. Raises ConfigError.
@@ -104,9 +112,9 @@ def without_file(environment: Mapping[str, str] | None = None) -> tuple[Config, 
     if problems:
         raise ConfigError(problems)
     values = {key: text for key, text in environment.items() if is_known(key) and text.strip()}
-    general = {key: text for key, text in values.items() if not number_of(key)}
+    general = {key: text for key, text in values.items() if not node_number_of(key)}
     via = Via.AUTO if any(key in values for key in TOKEN_KEYS) else Via.SSH
-    return build(Texts({**general, "NODE_1": "pve", "STORAGE_1": "local"}), via), values
+    return build(RawValues({**general, "NODE_1": "pve", "STORAGE_1": "local"}), via), values
 
 
 def _with_corrected_keys(environment: Mapping[str, str]) -> tuple[Mapping[str, str], list[Problem]]:
@@ -114,22 +122,24 @@ def _with_corrected_keys(environment: Mapping[str, str]) -> tuple[Mapping[str, s
 
     Keys without a number may belong to other programs, and are not corrected.
     """
-    misspelled = {key: name for key in environment if number_of(key) and (name := corrected_key(key)) and name != key}
+    misspelled = {
+        key: name for key in environment if node_number_of(key) and (name := correct_key(key)) and name != key
+    }
     corrected = {name: environment[key] for key, name in misspelled.items()}
-    problems = [env_file.misspelled(f"{key} in the environment", name) for key, name in misspelled.items()]
+    problems = [env_file.misspelled_key_problem(f"{key} in the environment", name) for key, name in misspelled.items()]
     return {**corrected, **environment}, problems
 
 
-def _merge_sources(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str, str]:
+def _merge_sources(lines: Iterable[EnvLine], environment: Mapping[str, str]) -> dict[str, str]:
     """Return the values from all sources by key. API_TOKEN_FILE overrides a token in the systemd credentials."""
-    texts = {**expanded(lines, environment), **environment}
-    credentials = systemd_credentials(environment)
+    texts = {**expand_variables(lines, environment), **environment}
+    credentials = read_systemd_credentials(environment)
     if texts.get("API_TOKEN_FILE", "").strip():
         credentials.pop("API_TOKEN", None)
     return {**texts, **credentials, **environment}
 
 
-def expanded(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str, str]:
+def expand_variables(lines: Iterable[EnvLine], environment: Mapping[str, str]) -> dict[str, str]:
     """Return the values with ${NAME} and ${NAME:-default} expanded from the environment, or from earlier lines."""
     from dotenv.variables import parse_variables
 
@@ -140,7 +150,7 @@ def expanded(lines: Iterable[Line], environment: Mapping[str, str]) -> dict[str,
     return texts
 
 
-def systemd_credentials(environment: Mapping[str, str]) -> dict[str, str]:
+def read_systemd_credentials(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the secrets that LoadCredential= provides as files named after the key, in upper or lower case.
 
     Raises ConfigError if such a file cannot be read.
@@ -162,7 +172,7 @@ def _read_credential(path: Path) -> str:
 
 
 def _misspelled_keys(
-    path: Path | None, lines: Iterable[Line], texts: Mapping[str, str]
+    path: Path | None, lines: Iterable[EnvLine], texts: Mapping[str, str]
 ) -> tuple[list[Problem], list[Problem]]:
     """Return the errors and the warnings for unknown keys in the file that resemble a known key.
 
@@ -171,10 +181,10 @@ def _misspelled_keys(
     """
     errors: list[Problem] = []
     warnings: list[Problem] = []
-    numbers = {number_of(key) for key in texts if is_known(key)} - {""}
-    for key, name in similar(line.key for line in lines).items():
-        is_error = name not in texts and (number_of(name) in numbers or name in PROTECTING_KEYS)
-        problem = env_file.similar_key(path, key, name, is_error=is_error)
+    numbers = {node_number_of(key) for key in texts if is_known(key)} - {""}
+    for key, name in find_similar_keys(line.key for line in lines).items():
+        is_error = name not in texts and (node_number_of(name) in numbers or name in PROTECTING_KEYS)
+        problem = env_file.similar_key_problem(path, key, name, is_error=is_error)
         if is_error:
             errors.append(problem)
         else:

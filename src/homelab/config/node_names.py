@@ -12,7 +12,7 @@ from homelab.model.settings import Config, Operation, Request, RequestByName, Vm
 NO_VMIDS: Mapping[int, int] = MappingProxyType({})
 
 
-def node_numbers(config: Config, vmids: Mapping[int, int] = NO_VMIDS) -> dict[str, int]:
+def node_numbers_by_name(config: Config, vmids: Mapping[int, int] = NO_VMIDS) -> dict[str, int]:
     """Map every lower-case name of a node or its VM to the n of its NODE_n.
 
     `vmids` has the VMIDs that Proxmox reports, by node number, and overrides VMID_n. If a node and another node's VM
@@ -31,7 +31,7 @@ def node_numbers(config: Config, vmids: Mapping[int, int] = NO_VMIDS) -> dict[st
 
 def needs_vmids(config: Config, by_name: RequestByName) -> bool:
     """Return whether the request names a VMID that can only be resolved by querying Proxmox."""
-    number_by_name = node_numbers(config)
+    number_by_name = node_numbers_by_name(config)
     return any(name.isdigit() and name not in number_by_name for _, name in _names_with_options(by_name))
 
 
@@ -40,14 +40,16 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
 
     Raises ConfigError with every unknown name.
     """
-    number_by_name = node_numbers(config, vmids)
+    number_by_name = node_numbers_by_name(config, vmids)
     arguments = _names_with_options(by_name)
 
     def numbers(names: Iterable[str]) -> frozenset[int]:
         return frozenset(number_by_name[name.lower()] for name in names)
 
     if unknown := [
-        unknown_name(config, option, name, vmids) for option, name in arguments if name.lower() not in number_by_name
+        unknown_name_problem(config, option, name, vmids)
+        for option, name in arguments
+        if name.lower() not in number_by_name
     ]:
         raise ConfigError(unknown)
     undone = numbers(by_name.undone)
@@ -87,7 +89,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     return replace(config, request=request)
 
 
-def unknown_name(config: Config, option: str, name: str, vmids: Mapping[int, int] = NO_VMIDS) -> Problem:
+def unknown_name_problem(config: Config, option: str, name: str, vmids: Mapping[int, int] = NO_VMIDS) -> Problem:
     """Return the problem to report when the name after this option or command matches no node or VM."""
     nodes = {node.number: node.name for node in config.nodes} | {node.number: node.name for node in config.dropped}
     vms = [node.vm_name + (f" ({vmids[node.number]})" if node.number in vmids else "") for node in config.nodes]

@@ -14,8 +14,8 @@ from string import Formatter
 from typing import TypeVar
 from urllib.parse import SplitResult, urlsplit
 
-from homelab.model.settings import ZONE_LABEL, ApiToken, Secret, Window, is_address
-from homelab.runtime.urls import with_port
+from homelab.model.settings import ZONE_LABEL, ApiToken, Secret, TimeWindow, is_address
+from homelab.runtime.urls import join_host_port
 
 Member = TypeVar("Member", bound=Enum)
 
@@ -43,7 +43,7 @@ def check_characters(text: str) -> None:
         raise BadValue("the quotes around it are part of the value", "the same without quotes")
 
 
-def matching(pattern: str, why: str, wanted: str) -> Callable[[str], str]:
+def regex_parser(pattern: str, why: str, wanted: str) -> Callable[[str], str]:
     """Return a parser that accepts text which fully matches `pattern`."""
 
     def parse(text: str) -> str:
@@ -97,14 +97,14 @@ port = whole_number(1, 65_535)
 DAY_MINUTES = 24 * 60
 
 
-def window(text: str) -> Window:
+def window(text: str) -> TimeWindow:
     """Parse a daily time window, such as 02:00-05:00."""
     wanted = "two times of a day, such as 02:00-05:00"
     match = re.fullmatch(r"(\d\d?)(?:[:.](\d\d))?\s*[-\u2013]\s*(\d\d?)(?:[:.](\d\d))?", text)
     if not match:
         raise BadValue("it is not two times with a hyphen between them", wanted)
     hour, minute, last_hour, last_minute = (int(number or 0) for number in match.groups())
-    parsed = Window(60 * hour + minute, 60 * last_hour + last_minute)
+    parsed = TimeWindow(60 * hour + minute, 60 * last_hour + last_minute)
     if max(minute, last_minute) > 59 or max(parsed) > DAY_MINUTES:
         raise BadValue("a day has no such time", wanted)
     if parsed.since % DAY_MINUTES == parsed.until:
@@ -157,7 +157,7 @@ def disk_size(text: str) -> int:
     return size_bytes
 
 
-storage = matching(
+storage = regex_parser(
     r"[A-Za-z][A-Za-z0-9_.-]*[A-Za-z0-9]",
     "it is not a storage name",
     "the name of a storage as Proxmox lists it, such as local-zfs",
@@ -177,7 +177,7 @@ def bridges(text: str) -> tuple[str, ...]:
     return names
 
 
-cpu_type = matching(
+cpu_type = regex_parser(
     r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", "it is not a CPU type", "a CPU type of Proxmox, such as host or x86-64-v2-AES"
 )
 
@@ -233,14 +233,14 @@ def packages(text: str) -> tuple[str, ...]:
 
 # --- users, tokens, fingerprints --------------------------------------------------------------------------------------
 
-guest_user = matching(r"[a-z_][a-z0-9_-]{0,31}", "it is not a Linux user name", "a Linux user name, such as ubuntu")
-ssh_user = matching(r"[A-Za-z_][A-Za-z0-9_.@-]{0,63}", "it is not a user name", "a user name, such as root")
+guest_user = regex_parser(r"[a-z_][a-z0-9_-]{0,31}", "it is not a Linux user name", "a Linux user name, such as ubuntu")
+ssh_user = regex_parser(r"[A-Za-z_][A-Za-z0-9_.@-]{0,63}", "it is not a user name", "a user name, such as root")
 
 
 def api_token(text: str) -> ApiToken:
     """Parse `user@realm!tokenid=secret`; the secret may contain `!` and `=`."""
     wanted = "user@realm!tokenid=secret"
-    if extra := extra_around_token(text):
+    if extra := describe_token_extras(text):
         raise BadValue(f"it has {extra}", f"the token alone: {wanted}")
     match = re.fullmatch(r"([!-~]+?@[A-Za-z][A-Za-z0-9._-]*)!([A-Za-z][A-Za-z0-9._-]*)=([!-~]+)", text)
     if match is None:
@@ -249,7 +249,7 @@ def api_token(text: str) -> ApiToken:
     return ApiToken(user, token_id, Secret(secret))
 
 
-def extra_around_token(text: str) -> str:
+def describe_token_extras(text: str) -> str:
     """Describe quotes or the HTTP header's prefix that were copied with an API token; empty if there are none."""
     if any(quote in text for quote in _QUOTES):
         return "quotes in it, which are no part of a token"
@@ -350,7 +350,7 @@ def k3s_url(text: str) -> str:
         name, number = host_and_port((rest if separator else text).rstrip("/"))
     except BadValue as error:
         raise BadValue(error.why, wanted) from error
-    return f"https://{with_port(name, number or _K3S_PORT)}"
+    return f"https://{join_host_port(name, number or _K3S_PORT)}"
 
 
 def nameservers(text: str) -> str:
@@ -497,7 +497,7 @@ def openpgp_fingerprint(text: str) -> str:
 
 # --- k3s --------------------------------------------------------------------------------------------------------------
 
-k3s_version = matching(
+k3s_version = regex_parser(
     r"v[0-9]+\.[0-9]+\.[0-9]+(-rc[0-9]+)?\+k3s[0-9]+",
     "it is not a k3s release",
     "a k3s release as `k3s --version` prints it, such as v1.33.4+k3s1",

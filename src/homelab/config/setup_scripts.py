@@ -66,7 +66,7 @@ def normalize(data: bytes) -> bytes:
     if len(data) > MAX_BYTES:
         raise ValueError(f"the file is larger than {MAX_BYTES // 1024**2} MiB; let the script download large files")
     if files.is_utf_16(data) and b"\0\0" not in data:
-        data = files.decoded(data).encode("utf-8", "surrogateescape")
+        data = files.decode_text(data).encode("utf-8", "surrogateescape")
     if b"\0" in data:
         raise ValueError("the file is binary, UTF-32, or UTF-16 without a byte-order mark; save it as UTF-8 text")
     while data.startswith(codecs.BOM_UTF8):
@@ -91,4 +91,4 @@ def _read_bytes(source: ScriptSource) -> bytes:
 
 def _unusable(source: ScriptSource, why: str) -> UnusableScript:
     cure = f"fix the file or correct {source.key}; to continue without the script, add {SKIP_OPTION}"
-    return UnusableScript(f"the setup script {files.as_typed(source.path)} cannot be used", why, cure)
+    return UnusableScript(f"the setup script {files.format_for_shell(source.path)} cannot be used", why, cure)

@@ -17,26 +17,26 @@ from homelab.config import env_file, files
 _COMMENTED_OUT = re.compile(r"\s*#[#\s]*(?:export\s+)?(?P<key>[A-Z][A-Z0-9_]*)\s*=\s*[\"']?(?P<value>[^\"'#\n]*)")
 
 
-class Written(NamedTuple):
+class ExistingSettings(NamedTuple):
     """The known keys that already have a value in `.env` or the environment, and those in commented-out lines."""
 
     values: Mapping[str, str]
     commented_out: Mapping[str, str]
 
 
-def existing_file(named: Path | None) -> Path | None:
+def find_existing_file(named: Path | None) -> Path | None:
     """Return the `.env` that a run reads, or None if there is none."""
     path = env_file.file_to_read(named, os.environ)
     return path.absolute() if path and files.is_file(path) else None
 
 
-def written(path: Path | None) -> Written:
+def read_existing_settings(path: Path | None) -> ExistingSettings:
     """Return the settings in the file, if there is one, and in the environment. Raises ConfigError if unreadable."""
     lines = env_file.read(path).lines if path else ()
     values = {**{line.key: line.value for line in lines}, **os.environ}
-    text = files.decoded(path.read_bytes()) if path else ""
+    text = files.decode_text(path.read_bytes()) if path else ""
     comments = filter(None, map(_COMMENTED_OUT.match, text.splitlines()))
-    return Written(
+    return ExistingSettings(
         {key: value for key, value in values.items() if env_file.is_known(key) and value.strip()},
         {comment["key"]: comment["value"].strip() for comment in comments if env_file.is_known(comment["key"])},
     )
@@ -109,7 +109,7 @@ def with_lines(old: bytes, lines: Sequence[str]) -> bytes:
     newline = next((ending for ending in ("\r\n", "\n", "\r") if ending.encode(encoding) in old), "\n")
     if not old:
         separator = ""
-    elif files.decoded(old).endswith("\n"):
+    elif files.decode_text(old).endswith("\n"):
         separator = newline
     else:
         separator = newline * 2  # The first one completes the last line.
@@ -147,4 +147,4 @@ def with_key(text: str, key: str, value: str) -> str:
 
 def _decode_losslessly(data: bytes) -> str:
     """Decode without changing line ends or bytes that are not UTF-8. UTF-16 files are converted to UTF-8."""
-    return files.decoded(data) if files.is_utf_16(data) else data.decode("utf-8", "surrogateescape")
+    return files.decode_text(data) if files.is_utf_16(data) else data.decode("utf-8", "surrogateescape")

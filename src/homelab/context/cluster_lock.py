@@ -12,16 +12,16 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import HomelabError, Locked, Misunderstood, Refused, TimedOut, Undecided, Unreachable
 from homelab.runtime.clock import Clock
 from homelab.state.journal import Journal
-from homelab.state.vm_notes import read_stamp, stamp
+from homelab.state.vm_notes import format_time, parse_time
 
 POOL = "homelab-run"
-VALID_S = 1800
+LOCK_TTL_S = 1800
 RENEW_AFTER_S = 600
 COMMENT = re.compile(r"run of (?P<owner>\S+) until (?P<until>[0-9TZ:-]+)")
 
 
 @dataclass(slots=True)
-class RunMarker:
+class ClusterLock:
     """This run's lock on the Proxmox cluster."""
 
     pve: Proxmox
@@ -117,7 +117,7 @@ class RunMarker:
             self._renewed_at = self.clock.now()
 
     def _comment(self) -> str:
-        return f"homelab: run of {self.owner} until {stamp(self.clock.now() + VALID_S)}"
+        return f"homelab: run of {self.owner} until {format_time(self.clock.now() + LOCK_TTL_S)}"
 
     def _is_ours(self, comment: str) -> bool:
         match = COMMENT.search(comment)
@@ -130,5 +130,5 @@ class RunMarker:
             return False
         if self._is_ours(comment):
             return True
-        until = read_stamp(match["until"])
+        until = parse_time(match["until"])
         return until is not None and self.clock.now() > until

@@ -13,33 +13,33 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import FoundNodes, MembersHidden, find_nodes
-from homelab.clients.proxmox.vm_locks import Patience
+from homelab.clients.proxmox.discovery import DiscoveredNodes, MembersHidden, find_nodes
+from homelab.clients.proxmox.vm_locks import LockWait
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import Shells
+from homelab.clients.ssh.shell import SshPool
 from homelab.config.files import home
-from homelab.context.cluster_lock import RunMarker
-from homelab.context.privileges import all_missing
-from homelab.context.trust import Identities, Questions
+from homelab.context.cluster_lock import ClusterLock
+from homelab.context.privileges import missing_privileges_error
+from homelab.context.trust import Prompter, TrustManager
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable
 from homelab.model import ClusterStatus, RunResult
 from homelab.model.settings import Config, Request, Secret, Via, VmRequest
 from homelab.report import Report
-from homelab.report.report import News
+from homelab.report.report import UnreportedFilter
 from homelab.runtime.clock import Clock, InterruptibleClock, start_thread
 from homelab.state.directory import (
-    Cluster,
-    find_folder,
-    folder_by_identity,
-    holder,
+    ProxmoxClusterId,
+    create_state_dir,
+    find_state_dir,
+    find_state_dir_by_identity,
+    hold_lock,
     is_identified,
-    locked,
-    make_folder,
-    note_cluster,
-    owner,
+    read_lock_holder,
+    read_owner_id,
+    record_cluster,
 )
 from homelab.state.journal import Journal
-from homelab.state.reported import is_lock_due, unreported
+from homelab.state.reported import claim_daily_lock_report, select_unreported
 from homelab.state.trust_store import TrustStore
 
 RELEASE_AFTER_CTRL_C_S = 1.0
@@ -53,12 +53,12 @@ class Context:
     config: Config
     """The settings, with each node named as it is in Proxmox."""
     pve: Proxmox
-    shells: Shells
+    shells: SshPool
     report: Report
     clock: Clock
     """A clock whose waits end when the run is interrupted."""
     journal: Journal
-    marker: RunMarker
+    marker: ClusterLock
     folder: Path
     """The state directory of this Proxmox cluster."""
     cluster: ClusterStatus | None = None
@@ -96,16 +96,16 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
 
     Unless this is a dry run, raises Locked before contacting any node if another run is in progress.
     """
-    report.secrets = secrets_in(config, report)
+    report.secrets = collect_secrets(config, report)
     report.dropped(config)
-    identities = Identities(trust_store(report), None if is_dry_run else Questions(report), is_dry_run)
+    identities = TrustManager(open_trust_store(report), None if is_dry_run else Prompter(report), is_dry_run)
     cluster = _configured_cluster(config)
-    dir_by_name = state_folder(config)
+    dir_by_name = locate_state_dir(config)
     with (
         _open_journal(dir_by_name, clock, report, is_dry_run=is_dry_run) as first_journal,
         report.show_steps(clock.now),
         report.details(),
-        shells_for(config, identities) as shells,
+        create_ssh_pool(config, identities) as shells,
     ):
         report.news = _unreported_filter(first_journal, config)
         with report.at_work(text="looking for the nodes"):
@@ -113,22 +113,22 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
         pve = Proxmox(discovered.links, clock)
         if not is_identified(dir_by_name, cluster) or first_journal.unfinished():
             cluster = cluster._replace(identity=_read_cluster_identity(pve))
-        state_dir = folder_by_identity(state_root(), dir_by_name, cluster)
+        state_dir = find_state_dir_by_identity(state_root(), dir_by_name, cluster)
         other_journal = (
             None if state_dir == dir_by_name else _open_journal(state_dir, clock, report, is_dry_run=is_dry_run)
         )
         with other_journal or nullcontext(first_journal) as journal:
             report.news = _unreported_filter(journal, config)
             if not is_dry_run:
-                note_cluster(state_dir, cluster)
-            cluster_lock = RunMarker(pve, clock, journal.owner, report.note, journal)
+                record_cluster(state_dir, cluster)
+            cluster_lock = ClusterLock(pve, clock, journal.owner, report.note, journal)
             interruptible_clock = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
             release_timeout_s = None
             try:
                 yield Context(
                     config=discovered.config,
                     pve=Proxmox(
-                        discovered.links, clock, cluster_lock.write, Patience(interruptible_clock, report.progress)
+                        discovered.links, clock, cluster_lock.write, LockWait(interruptible_clock, report.progress)
                     ),
                     shells=shells,
                     report=report,
@@ -137,7 +137,7 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
                     marker=cluster_lock,
                     folder=state_dir,
                     cluster=discovered.status,
-                    own_macs=own_macs(),
+                    own_macs=read_local_macs(),
                     unreached=discovered.problems,
                     silent=discovered.silent,
                 )
@@ -154,12 +154,12 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
 
 
 def _find_nodes(
-    config: Config, via: Via, shells: Shells, report: Report, clock: Clock, identities: Identities
-) -> FoundNodes:
+    config: Config, via: Via, shells: SshPool, report: Report, clock: Clock, identities: TrustManager
+) -> DiscoveredNodes:
     """Find the nodes. If the API token may not list them, the error names all privileges that it lacks."""
 
     def missing_privileges(hidden: MembersHidden) -> Refused:
-        return all_missing(Proxmox({hidden.link.node: hidden.link}, clock), config, hidden)
+        return missing_privileges_error(Proxmox({hidden.link.node: hidden.link}, clock), config, hidden)
 
     try:
         discovered = find_nodes(
@@ -174,14 +174,14 @@ def _find_nodes(
     return discovered
 
 
-def shells_for(config: Config, identities: Identities) -> Shells:
+def create_ssh_pool(config: Config, identities: TrustManager) -> SshPool:
     """Return the pool of SSH connections to nodes, VMs and k3s servers, configured by .env and ssh_config."""
     ssh = config.ssh
     settings = SshSettings(ssh.user, ssh.key_path, ssh.known_hosts, home(), identities.store.known_hosts)
-    return Shells(settings, identities.confirm_host_key)
+    return SshPool(settings, identities.confirm_host_key)
 
 
-def trust_store(report: Report) -> TrustStore:
+def open_trust_store(report: Report) -> TrustStore:
     """Open the store of trusted host keys and certificates, and warn if it is unreadable.
 
     All clusters share one store, because it is needed before the cluster can be identified.
@@ -201,19 +201,19 @@ def _open_journal(state_dir: Path, clock: Clock, report: Report, *, is_dry_run: 
     """
     with ExitStack() as lock:
         if not is_dry_run:
-            make_folder(state_dir)
+            create_state_dir(state_dir)
             try:
-                lock.enter_context(locked(state_dir, clock.now()))
+                lock.enter_context(hold_lock(state_dir, clock.now()))
             except Locked:
-                report.news = lambda notices, _: notices if is_lock_due(state_dir, clock.now()) else ()
+                report.news = lambda notices, _: notices if claim_daily_lock_report(state_dir, clock.now()) else ()
                 raise
-        elif running := holder(state_dir):
+        elif running := read_lock_holder(state_dir):
             report.warn(f"a run is going on ({running}): what follows will change")
-        yield Journal(state_dir / "journal.jsonl", clock, is_read_only=is_dry_run, owner=owner(state_dir))
+        yield Journal(state_dir / "journal.jsonl", clock, is_read_only=is_dry_run, owner=read_owner_id(state_dir))
 
 
-def _unreported_filter(journal: Journal, config: Config) -> News:
-    return lambda notices, examined: unreported(journal, notices, examined, is_told=config.request.is_unattended)
+def _unreported_filter(journal: Journal, config: Config) -> UnreportedFilter:
+    return lambda notices, examined: select_unreported(journal, notices, examined, is_told=config.request.is_unattended)
 
 
 def _read_cluster_identity(pve: Proxmox) -> str:
@@ -223,17 +223,17 @@ def _read_cluster_identity(pve: Proxmox) -> str:
     return ""
 
 
-def state_folder(config: Config) -> Path:
+def locate_state_dir(config: Config) -> Path:
     """Return the state directory for the configured nodes, without querying Proxmox. Raises HomelabError."""
-    return find_folder(state_root(), _configured_cluster(config))
+    return find_state_dir(state_root(), _configured_cluster(config))
 
 
-def _configured_cluster(config: Config) -> Cluster:
+def _configured_cluster(config: Config) -> ProxmoxClusterId:
     addresses = filter(None, (*config.fallback_addresses, *(node.host for node in config.nodes)))
-    return Cluster(frozenset(node.name for node in config.nodes), frozenset(addresses))
+    return ProxmoxClusterId(frozenset(node.name for node in config.nodes), frozenset(addresses))
 
 
-def secrets_in(config: Config, report: Report) -> tuple[Secret, ...]:
+def collect_secrets(config: Config, report: Report) -> tuple[Secret, ...]:
     """Return the values to redact. Warn about a password that equals the user name, and omit it to keep the name."""
     token = config.api.token
     password = config.guest.password
@@ -243,7 +243,7 @@ def secrets_in(config: Config, report: Report) -> tuple[Secret, ...]:
     return tuple(filter(None, (token.secret if token else None, password, *config.messages)))
 
 
-def own_macs() -> frozenset[str]:
+def read_local_macs() -> frozenset[str]:
     """Return this machine's MAC addresses in upper case. The set is empty on systems without sysfs, such as macOS."""
     macs = set()
     for file in Path("/sys/class/net").glob("*/address"):
@@ -258,6 +258,6 @@ def state_root() -> Path:
     return (configured if configured.is_absolute() else home() / ".local" / "state") / "homelab"
 
 
-def cache_folder() -> Path:
+def cache_root() -> Path:
     """Return $XDG_CACHE_HOME/homelab, the directory for downloaded files."""
     return Path(os.environ.get("XDG_CACHE_HOME") or home() / ".cache") / "homelab"

@@ -8,14 +8,14 @@ from functools import partial
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.errors import cure_for_token
-from homelab.clients.proxmox.image_storage import best
+from homelab.clients.proxmox.errors import cure_for_missing_privileges
+from homelab.clients.proxmox.image_storage import find_best_storage
 from homelab.errors import HomelabError, Problem, Refused
 from homelab.model import MEMBER_TAGS, TAG, TAG_AGENT, TAG_SERVER, TAG_UNFINISHED, NodePlan, StorageState
 from homelab.model.settings import ApiToken, Config, NodeConfig
-from homelab.network_validator import as_path
-from homelab.planning.vm_spec import carried_over, vmid_for
-from homelab.runtime.thread_pool import Workers
+from homelab.network_validator import to_permission_path
+from homelab.planning.vm_spec import choose_vmid, find_preserved_settings
+from homelab.runtime.thread_pool import ThreadPool
 
 # --- what is needed ---------------------------------------------------------------------------------------------------
 
@@ -23,12 +23,12 @@ from homelab.runtime.thread_pool import Workers
 POOL = "/pool/homelab-run"
 LAST_WITH_MONITOR = 8
 """The last major release with VM.Monitor. Proxmox VE 9 replaces it with VM.GuestAgent.*."""
-BY_ROOT = "the image is copied by root over SSH"
-UNNOTICED = "runs from other machines cannot be locked out"
-UNASKED = "guest agents cannot be asked for the address and the host key of a VM"
+IMAGE_COPIED_BY_ROOT = "the image is copied by root over SSH"
+NO_CLUSTER_LOCK = "runs from other machines cannot be locked out"
+NO_AGENT_ACCESS = "guest agents cannot be asked for the address and the host key of a VM"
 
 
-class Need(NamedTuple):
+class RequiredPrivilege(NamedTuple):
     """A privilege that the API token needs."""
 
     path: str
@@ -41,7 +41,7 @@ class Need(NamedTuple):
     """Any one of these is sufficient."""
     why: str
     """What the privilege is needed for."""
-    majors: tuple[int, int] = (0, 99)
+    major_releases: tuple[int, int] = (0, 99)
     """The first and last major Proxmox release to which this applies."""
     without: str = ""
     """The effect of lacking the privilege. Empty if the VM cannot be created without it."""
@@ -53,46 +53,58 @@ class Need(NamedTuple):
         return self.privileges[0]
 
     @property
-    def lasting_path(self) -> str:
+    def grant_path(self) -> str:
         """Return the path to grant it on. Proxmox deletes the permissions on a VM or pool together with that object."""
         return re.sub(r"^/(vms|pool)/.*", r"/\1", self.path)
 
 
-def _config_privilege(area: str, why: str) -> Need:
-    return Need("{vm}", (f"VM.Config.{area}",), why)
+def _config_privilege(area: str, why: str) -> RequiredPrivilege:
+    return RequiredPrivilege("{vm}", (f"VM.Config.{area}",), why)
 
 
 SINCE_9 = (LAST_WITH_MONITOR + 1, 99)
 BEFORE_9 = (0, LAST_WITH_MONITOR)
 UNRESTRICTED = "VM.GuestAgent.Unrestricted"
-SEE_CLUSTER = Need("/", ("Sys.Audit",), "see the members of the cluster, and what other VMs' permissions hang on")
-NEEDS = (
-    SEE_CLUSTER,
-    Need("/vms", ("VM.Audit",), "see every VM: one that cannot be seen may be there", is_below=True),
-    Need("/nodes/{node}", ("Sys.Audit",), "see the host's memory, its clock and its tasks"),
-    Need("{vm}", ("VM.Allocate",), "make and delete the VM"),
-    Need("{vm}", ("VM.PowerMgmt",), "start and stop it"),
+AUDIT_CLUSTER = RequiredPrivilege(
+    "/", ("Sys.Audit",), "see the members of the cluster, and what other VMs' permissions hang on"
+)
+REQUIRED_PRIVILEGES = (
+    AUDIT_CLUSTER,
+    RequiredPrivilege("/vms", ("VM.Audit",), "see every VM: one that cannot be seen may be there", is_below=True),
+    RequiredPrivilege("/nodes/{node}", ("Sys.Audit",), "see the host's memory, its clock and its tasks"),
+    RequiredPrivilege("{vm}", ("VM.Allocate",), "make and delete the VM"),
+    RequiredPrivilege("{vm}", ("VM.PowerMgmt",), "start and stop it"),
     _config_privilege("CPU", "its cores"),
     _config_privilege("Memory", "its memory"),
     _config_privilege("Disk", "the size of its disk, and that it boots from it"),
     _config_privilege("Network", "its network cards, and what cloud-init tells it"),
     _config_privilege("HWType", "its disk controller and its serial console"),
     _config_privilege("Options", "its name, tags and notes, and that it starts with the host"),
-    Need("{vm}", ("VM.GuestAgent.Audit", UNRESTRICTED), "ask a VM for its addresses", SINCE_9, UNASKED),
-    Need("{vm}", ("VM.GuestAgent.FileRead", UNRESTRICTED), "read a VM's SSH host key", SINCE_9, UNASKED),
-    Need("{vm}", ("VM.Monitor",), "ask a VM for its addresses and its SSH host key", BEFORE_9, UNASKED),
-    Need("/storage/{disk}", ("Datastore.AllocateSpace",), "make its disks"),
-    Need("/storage/{image}", ("Datastore.AllocateTemplate",), "bring the image", without=BY_ROOT),
-    Need("/storage/{image}", ("Datastore.AllocateSpace", "Datastore.Audit"), "see the image and import it"),
-    Need("/sdn/zones/localnetwork/{bridge}", ("SDN.Use",), "put it on its bridge"),
-    Need(POOL, ("Pool.Allocate",), "tell runs from other machines of this one", without=UNNOTICED),
-    Need(POOL, ("Pool.Audit",), "notice runs from other machines", without=UNNOTICED),
+    RequiredPrivilege(
+        "{vm}", ("VM.GuestAgent.Audit", UNRESTRICTED), "ask a VM for its addresses", SINCE_9, NO_AGENT_ACCESS
+    ),
+    RequiredPrivilege(
+        "{vm}", ("VM.GuestAgent.FileRead", UNRESTRICTED), "read a VM's SSH host key", SINCE_9, NO_AGENT_ACCESS
+    ),
+    RequiredPrivilege(
+        "{vm}", ("VM.Monitor",), "ask a VM for its addresses and its SSH host key", BEFORE_9, NO_AGENT_ACCESS
+    ),
+    RequiredPrivilege("/storage/{disk}", ("Datastore.AllocateSpace",), "make its disks"),
+    RequiredPrivilege(
+        "/storage/{image}", ("Datastore.AllocateTemplate",), "bring the image", without=IMAGE_COPIED_BY_ROOT
+    ),
+    RequiredPrivilege(
+        "/storage/{image}", ("Datastore.AllocateSpace", "Datastore.Audit"), "see the image and import it"
+    ),
+    RequiredPrivilege("/sdn/zones/localnetwork/{bridge}", ("SDN.Use",), "put it on its bridge"),
+    RequiredPrivilege(POOL, ("Pool.Allocate",), "tell runs from other machines of this one", without=NO_CLUSTER_LOCK),
+    RequiredPrivilege(POOL, ("Pool.Audit",), "notice runs from other machines", without=NO_CLUSTER_LOCK),
 )
-OF_CPU_MODEL = (
-    Need("/mapping/cpu/{cpu}", ("Mapping.Use",), "use the custom CPU model", SINCE_9),
-    Need("/nodes", ("Sys.Audit",), "use the custom CPU model", BEFORE_9),
+CPU_MODEL_PRIVILEGES = (
+    RequiredPrivilege("/mapping/cpu/{cpu}", ("Mapping.Use",), "use the custom CPU model", SINCE_9),
+    RequiredPrivilege("/nodes", ("Sys.Audit",), "use the custom CPU model", BEFORE_9),
 )
-START_ORDER = Need("/", ("Sys.Modify",), "keep the start order that the VM had")
+START_ORDER = RequiredPrivilege("/", ("Sys.Modify",), "keep the start order that the VM had")
 
 
 class VmScope(NamedTuple):
@@ -125,35 +137,35 @@ class VmScope(NamedTuple):
         return (self.tags | managed) - self.kept_tags
 
 
-def needs(scope: VmScope, major: int) -> tuple[Need, ...]:
+def list_required_privileges(scope: VmScope, major: int) -> tuple[RequiredPrivilege, ...]:
     """Return the privileges that are required on a major release of Proxmox VE, with their paths filled in."""
-    candidates = list(NEEDS)
+    candidates = list(REQUIRED_PRIVILEGES)
     if scope.cpu_model:
-        candidates.extend(OF_CPU_MODEL)
+        candidates.extend(CPU_MODEL_PRIVILEGES)
     if scope.has_start_order:
         candidates.append(START_ORDER)
     required = []
     for need in candidates:
-        first, last = need.majors
-        if first <= major <= last and (scope.is_join_wanted or need.without != UNASKED):
+        first, last = need.major_releases
+        if first <= major <= last and (scope.is_join_wanted or need.without != NO_AGENT_ACCESS):
             bridges = scope.bridges if "{bridge}" in need.path else ("",)
             required += [_with_paths(need, scope, bridge) for bridge in bridges]
     return tuple(dict.fromkeys(required))
 
 
-def major_of(release: str) -> int:
+def parse_major_version(release: str) -> int:
     """Return the major version, such as 8 for `8.4`. An unknown release counts as the newest."""
     match = re.match(r"\d+", release)
     return int(match[0]) if match else SINCE_9[0]
 
 
-def _with_paths(need: Need, scope: VmScope, bridge: str) -> Need:
+def _with_paths(need: RequiredPrivilege, scope: VmScope, bridge: str) -> RequiredPrivilege:
     path = need.path.format(
         vm=f"/vms/{scope.vmid}" if scope.vmid else "/vms",
         node=scope.node,
         disk=scope.disk_storage,
         image=scope.image_storage,
-        bridge=as_path(bridge),
+        bridge=to_permission_path(bridge),
         cpu=scope.cpu_model,
     )
     return need._replace(path=path, is_below=need.is_below or path == "/vms")
@@ -162,10 +174,10 @@ def _with_paths(need: Need, scope: VmScope, bridge: str) -> Need:
 # --- what is missing --------------------------------------------------------------------------------------------------
 
 
-USUAL_STORAGE = "local"
-READS_AT_ONCE = 2
+DEFAULT_IMAGE_STORAGE = "local"
+MAX_PARALLEL_READS = 2
 """The limit per node. Each additional read needs its own TLS connection, which costs as much as several reads."""
-TAGS = Need("/", ("Sys.Modify",), "give the VM its tags")
+TAGS = RequiredPrivilege("/", ("Sys.Modify",), "give the VM its tags")
 
 
 class PrivilegeCheck(NamedTuple):
@@ -189,19 +201,19 @@ def check_token(pve: Proxmox, token: ApiToken | None, scope: VmScope) -> Privile
     missing = _find_missing(pve, scope)
     blocking = [need for need in missing if not _is_optional(pve, scope.node, need)]
     optional = [need for need in missing if need not in blocking]
-    denied = _denied_tags(pve, scope) if SEE_CLUSTER not in missing else ()
+    denied = _denied_tags(pve, scope) if AUDIT_CLUSTER not in missing else ()
     what = f"{scope.node}: the API token lacks privileges"
-    cure = cure_for_token(token.user, token.token_id)
+    cure = cure_for_missing_privileges(token.user, token.token_id)
     hidden = frozenset(need.path for need in missing)
     if not blocking and not denied:
         effects = ", and ".join(dict.fromkeys(need.without for need in optional))
-        warning = Problem(what, f"{listed(optional)}; without them {effects}", cure) if optional else None
+        warning = Problem(what, f"{format_privileges(optional)}; without them {effects}", cure) if optional else None
         return PrivilegeCheck(warning=warning, hidden=hidden)
     reasons = []
     if denied:
         reasons.append(f"Sys.Modify on /, to give a VM the tags {', '.join(denied)}")
     if missing:
-        reasons.append(listed([*blocking, *optional]))
+        reasons.append(format_privileges([*blocking, *optional]))
     cures = [cure]
     if denied:
         cures.append("or allow these tags to all in Datacenter > Options")
@@ -210,68 +222,68 @@ def check_token(pve: Proxmox, token: ApiToken | None, scope: VmScope) -> Privile
     return PrivilegeCheck(problem=Problem(what, "; ".join(reasons), "; ".join(cures)), hidden=hidden)
 
 
-def all_missing(pve: Proxmox, config: Config, refusal: Refused) -> Refused:
+def missing_privileges_error(pve: Proxmox, config: Config, refusal: Refused) -> Refused:
     """Return one error that names every missing privilege, for a token that may not even list the nodes."""
     token = config.api.token
     nodes = [node for node in config.nodes if node.is_enabled]
     if token is None:
         return refusal
-    missing: dict[Need, None] = {}
+    missing: dict[RequiredPrivilege, None] = {}
     try:
         for node in nodes:
-            image = image_storage(pve, node, ())
+            image = choose_image_storage(pve, node, ())
             scope = VmScope(node.name, 0, node.disk_storage, image, node.bridges, cpu_type=config.guest.cpu_type)
             missing |= dict.fromkeys(_find_missing(pve, scope))
     except HomelabError:
         return refusal
     if not missing:
         return refusal
-    cure = cure_for_token(token.user, token.token_id)
-    return Refused("the API token lacks privileges", listed(missing), cure, status=refusal.status)
+    cure = cure_for_missing_privileges(token.user, token.token_id)
+    return Refused("the API token lacks privileges", format_privileges(missing), cure, status=refusal.status)
 
 
-def listed(missing: Iterable[Need]) -> str:
+def format_privileges(missing: Iterable[RequiredPrivilege]) -> str:
     """Format the privileges grouped by path, as in `VM.Allocate, VM.PowerMgmt on /vms; SDN.Use on /sdn/...`."""
     by_path: dict[str, dict[str, None]] = {}
     for need in missing:
         if need.privilege not in by_path.get("/", ()):
-            by_path.setdefault(need.lasting_path, {})[need.privilege] = None
+            by_path.setdefault(need.grant_path, {})[need.privilege] = None
     return "; ".join(f"{', '.join(names)} on {path}" for path, names in by_path.items())
 
 
-def image_storage(pve: Proxmox, node: NodeConfig, visible: Sequence[StorageState]) -> str:
+def choose_image_storage(pve: Proxmox, node: NodeConfig, visible: Sequence[StorageState]) -> str:
     """Return the storage for the image. Storages that are hidden from the token are looked up as root over SSH."""
     if node.image_storage:
         return node.image_storage
     node_storages = visible
     names = {storage.name for storage in visible}
-    if not {node.storage or USUAL_STORAGE, USUAL_STORAGE} <= names:
+    if not {node.storage or DEFAULT_IMAGE_STORAGE, DEFAULT_IMAGE_STORAGE} <= names:
         try:
             node_storages = pve.all_storages(node.name)
         except HomelabError:
             if node.storage and node.storage not in names:
                 return node.storage
-    choice = best(node, node_storages, ("import", "iso"))
-    return choice[0].name if choice else USUAL_STORAGE
+    choice = find_best_storage(node, node_storages, ("import", "iso"))
+    return choice[0].name if choice else DEFAULT_IMAGE_STORAGE
 
 
-def _find_missing(pve: Proxmox, scope: VmScope) -> list[Need]:
+def _find_missing(pve: Proxmox, scope: VmScope) -> list[RequiredPrivilege]:
     """Return the required privileges that are not granted. VNets are excluded (see `_list_vnets`)."""
-    needed = needs(scope, major_of(pve.release(scope.node)))
+    needed = list_required_privileges(scope, parse_major_version(pve.release(scope.node)))
     paths = tuple(dict.fromkeys(need.path for need in needed))
-    with Workers(READS_AT_ONCE) as pool:
+    with ThreadPool(MAX_PARALLEL_READS) as pool:
         granted = dict(zip(paths, pool.map(partial(pve.granted, node=scope.node), paths), strict=True))
     missing = [need for need in needed if not _is_met(need, granted[need.path])]
     vnets = _list_vnets(pve, scope.node) if any(need.privilege == "SDN.Use" for need in missing) else set()
     return [need for need in missing if need.path.rpartition("/")[2] not in vnets or need.privilege != "SDN.Use"]
 
 
-def _is_optional(pve: Proxmox, node: str, need: Need) -> bool:
+def _is_optional(pve: Proxmox, node: str, need: RequiredPrivilege) -> bool:
     """Check whether the VM can be created without this privilege. Falling back to root requires working SSH."""
-    return need.without != "" and (need.without != BY_ROOT or pve.has_root(node))
+    return need.without != "" and (need.without != IMAGE_COPIED_BY_ROOT or pve.has_root(node))
 
 
-def _is_met(need: Need, granted: Mapping[str, int]) -> bool:
+def _is_met(need: RequiredPrivilege, granted: Mapping[str, int]) -> bool:
     """Check whether the privilege is granted. In `granted`, 1 marks the privileges that propagate."""
     return any(name in granted and (granted[name] or not need.is_below) for name in need.privileges)
 
@@ -298,7 +310,7 @@ def check_privileges(
 ) -> PrivilegeCheck:
     """Return the privileges that the API token lacks for a planned VM. Raises HomelabError if they cannot be read."""
     node_config = node.config
-    preserved = carried_over(node)
+    preserved = find_preserved_settings(node)
     old_vm = node.facts.vm
     is_rebuilt = old_vm is not None and not node.facts.is_half_made
     old_tags = old_vm.config.tags - MEMBER_TAGS - {TAG_UNFINISHED} if old_vm else frozenset()
@@ -307,9 +319,9 @@ def check_privileges(
         config.api.token,
         VmScope(
             node=node.name,
-            vmid=vmid_for(pve.cluster_vms, node),
+            vmid=choose_vmid(pve.cluster_vms, node),
             disk_storage=node_config.disk_storage,
-            image_storage=image_storage(pve, node_config, node_storages),
+            image_storage=choose_image_storage(pve, node_config, node_storages),
             bridges=node_config.bridges,
             tags=preserved.tags if preserved else frozenset(),
             kept_tags=old_tags if is_rebuilt else frozenset(),

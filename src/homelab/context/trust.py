@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
-from homelab.clients.ssh.host_keys import ShownKey
+from homelab.clients.ssh.host_keys import PresentedKey
 from homelab.errors import HomelabError, Interrupted
 from homelab.report import Report
-from homelab.runtime.clock import interruption_files
+from homelab.runtime.clock import interruption_fds
 from homelab.state.trust_store import TrustStore
 
 # --- questions --------------------------------------------------------------------------------------------------------
@@ -22,14 +22,14 @@ YES = ("y", "yes")
 
 
 @dataclass(frozen=True, slots=True)
-class Questions:
+class Prompter:
     """Prompts the user on stderr, one question at a time."""
 
     report: Report
     _prompt_lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
-    def can_be_asked(self) -> bool:
+    def can_prompt(self) -> bool:
         """Check whether the run is interactive: on a terminal, and without --json, --quiet or --cron."""
         if self.report.is_json or self.report.is_quiet or self.report.is_cron:
             return False
@@ -38,7 +38,7 @@ class Questions:
     def agreed(self, lines: Sequence[str], question: str) -> bool:
         """Print the lines and ask a yes/no question. Any other answer means no, and so does end of input or Ctrl-C."""
         with self._prompt_lock, self.report.hide_steps():
-            if select.select(interruption_files(), [], [], 0)[0]:
+            if select.select(interruption_fds(), [], [], 0)[0]:
                 return False
             for line in ("", *lines):
                 self.report.note(line)
@@ -82,14 +82,14 @@ def _without_echo() -> Iterator[None]:
 
 def _read_line() -> str:
     """Return the next line of input, or "" at end of input or if the run is interrupted first."""
-    ready, _, _ = select.select([sys.stdin, *interruption_files()], [], [])
+    ready, _, _ = select.select([sys.stdin, *interruption_fds()], [], [])
     return sys.stdin.readline() if sys.stdin in ready else ""
 
 
 # --- identities -------------------------------------------------------------------------------------------------------
 
 
-KEEP = "Trust it from now on?"
+TRUST_QUESTION = "Trust it from now on?"
 CERTIFICATE_COMMANDS = (
     "openssl x509 -in /etc/pve/local/pve-ssl.pem -noout -fingerprint -sha256",
     "pvenode cert info    (all certificates of the node: pveproxy-ssl.pem is the one shown, if there is one)",
@@ -97,11 +97,11 @@ CERTIFICATE_COMMANDS = (
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Identities:
+class TrustManager:
     """Looks up trusted certificates and host keys, and prompts the user once per run about each unknown one."""
 
     store: TrustStore
-    questions: Questions | None = None
+    questions: Prompter | None = None
     """None if the user must never be prompted."""
     is_read_only: bool = False
     """Certificates that are learned over SSH are not stored."""
@@ -114,7 +114,7 @@ class Identities:
         learned = None if is_confirmed else self._learned.get((host, port))
         return learned or self.store.certificate(host, port, is_confirmed=is_confirmed)
 
-    def learn_certificate(self, host: str, port: int, fingerprint: str) -> None:
+    def store_certificate(self, host: str, port: int, fingerprint: str) -> None:
         """Trust a certificate that was read from the node over SSH.
 
         If storing it fails, the next run reads it again.
@@ -123,17 +123,17 @@ class Identities:
             self._learned[host, port] = fingerprint
             if not self.is_read_only:
                 with suppress(HomelabError):
-                    self.store.keep_certificate(host, port, fingerprint, is_confirmed=False)
+                    self.store.save_certificate(host, port, fingerprint, is_confirmed=False)
 
     def confirm_certificate(self, host: str, port: int, fingerprint: str) -> bool:
         """Ask the user whether to trust a certificate; store it if the answer is yes."""
-        lines = certificate_lines(host, port, fingerprint)
-        return self._confirm(fingerprint, lines, lambda: self.store.keep_certificate(host, port, fingerprint))
+        lines = describe_certificate(host, port, fingerprint)
+        return self._confirm(fingerprint, lines, lambda: self.store.save_certificate(host, port, fingerprint))
 
-    def confirm_host_key(self, shown: ShownKey) -> bool:
+    def confirm_host_key(self, shown: PresentedKey) -> bool:
         """Ask the user whether to trust a host key; store it if the answer is yes."""
         key = str(shown.key)
-        return self._confirm(key, host_key_lines(shown), lambda: self.store.keep_host_key(shown.name, key))
+        return self._confirm(key, describe_host_key(shown), lambda: self.store.keep_host_key(shown.name, key))
 
     def _confirm(self, value: str, lines: Sequence[str], store: Callable[[], None]) -> bool:
         """Prompt the user once for this value, and store it if confirmed.
@@ -142,10 +142,10 @@ class Identities:
         """
         questions = self.questions
         with self._lock:
-            if questions is None or not questions.can_be_asked:
+            if questions is None or not questions.can_prompt:
                 return False
             if value not in self._answers:
-                self._answers[value] = questions.agreed(lines, KEEP)
+                self._answers[value] = questions.agreed(lines, TRUST_QUESTION)
             if not self._answers[value]:
                 return False
             try:
@@ -156,7 +156,7 @@ class Identities:
             return True
 
 
-def certificate_lines(host: str, port: int, fingerprint: str, before: str = "") -> tuple[str, ...]:
+def describe_certificate(host: str, port: int, fingerprint: str, before: str = "") -> tuple[str, ...]:
     """Return the text to show before asking whether to trust a certificate."""
     return (
         f"The API at {host} port {port} shows a certificate that {_describe_change(before)}:",
@@ -165,7 +165,7 @@ def certificate_lines(host: str, port: int, fingerprint: str, before: str = "") 
     )
 
 
-def host_key_lines(shown: ShownKey, before: str = "") -> tuple[str, ...]:
+def describe_host_key(shown: PresentedKey, before: str = "") -> tuple[str, ...]:
     """Return the text to show before asking whether to trust a host key.
 
     It warns if the host is known by a key of another type that it does not present, since it may be a different

@@ -9,7 +9,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.proxmox.queries import is_link_local
 from homelab.errors import HomelabError
-from homelab.model import VmConfig, property_string
+from homelab.model import VmConfig, parse_property_string
 from homelab.planning import vm_spec
 
 
@@ -23,7 +23,7 @@ def link_local_address(config: VmConfig) -> str:
     It is derived from the MAC of net0 (RFC 4291, appendix A). Return "" if net0 has no bridge, or if it has a VLAN tag
     and is therefore not in the node's own network.
     """
-    nic = property_string(config.values.get("net0", ""))
+    nic = parse_property_string(config.values.get("net0", ""))
     mac = bytes.fromhex(net0_mac(config).replace(":", ""))
     if not mac or not nic.get("bridge") or nic.get("tag"):
         return ""
@@ -31,19 +31,19 @@ def link_local_address(config: VmConfig) -> str:
     return f"{IPv6Address(bytes([0xFE, 0x80, *bytes(6), *interface_id]))}%{nic['bridge']}"
 
 
-def address_of(interfaces: Iterable[AgentInterface], mac: str) -> str:
+def find_routable_address(interfaces: Iterable[AgentInterface], mac: str) -> str:
     """Return the first routable address of the interface with this MAC, preferring IPv4, or "" if it has none yet."""
     addresses = [address for interface in interfaces if interface.mac.upper() == mac for address in interface.addresses]
     routable = [address for address in addresses if not is_link_local(address) and not address.startswith("169.254.")]
     return min(routable, key=lambda address: ":" in address, default="")
 
 
-def known_address(pve: Proxmox, node: str, vmid: int, config: VmConfig, *, is_running: bool = True) -> str:
+def find_known_address(pve: Proxmox, node: str, vmid: int, config: VmConfig, *, is_running: bool = True) -> str:
     """Return the VM's static address, or else the one that its guest agent reports, or "" if neither is known."""
     static = vm_spec.static_address(config.values.get("ipconfig0", "")) or ""
     if static or not is_running:
         return static
     try:
-        return address_of(pve.agent_interfaces(node, vmid), net0_mac(config))
+        return find_routable_address(pve.agent_interfaces(node, vmid), net0_mac(config))
     except HomelabError:
         return ""

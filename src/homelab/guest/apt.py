@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 
-from homelab.clients.ssh.shell import Result, Shell
-from homelab.runtime.clock import Clock, Pace, Wait, wait_for
+from homelab.clients.ssh.shell import CommandResult, Shell
+from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 
-AGENT = "qemu-guest-agent"
-SERVICES = {"open-iscsi": ("enable", "--now", "iscsid"), AGENT: ("start", AGENT)}
+AGENT_PACKAGE = "qemu-guest-agent"
+SERVICES = {"open-iscsi": ("enable", "--now", "iscsid"), AGENT_PACKAGE: ("start", AGENT_PACKAGE)}
 """The systemctl arguments to run after installing a package.
 
 Longhorn requires a running iscsid. At later boots, udev starts the guest agent.
@@ -40,13 +40,13 @@ def install(shell: Shell, packages: Sequence[str], clock: Clock) -> dict[str, st
         for package in packages:
             result = apt_get(shell, clock, "install", package)
             if result.exit_code:
-                missing[package] = reason(updated, result)
+                missing[package] = extract_error(updated, result)
     for package in packages:
         service = SERVICES.get(package.partition("=")[0])
         if service and package not in missing:
             result = shell.run(["sudo", "-n", "systemctl", *service], timeout_s=START_TIMEOUT_S)
             if result.exit_code:
-                missing[package] = reason(result)
+                missing[package] = extract_error(result)
     return missing
 
 
@@ -57,26 +57,26 @@ def apt_get(
     timeout_s: float = INSTALL_TIMEOUT_S,
     lock_timeout_s: float = LOCK_TIMEOUT_S,
     say: Callable[[str], None] = lambda _: None,
-) -> Result:
+) -> CommandResult:
     """Run apt-get, and retry while another program holds its lock. Each wait is reported. Raises HomelabError."""
 
-    def run() -> Result:
+    def run() -> CommandResult:
         result = shell.run([*APT, *args], timeout_s=timeout_s)
         if is_locked(result):
-            say(f"{shell.where}: waiting until apt is free: {reason(result)}")
+            say(f"{shell.where}: waiting until apt is free: {extract_error(result)}")
         return result
 
     cure = f"see what uses it: {shell.login} \"pgrep -a 'apt|dpkg|unattended'\"; then run again"
-    wait = Wait("apt is not free", lock_timeout_s, clock, cure, Pace(first_s=5, longest_s=10))
-    return wait_for(run, lambda attempt: not is_locked(attempt), wait, reason)
+    wait = Wait("apt is not free", lock_timeout_s, clock, cure, Backoff(first_s=5, longest_s=10))
+    return wait_for(run, lambda attempt: not is_locked(attempt), wait, extract_error)
 
 
-def is_locked(result: Result) -> bool:
+def is_locked(result: CommandResult) -> bool:
     """Check whether apt failed with `Could not get lock` or `Unable to acquire the dpkg frontend lock`."""
     return result.exit_code != 0 and re.search(r"^E: .*\block\b", result.stderr, re.MULTILINE) is not None
 
 
-def reason(*results: Result) -> str:
+def extract_error(*results: CommandResult) -> str:
     """Return apt's first error or failed download of a package list, or else the last line on stderr."""
     for result in results:
         if match := re.search(r"^(?:E: |W: (?=Failed to fetch))(.+)$", result.stderr, re.MULTILINE):

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from homelab.clients.ssh.files import Sudo, Target, put_file
+from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.host_keys import ChangedHostKey
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError, NodeFailed, Problem, TimedOut
@@ -22,7 +22,7 @@ IGNORED_KINDS = frozenset({"DEPRECATED"})
 """The kinds of recoverable errors to ignore. Proxmox writes `user: ubuntu`, which cloud-init calls deprecated."""
 PACKAGE_ERROR = re.compile(r"\('package[-_]update[-_]upgrade[-_]install'")
 """Matches a failed package upgrade, which leaves the VM usable. Source: cloud-init's modules."""
-NOT_INSTALLED = 127
+COMMAND_NOT_FOUND = 127
 MAX_TEXT_CHARS = 300
 
 
@@ -45,13 +45,13 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
     try:
         exit_code, text = wait_for(
             poll,
-            lambda status: status[0] == NOT_INSTALLED or cloud_init_state(status[1]) in FINAL_STATES,
+            lambda status: status[0] == COMMAND_NOT_FOUND or parse_status(status[1]) in FINAL_STATES,
             Wait(f"VM {name}: cloud-init does not end", CLOUD_INIT_TIMEOUT_S, clock, cure),
-            describe=lambda status: cloud_init_progress(status[1]),
+            describe=lambda status: describe_progress(status[1]),
         )
     except TimedOut as error:
         raise TimedOut(error.what, f"{error.why}; its log ends with: {_read_log_tail(shell)}", error.cure) from error
-    errors = cloud_init_errors(text)
+    errors = describe_errors(text)
     if exit_code == 1 and not has_failed_only_packages(text):
         why = "; ".join(filter(None, (errors, f"its log ends with: {_read_log_tail(shell)}")))
         raise NodeFailed(f"VM {name}: cloud-init failed", why, cure)
@@ -60,7 +60,7 @@ def wait_for_cloud_init(name: str, shell: Shell, clock: Clock) -> Problem | None
     return None
 
 
-def keep_host_keys(shell: Shell) -> None:
+def preserve_host_keys(shell: Shell) -> None:
     """Configure cloud-init never to regenerate the SSH host keys. Errors are ignored.
 
     Proxmox passes the node's DNS servers to cloud-init. When they change, cloud-init treats the VM as a new instance.
@@ -68,13 +68,13 @@ def keep_host_keys(shell: Shell) -> None:
     content = b"ssh_deletekeys: false\n"
     path = "/etc/cloud/cloud.cfg.d/99-homelab.cfg"
     with suppress(HomelabError):
-        put_file(Sudo(shell), Target(path, hashlib.sha256(content).hexdigest(), "0644", 30), content)
+        put_file(SudoRunner(shell), FileTarget(path, hashlib.sha256(content).hexdigest(), "0644", 30), content)
 
 
 def _read_status(shell: Shell) -> tuple[int, str]:
     """Return the exit code and output of `cloud-init status`: JSON, or plain text on releases without `--format`."""
     result = shell.run(["cloud-init", "status", "--format", "json"], timeout_s=60)
-    if result.exit_code != NOT_INSTALLED and not cloud_init_state(result.stdout):
+    if result.exit_code != COMMAND_NOT_FOUND and not parse_status(result.stdout):
         result = shell.run(["cloud-init", "status"], timeout_s=60)
     return result.exit_code, result.stdout
 
@@ -87,7 +87,7 @@ def _read_log_tail(shell: Shell) -> str:
     return "no log"
 
 
-def cloud_init_state(text: str) -> str:
+def parse_status(text: str) -> str:
     """Return the status from JSON output or, before cloud-init 23.1, from `status: ...`. Return "" if there is none."""
     if status := _parse_json_object(text).get("status"):
         return str(status)
@@ -95,10 +95,10 @@ def cloud_init_state(text: str) -> str:
     return plain[1] if plain else ""
 
 
-def cloud_init_progress(text: str) -> str:
+def describe_progress(text: str) -> str:
     """Return the status, followed by the current stage in parentheses if it is known."""
     document = _parse_json_object(text)
-    return f"{document.get('status')} ({document.get('detail')})" if document.get("detail") else in_one_line(text)
+    return f"{document.get('status')} ({document.get('detail')})" if document.get("detail") else to_single_line(text)
 
 
 def has_failed_only_packages(text: str) -> bool:
@@ -107,16 +107,16 @@ def has_failed_only_packages(text: str) -> bool:
     return bool(errors) and all(PACKAGE_ERROR.match(error) for error in errors)
 
 
-def cloud_init_errors(text: str) -> str:
+def describe_errors(text: str) -> str:
     """Return the errors and then the recoverable errors, except deprecations, as one line. It may be empty."""
     document = _parse_json_object(text)
     by_kind = document.get("recoverable_errors")
     kinds = by_kind.items() if isinstance(by_kind, Mapping) else ()
     recoverable = [error for kind, errors in kinds if kind not in IGNORED_KINDS for error in _as_strings(errors)]
-    return in_one_line("; ".join(dict.fromkeys([*_as_strings(document.get("errors")), *recoverable])))
+    return to_single_line("; ".join(dict.fromkeys([*_as_strings(document.get("errors")), *recoverable])))
 
 
-def in_one_line(text: str) -> str:
+def to_single_line(text: str) -> str:
     """Return the text without line breaks, truncated to MAX_TEXT_CHARS."""
     line = " ".join(text.split())
     return line if len(line) <= MAX_TEXT_CHARS else f"{line[:MAX_TEXT_CHARS]} ..."

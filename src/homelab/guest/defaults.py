@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 
-from homelab.clients.ssh.files import Sudo, put_short_files
+from homelab.clients.ssh.files import SudoRunner, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.guest.files import read_file
 
@@ -18,7 +18,7 @@ SYSCTL_LINE = re.compile(r"^(?P<key>[\w.]+) = (?P<value>\d+)\n", re.MULTILINE)
 
 def apply_defaults(shell: Shell) -> None:
     """Write the default settings and make them effective without a reboot. Raises HomelabError if a write fails."""
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     minimums = read_file("homelab-inotify.conf")
     current = root.run(["sysctl", *_sysctl_values(minimums)]).stdout
     files = {

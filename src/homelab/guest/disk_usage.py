@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from homelab.clients.proxmox.parsers import AgentFileSystem
-from homelab.guest.fstab import DATA
+from homelab.guest.fstab import DATA_MOUNT
 from homelab.model import Drive, K3sNode, Outcome, Status, VmFacts
-from homelab.planning.data_disk import drive_of, is_in_use
+from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import command
 
 NEARLY_FULL_PERCENT = 90
@@ -21,7 +21,7 @@ FULL_PERCENT = 95
 DISK_PRESSURE = "node.kubernetes.io/disk-pressure:NoSchedule"
 
 
-def full_disks(
+def report_full_disks(
     node: str, vm: VmFacts, file_systems: Sequence[AgentFileSystem], member: K3sNode | None
 ) -> Iterator[Outcome]:
     """Yield a failure for each disk that is full, and a warning for each that is nearly full.
@@ -31,8 +31,8 @@ def full_disks(
     percent = {fs.mount_point: 100 * fs.used_bytes / fs.total_bytes for fs in file_systems if fs.total_bytes}
     disks = {"/": ("system disk", vm.config.system_drive)}
     if is_in_use(vm.config):
-        disks[DATA] = ("data disk", drive_of(vm.config))
-    k3s_mount = DATA if DATA in disks else "/"
+        disks[DATA_MOUNT] = ("data disk", find_data_drive(vm.config))
+    k3s_mount = DATA_MOUNT if DATA_MOUNT in disks else "/"
     for mount_point, (name, drive) in disks.items():
         what = f"the {name} of {vm.title}"
         cure = _cure(vm, mount_point, drive)

@@ -40,7 +40,7 @@ MERGED_INTO_USR = ("/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")
 LINE_BREAK_OR_CONTROL = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
-def canonical(path: str) -> str:
+def canonicalize(path: str) -> str:
     """Return the normalized absolute path, with /lib, /bin and the like resolved to their place in /usr."""
     path = posixpath.normpath("/" + path.lstrip("/"))
     return f"/usr{path}" if is_below(path, MERGED_INTO_USR) else path
@@ -61,7 +61,7 @@ def can_move(path: str) -> bool:
     return not (is_system_path(path) or posixpath.dirname(path) == "/home" or LINE_BREAK_OR_CONTROL.search(path))
 
 
-def outermost(paths: Iterable[str]) -> tuple[str, ...]:
+def select_outermost(paths: Iterable[str]) -> tuple[str, ...]:
     """Return the paths that are not below another one, sorted."""
     unique = set(paths)
     return tuple(sorted(path for path in unique if not is_below(path, unique - {path})))

@@ -10,9 +10,16 @@ from contextlib import suppress
 from typing import NewType
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.queries import LIST_INTERFACES, interfaces_in
+from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
 from homelab.clients.ssh.connect import NoAnswer
-from homelab.clients.ssh.host_keys import HostKey, KeyRefused, LearnOnce, LoginRefused, PinnedKey, host_name
+from homelab.clients.ssh.host_keys import (
+    HostKey,
+    KeyRefused,
+    LoginRefused,
+    PinnedKey,
+    TrustOnFirstUse,
+    known_hosts_name,
+)
 from homelab.clients.ssh.shell import Shell
 from homelab.compat import DeprecatedGuestsMethods
 from homelab.context import Context
@@ -29,43 +36,43 @@ from homelab.errors import (
     Undecided,
     Unreachable,
 )
-from homelab.guest.address import address_of, link_local_address, net0_mac
-from homelab.guest.qemu_agent import does_agent_answer, lacks_agent
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, NotedKey, VmConfig, VmFacts
+from homelab.guest.address import find_routable_address, link_local_address, net0_mac
+from homelab.guest.qemu_agent import is_agent_responding, lacks_agent
+from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, RecordedHostKey, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
 from homelab.planning import vm_spec
-from homelab.planning.data_disk import drive_of
-from homelab.runtime.clock import Pace, Wait, wait_for
+from homelab.planning.data_disk import find_data_drive
+from homelab.runtime.clock import Backoff, Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.legacy import host_keys
-from homelab.state.trust_store import GuestKeys, TrustStore
+from homelab.state.trust_store import GuestKeyStore, TrustStore
 
 logger = logging.getLogger(__name__)
 
-HOST_KEY = "/etc/ssh/ssh_host_ed25519_key.pub"
+HOST_KEY_FILE = "/etc/ssh/ssh_host_ed25519_key.pub"
 INSTALL_AGENT = "install and start qemu-guest-agent in the VM"
 NO_ADDRESS = "it has no address"
-NO_WAY = "is there a way from this machine to its network (VLAN, guest Wi-Fi, VPN)? else "
-NEW_KEY = "~/.ssh/id_ed25519.pub"
+NO_ROUTE_HINT = "is there a way from this machine to its network (VLAN, guest Wi-Fi, VPN)? else "
+DEFAULT_PUBLIC_KEY = "~/.ssh/id_ed25519.pub"
 """Where ssh-keygen puts a new public key."""
 MIN_TIMEOUT_S = 15
-BOOT_PACE = Pace(first_s=1, longest_s=5)
-BOOTING_S = 900
+BOOT_PACE = Backoff(first_s=1, longest_s=5)
+MAX_FIRST_BOOT_S = 900
 """A VM that has been up for less than this may still be in its first boot, on a slow disk."""
 CONNECTION_ERRORS = (Unreachable, Undecided, TimedOut)
 """Errors that are expected while a VM boots. The connection is retried after them."""
 
 
-class UnknownKey(NodeFailed):
+class UnknownGuestKey(NodeFailed):
     """The VM's SSH host key is stored neither on this machine nor in the VM's notes."""
 
 
-class Hanging(NodeFailed):
+class VmUnresponsive(NodeFailed):
     """The VM is running, but neither SSH nor its guest agent responds."""
 
 
-def is_new(vm: VmFacts) -> bool:
+def is_first_login(vm: VmFacts) -> bool:
     """Check whether homelab has never logged in to the VM's OS from any machine. If so, any host key is accepted."""
     record = vm_notes.read(vm.config)
     if record.rebuild:
@@ -83,7 +90,7 @@ MountedShell = NewType("MountedShell", Shell)
 EnsureMounted = Callable[[NodeConfig, VmFacts], MountedShell]
 
 
-class Guests(DeprecatedGuestsMethods):
+class GuestAccess(DeprecatedGuestsMethods):
     """Connects to VMs over SSH and keeps track of their host keys. Never changes anything inside a VM."""
 
     def __init__(self, context: Context) -> None:
@@ -94,8 +101,8 @@ class Guests(DeprecatedGuestsMethods):
         self.clock = context.clock
         self.say = context.report.progress
         self.note = context.report.note
-        self.keys = GuestKeys(context.folder, context.is_dry_run)
-        self.hanging: dict[str, Hanging] = {}
+        self.keys = GuestKeyStore(context.folder, context.is_dry_run)
+        self.hanging: dict[str, VmUnresponsive] = {}
         """The VMs that were unresponsive at the last login attempt, by system UUID."""
         self._shells: dict[str, MountedShell] = {}
         self._recorded_keys: dict[str, str] = {}
@@ -110,12 +117,12 @@ class Guests(DeprecatedGuestsMethods):
         """
         return self._connect(node, vm, MIN_TIMEOUT_S, stores_key=False)
 
-    def connect_and_remember(self, node: NodeConfig, vm: VmFacts, least_s: float) -> Shell:
+    def connect_and_store_key(self, node: NodeConfig, vm: VmFacts, least_s: float) -> Shell:
         """Connect, store the host key on this machine and in the VM's notes, and record whether the VM responds."""
         self.hanging.pop(vm.config.uuid, None)
         try:
             return self._connect(node, vm, least_s, stores_key=not self._context.is_dry_run)
-        except Hanging as error:
+        except VmUnresponsive as error:
             self.hanging[vm.config.uuid] = error
             raise
 
@@ -127,7 +134,7 @@ class Guests(DeprecatedGuestsMethods):
         """
         self.say(f"{vm.config.name}: waiting for the VM to answer over SSH")
         timeout_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, least_s)
-        address = vm_spec.own_address(node, vm.config) or self._find_dhcp_address(
+        address = vm_spec.configured_address(node, vm.config) or self._find_dhcp_address(
             node, vm, timeout_s, stores_key=stores_key
         )
         trust = self._choose_verifier(vm, address, timeout_s, stores_key=stores_key)
@@ -152,7 +159,7 @@ class Guests(DeprecatedGuestsMethods):
         except TimedOut as error:
             if isinstance(failure, LoginRefused):
                 raise _login_refused_error(self.pve, vm, failure) from error
-            hint = NO_WAY if isinstance(failure, NoAnswer) else ""
+            hint = NO_ROUTE_HINT if isinstance(failure, NoAnswer) else ""
             raise self._not_responding_error(vm, f"{error.what}, {error.why}", hint) from error
         return shell
 
@@ -161,7 +168,7 @@ class Guests(DeprecatedGuestsMethods):
 
         A new OS gets the host key of the previous one when its data disk is mounted.
         """
-        key = HostKey.parse(shell.run(["cat", HOST_KEY]).stdout)
+        key = HostKey.parse(shell.run(["cat", HOST_KEY_FILE]).stdout)
         self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
         self._record_key(vm, key)
         return self.shells.guest(shell.machine.host, self.config.ssh.guest_port, self._user(vm), PinnedKey((key,)))
@@ -176,10 +183,10 @@ class Guests(DeprecatedGuestsMethods):
     def drop_session(self, vm: VmFacts) -> None:
         self._shells.pop(vm_notes.read(vm.config).system_id, None)
 
-    def keep_for_disk(self, config: VmConfig) -> None:
+    def store_key_for_disk(self, config: VmConfig) -> None:
         """Store the host key under the ID that the current OS will have once the VM has a second OS disk."""
         record = vm_notes.read(config)
-        self.keys.keep(record.disk_id, self.keys.recall(record.system_id))
+        self.keys.keep(record.disk_id, self.keys.load(record.system_id))
 
     def log_out(self, vm: VmFacts) -> None:
         """Drop the sessions for every OS of the VM, so that the next login mounts the data disk again if necessary."""
@@ -187,10 +194,10 @@ class Guests(DeprecatedGuestsMethods):
             if system_id.partition(" ")[0] == vm.config.uuid:
                 del self._shells[system_id]
 
-    def forgetting_key(self, vm: VmFacts) -> str:
+    def forget_key_command(self, vm: VmFacts) -> str:
         """Return the command that removes the VM's old host key from known_hosts, or "" without a session."""
         shell = self.session(vm)
-        host = host_name(shell.machine.host, self.config.ssh.guest_port) if shell else ""
+        host = known_hosts_name(shell.machine.host, self.config.ssh.guest_port) if shell else ""
         return f"ssh-keygen -R {shlex.quote(host)}" if host else ""
 
     def forget(self, vm: VmFacts) -> None:
@@ -206,17 +213,17 @@ class Guests(DeprecatedGuestsMethods):
         """
         system_id = vm_notes.read(vm.config).system_id
         shell = self._shells.get(system_id)
-        key = self.keys.recall(system_id) or (vm_notes.read(vm.config).host_key if shell else "")
+        key = self.keys.load(system_id) or (vm_notes.read(vm.config).host_key if shell else "")
         if not key:
             return
         for host in [shell.machine.host] if shell else addresses:
             with self._trust_lock, suppress(HomelabError):
-                self._trust_store.keep_host_key(host_name(host, self.config.ssh.guest_port), key)
+                self._trust_store.keep_host_key(known_hosts_name(host, self.config.ssh.guest_port), key)
 
     def _find_dhcp_address(self, node: NodeConfig, vm: VmFacts, timeout_s: float, *, stores_key: bool) -> str:
         """Query the address of a DHCP VM from its guest agent, or from the VM itself through its Proxmox node."""
         sources: list[Callable[[], str]] = [
-            lambda: address_of(self.pve.agent_interfaces(vm.node, vm.vmid), net0_mac(vm.config))
+            lambda: find_routable_address(self.pve.agent_interfaces(vm.node, vm.vmid), net0_mac(vm.config))
         ]
         jump_error: HomelabError | None = None
         try:
@@ -227,7 +234,7 @@ class Guests(DeprecatedGuestsMethods):
         except HomelabError as error:
             jump_error = error
             booting_s = max(self.config.guest.start_timeout_s - vm.status.uptime_s, 0)
-            if not isinstance(error, UnknownKey):
+            if not isinstance(error, UnknownGuestKey):
                 timeout_s = booting_s  # only the remaining boot time is worth waiting for
             if booting_s:
                 self.note(f"{vm.config.name}: waiting for its guest agent to tell its address, since {error}")
@@ -268,7 +275,7 @@ class Guests(DeprecatedGuestsMethods):
                 if NO_ADDRESS in why:
                     raise NodeFailed(*_no_response_problem(vm, why, hint)) from error
                 raise self._not_responding_error(vm, why) from error
-            if isinstance(jump_error, UnknownKey):
+            if isinstance(jump_error, UnknownGuestKey):
                 self._require_sign_of_life(vm, link_local_address(vm.config))
             raise NodeFailed(
                 f"{vm.title}: its address cannot be found",
@@ -277,7 +284,7 @@ class Guests(DeprecatedGuestsMethods):
                 + command(f"--replace {vm.config.name}"),
             ) from error
 
-    def _shell_through_node(self, vm: VmFacts) -> tuple[Shell, PinnedKey | LearnOnce]:
+    def _shell_through_node(self, vm: VmFacts) -> tuple[Shell, PinnedKey | TrustOnFirstUse]:
         """Return a shell on the VM with its Proxmox node as the jump host, and the verifier for its host key.
 
         Raises HomelabError if the node is not in the VM's network, or if the host key is unknown.
@@ -288,11 +295,11 @@ class Guests(DeprecatedGuestsMethods):
             raise NodeFailed(f"{vm.node} is not in the network of the VM", f"net0: {nic}", INSTALL_AGENT)
         trust = self._known_key(vm)
         if trust is None:
-            cure = f"{host_keys.trusting_next_key(self.pve, vm)}{INSTALL_AGENT}"
-            raise UnknownKey("this machine does not know its SSH host key yet", "", cure)
+            cure = f"{host_keys.format_trust_cure(self.pve, vm)}{INSTALL_AGENT}"
+            raise UnknownGuestKey("this machine does not know its SSH host key yet", "", cure)
         return self._shell_at(vm, address, trust), trust
 
-    def _shell_at(self, vm: VmFacts, address: str, trust: PinnedKey | LearnOnce) -> Shell:
+    def _shell_at(self, vm: VmFacts, address: str, trust: PinnedKey | TrustOnFirstUse) -> Shell:
         """Return a shell, with the node as jump host for a link-local address. Raises HomelabError if that fails."""
         bridge = address.partition("%")[2]
         jump_host = self.pve.jump_host(vm.node, bridge) if bridge else None
@@ -309,7 +316,9 @@ class Guests(DeprecatedGuestsMethods):
         except ChangedIdentity:
             return
         except CONNECTION_ERRORS as error:
-            raise self._not_responding_error(vm, str(error), NO_WAY if isinstance(error, NoAnswer) else "") from error
+            raise self._not_responding_error(
+                vm, str(error), NO_ROUTE_HINT if isinstance(error, NoAnswer) else ""
+            ) from error
 
     def _not_responding_error(self, vm: VmFacts, why: str, hint: str = "") -> NodeFailed:
         """Return the error for a VM that does not answer over SSH.
@@ -317,14 +326,14 @@ class Guests(DeprecatedGuestsMethods):
         It counts as unresponsive unless its agent answers.
         """
         problem = _no_response_problem(vm, why, hint)
-        return NodeFailed(*problem) if does_agent_answer(self.pve, vm) else Hanging(*problem)
+        return NodeFailed(*problem) if is_agent_responding(self.pve, vm) else VmUnresponsive(*problem)
 
     def _user(self, vm: VmFacts) -> str:
         """Return the user that homelab created the VM with, even if `.env` has changed since."""
         configured = self.config.guest.user
         return vm.config.values.get("ciuser", configured) if vm.is_ours else configured
 
-    def _query_address(self, vm: VmFacts, shell: Shell, trust: PinnedKey | LearnOnce, *, stores_key: bool) -> str:
+    def _query_address(self, vm: VmFacts, shell: Shell, trust: PinnedKey | TrustOnFirstUse, *, stores_key: bool) -> str:
         """Log in and return the address of net0, or "" if it has none yet.
 
         With `stores_key`, store the host key on this machine and in the VM's notes, where other machines read it.
@@ -333,12 +342,12 @@ class Guests(DeprecatedGuestsMethods):
         result = shell.run(LIST_INTERFACES)
         if result.exit_code:
             raise Undecided(f"SSH to {shell.where}", f"{LIST_INTERFACES[0]} answers: {result.stderr.strip()}")
-        interfaces = interfaces_in(result.stdout)
+        interfaces = parse_interfaces(result.stdout)
         mac = net0_mac(vm.config)
         if isinstance(trust, PinnedKey):
             if stores_key and len(trust.keys) == 1:  # otherwise follow_host_key finds out which one it is
                 self._record_key(vm, trust.keys[0])
-        elif trust.learned and not self.keys.recall(vm_notes.read(vm.config).system_id):
+        elif trust.learned and not self.keys.load(vm_notes.read(vm.config).system_id):
             if all(interface.mac != mac for interface in interfaces):
                 raise NodeFailed(
                     f"{vm.title}: another machine has its address",
@@ -351,7 +360,7 @@ class Guests(DeprecatedGuestsMethods):
                 self.keys.keep(vm_notes.read(vm.config).system_id, str(trust.learned))
             log = logger.info if shell.machine.jump else self.note
             log(f"learned the SSH host key of {vm.config.name} at {shell.where}: {trust.learned.fingerprint}")
-        return address_of(interfaces, mac)
+        return find_routable_address(interfaces, mac)
 
     def _record_key(self, vm: VmFacts, key: HostKey) -> None:
         """Write the host key to the VM's notes.
@@ -365,15 +374,17 @@ class Guests(DeprecatedGuestsMethods):
         if is_recorded or self._recorded_keys.get(system_id) == text or not (vm.is_ours and system_id):
             return
         try:
-            vm_notes.save(self.pve, vm, vm_notes.load(self.pve, vm)._replace(noted_key=NotedKey(system_id, text)))
+            vm_notes.save(
+                self.pve, vm, vm_notes.load(self.pve, vm)._replace(noted_key=RecordedHostKey(system_id, text))
+            )
         except HomelabError:
-            if is_new(vm):
+            if is_first_login(vm):
                 raise
         self._recorded_keys[system_id] = text
 
     def _choose_verifier(
         self, vm: VmFacts, address: str, timeout_s: float, *, stores_key: bool
-    ) -> PinnedKey | LearnOnce:
+    ) -> PinnedKey | TrustOnFirstUse:
         """Return a verifier for the host key that the guest agent reports, or else for the stored key.
 
         A new VM without either may present any key. For any other VM, this raises NodeFailed.
@@ -390,27 +401,27 @@ class Guests(DeprecatedGuestsMethods):
             self.keys.keep(vm_notes.read(vm.config).system_id, str(key))
         return PinnedKey((key,))
 
-    def _known_key(self, vm: VmFacts) -> PinnedKey | LearnOnce | None:
+    def _known_key(self, vm: VmFacts) -> PinnedKey | TrustOnFirstUse | None:
         """Return a verifier for the host key that an earlier login stored on this machine or in the VM's notes.
 
         If no key is stored, return one that trusts the first key for a new VM, and None for any other VM.
         """
         record = vm_notes.read(vm.config)
-        rebuild = record.rebuild if drive_of(vm.config) else None
-        known = [self.keys.recall(record.system_id) or record.host_key]
+        rebuild = record.rebuild if find_data_drive(vm.config) else None
+        known = [self.keys.load(record.system_id) or record.host_key]
         if known[0] and rebuild:  # an earlier run may have restored the host keys of the previous OS
-            known.append(self.keys.recall(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key)
+            known.append(self.keys.load(f"{vm.config.uuid} on {rebuild.volume}") or rebuild.host_key)
         try:
             return PinnedKey(tuple(HostKey.parse(key) for key in known if key or not known[0]))
         except ValueError:
-            return LearnOnce() if is_new(vm) else None
+            return TrustOnFirstUse() if is_first_login(vm) else None
 
     def _read_key_via_agent(self, vm: VmFacts, timeout_s: float) -> HostKey:
         """Read the host key through the guest agent. Raises TimedOut, immediately if the token may not read files."""
 
         def poll() -> HostKey | HomelabError:
             try:
-                return HostKey.parse(self.pve.agent_file_read(vm.node, vm.vmid, HOST_KEY))
+                return HostKey.parse(self.pve.agent_file_read(vm.node, vm.vmid, HOST_KEY_FILE))
             except ValueError as error:
                 return Misunderstood("host key", str(error))
             except ChangedIdentity:
@@ -432,24 +443,24 @@ def _unverified_key_error(pve: Proxmox, vm: VmFacts, why: str) -> NodeFailed:
     return NodeFailed(
         f"{vm.title}: its SSH host key cannot be checked",
         why,
-        f"{host_keys.trusting_next_key(pve, vm)}{INSTALL_AGENT}, and let the token read files through it "
+        f"{host_keys.format_trust_cure(pve, vm)}{INSTALL_AGENT}, and let the token read files through it "
         "(VM.GuestAgent.FileRead; before Proxmox VE 9: VM.Monitor)",
     )
 
 
-def key_adding(pve: Proxmox, node: str, vmid: int, user: str, public_key: str) -> str:
+def build_authorize_key_command(pve: Proxmox, node: str, vmid: int, user: str, public_key: str) -> str:
     """Return the command that authorizes a key through the guest agent. `public_key` is a shell-quoted path."""
     home = "/root" if user == "root" else f"/home/{user}"
     return f"{pve.login(node)} qm guest exec {vmid} --pass-stdin 1 -- tee -a {home}/.ssh/authorized_keys < {public_key}"
 
 
-def command_to_add_key(pve: Proxmox, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:
+def describe_adding_key(pve: Proxmox, node: str, vmid: int, config: VmConfig, refused: KeyRefused) -> str:
     """Return the command that adds this machine's SSH key to a VM's authorized keys.
 
     A cloud image has no password, so the command uses the guest agent instead of ssh-copy-id. The VM may have been
     created manually or with a different user.
     """
-    command = key_adding(pve, node, vmid, refused.user, refused.public_key or NEW_KEY)
+    command = build_authorize_key_command(pve, node, vmid, refused.user, refused.public_key or DEFAULT_PUBLIC_KEY)
     if not refused.public_key:
         command = f"if you have no key yet: ssh-keygen -t ed25519; then {command}"
     user = config.values.get("ciuser", "")
@@ -467,12 +478,12 @@ def _login_refused_error(pve: Proxmox, vm: VmFacts, refused: LoginRefused) -> No
             "~/.ssh/authorized_keys there"
         )
     elif isinstance(refused, KeyRefused):
-        cure = command_to_add_key(pve, vm.node, vm.vmid, vm.config, refused)
+        cure = describe_adding_key(pve, vm.node, vm.vmid, vm.config, refused)
     return NodeFailed(f"{vm.title} does not let this machine log in", refused.why, cure)
 
 
 def _no_response_problem(vm: VmFacts, why: str, hint: str) -> Problem:
-    may_be_booting = vm.status.uptime_s < BOOTING_S
+    may_be_booting = vm.status.uptime_s < MAX_FIRST_BOOT_S
     booting = (
         "it may still be booting: the same command again in some minutes; if it stays so: " if may_be_booting else ""
     )

@@ -6,24 +6,24 @@ import hashlib
 import logging
 import re
 
-from homelab.clients.ssh.files import Sudo, Target, put_file
+from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Refused
-from homelab.guest.fstab import DATA, FSTAB, lines_in, misplaced_host_paths, without_misplaced_host_paths
+from homelab.guest.fstab import DATA_MOUNT, FSTAB, misplaced_host_paths, parse_fstab, without_misplaced_host_paths
 
 logger = logging.getLogger(__name__)
 
 
-def mounted_devices(shell: Shell) -> dict[str, str]:
+def read_mounts(shell: Shell) -> dict[str, str]:
     """Return the source of each mount in the VM, by mount point."""
-    return {line.place: line.source for line in lines_in(shell.run(["cat", "/proc/mounts"]).stdout)}
+    return {line.place: line.source for line in parse_fstab(shell.run(["cat", "/proc/mounts"]).stdout)}
 
 
 def write_fstab(shell: Shell, text: str, path: str = FSTAB, *, like: str = FSTAB) -> None:
     """Write an fstab to `path` with the mode of the file `like`, since it may hold passwords. Raises HomelabError."""
     content = text.encode()
-    target = Target(path, hashlib.sha256(content).hexdigest(), f"{_mode(shell, like):04o}", 60)
-    put_file(Sudo(shell), target, content)
+    target = FileTarget(path, hashlib.sha256(content).hexdigest(), f"{_mode(shell, like):04o}", 60)
+    put_file(SudoRunner(shell), target, content)
 
 
 def restrict_fstab(shell: Shell, like: str) -> None:
@@ -46,10 +46,10 @@ def remove_misplaced_mounts(shell: Shell, fstab: str) -> str:
     write_fstab(shell, repaired)
     # Reload first, or systemd would stop k3s together with a mount that it still requires.
     _run(shell, ["systemctl", "daemon-reload"], f"cannot reload {FSTAB}")
-    devices = mounted_devices(shell)
+    devices = read_mounts(shell)
     for path in misplaced:
-        is_mounted = path in devices and devices[path] == devices.get(DATA)
-        is_busy = is_mounted and Sudo(shell).run(["umount", path]).exit_code != 0
+        is_mounted = path in devices and devices[path] == devices.get(DATA_MOUNT)
+        is_busy = is_mounted and SudoRunner(shell).run(["umount", path]).exit_code != 0
         advice = "Reboot the VM to apply this. " if is_busy else "Restart the pods that use it. "
         warn_of_removed_mount(shell, path, advice)
     return repaired
@@ -57,7 +57,7 @@ def remove_misplaced_mounts(shell: Shell, fstab: str) -> str:
 
 def warn_of_removed_mount(shell: Shell, path: str, advice: str = "") -> None:
     message = "%s: removed the entry for %s from %s, because it hid your own mount. %sFiles written there are in %s."
-    logger.warning(message, shell.where, path, FSTAB, advice, f"{DATA}{path}")
+    logger.warning(message, shell.where, path, FSTAB, advice, f"{DATA_MOUNT}{path}")
 
 
 def _mode(shell: Shell, path: str) -> int:
@@ -69,7 +69,7 @@ def _mode(shell: Shell, path: str) -> int:
 
 
 def _run(shell: Shell, command: list[str], what: str) -> str:
-    result = Sudo(shell).run(command, timeout_s=120)
+    result = SudoRunner(shell).run(command, timeout_s=120)
     if result.exit_code:
         raise Refused(f"{shell.where}: {what}", result.stderr.strip()[-300:], "run again", status=result.exit_code)
     return result.stdout

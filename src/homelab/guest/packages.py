@@ -9,23 +9,23 @@ from contextlib import contextmanager, suppress
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
-from homelab.guest.apt import AGENT, install
-from homelab.guest.cloud_init import keep_host_keys
+from homelab.guest.apt import AGENT_PACKAGE, install
+from homelab.guest.cloud_init import preserve_host_keys
 from homelab.guest.login import EnsureMounted
-from homelab.guest.qemu_agent import AgentAnswer, ask_agent, has_agent_enabled
+from homelab.guest.qemu_agent import AgentStatus, has_agent_enabled, query_agent
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Status, VmFacts
-from homelab.model.settings import NodeConfig, each_package_once
-from homelab.runtime.thread_pool import Workers
+from homelab.model.settings import NodeConfig, deduplicate_packages
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.journal import Journal
 
-FOR_VOLUMES = ("nfs-common", "open-iscsi")
+STORAGE_PACKAGES = ("nfs-common", "open-iscsi")
 """The clients for NFS and iSCSI volumes. Longhorn needs both."""
 NOT_INSTALLED = "no-packages"
 """The journal event for a VM in which some packages could not be installed."""
 
 
-def has_new_system(vm: VmFacts) -> bool:
+def has_new_os(vm: VmFacts) -> bool:
     """Check whether the VM has a fresh OS that no run has finished setting up. A rolled-back OS does not count."""
     rebuild = vm_notes.read(vm.config).rebuild
     if TAG_UNFINISHED not in vm.config.tags:
@@ -36,9 +36,9 @@ def has_new_system(vm: VmFacts) -> bool:
     return rebuild.is_new and has_new_disk
 
 
-def needs_packages(context: Context, vm: VmFacts, agent: AgentAnswer) -> bool:
+def needs_packages(context: Context, vm: VmFacts, agent: AgentStatus) -> bool:
     """Check whether the OS is new or lacks the guest agent. With --cron, a failure is retried only after a day."""
-    if has_new_system(vm):
+    if has_new_os(vm):
         return True
     is_waiting = context.config.request.is_unattended and _has_failed_today(context.journal, vm)
     return not is_waiting and agent.is_missing
@@ -62,10 +62,10 @@ class PackageInstaller:
     @contextmanager
     def installing(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> Iterator[None]:
         """Install the packages of a new OS, unless provisioning did, while the block works on k3s; wait for both."""
-        if not has_new_system(vm) or vm.config.uuid in self._missing:
+        if not has_new_os(vm) or vm.config.uuid in self._missing:
             yield
             return
-        with Workers(1) as pool:
+        with ThreadPool(1) as pool:
             installed = pool.submit(self._install, plan.config, vm, shell)
             yield
             if not installed.done():
@@ -78,7 +78,7 @@ class PackageInstaller:
         if vm.config.uuid not in self._missing:
             try:
                 shell = self._ensure_mounted(plan.config, vm)
-                agent = ask_agent(self._context.pve, vm)  # it may have started meanwhile
+                agent = query_agent(self._context.pve, vm)  # it may have started meanwhile
                 if needs_packages(self._context, vm, agent):
                     self.install(plan, vm, shell)
             except Interrupted:
@@ -100,10 +100,10 @@ class PackageInstaller:
         self._record_result(vm, Outcome(plan.name, Status.SKIPPED, what, why, error.cure or "run again"))
 
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
-        agent = [AGENT] if has_agent_enabled(vm) else []
-        packages = each_package_once([*FOR_VOLUMES, *agent, *node.packages])
+        agent = [AGENT_PACKAGE] if has_agent_enabled(vm) else []
+        packages = deduplicate_packages([*STORAGE_PACKAGES, *agent, *node.packages])
         try:
-            keep_host_keys(shell)
+            preserve_host_keys(shell)
             missing = install(shell, packages, self._context.clock)
         except Interrupted:
             raise
@@ -123,7 +123,7 @@ def _missing_packages_outcome(node: NodeConfig, vm: VmFacts, missing: Mapping[st
     """Return the warning for packages that could not be installed. `missing` has the reason for each."""
     what = f"{vm.title} lacks {', '.join(missing)}"
     manual_command = f"{login} 'sudo apt-get update; sudo apt-get install {' '.join(missing)}'"
-    cure = f"run again; or: {manual_command}" if AGENT in missing else manual_command
+    cure = f"run again; or: {manual_command}" if AGENT_PACKAGE in missing else manual_command
     if set(missing) <= set(node.packages):
         cure = f"if a name or version is wrong, correct CLOUD_PACKAGES; in this VM: {manual_command}"
     return Outcome(node.name, Status.SKIPPED, what, "; ".join(dict.fromkeys(missing.values())), cure)

@@ -8,11 +8,11 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from homelab.clients.ssh.files import Sudo, get_text
+from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed
-from homelab.guest.fstab import FSTAB, Line, user_mounts
-from homelab.guest.host_path_rules import MERGED_INTO_USR, canonical, is_system_path
+from homelab.guest.fstab import FSTAB, FstabEntry, user_mounts
+from homelab.guest.host_path_rules import MERGED_INTO_USR, canonicalize, is_system_path
 from homelab.guest.paths import is_below, with_parents
 
 PACKAGE_LISTS = "/var/lib/dpkg/info"
@@ -22,7 +22,7 @@ NETWORK_FILE_SYSTEM = re.compile(r"nfs4?|cifs|smb3|ceph|glusterfs|davfs|fuse\.(s
 NOT_FOUND = re.compile(r"No such file or directory|Not a directory")
 
 
-class Finding(Enum):
+class PathKind(Enum):
     """What a host path is on the disk."""
 
     DIRECTORY = auto()
@@ -43,12 +43,12 @@ class Finding(Enum):
     @property
     def is_local_data(self) -> bool:
         """Tell whether a pod can keep data there that exists only in this VM."""
-        return self not in (Finding.NETWORK_SHARE, Finding.SYSTEM, Finding.FILE)
+        return self not in (PathKind.NETWORK_SHARE, PathKind.SYSTEM, PathKind.FILE)
 
     @property
     def has_to_move(self) -> bool:
         """Tell whether it is workload data that a rebuild would lose unless it is on the data disk."""
-        return self.is_local_data and self is not Finding.USER_MOUNT
+        return self.is_local_data and self is not PathKind.USER_MOUNT
 
 
 class _Entry(NamedTuple):
@@ -58,7 +58,7 @@ class _Entry(NamedTuple):
     target: str
 
 
-def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[str, Finding]:
+def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[str, PathKind]:
     """Classify canonical paths in the OS that is mounted at `root`, or in the running one. Raises HomelabError.
 
     Nothing at or below a user's mount point is accessed, because a share that is offline would block.
@@ -70,24 +70,24 @@ def inspect_paths(shell: Shell, paths: Collection[str], root: str = "") -> dict[
     directories = {path for path in resolved.values() if path in entries and entries[path].kind == "d"}
     packaged = _packaged(shell, [path for path in directories if not is_system_path(path)], root)
 
-    def classify(path: str) -> Finding:
+    def classify(path: str) -> PathKind:
         real = resolved[path]
         if mount := _innermost_mount(real, mounts):
             is_share = NETWORK_FILE_SYSTEM.fullmatch(mount.kind) is not None
-            finding = Finding.NETWORK_SHARE if is_share else Finding.USER_MOUNT
+            finding = PathKind.NETWORK_SHARE if is_share else PathKind.USER_MOUNT
         elif is_system_path(real) or real in packaged:
-            return Finding.SYSTEM
+            return PathKind.SYSTEM
         elif real in entries and entries[real].kind not in ("d", "l"):
-            return Finding.FILE
+            return PathKind.FILE
         else:
-            finding = Finding.DIRECTORY if real in directories else Finding.MISSING
+            finding = PathKind.DIRECTORY if real in directories else PathKind.MISSING
         is_linked = real != path or (real in entries and entries[real].kind == "l")
-        return Finding.BEHIND_LINK if is_linked else finding
+        return PathKind.BEHIND_LINK if is_linked else finding
 
     return {path: classify(path) for path in paths}
 
 
-def _innermost_mount(path: str, mounts: Sequence[Line]) -> Line | None:
+def _innermost_mount(path: str, mounts: Sequence[FstabEntry]) -> FstabEntry | None:
     above = [line for line in mounts if is_below(path, [line.place])]
     return max(above, key=lambda line: len(line.place), default=None)
 
@@ -116,7 +116,7 @@ def _follow_first_link(path: str, entries: Mapping[str, _Entry]) -> str:
     for part in sorted(with_parents(path), key=len):
         if part in entries and entries[part].kind == "l":
             target = posixpath.join(posixpath.dirname(part), entries[part].target)
-            return canonical(target + path.removeprefix(part))
+            return canonicalize(target + path.removeprefix(part))
     return path
 
 
@@ -124,7 +124,7 @@ def _entries(shell: Shell, paths: Sequence[str], root: str) -> dict[str, _Entry]
     if not paths:
         return {}
     command = ["find", *(f"{root}{path}" for path in paths), "-maxdepth", "0", "-printf", r"%p\0%y\0%l\0"]
-    result = Sudo(shell).run(["env", "LC_ALL=C", *command], timeout_s=TIMEOUT_S)
+    result = SudoRunner(shell).run(["env", "LC_ALL=C", *command], timeout_s=TIMEOUT_S)
     errors = [line for line in result.stderr.splitlines() if line.startswith("find: ")]
     if result.exit_code and not (errors and all(map(NOT_FOUND.search, errors))):
         raise _failure(shell, result.stderr or f"find ended with exit code {result.exit_code}")
@@ -146,10 +146,10 @@ def _packaged(shell: Shell, directories: Collection[str], root: str) -> set[str]
         unmerged = path.removeprefix("/usr")
         patterns += ["-e", unmerged if is_below(unmerged, MERGED_INTO_USR) else path]
     command = ["grep", "-rahF", "--include=*.list", *patterns, *sorted({PACKAGE_LISTS, f"{root}{PACKAGE_LISTS}"})]
-    result = Sudo(shell).run(command, timeout_s=TIMEOUT_S)
+    result = SudoRunner(shell).run(command, timeout_s=TIMEOUT_S)
     if result.exit_code not in (0, 1):
         raise _failure(shell, result.stderr or f"grep ended with exit code {result.exit_code}")
-    owned = {canonical(line) for line in result.stdout.split("\n") if line}
+    owned = {canonicalize(line) for line in result.stdout.split("\n") if line}
     return {path for path in directories if any(f"{owned_path}/".startswith(f"{path}/") for owned_path in owned)}
 
 

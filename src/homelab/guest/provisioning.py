@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from homelab.clients.ssh.files import Sudo, get_text
+from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
 from homelab.config.setup_scripts import combined_digest, read_scripts
 from homelab.context import Context
@@ -11,7 +11,7 @@ from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.defaults import apply_defaults
 from homelab.guest.files.scan_os_disk import MARKER
 from homelab.guest.login import EnsureMounted
-from homelab.guest.packages import PackageInstaller, has_new_system
+from homelab.guest.packages import PackageInstaller, has_new_os
 from homelab.guest.script_runner import ScriptRunner
 from homelab.guest.user_data import os_scan
 from homelab.model import NodePlan, Outcome, VmFacts
@@ -40,7 +40,7 @@ class Provisioner:
 
         Raises HomelabError if k3s must not start on this OS. The next run then resumes the provisioning.
         """
-        if not has_new_system(vm):
+        if not has_new_os(vm):
             return ()
         if vm.config.uuid not in self._warnings:
             shell = self._login(plan, vm)
@@ -126,7 +126,7 @@ def _write_marker(shell: Shell) -> None:
 
 def _run(shell: Shell, *command: str) -> str:
     """Run a command as root and return its output. Raises NodeFailed if it fails."""
-    result = Sudo(shell).run(command, timeout_s=300)
+    result = SudoRunner(shell).run(command, timeout_s=300)
     if result.exit_code:
         why = result.stderr.strip()[-300:] or f"{command[0]} exited with code {result.exit_code}"
         cure = "check that its disk is not full and that sudo works without a password; then run again"

@@ -7,16 +7,16 @@ from typing import NamedTuple
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentFileSystem
 from homelab.errors import FORBIDDEN, HomelabError, Refused
-from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, property_string
+from homelab.model import TAG_KEEP, TAG_UNFINISHED, VmFacts, parse_property_string
 
 
 def has_agent_enabled(vm: VmFacts) -> bool:
     """Check whether the guest agent is enabled in the VM's Proxmox configuration."""
-    option = property_string(vm.config.values.get("agent", "0"))
+    option = parse_property_string(vm.config.values.get("agent", "0"))
     return "1" in (option.get(""), option.get("enabled"))
 
 
-def does_agent_answer(pve: Proxmox, vm: VmFacts) -> bool:
+def is_agent_responding(pve: Proxmox, vm: VmFacts) -> bool:
     """Check whether the guest agent answers. True proves that the OS is running, but False proves nothing."""
     try:
         pve.agent_interfaces(vm.node, vm.vmid)
@@ -25,7 +25,7 @@ def does_agent_answer(pve: Proxmox, vm: VmFacts) -> bool:
     return True
 
 
-class AgentAnswer(NamedTuple):
+class AgentStatus(NamedTuple):
     """The result of querying a VM's guest agent."""
 
     is_missing: bool = False
@@ -33,7 +33,7 @@ class AgentAnswer(NamedTuple):
     """Empty if the agent reported none."""
 
 
-def ask_agent(pve: Proxmox, vm: VmFacts) -> AgentAnswer:
+def query_agent(pve: Proxmox, vm: VmFacts) -> AgentStatus:
     """Query the guest agent once, provided that homelab manages the VM and the agent is enabled.
 
     If the token may not query the agent, it counts as missing only in a new VM. If Proxmox gives no answer, the agent
@@ -41,15 +41,15 @@ def ask_agent(pve: Proxmox, vm: VmFacts) -> AgentAnswer:
     """
     tags = vm.config.tags
     if not vm.is_ours or TAG_KEEP in tags or not has_agent_enabled(vm):
-        return AgentAnswer()
+        return AgentStatus()
     try:
-        return AgentAnswer(file_systems=pve.agent_file_systems(vm.node, vm.vmid))
+        return AgentStatus(file_systems=pve.agent_file_systems(vm.node, vm.vmid))
     except Refused as error:
-        return AgentAnswer(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
+        return AgentStatus(is_missing=error.status != FORBIDDEN or TAG_UNFINISHED in tags)
     except HomelabError:
-        return AgentAnswer()
+        return AgentStatus()
 
 
 def lacks_agent(pve: Proxmox, vm: VmFacts) -> bool:
     """Check whether the guest agent counts as missing. This sends one request to Proxmox."""
-    return ask_agent(pve, vm).is_missing
+    return query_agent(pve, vm).is_missing

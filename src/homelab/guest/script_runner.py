@@ -12,13 +12,13 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
-from homelab.clients.ssh.files import Sudo, get_text, put_private_file, put_short_files
+from homelab.clients.ssh.files import SudoRunner, get_text, put_private_file, put_short_files
 from homelab.clients.ssh.shell import Shell
-from homelab.config.files import as_typed
+from homelab.config.files import format_for_shell
 from homelab.config.setup_scripts import SKIP_OPTION, SetupScript
 from homelab.errors import ChangedIdentity, NodeFailed, TimedOut, Undecided
 from homelab.guest.login import CONNECTION_ERRORS
-from homelab.runtime.clock import Clock, Pace, Wait, wait_for
+from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ GRACE_S = 60
 STOP_TIMEOUT_S = 120
 TIMED_OUT = "124"
 """The exit code of `timeout`."""
-POLL_PACE = Pace(first_s=0.25, longest_s=5)
+POLL_PACE = Backoff(first_s=0.25, longest_s=5)
 
 ENVIRONMENT = "HOME=/root DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1"
 """Without NEEDRESTART_SUSPEND, an apt-get in the script could restart the script's own unit."""
@@ -91,7 +91,7 @@ class ScriptRunner:
 
     def __init__(self, shell: Shell, vm_name: str, clock: Clock, progress: Callable[[str], None]) -> None:
         self._shell = shell
-        self._root = Sudo(shell)
+        self._root = SudoRunner(shell)
         self._vm_name = vm_name
         self._clock = clock
         self._progress = progress
@@ -111,7 +111,7 @@ class ScriptRunner:
         directory = f"{SCRIPTS_DIR}/{script.digest}"
         if self._exit_code(directory) == "0":
             return
-        path = as_typed(script.source.path)
+        path = format_for_shell(script.source.path)
         self._progress(f"{self._vm_name}: running the setup script {path}")
         self._start(script, directory)
         output = ScriptOutput(self._vm_name)

@@ -6,36 +6,36 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from homelab.clients.proxmox.errors import QEMU_FAILED, cure_for_token, is_outside_vm
-from homelab.clients.proxmox.errors import reason as failure_of
-from homelab.clients.proxmox.queries import OfflineVms, creation_task, with_name
+from homelab.clients.proxmox.errors import QEMU_FAILED, cure_for_missing_privileges, has_external_cause
+from homelab.clients.proxmox.errors import extract_failure_reason as failure_of
+from homelab.clients.proxmox.queries import OfflineVms, fill_in_name, find_creation_task
 from homelab.compat import OPENED, DeprecatedHealthMethods, shows_call
 from homelab.context import Context
 from homelab.errors import HomelabError, NotThere, Problem, or_none
 from homelab.health_checker import missing_storage
 from homelab.health_checker.power_history import (
-    PAST_TASKS,
+    TASK_HISTORY_LIMIT,
     boot_time,
-    clock_trouble,
     failed_start,
+    find_clock_problem,
     has_complete_task_list,
-    has_old_disks,
-    is_fault_of_host,
+    is_host_at_fault,
     last_power_task,
     last_start,
+    was_restored_since,
 )
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.risks import RiskAssessor
 from homelab.health_checker.vm_lookup import (
-    Inventory,
+    VmInventory,
+    find_node_vm,
     is_from_homelab,
     is_parked,
     misspelled_node_problem,
     unassigned_vms,
-    vm_of_node,
     wrong_name_problem,
 )
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S
+from homelab.k3s_manager.cluster.server_pool import NOT_READY_DELAY_S
 from homelab.model import (
     BACKUP_TASK,
     CREATE_TASKS,
@@ -49,22 +49,22 @@ from homelab.model import (
     Facts,
     K3sFacts,
     NodeFacts,
-    Past,
     PowerHistory,
     StartFailure,
     TaskRow,
     Verdict,
     VmConfig,
     VmFacts,
+    VmHistory,
     VmRow,
     VmStatus,
 )
 from homelab.model.settings import ApiToken, NodeConfig, StoppedVm
 from homelab.planning import data_disk, guards
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
-from homelab.state.journal import past_of
-from homelab.state.trust_store import GuestKeys
+from homelab.state.journal import read_vm_history
+from homelab.state.trust_store import GuestKeyStore
 
 # --- whether it runs --------------------------------------------------------------------------------------------------
 
@@ -82,11 +82,11 @@ def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
     if vm.is_running:
         return Verdict.HEALTHY, "running", ""
     if is_parked(vm) or (not status.lock and status.status == status.qmpstatus == "stopped"):
-        if (duplicate_disk := next(guards.plugged_in_twice(vm), None)) and not is_parked(vm):
+        if (duplicate_disk := next(guards.duplicate_disk_guards(vm), None)) and not is_parked(vm):
             return Verdict.UNKNOWN, f"VM is stopped, and cannot start: {duplicate_disk.sentence}", duplicate_disk.cure
         return Verdict.STOPPED, "VM is stopped", ""
     if status.lock:
-        return Verdict.UNKNOWN, f"it is locked ({status.lock})", guards.unlocking(vm)
+        return Verdict.UNKNOWN, f"it is locked ({status.lock})", guards.unlock_cure(vm)
     if (status.status, status.qmpstatus) == ("running", "paused"):
         return Verdict.PAUSED, "VM is paused", ""
     if status.qmpstatus == "io-error":
@@ -102,7 +102,7 @@ def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
 
 
 PARALLEL_READS = 64
-RESTARTED_S = 300
+RECENT_BOOT_S = 300
 """If a VM has been up for less than this, k3s may have been down and a Ready status may be stale."""
 NO_QUORUM = Problem(
     "the Proxmox cluster has no quorum",
@@ -118,7 +118,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
         self._k3s = k3s
-        self._assessor = StakesReader(context, k3s)
+        self._assessor = RiskAssessor(context, k3s)
         self._pve = context.pve
         self._config = context.config
         self._cluster = context.cluster
@@ -130,7 +130,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         """Read the state of all nodes and of the k3s cluster in parallel."""
         with (
             self._context.report.at_work(text="looking at the VMs and the k3s cluster"),
-            Workers(PARALLEL_READS) as pool,
+            ThreadPool(PARALLEL_READS) as pool,
         ):
             k3s_future = pool.submit(self._k3s.observe)
             inventory = self.inventory()
@@ -148,35 +148,35 @@ class VMHealthChecker(DeprecatedHealthMethods):
         self._context.marker.note_pools(inventory.pools)
         return Facts(tuple(judged), k3s_facts)
 
-    def _history_of(self, node: NodeFacts) -> Past:
+    def _history_of(self, node: NodeFacts) -> VmHistory:
         config = node.vm.config if node.vm else None
-        past = past_of(self._context.journal, node.config.vm_name, config)
-        if config is None or past.data_disk or data_disk.drive_of(config):
+        past = read_vm_history(self._context.journal, node.config.vm_name, config)
+        if config is None or past.data_disk or data_disk.find_data_drive(config):
             return past
-        return replace(past, data_disk=GuestKeys(self._context.folder).data_disk(config.uuid))
+        return replace(past, data_disk=GuestKeyStore(self._context.folder).data_disk(config.uuid))
 
     # --- which VMs are there ---------------------------------------------------------------------------------
 
-    def inventory(self) -> Inventory:
+    def inventory(self) -> VmInventory:
         """Return all VMs in the cluster. Names that the cluster's list still lacks are read from the VM configs."""
         try:
             resources = self._pve.resources()
         except HomelabError as error:
-            return Inventory((), error.problem)
+            return VmInventory((), error.problem)
         rows = []
         unread = None
         offline: OfflineVms = {}
         for row in resources.guests:
             try:
-                rows.append(with_name(self._pve, row, offline))
+                rows.append(fill_in_name(self._pve, row, offline))
             except HomelabError as error:
                 rows.append(row)
                 unread = unread or Problem("the names of some VMs cannot be read", str(error), error.cure)
-        return Inventory(tuple(rows), unread=unread, pools=resources.pools)
+        return VmInventory(tuple(rows), unread=unread, pools=resources.pools)
 
     # --- one node --------------------------------------------------------------------------------------------
 
-    def observe_node(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
+    def observe_node(self, node: NodeConfig, inventory: VmInventory) -> NodeFacts:
         """Return the node's VM and its power state, without querying k3s."""
         if problem := self._unreached.get(node.name):
             is_off = node.is_often_off and node.name in self._silent
@@ -188,21 +188,21 @@ class VMHealthChecker(DeprecatedHealthMethods):
         if inventory.problem:
             return _unknown(node, Problem("the VMs cannot be listed", str(inventory.problem), inventory.problem.cure))
         try:
-            row = vm_of_node(node, inventory)
+            row = find_node_vm(node, inventory)
             if row and (problem := self._unreached.get(row.node)):
                 return _unknown(node, Problem(f"its VM is on {row.node}, which is not reached", "", problem.cure))
             return self._observe_vm(node, row) if row else self._observe_absence(node, inventory)
         except HomelabError as error:
             return _unknown(node, error.problem)
 
-    def _vm_elsewhere(self, node: NodeConfig, inventory: Inventory) -> VmFacts | None:
+    def _vm_elsewhere(self, node: NodeConfig, inventory: VmInventory) -> VmFacts | None:
         """Return the VM of an unreachable node, if it has been migrated to a reachable one."""
-        row = vm_of_node(node, inventory)
+        row = find_node_vm(node, inventory)
         if row is None or row.node in self._unreached:
             return None
         return VmFacts(row.node, row.vmid, *self._status_and_config(row), row.pool)
 
-    def _observe_absence(self, node: NodeConfig, inventory: Inventory) -> NodeFacts:
+    def _observe_absence(self, node: NodeConfig, inventory: VmInventory) -> NodeFacts:
         """Return the facts for a node whose VM is not listed.
 
         The VM counts as absent only if the list is complete and the cluster has quorum. A VM that is being created has
@@ -214,7 +214,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
             return _unknown(node, inventory.unread)
         if not self._pve.sees_all_vms():
             return _unknown(node, _token_problem(self._config.api.token))
-        if creation := creation_task(self._pve, node.name, inventory.rows):
+        if creation := find_creation_task(self._pve, node.name, inventory.rows):
             return _unknown(node, _creation_in_progress_problem(*creation))
         if self._is_cut_off(node):  # checked last, because the node's own error is more informative
             return _unknown(node, _cut_off_problem(node))
@@ -234,9 +234,9 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def _status_and_config(self, row: VmRow) -> tuple[VmStatus, VmConfig]:
         """Read the VM's status and config, in parallel only if requests are slow."""
-        if not self._pve.is_slow():
+        if not self._pve.uses_ssh_anywhere():
             return self._pve.vm_status(row.node, row.vmid), self._pve.vm_config(row.node, row.vmid)
-        with Workers() as pool:
+        with ThreadPool() as pool:
             status = pool.submit(self._pve.vm_status, row.node, row.vmid)
             config = pool.submit(self._pve.vm_config, row.node, row.vmid)
         return status.result(), config.result()
@@ -250,7 +250,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
             cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --vmid {vm.vmid} --source active"
             return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
         if facts.verdict not in (Verdict.PAUSED, Verdict.UNKNOWN) and (
-            storage_problem := missing_storage.trouble(self._pve, vm)
+            storage_problem := missing_storage.find_missing_storage(self._pve, vm)
         ):
             return facts._replace(
                 verdict=Verdict.UNKNOWN, reason=f"{facts.reason}, but {storage_problem}", cure=storage_problem.cure
@@ -271,16 +271,16 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def power_history(self, vm: VmFacts) -> PowerHistory:
         """Return the history of the VM's starts and stops. Raise HomelabError if the host's tasks cannot be read."""
-        with Workers() as pool:
+        with ThreadPool() as pool:
             uptime = pool.submit(or_none, lambda: self._pve.host(vm.node).uptime_s)
             clock = pool.submit(or_none, lambda: self._pve.host_time(vm.node))
-            tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
+            tasks = () if vm.is_running else self._pve.tasks(vm.node, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT)
         uptime_s = uptime.result()
         host_now = clock.result()
         local_now = self._context.clock.now()
         started = last_start(vm, host_now, tasks)
         booted_at = boot_time(host_now, uptime_s, local_now)
-        clock_problem = clock_trouble(vm, tasks, host_now, booted_at, local_now)
+        clock_problem = find_clock_problem(vm, tasks, host_now, booted_at, local_now)
         return PowerHistory(
             host_uptime_s=uptime_s,
             host_boot_time=booted_at,
@@ -290,7 +290,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
             is_unused=started is None and any(task.succeeded and task.kind in NEW_VM_TASKS for task in tasks),
             start_failure=self._start_failure(vm.node, None if clock_problem else failed_start(vm, tasks, booted_at)),
             clock_trouble=clock_problem,
-            has_old_disks=has_old_disks(tasks, started),
+            has_old_disks=was_restored_since(tasks, started),
         )
 
     def _start_failure(self, node: str, failed: TaskRow | None) -> StartFailure | None:
@@ -299,8 +299,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
         log = or_none(lambda: self._pve.task_log(node, failed.upid)) if QEMU_FAILED in failed.exit_status else ()
         starts = or_none(lambda: self._pve.tasks(node, kind=START_TASK))
         why = failure_of(failed.exit_status, log or ())
-        is_unclear = log is None or starts is None or is_fault_of_host(failed, starts)
-        return StartFailure(why, is_unclear or is_outside_vm(why))
+        is_unclear = log is None or starts is None or is_host_at_fault(failed, starts)
+        return StartFailure(why, is_unclear or has_external_cause(why))
 
     def _started_by_backup(self, node: str, task: TaskRow | None) -> TaskRow | None:
         """Return the last power task, turned into a start if it is a shutdown by a backup.
@@ -309,7 +309,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         """
         if task is None or (task.kind, task.user, task.token_id) != ("qmshutdown", "root@pam", ""):
             return task
-        backups = self._pve.tasks(node, kind=BACKUP_TASK, limit=PAST_TASKS)
+        backups = self._pve.tasks(node, kind=BACKUP_TASK, limit=TASK_HISTORY_LIMIT)
         is_from_backup = any(
             backup.start_time <= task.start_time <= (backup.end_time or 0)
             and backup.vmid in ("", task.vmid)
@@ -329,19 +329,19 @@ class VMHealthChecker(DeprecatedHealthMethods):
     # --- k3s membership --------------------------------------------------------------------------------------
 
     def _live_copy(self, node: NodeFacts, k3s: K3sFacts) -> str:
-        """Return the result of `live_copy`, or "" for a VM that this run will neither start nor replace."""
+        """Return the result of `find_live_copy`, or "" for a VM that this run will neither start nor replace."""
         if not node.is_down or not node.config.is_enabled or not self._may_delete(node):
             return ""
         is_named = self._is_replacement_requested(node.config)
         if not is_named and (TAG_KEEP in node.found.config.tags or self._config.policy.stopped_vm is StoppedVm.KEEP):
             return ""
-        return live_copy(node.found, k3s)
+        return find_live_copy(node.found, k3s)
 
     def _stale_ready_nodes(self, nodes: Sequence[NodeFacts], k3s: K3sFacts) -> list[str]:
         """Return the Nodes that are Ready although their VM is off, or has been unresponsive since a restart."""
         running = [node.vm for node in nodes if node.vm and node.vm.is_running]
         uuids = {vm.config.uuid for vm in running} - {""}
-        is_restarted = any(vm.status.uptime_s < RESTARTED_S for vm in running)
+        is_restarted = any(vm.status.uptime_s < RECENT_BOOT_S for vm in running)
         ready = [
             k3s_node.name
             for k3s_node in k3s.nodes
@@ -356,13 +356,13 @@ class VMHealthChecker(DeprecatedHealthMethods):
             return self._k3s.servers.is_silent(name)
         return False
 
-    def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
+    def _judge(self, node: NodeFacts, k3s: K3sFacts, inventory: VmInventory) -> NodeFacts:
         """Return the node's facts with its final verdict, taking k3s into account."""
         if copy := self._live_copy(node, k3s):
             reason = f"{node.reason}, but its Node is Ready: it went off just now, or a copy of it runs elsewhere"
             cure = f"run again in a minute; if it stays so, kubectl get node {copy} -o wide shows where the copy runs"
             return node._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure, is_changeable=False)
-        if node.vm and node.past.data_disk and data_disk.came_back(node.vm.config, node.past.data_disk, None):
+        if node.vm and node.past.data_disk and data_disk.is_from_backup(node.vm.config, node.past.data_disk, None):
             node = node._replace(has_stale_etcd_data=k3s.is_shared_by(node.vm))
         if node.vm and node.past.data_disk and (problem := self._data_disk_problem(node, node.past.data_disk, k3s)):
             return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure)
@@ -372,7 +372,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
             return self._judge_absent(node, k3s, inventory)
         if node.vm and self._may_delete(node):
             node = self._assessor.of_node(node, k3s)
-            return node._replace(stakes=node.stakes and node.stakes._replace(unread_names=inventory.unread))
+            return node._replace(stakes=node.stakes and node.stakes._replace(name_lookup_problem=inventory.unread))
         return node
 
     def _data_disk_problem(self, node: NodeFacts, known: DataDisk, k3s: K3sFacts) -> Problem | None:
@@ -388,16 +388,16 @@ class VMHealthChecker(DeprecatedHealthMethods):
         if is_resumed or is_named or self._config.request.for_vm(node.config.number).force:
             return None
         is_healthy = vm.is_running and not why_not_member(vm, k3s) and not is_shared
-        has_problem = data_disk.trouble(vm, known, None, is_shared=is_shared) is not None
-        if not has_problem or (is_healthy and data_disk.drive_of(vm.config)):
+        has_problem = data_disk.find_data_problem(vm, known, None, is_shared=is_shared) is not None
+        if not has_problem or (is_healthy and data_disk.find_data_drive(vm.config)):
             return None
-        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)) or ()
+        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT)) or ()
         restored_at = max((task.start_time for task in tasks if task.kind in RESTORING_TASKS), default=None)
-        if is_healthy and not data_disk.came_back(vm.config, known, restored_at):
+        if is_healthy and not data_disk.is_from_backup(vm.config, known, restored_at):
             return None
-        return data_disk.trouble(vm, known, restored_at, is_shared=is_shared)
+        return data_disk.find_data_problem(vm, known, restored_at, is_shared=is_shared)
 
-    def _judge_absent(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> NodeFacts:
+    def _judge_absent(self, node: NodeFacts, k3s: K3sFacts, inventory: VmInventory) -> NodeFacts:
         """Confirm that the VM is absent, unless it exists under another name or `.env` misnames the node."""
         try:
             misnamed_vm = self._misnamed_vm(node, k3s, inventory)
@@ -410,7 +410,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         problem = wrong_name_problem(node.config, misnamed_vm, k3s)
         return node._replace(verdict=Verdict.UNKNOWN, reason=str(problem), cure=problem.cure, vm=misnamed_vm)
 
-    def _misnamed_vm(self, node: NodeFacts, k3s: K3sFacts, inventory: Inventory) -> VmFacts | None:
+    def _misnamed_vm(self, node: NodeFacts, k3s: K3sFacts, inventory: VmInventory) -> VmFacts | None:
         """Return a managed VM on the node whose name is not in `.env`.
 
         If a replacement is being resumed, only the VM being replaced counts, since someone may have renamed it.
@@ -431,11 +431,11 @@ class VMHealthChecker(DeprecatedHealthMethods):
     def _may_create(self, node: NodeFacts) -> bool:
         """Return whether this run could create a VM on the node without a configured VMID_n."""
         node_config = node.config
-        is_selected = node_config.is_enabled and self._config.request.is_worked_on(node_config.number)
+        is_selected = node_config.is_enabled and self._config.request.includes_vm(node_config.number)
         return is_selected and node_config.vmid is None
 
     def _may_delete(self, node: NodeFacts) -> bool:
-        if not self._config.request.is_worked_on(node.config.number):
+        if not self._config.request.includes_vm(node.config.number):
             return False
         return (
             node.is_down
@@ -446,17 +446,17 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
 def _drop_stale_start_failure(node: NodeFacts) -> NodeFacts:
     """Drop a recorded start failure if the VM's config has changed since, because that may have fixed it."""
-    failed_with = node.past.config_not_started
+    failed_with = node.past.failed_config_digest
     if not failed_with or node.vm is None or node.vm.config.digest == failed_with:
         return node
     return node._replace(power=node.power._replace(start_failure=None))
 
 
-def _leftover_test_vms(node: NodeFacts, inventory: Inventory) -> tuple[int, ...]:
+def _leftover_test_vms(node: NodeFacts, inventory: VmInventory) -> tuple[int, ...]:
     return tuple(row.vmid for row in inventory.named(START_TEST_VM) if row.node == node.name)
 
 
-def live_copy(vm: VmFacts, k3s: K3sFacts) -> str:
+def find_live_copy(vm: VmFacts, k3s: K3sFacts) -> str:
     """Return the name of a stopped VM's Node if it is Ready, which means that a copy runs elsewhere, or "".
 
     A copy has the same Node because a restored backup keeps the system UUID.
@@ -472,7 +472,7 @@ def wait_for_node_status(
 
     The Node of a stopped VM stays Ready for up to a minute.
     """
-    deadline = context.clock.now() + NOTICED_WITHIN_S
+    deadline = context.clock.now() + NOT_READY_DELAY_S
     reported: list[str] = []
     while (stale_nodes := sorted(filter(None, seemingly_ready(facts)))) and context.clock.now() < deadline:
         if stale_nodes != reported:
@@ -527,7 +527,7 @@ def _creation_in_progress_problem(host: str, task: TaskRow) -> Problem:
 
 
 def _token_problem(token: ApiToken | None) -> Problem:
-    cure = cure_for_token(token.user, token.token_id) if token else "set API_TOKEN"
+    cure = cure_for_missing_privileges(token.user, token.token_id) if token else "set API_TOKEN"
     why = "the API token is not allowed to see all VMs (VM.Audit on /vms)"
     return Problem("no VM of that name is visible", why, cure)
 

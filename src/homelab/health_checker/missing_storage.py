@@ -13,7 +13,7 @@ from homelab.model import Drive, VmFacts
 from homelab.runtime.invocation import command
 
 
-def trouble(pve: Proxmox, vm: VmFacts) -> Problem | None:
+def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
     """Return why the VM cannot start if one of its storages was renamed or removed.
 
     Return None unless Proxmox itself reports the storage as unknown. Unused disks do not prevent a start.
@@ -49,7 +49,7 @@ def _storage(drive: Drive) -> str:
 
 def _is_gone(pve: Proxmox, vm: VmFacts, storage: str) -> bool:
     try:
-        pve.disks_of_vm(vm.node, storage, vm.vmid)
+        pve.list_vm_disks(vm.node, storage, vm.vmid)
     except HomelabError as error:
         return is_unknown_storage(error)
     return False
@@ -62,7 +62,7 @@ def _unreferenced_volumes(pve: Proxmox, vm: VmFacts) -> dict[str, set[str]]:
     with suppress(HomelabError):
         for storage in pve.storages(vm.node):
             if "images" in storage.content and storage.is_active:
-                rows = pve.disks_of_vm(vm.node, storage.name, vm.vmid) or ()
+                rows = pve.list_vm_disks(vm.node, storage.name, vm.vmid) or ()
                 by_storage[storage.name] = {row.volume for row in rows} - referenced
     return by_storage
 

@@ -11,7 +11,7 @@ from homelab.model import (
     DAY_S,
     DELETE_TASK,
     GRACE_AFTER_BOOT_S,
-    MOST_CLOCK_DIFFERENCE_S,
+    MAX_CLOCK_SKEW_S,
     POWER_TASKS,
     RESTORE_TASK,
     RESTORING_TASKS,
@@ -24,11 +24,11 @@ from homelab.model import (
 
 CREATED_WITHIN_S = 60
 """Largest difference between a VM's creation time and the start of the task that created it."""
-PAST_TASKS = 500
+TASK_HISTORY_LIMIT = 500
 """How many tasks are read to find a VM's last start and stop. Snapshots and backups add several each day."""
 SAME_CAUSE_S = 3600
 """If another VM on the host failed to start within this time, the host is at fault."""
-CHANGES_NOTHING = frozenset({BACKUP_TASK, *CONSOLE_TASKS, *STOP_TASKS})
+NEUTRAL_TASKS = frozenset({BACKUP_TASK, *CONSOLE_TASKS, *STOP_TASKS})
 """Tasks that cannot have fixed a VM that failed to start."""
 
 
@@ -42,7 +42,7 @@ def boot_time(now: int | None, uptime_s: int | None, our_now: float) -> int | No
     return now - uptime_s
 
 
-def clock_trouble(
+def find_clock_problem(
     vm: VmFacts, tasks: Sequence[TaskRow], now: int | None, host_boot_time: int | None, our_now: float
 ) -> str:
     """Return why the host's timestamps cannot order events, or "" if they can or the clock was unreadable.
@@ -53,10 +53,10 @@ def clock_trouble(
     if now is None:
         return ""
     ahead_s = now - our_now
-    if abs(ahead_s) > MOST_CLOCK_DIFFERENCE_S:
+    if abs(ahead_s) > MAX_CLOCK_SKEW_S:
         difference = f"{abs(ahead_s) / DAY_S:.0f} days" if abs(ahead_s) > 2 * DAY_S else f"{abs(ahead_s) / 60:.0f} min"
         return f"the clock of {vm.node} is {difference} {'ahead of' if ahead_s > 0 else 'behind'} this machine's"
-    if max([vm.config.created_at, *(task.start_time for task in tasks)]) > now + MOST_CLOCK_DIFFERENCE_S:
+    if max([vm.config.created_at, *(task.start_time for task in tasks)]) > now + MAX_CLOCK_SKEW_S:
         return f"{vm.node} has tasks with a date in the future"
     last = _newest(task for task in tasks if task.kind == START_TASK)
     if last and host_boot_time and last.start_time > host_boot_time and not is_same_boot(last, host_boot_time):
@@ -82,7 +82,7 @@ def last_start(vm: VmFacts, now: int | None, tasks: Sequence[TaskRow]) -> int | 
     return max((task.start_time for task in starts if task.start_time >= created_at), default=None)
 
 
-def has_old_disks(tasks: Sequence[TaskRow], since: int | None) -> bool:
+def was_restored_since(tasks: Sequence[TaskRow], since: int | None) -> bool:
     """Return whether the VM was restored from a backup or snapshot after `since`, or ever if that is None."""
     return any(task.kind in RESTORING_TASKS and task.start_time >= (since or 0) for task in tasks)
 
@@ -96,13 +96,13 @@ def failed_start(vm: VmFacts, tasks: Sequence[TaskRow], host_boot_time: int | No
         return None
     since = max(_vmid_assigned_at(vm, tasks), host_boot_time + GRACE_AFTER_BOOT_S)
     ended = (task for task in tasks if task.end_time is not None and task.start_time >= since)
-    newest = _newest(task for task in ended if task.kind not in CHANGES_NOTHING)
+    newest = _newest(task for task in ended if task.kind not in NEUTRAL_TASKS)
     if newest is None or newest.kind != START_TASK or newest.succeeded or "already running" in newest.exit_status:
         return None
     return newest
 
 
-def is_fault_of_host(failed: TaskRow, starts: Sequence[TaskRow]) -> bool:
+def is_host_at_fault(failed: TaskRow, starts: Sequence[TaskRow]) -> bool:
     """Return whether another VM on the host failed to start at about the same time.
 
     `starts` are the start tasks of all VMs on the host.

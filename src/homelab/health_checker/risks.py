@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from homelab.context import Context
 from homelab.errors import HomelabError, or_none
-from homelab.guest.address import known_address
-from homelab.guest.qemu_agent import does_agent_answer
-from homelab.health_checker.power_history import PAST_TASKS, has_old_disks
+from homelab.guest.address import find_known_address
+from homelab.guest.qemu_agent import is_agent_responding
+from homelab.health_checker.power_history import TASK_HISTORY_LIMIT, was_restored_since
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S
+from homelab.k3s_manager.cluster.server_pool import NOT_READY_DELAY_S
 from homelab.model import (
-    MOST_CLOCK_DIFFERENCE_S,
+    MAX_CLOCK_SKEW_S,
     TAG_AGENT,
     TAG_SERVER,
     TAG_UNFINISHED,
@@ -22,19 +22,19 @@ from homelab.model import (
     Guard,
     K3sFacts,
     NodeFacts,
-    Stakes,
+    RiskAssessment,
     VmFacts,
 )
 from homelab.model.settings import NodeConfig, Operation, Role
 from homelab.planning import guards
 from homelab.planning.data_disk import is_in_use, is_restored
-from homelab.planning.vm_spec import own_address, static_address
+from homelab.planning.vm_spec import configured_address, static_address
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
-from homelab.state.journal import past_of, vm_of_new_cluster
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.journal import find_bootstrap_uuid, read_vm_history
 
 
-class StakesReader:
+class RiskAssessor:
     """Assesses the risks for the plan, and again just before a VM is changed."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
@@ -56,8 +56,8 @@ class StakesReader:
         consent = command(f"delete-vm {vm.node} {vm.vmid} --allow-data-loss {expected_name}")
         stakes = self._assess_deletion(vm, expected_name, cluster)
         number = next((node.number for node in self._context.config.nodes if node.vm_name == expected_name), None)
-        applicable = guards.against_deleting(vm, expected_name, cluster, stakes, consent)
-        return guards.not_overridden(applicable, self._request.for_vm(number))
+        applicable = guards.find_deletion_guards(vm, expected_name, cluster, stakes, consent)
+        return guards.apply_overrides(applicable, self._request.for_vm(number))
 
     def reasons_against_rebuilding(
         self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool = False
@@ -68,16 +68,16 @@ class StakesReader:
         """
         stakes = self._assess_rebuild(vm, node, cluster, moves_data=moves_data)
         request = self._request.for_vm(node.number)
-        applicable = guards.against_new_system(vm, node, cluster, stakes, request)
-        return guards.not_overridden(applicable, request)
+        applicable = guards.find_rebuild_guards(vm, node, cluster, stakes, request)
+        return guards.apply_overrides(applicable, request)
 
     # --- the VM ----------------------------------------------------------------------------------------------
 
-    def _assess_deletion(self, vm: VmFacts, name: str, cluster: K3sFacts) -> Stakes:
+    def _assess_deletion(self, vm: VmFacts, name: str, cluster: K3sFacts) -> RiskAssessment:
         is_begun = self._is_resumed(vm, name)
-        with Workers() as pool:
+        with ThreadPool() as pool:
             snapshots = pool.submit(or_none, lambda: self._pve.has_snapshots(vm.node, vm.vmid))
-            firewall = pool.submit(or_none, lambda: self._pve.own_firewall(vm.node, vm.vmid))
+            firewall = pool.submit(or_none, lambda: self._pve.firewall_settings(vm.node, vm.vmid))
             acl_paths = pool.submit(or_none, lambda: self._pve.vm_acl_paths(vm.vmid))
             jobs = pool.submit(or_none, lambda: self._pve.replication_jobs(vm.node, vm.vmid))
             attached = self._read_attachments(vm, is_begun=is_begun)
@@ -88,29 +88,29 @@ class StakesReader:
             acl_paths=acl_paths.result(),
             replication_jobs=jobs.result(),
         )
-        risks = self._k3s.risks.of_deleting(vm, cluster)
-        return Stakes(attached, risks, is_begun=is_begun, has_new_cluster=self._has_new_cluster(vm, cluster))
+        risks = self._k3s.risks.assess_deletion(vm, cluster)
+        return RiskAssessment(attached, risks, is_begun=is_begun, is_bootstrapping=self._has_new_cluster(vm, cluster))
 
-    def _assess_rebuild(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> Stakes:
+    def _assess_rebuild(self, vm: VmFacts, node: NodeConfig, cluster: K3sFacts, *, moves_data: bool) -> RiskAssessment:
         is_begun = self._is_resumed(vm, node.vm_name)
-        has_new_cluster = self._has_new_cluster(vm, cluster)
+        is_bootstrapping = self._has_new_cluster(vm, cluster)
         attached = self._read_attachments(vm, is_begun=is_begun)
         keeps_member = moves_data or self.stays_member(node, vm)
         may_read = keeps_member and attached.missing_disks == () and self._may_read_old_disk(vm, node)
-        if is_in_use(vm.config) or (moves_data and not has_new_cluster):
-            risks = self._k3s.risks.of_new_system(vm, cluster, may_read_old_disk=may_read)
+        if is_in_use(vm.config) or (moves_data and not is_bootstrapping):
+            risks = self._k3s.risks.assess_rebuild(vm, cluster, may_read_old_disk=may_read)
         else:
-            risks = self._k3s.risks.of_deleting(vm, cluster)
-        return Stakes(attached, risks, keeps_member, is_begun, has_new_cluster, may_read)
+            risks = self._k3s.risks.assess_deletion(vm, cluster)
+        return RiskAssessment(attached, risks, keeps_member, is_begun, is_bootstrapping, may_read)
 
     def _may_read_old_disk(self, vm: VmFacts, node: NodeConfig) -> bool:
         config = vm.config
-        may_plug = config.takes_disks_while_running and not (config.is_protected or config.has_unusual_hardware)
+        may_plug = config.can_hotplug_disks and not (config.is_protected or config.has_unusual_hardware)
         return may_plug and is_in_use(config) and self._request.for_vm(node.number).operation is not Operation.UNDO
 
     def _read_attachments(self, vm: VmFacts, *, is_begun: bool) -> Attachments:
         """Read which of the VM's disks are missing, and its config without pending changes."""
-        with Workers() as pool:
+        with ThreadPool() as pool:
             current = pool.submit(or_none, lambda: self._pve.vm_config(vm.node, vm.vmid, is_current=True))
             missing_disks = pool.submit(or_none, lambda: () if is_begun else self._missing_disks(vm))
         return Attachments(
@@ -128,12 +128,12 @@ class StakesReader:
         return self._pve.missing_disks(vm.node, vm.vmid, on_storages)
 
     def _is_resumed(self, vm: VmFacts, name: str) -> bool:
-        history = past_of(self._context.journal, name, vm.config)
+        history = read_vm_history(self._context.journal, name, vm.config)
         replacement = history.replacing
         return history.rebuild is not None or (replacement is not None and replacement.uuid == vm.config.uuid)
 
     def _has_new_cluster(self, vm: VmFacts, cluster: K3sFacts) -> bool:
-        return not cluster.is_wanted and vm.config.uuid == vm_of_new_cluster(self._context.journal) != ""
+        return not cluster.is_wanted and vm.config.uuid == find_bootstrap_uuid(self._context.journal) != ""
 
     # --- membership ------------------------------------------------------------------------------------------
 
@@ -173,13 +173,13 @@ class StakesReader:
             return cluster.knows_as_server(vm) or (node.past.is_due and not cluster.known_servers)
         may_be_server = cluster.knows_as_server(vm) or not (cluster.known_servers or cluster.role_tag(vm) == TAG_AGENT)
         is_requested = self._request.for_vm(node.config.number).has_operation
-        return may_be_server and is_requested and not does_agent_answer(self._pve, vm)
+        return may_be_server and is_requested and not is_agent_responding(self._pve, vm)
 
     def _has_data_to_save(self, node: NodeFacts, cluster: K3sFacts) -> bool:
         """Return whether the VM's disk has pod data whose loss was not accepted, and the VM may be started for it."""
         if node.is_kept_off or self._request.for_vm(node.config.number).allow_data_loss:
             return False
-        has_data = self._k3s.risks.of_deleting(node.found, cluster).data != ()
+        has_data = self._k3s.risks.assess_deletion(node.found, cluster).data != ()
         return has_data and not self._read_attachments(node.found, is_begun=False).missing_disks
 
     def _may_be_restored(self, vm: VmFacts, cluster: K3sFacts) -> bool:
@@ -190,11 +190,9 @@ class StakesReader:
         k3s_node = cluster.node(vm.config.name.lower())
         if not cluster.problem and (k3s_node is None or k3s_node.is_ready):
             return False
-        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS))
-        reported_at = (
-            ((k3s_node.not_ready_since if k3s_node else None) or 0) - NOTICED_WITHIN_S - MOST_CLOCK_DIFFERENCE_S
-        )
-        return tasks is None or has_old_disks(tasks, int(reported_at))
+        tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT))
+        reported_at = ((k3s_node.not_ready_since if k3s_node else None) or 0) - NOT_READY_DELAY_S - MAX_CLOCK_SKEW_S
+        return tasks is None or was_restored_since(tasks, int(reported_at))
 
     def _can_keep_identity(self, node: NodeConfig, vm: VmFacts) -> bool:
         """Return whether the cluster would accept the VM as the same node on a new OS with its k3s data.
@@ -215,10 +213,10 @@ class StakesReader:
 
     def _has_new_address(self, node: NodeConfig, vm: VmFacts) -> bool:
         """Return whether a server's address differs, or will differ, from its Node's. Return False if unknown."""
-        if own_address(node, vm.config) != static_address(node.ip_config):
+        if configured_address(node, vm.config) != static_address(node.ip_config):
             return True
         with suppress(HomelabError):
             k3s_node = self._k3s.servers.node_of(vm.config.uuid)
-            address = known_address(self._pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
+            address = find_known_address(self._pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
             return k3s_node is not None and address not in ("", *k3s_node.addresses)
         return False

@@ -12,7 +12,7 @@ from homelab.model import MEMBER_TAGS, TAG, TAG_KEEP, K3sFacts, VmConfig, VmFact
 from homelab.model.settings import NodeConfig, is_address
 
 
-class Inventory(NamedTuple):
+class VmInventory(NamedTuple):
     """All VMs of the Proxmox cluster."""
 
     rows: tuple[VmRow, ...]
@@ -31,7 +31,7 @@ class Inventory(NamedTuple):
         return next((row for row in self.rows if row.vmid == vmid and row.name != GONE), None)
 
 
-def vm_of_node(node: NodeConfig, inventory: Inventory) -> VmRow | None:
+def find_node_vm(node: NodeConfig, inventory: VmInventory) -> VmRow | None:
     """Return the node's VM, found by VMID_n if that is set and otherwise by name. The name must match either way."""
     named = inventory.named(node.vm_name)
     if node.vmid is not None:
@@ -45,7 +45,7 @@ def vm_of_node(node: NodeConfig, inventory: Inventory) -> VmRow | None:
     return named[0] if named else None
 
 
-def _vm_by_vmid(node: NodeConfig, vmid: int, inventory: Inventory, named: tuple[VmRow, ...]) -> VmRow | None:
+def _vm_by_vmid(node: NodeConfig, vmid: int, inventory: VmInventory, named: tuple[VmRow, ...]) -> VmRow | None:
     row = inventory.numbered(vmid)
     if row and not row.name and inventory.unread:
         raise NodeFailed(inventory.unread.what, inventory.unread.why, inventory.unread.cure)
@@ -69,7 +69,7 @@ def _format_locations(rows: tuple[VmRow, ...]) -> str:
     return ", ".join(f"{row.vmid} on {row.node}" for row in rows)
 
 
-def unassigned_vms(node: str, nodes: Sequence[NodeConfig], inventory: Inventory) -> tuple[VmRow, ...]:
+def unassigned_vms(node: str, nodes: Sequence[NodeConfig], inventory: VmInventory) -> tuple[VmRow, ...]:
     """Return the VMs on a Proxmox node whose names belong to no node in `.env`."""
     claimed = {other.vm_name for other in nodes}
     rows = (row for row in inventory.rows if row.node == node and not row.is_container)

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 
 from homelab.clients.proxmox import image_storage
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.image_storage import checksum_in
-from homelab.clients.proxmox.transport import Place, Upload
+from homelab.clients.proxmox.image_storage import parse_version_checksum
+from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.compat import OPENED, shows_call
 from homelab.context import Context
-from homelab.context.lifecycle import cache_folder
+from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, NodeFailed, TimedOut, Undecided, Unreachable
-from homelab.image_manager.source import ImageSource, progress_of
+from homelab.image_manager.source import ImageSource, create_progress_callback
 from homelab.model import DAY_S, Action, ImageOnNode, KnownImage, NodePlan, Plan, StorageState
 from homelab.model.settings import NodeConfig
 
@@ -26,10 +26,10 @@ def _with_image_note(node: NodePlan, published: KnownImage) -> NodePlan:
     installed = node.facts.past.image
     if node.action is not Action.KEEP or installed is None:
         return node
-    return node._replace(note="; ".join(filter(None, (node.note, image_age(installed, published)))))
+    return node._replace(note="; ".join(filter(None, (node.note, describe_image_age(installed, published)))))
 
 
-def image_age(installed: KnownImage, published: KnownImage) -> str:
+def describe_image_age(installed: KnownImage, published: KnownImage) -> str:
     """Return a text such as "image 12 days newer at ISO_URL", or an empty string if the images are the same."""
     if published.sha256.startswith(installed.sha256):
         return ""
@@ -47,7 +47,7 @@ def image_age(installed: KnownImage, published: KnownImage) -> str:
 logger = logging.getLogger(__name__)
 
 
-def remove_older(pve: Proxmox, node: str, location: Place) -> tuple[str, ...]:
+def remove_older_images(pve: Proxmox, node: str, location: StorageLocation) -> tuple[str, ...]:
     """Remove older versions of the image and return their volumes. If a check fails, the images are kept.
 
     A file is removed only if its name follows homelab's pattern and contains its own checksum, and if no VM uses it,
@@ -56,7 +56,9 @@ def remove_older(pve: Proxmox, node: str, location: Place) -> tuple[str, ...]:
     try:
         rows = pve.storage_content(node, location.storage, content=location.content)
         return tuple(
-            row.volume for row in rows if _remove_unused(pve, node, row.volume, checksum_in(row.volume, location))
+            row.volume
+            for row in rows
+            if _remove_unused(pve, node, row.volume, parse_version_checksum(row.volume, location))
         )
     except HomelabError as error:
         logger.info("%s: images beside %s stay: %s", node, location.volume, error)
@@ -68,7 +70,7 @@ def _remove_unused(pve: Proxmox, node: str, volume: str, checksum: str) -> bool:
         return False
     if not pve.file_sha256(node, pve.image_path(node, volume)).startswith(checksum):
         return False
-    pve.free_volume(node, volume)
+    pve.delete_volume(node, volume)
     return True
 
 
@@ -92,10 +94,10 @@ class ImageManager:
         self.say = context.report.progress
         self.slots = threading.Semaphore(context.config.policy.max_parallel)
         self._is_dry_run = context.is_dry_run
-        self._source = ImageSource(self.image, cache_folder(), self.clock, self.say)
+        self._source = ImageSource(self.image, cache_root(), self.clock, self.say)
         self._volume_locks: dict[str, threading.Lock] = {}
         self._volume_locks_mutex = threading.Lock()
-        self._used_locations: dict[str, tuple[str, Place]] = {}
+        self._used_locations: dict[str, tuple[str, StorageLocation]] = {}
 
     def check_source(self) -> bool:
         """Check that the image has a trusted checksum or that IMAGE_UNVERIFIED is set.
@@ -104,22 +106,22 @@ class ImageManager:
         """
         return self.image.is_unverified or bool(self._source.published())
 
-    def check_place(self, node: NodeConfig, node_storages: Sequence[StorageState]) -> Place:
+    def check_place(self, node: NodeConfig, node_storages: Sequence[StorageState]) -> StorageLocation:
         """Return where the image goes on the node. Raises HomelabError if there is no room or it is not a disk image.
 
         It is not an error if this machine cannot reach the image, because the node may be able to.
         """
         sha256 = self._source.known_sha256 or UNKNOWN_SHA256
-        location = image_storage.choose(self.pve, node, node_storages, self.image.name, sha256)
+        location = image_storage.choose_location(self.pve, node, node_storages, self.image.name, sha256)
         rows = self.pve.storage_content(node.name, location.storage, content=location.content)
         if not any(row.volume == location.volume for row in rows):
             self._check_file(location)
-            image_storage.check_room(node, node_storages, location, self._source.size_bytes())
+            image_storage.check_free_space(node, node_storages, location, self._source.size_bytes())
         return location
 
-    def _check_file(self, location: Place) -> None:
+    def _check_file(self, location: StorageLocation) -> None:
         try:
-            self._source.check_kind(location.filename)
+            self._source.check_format(location.filename)
         except HomelabError as error:
             raise NodeFailed(error.what, error.why, error.cure) from error
 
@@ -149,7 +151,7 @@ class ImageManager:
         self.say(f"{node.name}: checking the image")
         published = self._source.published()
         node_storages = self.pve.storages(node.name)
-        location = image_storage.choose(self.pve, node, node_storages, self.image.name, published.sha256)
+        location = image_storage.choose_location(self.pve, node, node_storages, self.image.name, published.sha256)
         with self._lock(location.volume if location.is_shared else f"{node.name}/{location.volume}"):
             is_in_use = (
                 location.is_shared and location.volume in self._used_locations
@@ -167,10 +169,10 @@ class ImageManager:
     def remove_old_images(self) -> None:
         """Remove older images from the storages where this run used a new one. Call this at the end of a run."""
         for node, location in self._used_locations.values():
-            for volume in remove_older(self.pve, node, location):
+            for volume in remove_older_images(self.pve, node, location):
                 self.say(f"{node}: removed the old image {volume}")
 
-    def _disk_bytes(self, node: NodeConfig, location: Place) -> int:
+    def _disk_bytes(self, node: NodeConfig, location: StorageLocation) -> int:
         try:
             return self.pve.disk_bytes(node.name, location.volume)
         except HomelabError:
@@ -182,7 +184,7 @@ class ImageManager:
 
     # --- checking the copy on the node --------------------------------------------------------------------------------
 
-    def _is_present(self, node: NodeConfig, location: Place) -> bool:
+    def _is_present(self, node: NodeConfig, location: StorageLocation) -> bool:
         """Return whether the node has the image.
 
         The node hashes the file, since the checksum in its name is not trusted.
@@ -198,15 +200,15 @@ class ImageManager:
 
     # --- transferring the image ---------------------------------------------------------------------------------------
 
-    def _transfer(self, node: NodeConfig, location: Place) -> None:
+    def _transfer(self, node: NodeConfig, location: StorageLocation) -> None:
         """Transfer the image.
 
         Try a download by the node first, then an upload through the API, then a copy over SSH.
         """
-        self._source.check_kind(location.filename)
+        self._source.check_format(location.filename)
         if not self.image.is_unverified and self._download_on_node(node, location):
             return
-        progress = progress_of(f"{node.name}: upload of {self.image.name}", self.say, self.clock)
+        progress = create_progress_callback(f"{node.name}: upload of {self.image.name}", self.say, self.clock)
         upload = Upload(self._source.local_copy(), node.name, location, self._source.published().sha256, progress)
         try:
             self.pve.upload(upload)
@@ -221,9 +223,9 @@ class ImageManager:
                 raise api_error from None
         self.say(f"{node.name}: image uploaded to {location.volume}")
 
-    def _download_on_node(self, node: NodeConfig, location: Place) -> bool:
+    def _download_on_node(self, node: NodeConfig, location: StorageLocation) -> bool:
         """Have the node download the image. Return False if it cannot."""
-        if not self.pve.reaches(node.name, self.image.url):
+        if not self.pve.can_reach_url(node.name, self.image.url):
             return False
         sha256 = self._source.published().sha256
         self.say(f"{node.name}: downloading the image")

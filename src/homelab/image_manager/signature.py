@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from homelab.errors import HomelabError
 from homelab.model.settings import SigningKey
-from homelab.runtime.clock import day_of
+from homelab.runtime.clock import format_date
 
 if TYPE_CHECKING:
     from openpgp.composed import DetachedSignature, SignedPublicKey, SignedPublicSubKey
@@ -24,7 +24,7 @@ UBUNTU_FINGERPRINT = "D2EB44626FDDC30B513D5BB71A5D6C4C7DB87C81"
 STRONG_HASHES = frozenset({"sha256", "sha384", "sha512", "sha3-256", "sha3-512"})
 BEGIN_ARMOR = "-----BEGIN PGP "
 UNREADABLE = "the text between its first and last line is no OpenPGP data"
-GRAFTED = "it has a user ID or a subkey that the key itself does not certify"
+UNCERTIFIED_PARTS = "it has a user ID or a subkey that the key itself does not certify"
 KEY_CURE = "compare IMAGE_SIGNING_KEY and IMAGE_SIGNING_FINGERPRINT with what gpg --show-keys prints of that file"
 RENEW_CURE = "get the publisher's present key; for Ubuntu's images, leave IMAGE_SIGNING_KEY out"
 FORGED_CURE = (
@@ -41,13 +41,13 @@ class WrongSignature(BadSignature):
     """The signature does not match the list or the key."""
 
 
-def ubuntu_key() -> SigningKey:
+def load_ubuntu_key() -> SigningKey:
     """Return Ubuntu's signing key, which ships with homelab."""
     file = resources.files("homelab.image_manager").joinpath("ubuntu-cloudimage-key.asc")
     return SigningKey(file.read_text(encoding="ascii"), UBUNTU_FINGERPRINT)
 
 
-def check(content: bytes, signature: bytes, key: SigningKey, now: float) -> int:
+def verify_signature(content: bytes, signature: bytes, key: SigningKey, now: float) -> int:
     """Verify the signature and return the Unix time at which it was made. Raises BadSignature."""
     public_key = _load_public_key(key)
     _check_validity(f"the key {key.fingerprint} of the image's checksums", public_key, now)
@@ -76,7 +76,7 @@ def _load_public_key(key: SigningKey) -> SignedPublicKey:
             try:
                 public_key.verify_bindings()
             except ValueError as error:
-                raise BadSignature("IMAGE_SIGNING_KEY cannot be trusted", GRAFTED, KEY_CURE) from error
+                raise BadSignature("IMAGE_SIGNING_KEY cannot be trusted", UNCERTIFIED_PARTS, KEY_CURE) from error
             return public_key
     fingerprints = ", ".join(public_key.fingerprint.upper() for public_key in public_keys)
     raise BadSignature("IMAGE_SIGNING_KEY holds another key", f"{fingerprints}, not {key.fingerprint}", KEY_CURE)
@@ -107,7 +107,7 @@ def _check_subkey(subkey: SignedPublicSubKey, now: float) -> None:
 def _check_expiry(title: str, created_at: int, certification: Signature | None, now: float) -> None:
     lifetime_s = certification.key_expiration_time() if certification else None
     if lifetime_s and created_at + lifetime_s < now:
-        raise BadSignature(title, f"it expired on {day_of(created_at + lifetime_s)}", RENEW_CURE)
+        raise BadSignature(title, f"it expired on {format_date(created_at + lifetime_s)}", RENEW_CURE)
 
 
 def _check_strength(signature: Signature, now: float) -> None:

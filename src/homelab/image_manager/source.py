@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from homelab.clients import http
-from homelab.clients.http import Beginning
-from homelab.clients.proxmox.image_storage import SHOWN_DIGITS
+from homelab.clients.http import FilePrefix
+from homelab.clients.proxmox.image_storage import CHECKSUM_DIGITS
 from homelab.errors import HomelabError
 from homelab.image_manager import signature
 from homelab.image_manager.signature import WrongSignature
@@ -22,11 +22,11 @@ from homelab.runtime.clock import Clock
 # --- progress of a transfer -------------------------------------------------------------------------------------------
 
 
-EVERY_S = 10.0
+PROGRESS_INTERVAL_S = 10.0
 OnProgress = Callable[[int, int], None]
 
 
-def progress_of(what: str, say: Callable[[str], None], clock: Clock) -> OnProgress:
+def create_progress_callback(what: str, say: Callable[[str], None], clock: Clock) -> OnProgress:
     """Return a callback that reports progress periodically. It takes the bytes done and the total (0 if unknown)."""
     reported_at = clock.now()
     reported_bytes = 0
@@ -34,7 +34,7 @@ def progress_of(what: str, say: Callable[[str], None], clock: Clock) -> OnProgre
     def report_progress(done: int, total: int) -> None:
         nonlocal reported_at, reported_bytes
         now = clock.now()
-        if now - reported_at < EVERY_S:
+        if now - reported_at < PROGRESS_INTERVAL_S:
             return
         amount = f"{100 * done // total} % of {total // MIB} MiB" if total else f"{done // MIB} MiB"
         say(f"{what}: {amount}, {(done - reported_bytes) / MIB / (now - reported_at):.1f} MiB/s")
@@ -50,7 +50,7 @@ def progress_of(what: str, say: Callable[[str], None], clock: Clock) -> OnProgre
 HEAD_BYTES = 40_000
 """Enough to recognize an ISO 9660 file system, whose signature follows its first 32 KiB."""
 QCOW2 = b"QFI\xfb"
-PACKED = {
+COMPRESSION_BY_MAGIC = {
     b"\xfd7zXZ\x00": "xz",
     b"\x1f\x8b": "gzip",
     b"PK\x03\x04": "zip",
@@ -63,20 +63,20 @@ BOOT_SECTOR_AT = 510
 BOOT_SECTOR = b"\x55\xaa"
 
 
-def why_unusable(head: bytes, name: str, *, goes_by_name: bool) -> str:
+def why_unusable(head: bytes, name: str, *, is_format_from_name: bool) -> str:
     """Return why a file that starts with `head` is not a usable disk image, or an empty string if it is usable.
 
-    With `goes_by_name`, the storage derives the format from the file name, so the name has to match.
+    With `is_format_from_name`, the storage derives the format from the file name, so the name has to match.
     """
     if head[ISO_9660_AT:].startswith(ISO_9660):
         return "it is an installer or another CD, not a disk that boots unattended"
-    compression = next((kind for magic, kind in PACKED.items() if head.startswith(magic)), None)
+    compression = next((kind for magic, kind in COMPRESSION_BY_MAGIC.items() if head.startswith(magic)), None)
     if compression:
         return f"it is compressed ({compression}), and Proxmox needs it uncompressed"
     is_raw = head[BOOT_SECTOR_AT:].startswith(BOOT_SECTOR)
     if not head.startswith(QCOW2) and not is_raw:
         return "it is neither a qcow2 image nor a raw disk with a boot sector"
-    if goes_by_name and is_raw != name.endswith(".raw"):
+    if is_format_from_name and is_raw != name.endswith(".raw"):
         return f"it is a {'raw' if is_raw else 'qcow2'} disk, which does not match its name {name}"
     return ""
 
@@ -84,8 +84,8 @@ def why_unusable(head: bytes, name: str, *, goes_by_name: bool) -> str:
 # --- the list of checksums --------------------------------------------------------------------------------------------
 
 
-NAME = "SHA256SUMS"
-SIGNATURE_ENDING = ".gpg"
+CHECKSUMS_FILE = "SHA256SUMS"
+SIGNATURE_SUFFIX = ".gpg"
 GNU_LINE = re.compile(r"(?P<sum>[0-9a-fA-F]{64})[ \t]+[*]?(?:\./)?(?P<name>\S+)")
 BSD_LINE = re.compile(r"SHA256 ?\((?P<name>[^)]+)\) ?= ?(?P<sum>[0-9a-fA-F]{64})")
 CHECKSUM_CURE = "set IMAGE_SHA256 to the image's checksum, or IMAGE_UNVERIFIED=1 to use it unchecked"
@@ -96,13 +96,13 @@ SIGNATURE_CURE = (
 RETRY_AFTER_S = 5.0
 
 
-def published_checksum(image: ImageConfig, clock: Clock, attempts: int = http.ATTEMPTS) -> KnownImage:
+def fetch_published_checksum(image: ImageConfig, clock: Clock, attempts: int = http.ATTEMPTS) -> KnownImage:
     """Read the image's checksum from a trusted list. Raises HomelabError.
 
     The list is the SHA256SUMS file beside the image, signed by IMAGE_SIGNING_KEY or, by default, Ubuntu's key. If no
     key is set, a list at IMAGE_SHA256SUMS_URL needs no signature, because its HTTPS server is trusted.
     """
-    url = image.sums_url or f"{image.url.rpartition('/')[0]}/{NAME}"
+    url = image.sums_url or f"{image.url.rpartition('/')[0]}/{CHECKSUMS_FILE}"
     if image.sums_url and image.signing_key is None:
         response = _fetch(url, CHECKSUM_CURE, clock, attempts)
         return KnownImage(_checksum_in_list(image, url, response.content), response.modified_at)
@@ -116,15 +116,17 @@ def published_checksum(image: ImageConfig, clock: Clock, attempts: int = http.AT
 
 def _signed_checksum(image: ImageConfig, url: str, clock: Clock, attempts: int) -> KnownImage:
     sums = _fetch(url, CHECKSUM_CURE, clock, attempts).content
-    detached_signature = _fetch(url + SIGNATURE_ENDING, SIGNATURE_CURE, clock, attempts).content
-    signed_at = signature.check(sums, detached_signature, image.signing_key or signature.ubuntu_key(), clock.now())
+    detached_signature = _fetch(url + SIGNATURE_SUFFIX, SIGNATURE_CURE, clock, attempts).content
+    signed_at = signature.verify_signature(
+        sums, detached_signature, image.signing_key or signature.load_ubuntu_key(), clock.now()
+    )
     return KnownImage(_checksum_in_list(image, url, sums), signed_at)
 
 
-def _fetch(url: str, alternative: str, clock: Clock, attempts: int) -> http.Small:
+def _fetch(url: str, alternative: str, clock: Clock, attempts: int) -> http.SmallFile:
     try:
         return http.fetch_small(url, clock=clock, attempts=attempts)
-    except http.NotFetched as error:
+    except http.DownloadFailed as error:
         raise HomelabError(error.what, error.why, f"{error.cure}; or {alternative}") from error
 
 
@@ -158,7 +160,7 @@ class ImageSource:
     say: Callable[[str], None]
     _published: KnownImage | None = None
     _local: Path | None = None
-    _head: Beginning | None = None
+    _head: FilePrefix | None = None
     _failure: HomelabError | None = None
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
@@ -179,16 +181,16 @@ class ImageSource:
         if self.image.sha256:
             return KnownImage(self.image.sha256)
         if self.image.is_unverified:
-            return KnownImage(http.sha256_of(self._fetch(None)))
-        return published_checksum(self.image, self.clock, attempts)
+            return KnownImage(http.hash_file(self._fetch(None)))
+        return fetch_published_checksum(self.image, self.clock, attempts)
 
-    def check_kind(self, filename: str) -> None:
+    def check_format(self, filename: str) -> None:
         """Raise HomelabError if the first bytes show that the file is not a disk image in the format of `filename`.
 
         It is not an error if this machine cannot reach the source, because a node may be able to.
         """
         head = self._first_bytes().content
-        reason = why_unusable(head, filename, goes_by_name=not filename.endswith(".img")) if head else ""
+        reason = why_unusable(head, filename, is_format_from_name=not filename.endswith(".img")) if head else ""
         if reason:
             raise HomelabError(f"{self.image.url} is no usable image", reason, CURE)
 
@@ -199,16 +201,16 @@ class ImageSource:
         except HomelabError:
             return 0
 
-    def _first_bytes(self) -> Beginning:
+    def _first_bytes(self) -> FilePrefix:
         """Return the start of the file, which is read once per run. It is empty after a temporary failure."""
         if self._head is not None:
             return self._head
         with self._serialized():
             if self._head is None:
                 try:
-                    self._head = http.first_bytes(self.image.url, HEAD_BYTES)
-                except http.TemporaryFailure:
-                    self._head = Beginning(b"", 0)
+                    self._head = http.fetch_prefix(self.image.url, HEAD_BYTES)
+                except http.TemporaryDownloadFailure:
+                    self._head = FilePrefix(b"", 0)
             return self._head
 
     def local_copy(self) -> Path:
@@ -222,13 +224,13 @@ class ImageSource:
 
         A download evicts older versions from the cache.
         """
-        target = self.cache / (f"{sha256[:SHOWN_DIGITS]}-{self.image.name}" if sha256 else self.image.name)
-        if sha256 is None or not http.is_whole(target, sha256):
-            progress = progress_of(f"download of {self.image.name}", self.say, self.clock)
-            source = http.Source(self.image.url)
+        target = self.cache / (f"{sha256[:CHECKSUM_DIGITS]}-{self.image.name}" if sha256 else self.image.name)
+        if sha256 is None or not http.has_sha256(target, sha256):
+            progress = create_progress_callback(f"download of {self.image.name}", self.say, self.clock)
+            source = http.DownloadSource(self.image.url)
             http.fetch(source, target, sha256=sha256, clock=self.clock, on_progress=progress, say=self.say)
             self.say(f"downloaded {self.image.url}")
-            http.remove_others(target, f"{'[0-9a-f]' * SHOWN_DIGITS}-{self.image.name}", self.clock)
+            http.remove_other_versions(target, f"{'[0-9a-f]' * CHECKSUM_DIGITS}-{self.image.name}", self.clock)
         self._local = target
         return target
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
-from homelab.guest.disk_usage import full_disks
+from homelab.guest.disk_usage import report_full_disks
 from homelab.guest.packages import needs_packages
-from homelab.guest.qemu_agent import ask_agent
+from homelab.guest.qemu_agent import query_agent
 from homelab.k3s_manager.cluster import vm_tags
-from homelab.k3s_manager.cluster.node_sync import address_to_reserve
-from homelab.k3s_manager.cluster.roles import even_voters, making_third, possible_servers
+from homelab.k3s_manager.cluster.node_sync import dhcp_reservation_advice
+from homelab.k3s_manager.cluster.roles import even_voters_warning, find_server_candidates, third_server_advice
 from homelab.k3s_manager.manager import K3sManager
 from homelab.model import (
     TAG_AGENT,
@@ -22,19 +22,19 @@ from homelab.model import (
     Outcome,
     Status,
     VmFacts,
-    without_name,
+    strip_name_prefix,
 )
 from homelab.model.settings import is_address
-from homelab.planning.data_disk import drive_of, is_in_use, is_use_noted
-from homelab.report.plan_messages import NOT_WANTED, way_to_cluster
+from homelab.planning.data_disk import find_data_drive, is_in_use, is_use_recorded
+from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.state.journal import vm_of_new_cluster
+from homelab.state.journal import find_bootstrap_uuid
 from homelab.state.legacy import disk_names
-from homelab.state.trust_store import GuestKeys
+from homelab.state.trust_store import GuestKeyStore
 
 
-class Completion:
+class Finalizer:
     """The last steps of one run. Thread-safe."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
@@ -54,7 +54,7 @@ class Completion:
         what = error.what
         name = plan.config.vm_name
         if vm.config.uuid not in self._members_seen:
-            self._k3s.joining.pass_role_on(plan, vm)
+            self._k3s.joining.reassign_role(plan, vm)
             state = plan.unknown_membership if facts.problem else f"{name} is not joined"
             what = f"{state}: {_without_name(name, what)}"
         cure = error.cure or "run again"
@@ -68,12 +68,12 @@ class Completion:
         outcomes = self._k3s.members.take_over(plan, vm)
         self._members_seen.add(vm.config.uuid)
         if vm.config.uuid in self._k3s.joining.started_uuids or TAG_UNFINISHED in vm.config.tags:
-            self._k3s.joining.orders.delete_token_of(plan.config.vm_name)
+            self._k3s.joining.join_configs.delete_agent_token(plan.config.vm_name)
             return (*outcomes, *self._record_role(plan, vm))
-        if drive_of(vm.config) and not is_use_noted(vm.config) and not vm.status.lock:
+        if find_data_drive(vm.config) and not is_use_recorded(vm.config) and not vm.status.lock:
             self._record_data_disk_use(plan, vm)
         is_server = self._k3s.last_facts.knows_as_server(vm)
-        if vm_tags.complete_notes(self._context, self._k3s.servers, vm, is_server=is_server):
+        if vm_tags.repair_membership_record(self._context, self._k3s.servers, vm, is_server=is_server):
             what = f"{plan.config.vm_name} is a k3s server, and is tagged {TAG_SERVER} now, not {TAG_AGENT}"
             return (*outcomes, Outcome(plan.name, Status.CHANGED, what))
         return outcomes
@@ -94,10 +94,10 @@ class Completion:
             if not is_in_use(vm.config):
                 raise
             if is_by_name:
-                self._context.report.warn(disk_names.warning_without_login(name, error))
+                self._context.report.warn(disk_names.format_unmigrated_warning(name, error))
             return
         if is_by_name:
-            self._context.report.note(disk_names.note_after_login(name))
+            self._context.report.note(disk_names.format_migrated_message(name))
 
     def _record_role(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Write the cluster and role to the VM's notes and tags, which outlive its Node, and mark the VM finished.
@@ -106,11 +106,11 @@ class Completion:
         """
         try:
             k3s_node = self._k3s.servers.node(vm.config.name.lower())
-            installed = self._k3s.joining.joined_as.get(vm.config.uuid)
+            installed = self._k3s.joining.installed_roles.get(vm.config.uuid)
             role = vm_tags.ROLE_TAGS[installed] if installed else vm_tags.role_tag(k3s_node)
             if k3s_node and k3s_node.is_server:
                 self._k3s.guests.trust_by_address(vm, k3s_node.addresses)
-            vm_tags.note_member(self._context.pve, vm, role, self._k3s.servers.ca_hash)
+            vm_tags.record_membership(self._context.pve, vm, role, self._k3s.servers.ca_hash)
         except HomelabError as error:
             what = f"VM {vm.config.name} has joined, but lacks the tag of its role"
             return (Outcome(plan.name, Status.FAILED, what, str(error), error.cure or "run again"),)
@@ -123,27 +123,27 @@ class Completion:
         It is empty if the previous server had the same address, and during create-cluster, which lists all addresses.
         """
         address = next(filter(is_address, server.addresses), "")
-        if address in self._k3s.addresses.remembered(server) or vm_of_new_cluster(self._context.journal):
+        if address in self._k3s.addresses.remembered(server) or find_bootstrap_uuid(self._context.journal):
             return ""
-        return address_to_reserve(plan.config, vm.config, address)
+        return dhcp_reservation_advice(plan.config, vm.config, address)
 
     def finish(self, plan: NodePlan, vm: VmFacts, before: K3sFacts) -> tuple[Outcome, ...]:
         """Install missing packages and report full disks. If no cluster is configured, also mark the VM finished."""
         try:
             self._context.journal.interruption.check()
-            agent = ask_agent(self._context.pve, vm)
+            agent = query_agent(self._context.pve, vm)
             outcomes = self._k3s.package_installer.finish(plan, vm) if needs_packages(self._context, vm, agent) else ()
         except Interrupted:
             return ()
         k3s_node = before.node(plan.config.vm_name) if plan.was_running else None
-        outcomes += tuple(full_disks(plan.name, vm, agent.file_systems, k3s_node))
+        outcomes += tuple(report_full_disks(plan.name, vm, agent.file_systems, k3s_node))
         return outcomes if self._config.is_join_wanted else (*outcomes, *self._mark_finished(plan.name, vm))
 
     def _mark_finished(self, node: str, vm: VmFacts) -> tuple[Outcome, ...]:
         if TAG_UNFINISHED not in vm.config.tags:
             return ()
         try:
-            vm_tags.note_finished(self._context.pve, vm)
+            vm_tags.mark_finished(self._context.pve, vm)
         except HomelabError as error:
             what = f"VM {vm.config.name} runs, but still has the tag {TAG_UNFINISHED}"
             return (Outcome(node, Status.FAILED, what, str(error), error.cure or "run again"),)
@@ -152,7 +152,7 @@ class Completion:
     def summary(self, before: K3sFacts) -> tuple[Outcome, ...]:
         """Return the outcomes for the cluster as a whole, and save it for later runs. Call after all nodes are done."""
         if not before.is_wanted:
-            skipped = Outcome("k3s", Status.SKIPPED, NOT_WANTED, way_to_cluster(before))
+            skipped = Outcome("k3s", Status.SKIPPED, K3S_NOT_CONFIGURED, configure_cluster_cure(before))
             return () if self._config.is_new_cluster else (skipped,)
         voters = self._check_voters() if self._k3s.roles.has_new_server else ()
         return (*voters, *self._remember_cluster())
@@ -164,7 +164,7 @@ class Completion:
         if not (self._members_seen and self._k3s.addresses.seen and self._k3s.servers.cluster):
             return ()
         try:
-            GuestKeys(self._context.folder).note_seen(sorted(self._members_seen))
+            GuestKeyStore(self._context.folder).record_seen(sorted(self._members_seen))
             self._k3s.memory.keep(self._k3s.servers.cluster._replace(servers=self._k3s.addresses.seen))
         except HomelabError as error:
             what = "the addresses of the k3s servers could not be saved"
@@ -178,17 +178,20 @@ class Completion:
         if not facts.is_known or not count or count % 2:
             return ()
         names = " and ".join(sorted(voter.name for voter in facts.voters))
-        agents = possible_servers(self._context.config.nodes, facts)
+        agents = find_server_candidates(self._context.config.nodes, facts)
         if count > 2:
             cure = "make one of them an agent, or another node a server (K3S_ROLE_n)"
-            return (Outcome("k3s", Status.SKIPPED, f"the cluster has {even_voters(count, agents)}", names, cure),)
+            return (
+                Outcome("k3s", Status.SKIPPED, f"the cluster has {even_voters_warning(count, agents)}", names, cure),
+            )
         return (
             Outcome(
                 "k3s",
                 Status.FAILED,
                 "the cluster has only two voting servers",
                 f"{names}: if either fails, it stops working",
-                f"make a third VM a server ({making_third(agents)}); if a node has failed, run again once it is well",
+                f"make a third VM a server ({third_server_advice(agents)}); "
+                "if a node has failed, run again once it is well",
             ),
         )
 
@@ -197,4 +200,4 @@ def _without_name(name: str, what: str) -> str:
     """Remove the VM's name from the start of a message: `NAME is off` becomes `it is off`, `NAME: x` becomes `x`."""
     if what.startswith(f"{name} "):
         return f"it{what.removeprefix(name)}"
-    return without_name(what, name)
+    return strip_name_prefix(what, name)

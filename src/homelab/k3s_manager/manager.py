@@ -11,22 +11,22 @@ from homelab.clients.ssh.shell import Shell
 from homelab.compat import OPENED, DeprecatedK3sMethods, shows_call
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, TimedOut
-from homelab.guest.login import Guests
+from homelab.guest.login import GuestAccess
 from homelab.guest.packages import PackageInstaller
 from homelab.guest.provisioning import Provisioner
 from homelab.k3s_manager.cluster import ca
-from homelab.k3s_manager.cluster.agent_discovery import GuestServers
+from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.api_reader import ApiReader
-from homelab.k3s_manager.cluster.node_sync import Members, is_member
-from homelab.k3s_manager.cluster.parsers import without_role
+from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
+from homelab.k3s_manager.cluster.parsers import find_unlabelled_nodes
 from homelab.k3s_manager.cluster.roles import RoleAssignment
-from homelab.k3s_manager.cluster.server import STARTING, Answer
+from homelab.k3s_manager.cluster.server import STARTING, ServerState
 from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
 from homelab.k3s_manager.data_disk.access import DataDisks
-from homelab.k3s_manager.data_disk.data_risks import Risks
-from homelab.k3s_manager.membership.join import Joining
+from homelab.k3s_manager.data_disk.data_risks import DataRiskAssessor
+from homelab.k3s_manager.membership.join import Joiner
 from homelab.k3s_manager.membership.leave import MembershipChanges
 from homelab.model import (
     TAG_SERVER,
@@ -37,11 +37,11 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.model.settings import is_address
-from homelab.runtime.clock import Pace, Wait, wait_for
-from homelab.state.journal import vm_of_new_cluster
-from homelab.state.trust_store import ClusterMemory
+from homelab.runtime.clock import Backoff, Wait, wait_for
+from homelab.state.journal import find_bootstrap_uuid
+from homelab.state.trust_store import ClusterStore
 
-STARTING_S = 60
+STARTUP_TIMEOUT_S = 60
 
 
 class K3sManager(DeprecatedK3sMethods):
@@ -52,28 +52,28 @@ class K3sManager(DeprecatedK3sMethods):
         self._context = context
         self._config = context.config.k3s
         self._progress = context.report.progress
-        self.memory = ClusterMemory(context.folder, is_read_only=context.is_dry_run)
+        self.memory = ClusterStore(context.folder, is_read_only=context.is_dry_run)
         self.servers = self._create_server_pool()
         self._api = ApiReader(self._config, self._kubeconfig, self.servers, self._progress)
-        self.members = Members(self.servers, context.journal)
+        self.members = NodeSync(self.servers, context.journal)
         self.roles = RoleAssignment(context.report.note)
-        self._guests = Guests(context)
+        self._guests = GuestAccess(context)
         self.data_disks = DataDisks(context, self.guests)
         self.package_installer = PackageInstaller(context, self.data_disks.ensure_mounted)
         self.provisioner = Provisioner(context, self.data_disks.ensure_mounted, self.package_installer)
-        self._joining = Joining(context, self.servers, self.members, self.roles, self.data_disks)
+        self._joining = Joiner(context, self.servers, self.members, self.roles, self.data_disks)
         self.addresses = ServerAddresses(context.config, self.servers)
-        self.risks = Risks(context, self.servers, self.guests)
+        self.risks = DataRiskAssessor(context, self.servers, self.guests)
         self.last_facts = K3sFacts(is_wanted=self._config.is_join_wanted)
         """The result of the last call of `observe`."""
 
     @property
-    def guests(self) -> Guests:
+    def guests(self) -> GuestAccess:
         """Return the component that connects to VMs."""
         return self._guests
 
     @property
-    def joining(self) -> Joining:
+    def joining(self) -> Joiner:
         """Return the component that joins VMs to the cluster."""
         return self._joining
 
@@ -87,29 +87,29 @@ class K3sManager(DeprecatedK3sMethods):
         """Return the cluster that has answered in this run, or else the one that an earlier run saved."""
         return self.servers.cluster or self.servers.known
 
-    def _create_server_pool(self) -> Servers:
+    def _create_server_pool(self) -> ServerPool:
         known = None
-        memory_error = None
+        store_error = None
         pve = self._context.pve
         try:
-            known = self.memory.recall()
+            known = self.memory.load()
         except HomelabError as error:
-            memory_error = error
+            store_error = error
         memberships = MembershipReader(pve, self._context.config.nodes)
         warn = self._context.report.warn
-        return Servers(self._config, self._log_in, GuestServers(pve), known, memberships, warn, memory_error)
+        return ServerPool(self._config, self._log_in, GuestAgentDiscovery(pve), known, memberships, warn, store_error)
 
     def _log_in(self, address: str) -> Shell:
         config = self._context.config
         return self._context.shells.server(address, config.ssh.guest_port, config.guest.user)
 
-    def _kubeconfig(self) -> kubeconfig.Access | None:
+    def _kubeconfig(self) -> kubeconfig.Credentials | None:
         known = self.servers.known
 
         def is_known(ca_pem: str) -> bool:
             return known is not None and known.is_same_as(KnownCluster(ca.cluster_ids(ca_pem)))
 
-        credentials = kubeconfig.read_access(self._config.kubeconfigs, self._config.existing_servers, is_known)
+        credentials = kubeconfig.read_credentials(self._config.kubeconfigs, self._config.existing_servers, is_known)
         secrets = (credentials.key_pem, credentials.token) if credentials else ()
         self._context.report.hide(*(secret for secret in secrets if secret))
         return credentials
@@ -119,7 +119,9 @@ class K3sManager(DeprecatedK3sMethods):
         facts = self._read_facts()
         if _is_starting(facts):
             self._progress("waiting for k3s, which is just starting")
-            wait = Wait("k3s does not start", STARTING_S, self._context.clock, pace=Pace(first_s=2, longest_s=5))
+            wait = Wait(
+                "k3s does not start", STARTUP_TIMEOUT_S, self._context.clock, pace=Backoff(first_s=2, longest_s=5)
+            )
             with suppress(TimedOut):
                 facts = wait_for(self._read_facts, lambda polled: not _is_starting(polled), wait)
         self.last_facts = facts
@@ -133,7 +135,7 @@ class K3sManager(DeprecatedK3sMethods):
         try:
             api_result = self._api.look()
             # Only etcd knows more about a Node without a role, and etcd has to be queried on a server.
-            if api_result and not without_role(api_result[1].nodes):
+            if api_result and not find_unlabelled_nodes(api_result[1].nodes):
                 address, answer = api_result
             else:
                 address, answer = self._read_over_ssh()
@@ -150,11 +152,11 @@ class K3sManager(DeprecatedK3sMethods):
     def _remembered_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the servers that earlier runs saw, or none while `create-cluster` is unfinished."""
         known = self.servers.known
-        if known is None or self._config.is_new_cluster or vm_of_new_cluster(self._context.journal):
+        if known is None or self._config.is_new_cluster or find_bootstrap_uuid(self._context.journal):
             return ()
         return tuple(next(filter(is_address, server.addresses), server.name) for server in known.servers)
 
-    def _read_over_ssh(self) -> tuple[str, Answer]:
+    def _read_over_ssh(self) -> tuple[str, ServerState]:
         """Return the address that answered and the state that it reported.
 
         If only a remembered server answers, return the first listed address, so that the guards protect that server.
@@ -171,7 +173,7 @@ class K3sManager(DeprecatedK3sMethods):
         """
         if self._config.is_join_wanted:
             self.servers.keep_away_from(name)
-            self.joining.orders.forget_credentials()
+            self.joining.join_configs.forget_credentials()
 
     @contextmanager
     def working_on(self, node: NodePlan) -> Iterator[None]:
@@ -195,8 +197,8 @@ class K3sManager(DeprecatedK3sMethods):
         """
         has_left = vm.config.uuid in self.changes.removed  # since `facts` were read
         node = facts.node(plan.config.vm_name) if facts.is_known and not has_left else None
-        if plan.was_running and node and is_member(node, vm):
-            return (*self.members.keep(plan, node), *self.members.follow_settings(plan, node))
+        if plan.was_running and node and is_ready_member(node, vm):
+            return (*self.members.keep(plan, node), *self.members.apply_settings(plan, node))
         return self.joining.keep_member(plan, vm, facts)
 
     def ensure_member(self, plan: NodePlan, vm: VmFacts, facts: K3sFacts) -> tuple[Outcome, ...]:

@@ -16,11 +16,11 @@ from homelab.model import (
 def check_joinable(context: Context, k3s: K3sManager) -> None:
     """Raise HomelabError unless a VM could join: the servers agree, the token is valid, and k3s can be downloaded."""
     if context.config.k3s.is_join_wanted:
-        for version in k3s.joining.orders.versions():
+        for version in k3s.joining.join_configs.versions():
             k3s.joining.releases.check(version)
 
 
-def note_obstacles(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
+def add_join_warnings(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
     """Return the plan with a warning if it creates VMs that could not join now. They are still created."""
     if not plan.k3s.is_known or not any(node.makes_vm and not node.facts.keeps_member for node in plan.nodes):
         return plan
@@ -28,21 +28,21 @@ def note_obstacles(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
         with context.report.at_work(text="checking that new VMs can join k3s"):
             check_joinable(context, k3s)
     except HomelabError as error:
-        k3s.joining.orders.forget_credentials()  # the problem may be fixed by the time the VMs are running
+        k3s.joining.join_configs.forget_credentials()  # the problem may be fixed by the time the VMs are running
         k3s.joining.releases.try_again()
         cure = f"; try: {error.cure}" if error.cure else ""
         return plan._replace(warnings=(*plan.warnings, f"new VMs cannot join k3s: {error}{cure}"))
     return plan
 
 
-def settings_problems(context: Context, k3s: K3sManager, facts: K3sFacts) -> tuple[Problem, ...]:
+def find_settings_problems(context: Context, k3s: K3sManager, facts: K3sFacts) -> tuple[Problem, ...]:
     """Return the problems with the servers' settings: they differ, or a new server would lack some of them."""
     if not context.config.k3s.is_join_wanted:
         return ()
-    differing = k3s_config.differences({node.name: node.settings for node in facts.nodes if node.is_server})
-    shared = k3s.joining.orders.credentials().inherited
+    differing = k3s_config.find_differences({node.name: node.settings for node in facts.nodes if node.is_server})
+    shared = k3s.joining.join_configs.credentials().inherited
     blocker = shared.obstacle.problem if shared.obstacle else None
-    problems = tuple(problem for problem in (shared.not_yet_running, blocker) if problem)
+    problems = tuple(problem for problem in (shared.pending_restart, blocker) if problem)
     if not differing:
         return problems
     names = " and ".join(sorted({name for others in differing.values() for name in others}))
@@ -61,12 +61,12 @@ def check_replaceable(context: Context, k3s: K3sManager, name: str) -> None:
         context.report.progress(f"{name}: checking that a replacement could join")
         k3s.keep_away_from(name)
         check_joinable(context, k3s)
-        k3s.joining.orders.check_inheritance(name)
-        for version in k3s.joining.orders.versions():
+        k3s.joining.join_configs.check_shared_config(name)
+        for version in k3s.joining.join_configs.versions():
             k3s.joining.releases.bring(version)
 
 
-def check_same_member(context: Context, k3s: K3sManager, name: str) -> None:
+def check_can_rejoin(context: Context, k3s: K3sManager, name: str) -> None:
     """Raise NodeFailed if the named VM could not rejoin as the same node after a rebuild.
 
     The cluster does not have to answer, because the VM may be its only server.
@@ -79,13 +79,13 @@ def check_same_member(context: Context, k3s: K3sManager, name: str) -> None:
     except HomelabError as error:
         context.report.progress(f"{name}: goes on without an answer of the cluster: {error}")
     if node and any(setting.startswith("vpn-auth") for setting in node.settings or ()):
-        raise k3s.joining.orders.lacking_vpn(name)
-    check_data_folder(name, node)
+        raise k3s.joining.join_configs.missing_vpn_error(name)
+    check_data_dir(name, node)
 
 
-def check_data_folder(name: str, node: K3sNode | None) -> None:
+def check_data_dir(name: str, node: K3sNode | None) -> None:
     """Raise NodeFailed if k3s keeps its data in a directory that is not on the data disk."""
-    data_dir = k3s_config.data_folder(node.settings or {}) if node else k3s_config.DATA_FOLDER
-    if data_dir != k3s_config.DATA_FOLDER:
+    data_dir = k3s_config.data_dir_of(node.settings or {}) if node else k3s_config.DEFAULT_DATA_DIR
+    if data_dir != k3s_config.DEFAULT_DATA_DIR:
         cure = "keep the VM as it is; or move that data by hand, and take data-dir out of its k3s settings"
         raise NodeFailed(f"{name} keeps its k3s data in {data_dir}", "a data disk would not have it", cure)

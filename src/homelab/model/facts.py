@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model.history import Past
+from homelab.model.history import VmHistory
 from homelab.model.k3s import DeletionRisks, K3sFacts
 from homelab.model.proxmox import PAUSE_TASKS, STOP_TASKS, TAG_KEEP, TaskRow, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig
@@ -30,7 +30,7 @@ GRACE_AFTER_BOOT_S = 600
 """How long after a host boots its storages may still be coming up and Proxmox may still be starting VMs."""
 
 
-MOST_CLOCK_DIFFERENCE_S = 300
+MAX_CLOCK_SKEW_S = 300
 """The tolerated clock skew between a host and this machine. Beyond it, the order of events is unknown."""
 
 
@@ -90,14 +90,14 @@ class PowerHistory(NamedTuple):
     def was_worked_on_since(self, our_time: float) -> bool:
         """Return True if anyone started or stopped the VM after this local time, or if that is unknown."""
         task = self.last_power_task
-        is_later = task is not None and task.start_time > our_time + MOST_CLOCK_DIFFERENCE_S
+        is_later = task is not None and task.start_time > our_time + MAX_CLOCK_SKEW_S
         return is_later or self.clock_trouble != ""
 
 
 def is_same_boot(task: TaskRow, host_boot_time: float) -> bool:
     """Return False if the host boot time implied by the task's UPID differs from `host_boot_time`."""
     task_boot_time = task.host_booted_at
-    return task_boot_time is None or abs(task_boot_time - host_boot_time) <= MOST_CLOCK_DIFFERENCE_S
+    return task_boot_time is None or abs(task_boot_time - host_boot_time) <= MAX_CLOCK_SKEW_S
 
 
 class Guard(NamedTuple):
@@ -107,7 +107,7 @@ class Guard(NamedTuple):
     cure: str
     is_absolute: bool = False
     """--force-replace does not override this guard."""
-    is_of_k3s: bool = False
+    protects_k3s: bool = False
     """The guard protects k3s. `delete_vm --force` overrides it, but --force-replace does not."""
     is_data: bool = False
     """The guard protects data, and only --allow-data-loss overrides it."""
@@ -132,7 +132,7 @@ class Attachments:
     runs_homelab: bool = False
 
 
-class Stakes(NamedTuple):
+class RiskAssessment(NamedTuple):
     """What deleting or rebuilding a VM would affect. Input to the guards."""
 
     attached: Attachments
@@ -141,11 +141,11 @@ class Stakes(NamedTuple):
     """The VM would come back as the same Kubernetes Node."""
     is_begun: bool = False
     """An earlier run passed the guards and started the operation."""
-    has_new_cluster: bool = False
+    is_bootstrapping: bool = False
     """An unfinished create-cluster uses this VM as its first server."""
     may_read_old_disk: bool = False
     """The VM has a data disk, and a new OS could copy the remaining files from the old OS disk."""
-    unread_names: Problem | None = None
+    name_lookup_problem: Problem | None = None
     """Why homelab cannot rule out that another VM has the same name."""
 
 
@@ -175,7 +175,7 @@ class NodeFacts(NamedTuple):
     """The guards that apply. The planner derives them from `stakes`."""
     overridden: tuple[Guard, ...] = ()
     """The guards that a command-line option overrides."""
-    past: Past = Past()
+    past: VmHistory = VmHistory()
     is_changeable: bool = False
     """The VM is on this node, no task is working on it, and the Proxmox cluster has quorum.
 
@@ -186,7 +186,7 @@ class NodeFacts(NamedTuple):
     may_be_off: bool = False
     """The node is off, and that does not count as a failure."""
     data_migration: DataMigration = DataMigration.NONE
-    stakes: Stakes | None = None
+    stakes: RiskAssessment | None = None
     """Assessed only for VMs that may be started or deleted."""
     has_stale_etcd_data: bool = False
     """The VM is one of several etcd members, and was restored from a backup or snapshot.

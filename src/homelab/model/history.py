@@ -6,21 +6,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from homelab.model.proxmox import NOTHING, property_string
+from homelab.model.proxmox import EMPTY_MAPPING, parse_property_string
 
 DAY_S = 86_400
 DAILY_S = DAY_S - 1800
 """The interval of daily work. It is a little less than a day, because a run may start earlier than the day before."""
 
 
-class CarriedOver(NamedTuple):
+class PreservedSettings(NamedTuple):
     """The settings that a new VM inherits from the deleted VM that it replaces."""
 
     vmid: int
     uuid: str = ""
     """The UUID of the old VM."""
-    macs: Mapping[str, str] = NOTHING
-    kept: Mapping[str, str] = NOTHING
+    macs: Mapping[str, str] = EMPTY_MAPPING
+    kept: Mapping[str, str] = EMPTY_MAPPING
     """The config values to copy."""
     tags: frozenset[str] = frozenset()
     pool: str = ""
@@ -38,7 +38,7 @@ class FormerNode(NamedTuple):
     taints: tuple[str, ...] = ()
 
 
-class Creation(NamedTuple):
+class VmCreation(NamedTuple):
     """A VM whose creation has started."""
 
     node: str
@@ -57,7 +57,7 @@ class KnownImage(NamedTuple):
     """The Unix time of publication, or None if unknown."""
 
 
-class OldSystem(NamedTuple):
+class PreviousOs(NamedTuple):
     """A VM's previous OS, whose disk is kept in the VM as an unused disk."""
 
     volume: str
@@ -111,34 +111,34 @@ class Rebuild(NamedTuple):
     """The SSH host key of the old OS, if known. The new OS gets it from the data disk."""
     copies_data: bool = False
     """The VM had a single disk, and the new OS copies the k3s data from that disk to a data disk."""
-    copies_folders: bool = False
+    copies_host_paths: bool = False
     """The new OS has yet to copy hostPath directories, /home and the mounts to the existing data disk."""
     setup_script: str = ""
     """What becomes VmRecord.setup_script when the rebuild is finished."""
 
     @property
     def reads_old_disk(self) -> bool:
-        return self.copies_data or self.copies_folders
+        return self.copies_data or self.copies_host_paths
 
     @property
     def volume(self) -> str:
         """The volume of the old OS disk."""
-        return property_string(self.disk).get("", "")
+        return parse_property_string(self.disk).get("", "")
 
     @property
-    def old_system(self) -> OldSystem:
+    def old_system(self) -> PreviousOs:
         volume = "none" if self.is_lost else self.volume
-        return OldSystem(volume, property_string(self.disk).get("size", "?"), self.at)
+        return PreviousOs(volume, parse_property_string(self.disk).get("size", "?"), self.at)
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class VmHistory:
     """What earlier runs recorded about a node's VM. Times are Unix seconds on this machine's clock."""
 
     replaced_at: float | None = None
     unattended_start_at: float | None = None
     """When a --cron run found the VM down and started it."""
-    replacing: CarriedOver | None = None
+    replacing: PreservedSettings | None = None
     """The settings of a VM that is being deleted and recreated, until its successor is finished."""
     rebuild: Rebuild | None = None
     """An unfinished rebuild."""
@@ -150,7 +150,7 @@ class Past:
     """The role tag of the VM's former k3s node."""
     has_cordoned: bool = False
     """homelab has cordoned the VM's k3s node and has not uncordoned it."""
-    config_not_started: str = ""
+    failed_config_digest: str = ""
     """The digest of the configuration with which the VM last failed to start."""
     data_disk: DataDisk | None = None
     """The disk on which the VM's k3s data was last seen."""

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model.proxmox import NOTHING, TAG_AGENT, TAG_SERVER, VmFacts
+from homelab.model.proxmox import EMPTY_MAPPING, TAG_AGENT, TAG_SERVER, VmFacts
 
 CA_DIGITS = 12
-RENAMING = "rename one of the two (a VM: VM_NAME_n=NAME in .env, and on its node: qm set VMID --name NAME)"
+RENAME_CURE = "rename one of the two (a VM: VM_NAME_n=NAME in .env, and on its node: qm set VMID --name NAME)"
 
 
 class K3sNode(NamedTuple):
@@ -31,7 +31,7 @@ class K3sNode(NamedTuple):
     """When the member became a healthy voter, in Unix seconds on the leader's clock."""
     not_ready_since: float | None = None
     """When the node stopped being Ready, on the cluster's clock. None if it is Ready or the time is unknown."""
-    labels: Mapping[str, str] = NOTHING
+    labels: Mapping[str, str] = EMPTY_MAPPING
     taints: tuple[str, ...] = ()
     is_being_deleted: bool = False
     settings: Mapping[str, object] | None = None
@@ -67,18 +67,18 @@ class KnownCluster(NamedTuple):
         """The short form of the current CA hash, for messages and VM notes."""
         return self.authorities[0][:CA_DIGITS]
 
-    def is_called(self, prefix: str) -> bool:
+    def has_ca_prefix(self, prefix: str) -> bool:
         """Return whether one of the cluster's CA hashes starts with this prefix."""
         return prefix != "" and any(ca_hash.startswith(prefix) for ca_hash in self.authorities)
 
     def is_same_as(self, other: KnownCluster) -> bool:
         return bool({*self.authorities} & {*other.authorities}) or (self.uid != "" and self.uid == other.uid)
 
-    def has_other_data(self, other: KnownCluster) -> bool:
+    def is_recreated_with_same_ca(self, other: KnownCluster) -> bool:
         """Return whether one cluster was created from scratch with the other's CA. Return False if that is unknown."""
         return "" not in (self.uid, other.uid) and self.uid != other.uid
 
-    def seen_as(self, current: KnownCluster) -> KnownCluster:
+    def updated_from(self, current: KnownCluster) -> KnownCluster:
         """Return the updated identity. Earlier CA hashes are kept, because the notes of VMs that were off have them."""
         authorities = tuple(dict.fromkeys((*current.authorities, *self.authorities)))
         return self._replace(authorities=authorities, uid=current.uid or self.uid)

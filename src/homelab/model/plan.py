@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from homelab.errors import Problem
 from homelab.model.facts import NodeFacts, Verdict
-from homelab.model.history import CarriedOver, KnownImage, OldSystem
+from homelab.model.history import KnownImage, PreservedSettings, PreviousOs
 from homelab.model.k3s import K3sFacts
 from homelab.model.proxmox import MEMBER_TAGS
-from homelab.model.results import Outcome, without_name
+from homelab.model.results import Outcome, strip_name_prefix
 from homelab.model.settings import NodeConfig
 
 
@@ -55,7 +55,7 @@ class Rule(Enum):
         return self.value.rpartition(": ")[2]
 
 
-class Size(NamedTuple):
+class VmSize(NamedTuple):
     """The size of a VM to be created."""
 
     cores: int
@@ -72,7 +72,7 @@ class NodePlan(NamedTuple):
     problem: Problem | None = None
     """With KEEP or NOTHING, this causes exit code 3. With START it is a warning, since the VM ends up running."""
     rule: Rule | None = None
-    size: Size | None = None
+    size: VmSize | None = None
     """The size of the VM to be created, once it is known."""
     note: str = ""
     """Text that is appended to the node's line in the report."""
@@ -80,7 +80,7 @@ class NodePlan(NamedTuple):
     """Further reasons why the VM cannot be created."""
     labels: tuple[str, ...] = ()
     """The labels to set on the VM's k3s Node, as key=value."""
-    old_disks: tuple[OldSystem, ...] = ()
+    old_disks: tuple[PreviousOs, ...] = ()
     """The previous OS disks to delete."""
     preview: tuple[Outcome, ...] = ()
     """What a rebuild or undo would and would not preserve. Only a dry run finds that out in advance."""
@@ -143,7 +143,7 @@ class NodePlan(NamedTuple):
         A running VM is kept. A VM that is down and was to be rebuilt is started instead, unless it must stay off.
         """
         action = Action.NOTHING
-        reason = "; ".join(without_name(str(blocker), self.name) for blocker in (problem, *more))
+        reason = "; ".join(strip_name_prefix(str(blocker), self.name) for blocker in (problem, *more))
         stays_off = self.facts.is_kept_off or self.facts.has_stale_etcd_data
         if self.action is Action.REPLACE and self.facts.is_down and not stays_off:
             action = Action.START
@@ -218,6 +218,6 @@ class VmSpec(NamedTuple):
     disk_bytes: int
     """The size of the OS disk."""
     ip_config: str
-    carried: CarriedOver | None = None
+    carried: PreservedSettings | None = None
     data_gib: int = 0
     """The size of the data disk, or 0 if the VM gets none."""

@@ -36,10 +36,10 @@ MEBIBYTES = re.compile(r"[0-9]{1,9}")
 
 MIB = 1024**2
 GIB = 1024**3
-NOTHING: Mapping[str, str] = {}
+EMPTY_MAPPING: Mapping[str, str] = {}
 
 
-class Member(NamedTuple):
+class ProxmoxHost(NamedTuple):
     """A node of the Proxmox cluster. Source: GET /cluster/status, entries of type node."""
 
     name: str
@@ -51,7 +51,7 @@ class Member(NamedTuple):
 class ClusterStatus(NamedTuple):
     """Source: GET /cluster/status. A node outside any cluster counts as quorate."""
 
-    members: tuple[Member, ...]
+    members: tuple[ProxmoxHost, ...]
     is_quorate: bool
 
 
@@ -121,7 +121,7 @@ NET_KEY = re.compile(r"net\d+")
 PASSTHROUGH_KEY = re.compile(r"(?:hostpci|usb|virtiofs)\d+|parallel\d+")
 
 
-def property_string(text: str) -> dict[str, str]:
+def parse_property_string(text: str) -> dict[str, str]:
     """Split `first,key=value,...`; the part without a key gets the key ''."""
     properties = {}
     for part in filter(None, text.split(",")):
@@ -136,7 +136,7 @@ def property_string(text: str) -> dict[str, str]:
 @cache
 def _uuid_in(smbios: str) -> str:
     """Return the UUID in an smbios1 value. It is cached because each VM is compared with each k3s node."""
-    return property_string(smbios).get("uuid", "").lower()
+    return parse_property_string(smbios).get("uuid", "").lower()
 
 
 class VmConfig(NamedTuple):
@@ -177,13 +177,13 @@ class VmConfig(NamedTuple):
     @property
     def created_at(self) -> int:
         """Creation time as the host's Unix time; 0 for VMs created before Proxmox VE 7.1."""
-        ctime = property_string(self.values.get("meta", "")).get("ctime", "")
+        ctime = parse_property_string(self.values.get("meta", "")).get("ctime", "")
         return int(ctime) if UNIX_TIME.fullmatch(ctime) else 0
 
     @property
     def memory_bytes(self) -> int:
         """The maximum memory, or the Proxmox default if the config has no value."""
-        properties = property_string(self.values.get("memory", ""))
+        properties = parse_property_string(self.values.get("memory", ""))
         text = properties.get("current", properties.get("", ""))
         return (int(text) if MEBIBYTES.fullmatch(text) else 512) * MIB
 
@@ -198,7 +198,7 @@ class VmConfig(NamedTuple):
         return is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, self.values))
 
     @property
-    def takes_disks_while_running(self) -> bool:
+    def can_hotplug_disks(self) -> bool:
         features = self.values.get("hotplug", "1")
         return features == "1" or "disk" in features.split(",")
 
@@ -214,14 +214,14 @@ class VmConfig(NamedTuple):
     def drives(self) -> tuple[Drive, ...]:
         drives = []
         for key in sorted(filter(DRIVE_KEY.fullmatch, self.values)):
-            options = property_string(self.values[key])
+            options = parse_property_string(self.values[key])
             drives.append(Drive(key, options.pop("", options.pop("file", "")), options))
         return tuple(drives)
 
     @property
     def boot_drives(self) -> tuple[str, ...]:
         """Keys of the drives the VM boots from, in order (`boot: order=scsi0;ide2`)."""
-        order = property_string(self.values.get("boot", "")).get("order") or self.values.get("bootdisk", "")
+        order = parse_property_string(self.values.get("boot", "")).get("order") or self.values.get("bootdisk", "")
         return tuple(key for key in order.split(";") if key)
 
     @property
@@ -232,7 +232,7 @@ class VmConfig(NamedTuple):
 
     def volume(self, drive: str) -> str:
         """Return the volume in a slot such as scsi0, or an empty string if the slot is empty."""
-        return property_string(self.values.get(drive, "")).get("", "")
+        return parse_property_string(self.values.get(drive, "")).get("", "")
 
     @property
     def unused_drives(self) -> tuple[Drive, ...]:

@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
         return (Outcome(node, Status.SKIPPED, problem.what, problem.why, problem.cure),) if problem else ()
 
 
-def without_name(text: str, *names: str) -> str:
+def strip_name_prefix(text: str, *names: str) -> str:
     """Remove a leading `NAME: ` from the text, for a line that already names the node or VM."""
     name, colon, rest = text.partition(": ")
     return rest if colon and name in names else text
@@ -70,4 +70,4 @@ class Notice(NamedTuple):
     node: str
     """Empty if the notice concerns all nodes."""
     text: str
-    is_trouble: bool = True
+    is_problem: bool = True

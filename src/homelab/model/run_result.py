@@ -81,7 +81,7 @@ class RunResult:
         return self.plan is not None and any(outcome.status is not Status.FAILED for outcome in self.outcomes)
 
     @property
-    def is_all_well(self) -> bool:
+    def is_clean(self) -> bool:
         """Return True if nothing has failed and nothing had to be changed."""
         return not self.count(Status.FAILED) and not self.count(Status.CHANGED)
 

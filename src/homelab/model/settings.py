@@ -24,7 +24,7 @@ def is_address(text: str) -> bool:
     return True
 
 
-def each_package_once(packages: Iterable[str]) -> tuple[str, ...]:
+def deduplicate_packages(packages: Iterable[str]) -> tuple[str, ...]:
     """Remove duplicates from packages written as NAME or NAME=VERSION. The last entry for a name wins."""
     return tuple({package.partition("=")[0]: package for package in packages}.values())
 
@@ -211,7 +211,7 @@ class K3sConfig(NamedTuple):
         return self.is_join_wanted or self.is_new_cluster
 
 
-class Window(NamedTuple):
+class TimeWindow(NamedTuple):
     """A daily time window, in minutes since midnight. If it spans midnight, `until` is less than `since`."""
 
     since: int
@@ -234,17 +234,17 @@ class Policy(NamedTuple):
     """If set, unattended runs renew any OS that is older than this, during `renew_window`."""
     keep_old_disk_days: int | None = None
     """Previous OS disks are deleted after this many days, or never if it is None."""
-    renew_window: Window | None = None
+    renew_window: TimeWindow | None = None
 
 
-class MessageConfig(NamedTuple):
+class NotificationConfig(NamedTuple):
     """Where an unattended run reports its result. Anyone who knows these URLs can use them, so they are secrets."""
 
     ping_url: Secret | None = None
     notify_url: Secret | None = None
 
 
-NOBODY = MessageConfig()
+NO_NOTIFICATIONS = NotificationConfig()
 
 
 class BackupConfig(NamedTuple):
@@ -256,7 +256,7 @@ class BackupConfig(NamedTuple):
     """Unattended runs create backups."""
 
 
-USUAL_BACKUPS = BackupConfig()
+DEFAULT_BACKUP_CONFIG = BackupConfig()
 
 
 class DroppedNode(NamedTuple):
@@ -336,11 +336,11 @@ class Request(NamedTuple):
         """Return the request for one VM. `number` is None for a VM that `.env` does not describe."""
         return VmRequest() if number is None else self.vms.get(number, VmRequest())
 
-    def is_worked_on(self, number: int) -> bool:
+    def includes_vm(self, number: int) -> bool:
         return self.only is None or number in self.only
 
 
-PLAIN_RUN = Request()
+DEFAULT_REQUEST = Request()
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,15 +360,15 @@ class Config:
     image: ImageConfig
     k3s: K3sConfig
     policy: Policy
-    messages: MessageConfig = NOBODY
-    request: Request = PLAIN_RUN
+    messages: NotificationConfig = NO_NOTIFICATIONS
+    request: Request = DEFAULT_REQUEST
     file: Path | None = field(default=None, compare=False)
     """The `.env` file that was read, or None if there is none."""
-    backup: BackupConfig = USUAL_BACKUPS
+    backup: BackupConfig = DEFAULT_BACKUP_CONFIG
     texts: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     """The raw values of the keys that are set, without secrets."""
 
     @property
     def nodes_in_run(self) -> tuple[NodeConfig, ...]:
         """Return the enabled nodes, except those that --node excludes."""
-        return tuple(node for node in self.nodes if node.is_enabled and self.request.is_worked_on(node.number))
+        return tuple(node for node in self.nodes if node.is_enabled and self.request.includes_vm(node.number))

@@ -18,7 +18,7 @@ def parse_size(text: str) -> int:
     return int(match[1] + fraction) * UNITS[match[3]] // divisor
 
 
-def show_size(size_bytes: int) -> str:
+def format_size(size_bytes: int) -> str:
     """Format bytes in the largest unit without a remainder, such as `32G`."""
     unit = next(unit for unit in reversed(UNITS) if size_bytes % UNITS[unit] == 0)
     return f"{size_bytes // UNITS[unit]}{unit}"

@@ -6,10 +6,10 @@ import re
 from collections.abc import Collection
 from typing import NamedTuple
 
-from homelab.model.history import DAY_S, DataDisk, KnownImage, OldSystem, Rebuild
+from homelab.model.history import DAY_S, DataDisk, KnownImage, PreviousOs, Rebuild
 from homelab.model.proxmox import VmConfig
 
-CLAIMED_S = 1800
+CLAIM_DURATION_S = 1800
 """How long other runs leave a VM alone while it is being created. Creation takes less time than this."""
 NO_DISK = "none"
 """The volume name of an old OS whose disk no longer exists."""
@@ -25,14 +25,14 @@ class Claim(NamedTuple):
     until: float
 
 
-class NotedKey(NamedTuple):
+class RecordedHostKey(NamedTuple):
     """The SSH host key (type and base64 text) of the OS whose VmRecord.system_id is `system`."""
 
     system: str
     key: str
 
 
-class Due(NamedTuple):
+class RebuildDue(NamedTuple):
     """Marks a VM that has been running since this Unix time only so that its k3s data can be migrated."""
 
     since: float
@@ -72,7 +72,7 @@ class VmRecord(NamedTuple):
     """The checksum prefix of an image that failed or was rolled back. Automatic renewal skips this image."""
     updated_at: float | None = None
     """When the packages of the current OS were last updated."""
-    noted_key: NotedKey | None = None
+    noted_key: RecordedHostKey | None = None
     """The host key, which is stored after the first successful login. See `host_key`."""
     is_key_unseen: bool = False
     """homelab has not logged in to the VM yet, from any machine. Only stored without `noted_key`."""
@@ -88,10 +88,10 @@ class VmRecord(NamedTuple):
     hourly_job: HourlyJob | None = None
 
     replaced_at: float | None = None
-    due: Due | None = None
+    due: RebuildDue | None = None
     rebuild: Rebuild | None = None
     """The VM's state before the rebuild, so that any later run can resume the rebuild or roll it back."""
-    replaced_systems: tuple[OldSystem, ...] = ()
+    replaced_systems: tuple[PreviousOs, ...] = ()
     """The OS installations that finished rebuilds have replaced. See `old_systems`."""
     only_copies: frozenset[str] = frozenset()
     """The old OS disks that hold files which were not preserved. They are never deleted because of their age."""
@@ -147,7 +147,7 @@ class VmRecord(NamedTuple):
     # --- rebuilding ---------------------------------------------------------------------------------------------------
 
     @property
-    def is_rebuild_over(self) -> bool:
+    def is_rebuild_stale(self) -> bool:
         """True if the VM was restored from a backup or snapshot after the recorded rebuild started.
 
         The record is then out of date, and the VM's k3s data may be equally old.
@@ -175,7 +175,7 @@ class VmRecord(NamedTuple):
         )
         data_disk = self.data_disk
         # A VM that joins as a new k3s node has none of the old k3s data, so only a rejoin updates the generation.
-        if data_disk and rebuild.boot_id and not self.is_rebuild_over:
+        if data_disk and rebuild.boot_id and not self.is_rebuild_stale:
             data_disk = data_disk._replace(generation=self.config.generation)
         earlier_script = next(
             (system.setup_script for system in self.replaced_systems if system.volume == recorded_volume), ""
@@ -195,7 +195,7 @@ class VmRecord(NamedTuple):
             ),
         )
 
-    def set_back(self) -> VmRecord:
+    def roll_back(self) -> VmRecord:
         """Return the record to store after a rebuild has been rolled back.
 
         The host key of the failed OS is dropped, because Proxmox reuses its disk name for the next OS. How the old OS
@@ -219,7 +219,7 @@ class VmRecord(NamedTuple):
     # --- previous OS installations ------------------------------------------------------------------------------------
 
     @property
-    def old_systems(self) -> tuple[OldSystem, ...]:
+    def old_systems(self) -> tuple[PreviousOs, ...]:
         """The VM's previous OS installations, newest first. During a rebuild, this includes the one being replaced."""
         systems = list(self.replaced_systems)
         if self.rebuild:
@@ -227,7 +227,7 @@ class VmRecord(NamedTuple):
         return tuple(sorted(systems, key=lambda system: system.replaced_at, reverse=True))
 
     @property
-    def previous_system(self) -> OldSystem | None:
+    def previous_system(self) -> PreviousOs | None:
         """The newest old OS that the VM can roll back to, which requires that its disk is still in the VM.
 
         An OS from before the VM had a data disk does not qualify, because it has its own outdated k3s data.
@@ -238,11 +238,11 @@ class VmRecord(NamedTuple):
         old_systems = (old for old in renamed if old.volume in unused)
         return next((old for old in old_systems if data_disk is None or old.replaced_at >= data_disk.since), None)
 
-    def is_redundant(self, old: OldSystem) -> bool:
+    def is_redundant(self, old: PreviousOs) -> bool:
         """Return whether this OS's disk holds nothing unique. An OS that has run again has a later `replaced_at`."""
         return (old.volume, int(old.replaced_at)) in self.redundant_disks and old.volume not in self.only_copies
 
-    def with_redundant_disk(self, old: OldSystem) -> VmRecord:
+    def with_redundant_disk(self, old: PreviousOs) -> VmRecord:
         disks = (*filter(self.is_redundant, self.old_systems), old)
         return self._replace(redundant_disks=frozenset((disk.volume, int(disk.replaced_at)) for disk in disks))
 

@@ -14,13 +14,13 @@ SERIAL = "homelab-data"
 """Identifies the disk in Proxmox and in the VM. The slot cannot do that, because users may move the disk."""
 SLOTS = tuple(f"scsi{number}" for number in (*range(20, 31), *range(19, 0, -1)))
 """The slots to attach the disk to, in order of preference. Users number their own disks from 0."""
-FOLDERS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/rancher")
+MOUNTED_DIRS = ("/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn", "/etc/rancher")
 """The directories that are mounted from the disk. Never use deeper ones, because k3s's scripts unmount those."""
-LARGEST_SYSTEM_BYTES = 16 * GIB
+MAX_OS_DISK_BYTES = 16 * GIB
 OPTIONS = f"serial={SERIAL},discard=on,iothread=1"
 
 
-def options_in(config: VmConfig) -> str:
+def drive_options_for(config: VmConfig) -> str:
     """Return the drive options for adding a data disk to this VM.
 
     With another SCSI controller, such as the one the legacy script used, iothread would cause a warning at every start.
@@ -28,30 +28,30 @@ def options_in(config: VmConfig) -> str:
     return OPTIONS if config.values.get("scsihw") == "virtio-scsi-single" else OPTIONS.removesuffix(",iothread=1")
 
 
-class Sizes(NamedTuple):
+class DiskSizes(NamedTuple):
     """How VM_DISK_SIZE is split between a VM's OS disk and its data disk."""
 
     system_bytes: int
     data_gib: int
 
 
-def shared(size_bytes: int) -> Sizes:
+def split_disk_size(size_bytes: int) -> DiskSizes:
     """Split a size into 16 GiB for the OS and the rest for data. Below 32 GiB, each disk gets half."""
-    data_gib = max(1, int(size_bytes - min(LARGEST_SYSTEM_BYTES, size_bytes // 2)) // GIB)
-    return Sizes(size_bytes - data_gib * GIB, data_gib)
+    data_gib = max(1, int(size_bytes - min(MAX_OS_DISK_BYTES, size_bytes // 2)) // GIB)
+    return DiskSizes(size_bytes - data_gib * GIB, data_gib)
 
 
-def drive_of(config: VmConfig) -> Drive | None:
+def find_data_drive(config: VmConfig) -> Drive | None:
     """Return the VM's data disk, or None if it has none or the disk is detached."""
     return next((drive for drive in config.drives if drive.options.get("serial") == SERIAL), None)
 
 
-def size_of_system(config: VmConfig, size_bytes: int) -> int:
+def os_disk_bytes(config: VmConfig, size_bytes: int) -> int:
     """Return the size of the VM's OS disk in bytes, given a VM_DISK_SIZE of `size_bytes`."""
-    return shared(size_bytes).system_bytes if drive_of(config) else size_bytes
+    return split_disk_size(size_bytes).system_bytes if find_data_drive(config) else size_bytes
 
 
-def free_slot(config: VmConfig) -> str:
+def find_free_slot(config: VmConfig) -> str:
     """Return the best free SCSI slot. Raise StopIteration if all are taken."""
     return next(slot for slot in SLOTS if slot not in config.values)
 
@@ -59,7 +59,7 @@ def free_slot(config: VmConfig) -> str:
 # --- the data disk's record in the VM's notes -------------------------------------------------------------------------
 
 
-class Use(Enum):
+class MountResult(Enum):
     """The result of mounting a data disk in a VM."""
 
     NOT_YET = "not yet"
@@ -73,23 +73,23 @@ class Use(Enum):
 
 def is_in_use(config: VmConfig) -> bool:
     """Return True if k3s keeps its data on the data disk, so that a new OS rejoins as the same Node."""
-    return drive_of(config) is not None and not vm_notes.read(config).is_data_disk_new
+    return find_data_drive(config) is not None and not vm_notes.read(config).is_data_disk_new
 
 
-def is_use_noted(config: VmConfig) -> bool:
+def is_use_recorded(config: VmConfig) -> bool:
     """Return True if the VM's notes record its current data disk, and that the VM mounts it by UUID."""
     record = vm_notes.read(config)
-    drive = drive_of(config)
+    drive = find_data_drive(config)
     is_recorded = bool(record.data_disk and drive and record.data_disk[::2] == (drive.volume, config.generation))
     return is_recorded and record.is_disk_by_uuid
 
 
-def with_use_noted(record: VmRecord, now: float) -> VmRecord:
+def with_use_recorded(record: VmRecord, now: float) -> VmRecord:
     """Return the record with the current data disk marked as in use and mounted by UUID. `now` is Unix time."""
-    if (drive := drive_of(record.config)) is None:
+    if (drive := find_data_drive(record.config)) is None:
         return record
     disk = DataDisk(drive.volume, record.data_disk.since if record.data_disk else now, record.config.generation)
-    if record.data_disk and record.rebuild and record.rebuild.boot_id and not record.is_rebuild_over:
+    if record.data_disk and record.rebuild and record.rebuild.boot_id and not record.is_rebuild_stale:
         # Stale data stays marked until the VM has joined as a new member, in case the rebuild is rolled back.
         disk = disk._replace(generation=record.data_disk.generation)
     return record._replace(data_disk=disk, is_data_disk_new=False, is_disk_by_uuid=True)
@@ -101,13 +101,13 @@ def is_restored(config: VmConfig) -> bool:
     recorded_generation = recorded_disk.generation if recorded_disk else ""
     generation = config.generation
     return (
-        drive_of(config) is not None
+        find_data_drive(config) is not None
         and "" not in (recorded_generation, generation)
         and recorded_generation != generation
     )
 
 
-def came_back(config: VmConfig, known: DataDisk, restored_at: float | None) -> bool:
+def is_from_backup(config: VmConfig, known: DataDisk, restored_at: float | None) -> bool:
     """Return True if the VM comes from a backup or snapshot, with or without its data disk.
 
     `known` and `restored_at` have the same meaning as in `find_data_problem`.
@@ -123,12 +123,12 @@ def is_rebuild_mark_stale(config: VmConfig) -> bool:
     """
     record = vm_notes.read(config)
     if record.rebuild:
-        return record.is_rebuild_over
-    is_rolled_back = record.data_disk is not None and came_back(config, record.data_disk, None)
+        return record.is_rebuild_stale
+    is_rolled_back = record.data_disk is not None and is_from_backup(config, record.data_disk, None)
     return TAG_UNFINISHED in config.tags and record.replaced_at is not None and is_rolled_back
 
 
-def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_shared: bool) -> Problem | None:
+def find_data_problem(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_shared: bool) -> Problem | None:
     """Return the problem if the VM's k3s data is stale, detached or lost, or None if it is intact.
 
     `known` is the disk on which the data was last seen. `restored_at` is when the VM was restored from a backup or
@@ -136,21 +136,21 @@ def trouble(vm: VmFacts, known: DataDisk, restored_at: float | None, *, is_share
     member with stale data loses writes that the cluster has already confirmed.
     """
     config = vm.config
-    since = vm_notes.stamp(known.since)
+    since = vm_notes.format_time(known.since)
     rebuild_command = command(f"--replace {config.name}")
-    restore_time = f" at {vm_notes.stamp(restored_at)}" if restored_at else ""
+    restore_time = f" at {vm_notes.format_time(restored_at)}" if restored_at else ""
     restored = f"the VM came back from a backup or snapshot{restore_time}"
     keep_cure = _keep_restored_cure(vm, is_shared=is_shared)
     if is_restored(config):
         cure = f"{keep_cure}; or, for a fresh Ubuntu with that data: {rebuild_command}"
         return Problem("it has old k3s data", f"{restored}; its data disk was in use since {since}", cure)
-    if drive_of(config):
+    if find_data_drive(config):
         return None
-    has_older_data = came_back(config, known, restored_at)
+    has_older_data = is_from_backup(config, known, restored_at)
     if slot := next((drive.key for drive in config.drives if drive.volume == known.volume), ""):
         why = f"{known.volume} has its k3s data since {since}"
         disk_state = "unplugged"
-        attach_command = f"qm set {vm.vmid} --{free_slot(config)} {known.volume},{OPTIONS}"
+        attach_command = f"qm set {vm.vmid} --{find_free_slot(config)} {known.volume},{OPTIONS}"
         if not slot.startswith("unused"):  # the Proxmox web interface attaches an unused disk without its serial
             disk_state = f"plugged in as {slot} without its serial"
             attach_command = f"qm set {vm.vmid} --delete {slot}; {attach_command}"

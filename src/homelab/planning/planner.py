@@ -27,21 +27,21 @@ from homelab.model import (
     Verdict,
 )
 from homelab.model.settings import ApiToken, Config, Operation, Request, StoppedVm
-from homelab.model.sizes import show_size
+from homelab.model.sizes import format_size
 from homelab.planning import guards
-from homelab.planning.data_disk import drive_of, is_in_use, shared
-from homelab.planning.guards import combined, starting, was_member
+from homelab.planning.data_disk import find_data_drive, is_in_use, split_disk_size
+from homelab.planning.guards import combine_guards, has_joined_k3s, start_cure
 from homelab.planning.renew import plan_updates
-from homelab.planning.vm_spec import changed_settings
+from homelab.planning.vm_spec import find_changed_settings
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.state.legacy.replacements import resumed
-from homelab.state.vm_notes import stamp
+from homelab.state.legacy.replacements import resume_recreation
+from homelab.state.vm_notes import format_time
 
 # --- VMs that are down or need a rebuild ------------------------------------------------------------------------------
 
 
-def plan_down(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
+def plan_down_vm(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: bool) -> NodePlan:
     """Return the plan for a stopped or paused VM. The first rule that applies decides."""
     stopped_vm = config.policy.stopped_vm
     token = config.api.token
@@ -67,13 +67,13 @@ def _plan_start_first(node: NodeFacts, reason: str, rule: Rule, *, is_interactiv
     may_replace = is_interactive and not node.guards and not node.past.was_replaced_recently
     if may_replace and node.power.start_failure:
         return _replace(node, reason, rule)
-    return start_plan(node, reason, rule)
+    return plan_start(node, reason, rule)
 
 
-def is_replaced_next(node: NodeFacts, config: Config) -> bool:
+def would_rebuild_next(node: NodeFacts, config: Config) -> bool:
     """Return True if the next interactive run would rebuild this VM, which has failed to start."""
     interactive_config = replace(config, request=Request())
-    node_plan = plan_down(node, interactive_config, K3sFacts(is_wanted=False), is_power_cut=False)
+    node_plan = plan_down_vm(node, interactive_config, K3sFacts(is_wanted=False), is_power_cut=False)
     return _apply_rebuild_limit([node_plan], config.policy.max_replacements)[0].action is Action.REPLACE
 
 
@@ -82,11 +82,11 @@ def _plan_interactive(node: NodeFacts, token: ApiToken | None) -> NodePlan:
 
     The plan's reason says who stopped it and when.
     """
-    task = switched_off_by_another(node, token)
+    task = find_user_stop_task(node, token)
     if task is None:
         return _replace(node, node.reason, Rule.BY_HAND)
     node_plan = _replace(
-        node, f"{node.reason}; {_format_user(task)} switched it off at {stamp(task.start_time)}", Rule.BY_HAND
+        node, f"{node.reason}; {_format_user(task)} switched it off at {format_time(task.start_time)}", Rule.BY_HAND
     )
     tags = ";".join(sorted(node.found.config.tags | {TAG_KEEP}))
     keep_hint = f"to keep it off, on {node.name}: qm set {node.found.vmid} --tags '{tags}'"
@@ -103,7 +103,7 @@ def _plan_unattended(node: NodeFacts, token: ApiToken | None, k3s: K3sFacts) -> 
     the VM in the meantime, it is started again rather than rebuilt, because someone may be working on it.
     """
     task_kinds = STOP_TASKS | PAUSE_TASKS if node.past.had_unattended_start else STOP_TASKS
-    if task := switched_off_by_another(node, token, task_kinds):
+    if task := find_user_stop_task(node, token, task_kinds):
         reason = f"{node.reason}; switched off by {_format_user(task)} ({task.kind})"
         return NodePlan(node, Action.KEEP, reason, rule=Rule.PARKED)
     if k3s_node := _find_cordoned_node(node, k3s):
@@ -111,7 +111,7 @@ def _plan_unattended(node: NodeFacts, token: ApiToken | None, k3s: K3sFacts) -> 
         return NodePlan(node, Action.KEEP, reason, rule=Rule.PARKED)
     if node.past.had_unattended_start and not node.power.was_worked_on_since(node.past.unattended_start_at or 0):
         return _replace(node, f"{node.reason} again, within 24 h of an unattended start", Rule.UNATTENDED_REPLACE)
-    return start_plan(node, f"{node.reason}; unattended run, so it is started first", Rule.UNATTENDED_START)
+    return plan_start(node, f"{node.reason}; unattended run, so it is started first", Rule.UNATTENDED_START)
 
 
 def _find_cordoned_node(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
@@ -128,9 +128,7 @@ def _find_cordoned_node(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
     return None if node.past.has_cordoned or was_stopped_by_homelab else k3s_node
 
 
-def switched_off_by_another(
-    node: NodeFacts, token: ApiToken | None, kinds: Container[str] = STOP_TASKS
-) -> TaskRow | None:
+def find_user_stop_task(node: NodeFacts, token: ApiToken | None, kinds: Container[str] = STOP_TASKS) -> TaskRow | None:
     """Return the task that stopped the VM, or None if there is none or homelab ran it.
 
     homelab stops a VM only to replace it. A task that was started through the API also shows homelab's token.
@@ -149,9 +147,9 @@ def _format_user(task: TaskRow) -> str:
 def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
     """Plan a rebuild, or a start if a guard, a rebuild within 24 hours or a cause outside the VM rules it out."""
     if node.guards:
-        return guarded_plan(node, rule)
+        return plan_guarded(node, rule)
     if node.power.start_failure and node.power.start_failure.is_outside_vm:
-        return start_plan(node, reason, rule)
+        return plan_start(node, reason, rule)
     if not node.past.was_replaced_recently:
         return NodePlan(
             node, Action.REPLACE, f"{reason}{_describe_start_failure(node)}{_describe_overridden(node)}", rule=rule
@@ -161,16 +159,16 @@ def _replace(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
         f"{node.reason}, and it was recreated less than 24 h ago",
         f"find out why it goes down; or make it anew: {command(f'--replace {node.config.vm_name}')}",
     )
-    return start_plan(node, problem.why, Rule.HELD)._replace(problem=problem)
+    return plan_start(node, problem.why, Rule.HELD)._replace(problem=problem)
 
 
-def plan_requested_replacement(node: NodeFacts, asked: str = "replacement requested", *, is_forced: bool) -> NodePlan:
+def plan_requested_rebuild(node: NodeFacts, asked: str = "replacement requested", *, is_forced: bool) -> NodePlan:
     """Plan --replace or --force-replace. The guards apply, but the rules for VMs that are down do not."""
     blockers = node.guards if is_forced else (*_find_overridable_guards(node), *node.guards)
     if not node.is_changeable:
         return _plan_refusal(node, node.reason, node.cure)
     if blockers:
-        return _plan_refusal(node, *combined(blockers))
+        return _plan_refusal(node, *combine_guards(blockers))
     rule = Rule.FORCED if is_forced else Rule.ASKED
     return NodePlan(node, Action.REPLACE, f"{node.reason}; {asked}{_describe_overridden(node)}", rule=rule)
 
@@ -234,7 +232,7 @@ def _plan_after_boot(node: NodeFacts) -> NodePlan:
     """Plan a VM on a host that has just booted. Nothing is deleted, and Proxmox starts VMs with onboot=1."""
     uptime = _describe_uptime(node)
     if not node.found.config.starts_on_boot:
-        return start_plan(node, f"{node.reason}; host: {uptime}", Rule.GRACE)
+        return plan_start(node, f"{node.reason}; host: {uptime}", Rule.GRACE)
     verb = "starts"
     cure = f"run again when the host has been up for {GRACE_AFTER_BOOT_S // 60} minutes"
     if node.power.host_uptime_s is None:
@@ -248,9 +246,9 @@ def _plan_after_boot(node: NodeFacts) -> NodePlan:
     return NodePlan(node, Action.KEEP, problem.why, problem, rule=Rule.GRACE)
 
 
-def start_plan(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
+def plan_start(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
     if not _may_start(node):
-        return guarded_plan(node, rule)
+        return plan_guarded(node, rule)
     return NodePlan(node, Action.START, f"{reason}{_describe_start_failure(node)}", rule=rule)
 
 
@@ -258,14 +256,14 @@ def _describe_start_failure(node: NodeFacts) -> str:
     return f"; its last start failed: {node.power.start_failure.why}" if node.power.start_failure else ""
 
 
-def guarded_plan(node: NodeFacts, rule: Rule | None = None) -> NodePlan:
+def plan_guarded(node: NodeFacts, rule: Rule | None = None) -> NodePlan:
     """Return the plan for a VM that a guard protects from deletion.
 
     A VM that is down is started, unless it is a template, is locked, is managed by HA or has stale etcd data.
     """
     may_start = node.is_down and _may_start(node)
     result = "is started, not replaced" if may_start else "is kept"
-    why, cure = combined(node.guards)
+    why, cure = combine_guards(node.guards)
     if may_start:
         cure = f"only to have it made anew: {cure}"
     problem = Problem(f"{node.vm_title} {result}", f"{node.reason}, but {why}", cure)
@@ -287,10 +285,10 @@ def plan(config: Config, facts: Facts) -> Plan:
     remaining VMs are started instead of rebuilt.
     """
     request = config.request
-    facts = facts._replace(nodes=tuple(guards.of_node(node, facts.k3s, request) for node in facts.nodes))
+    facts = facts._replace(nodes=tuple(guards.evaluate_guards(node, facts.k3s, request) for node in facts.nodes))
     is_power_cut = _is_power_cut(config, facts)
-    included = [node for node in facts.nodes if request.is_worked_on(node.config.number)]
-    others = tuple(node for node in facts.nodes if not request.is_worked_on(node.config.number))
+    included = [node for node in facts.nodes if request.includes_vm(node.config.number)]
+    others = tuple(node for node in facts.nodes if not request.includes_vm(node.config.number))
     nodes = [_plan_node(node, config, facts.k3s, is_power_cut=is_power_cut) for node in included]
     limited = _apply_rebuild_limit(nodes, config.policy.max_replacements)
     starting_actions = (Action.START, Action.REPLACE)
@@ -319,7 +317,7 @@ def _describe_server_role(node: NodePlan, facts: Facts) -> str:
     servers = {*facts.k3s.known_servers, *(tagged_vm.config.uuid for tagged_vm in tagged_vms)}
     if vm.config.uuid in servers:
         return f"it is {'the' if len(servers) == 1 else 'a'} k3s server"
-    may_be_server = not servers and was_member(vm) and TAG_AGENT not in vm.config.tags
+    may_be_server = not servers and has_joined_k3s(vm) and TAG_AGENT not in vm.config.tags
     return "it may be a k3s server" if may_be_server else ""
 
 
@@ -373,8 +371,7 @@ def _is_power_cut(config: Config, facts: Facts) -> bool:
         down = [
             node
             for node in down
-            if not switched_off_by_another(node, config.api.token, task_kinds)
-            and not _find_cordoned_node(node, facts.k3s)
+            if not find_user_stop_task(node, config.api.token, task_kinds) and not _find_cordoned_node(node, facts.k3s)
         ]
     return len(down) >= 2
 
@@ -388,7 +385,7 @@ def _apply_rebuild_limit(nodes: Sequence[NodePlan], limit: int) -> tuple[NodePla
             remaining -= 1
             if remaining < 0:
                 reason = f"{node.reason}; MAX_REPLACEMENTS={limit} is reached"
-                node = start_plan(node.facts, reason, node.rule)
+                node = plan_start(node.facts, reason, node.rule)
         limited.append(node)
     return tuple(limited)
 
@@ -413,7 +410,7 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
         return NodePlan(node, Action.FINISH, f"an earlier run had begun to {what}")
     if request.has_operation and node.vm:
         request_reason = "replacement requested" if request.is_named else "there is a newer image"
-        return plan_requested_replacement(node, request_reason, is_forced=request.force)
+        return plan_requested_rebuild(node, request_reason, is_forced=request.force)
     return _plan_by_verdict(node, config, k3s, is_power_cut=is_power_cut)
 
 
@@ -431,8 +428,8 @@ def _plan_by_verdict(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power
             return _plan_absent(node, k3s)
         case Verdict.UNFINISHED:
             return _plan_unfinished(node, config)
-    node_plan = plan_down(node, config, k3s, is_power_cut=is_power_cut)
-    return resumed(node_plan, k3s) if node_plan.rule not in (Rule.CHOICE, Rule.GRACE) else node_plan
+    node_plan = plan_down_vm(node, config, k3s, is_power_cut=is_power_cut)
+    return resume_recreation(node_plan, k3s) if node_plan.rule not in (Rule.CHOICE, Rule.GRACE) else node_plan
 
 
 def _is_still_due(node: NodeFacts) -> bool:
@@ -451,7 +448,7 @@ def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s: K3sFacts) -> bool:
     """
     config = node.found.config
     is_repaired = config.volume(rebuild.drive) == rebuild.volume and k3s.has_ready(node.found)
-    return not is_repaired and (rebuild.copies_folders or (rebuild.copies_data and not is_in_use(config)))
+    return not is_repaired and (rebuild.copies_host_paths or (rebuild.copies_data and not is_in_use(config)))
 
 
 def _plan_undo(node: NodeFacts) -> NodePlan:
@@ -470,9 +467,11 @@ def _plan_undo(node: NodeFacts) -> NodePlan:
         cure = f"rebuild it, so that it joins as a new member: {command(f'--replace {node.config.vm_name}')}"
         return _plan_refusal(node, why, cure, "cannot go back")
     if node.guards or not node.is_changeable:
-        why, cure = combined(node.guards) if node.guards else (node.reason, node.cure)
+        why, cure = combine_guards(node.guards) if node.guards else (node.reason, node.cure)
         return _plan_refusal(node, why, cure, "keeps its present system")
-    return NodePlan(node, Action.UNDO, f"{node.reason}; its system until {stamp(previous_os.replaced_at)} comes back")
+    return NodePlan(
+        node, Action.UNDO, f"{node.reason}; its system until {format_time(previous_os.replaced_at)} comes back"
+    )
 
 
 def _plan_data_disk(node: NodeFacts) -> NodePlan:
@@ -485,7 +484,7 @@ def _plan_data_disk(node: NodeFacts) -> NodePlan:
         is_joining = node.verdict is Verdict.JOINING
         return NodePlan(node, Action.KEEP, node.reason if is_joining else reason, note="it has a data disk")
     if not node.found.is_running:
-        return _plan_refusal(node, node.reason, f"{starting(node.found)}; then run this again", result)
+        return _plan_refusal(node, node.reason, f"{start_cure(node.found)}; then run this again", result)
     if not node.is_changeable:
         return _plan_refusal(node, node.reason, node.cure, result)
     return NodePlan(node, Action.MOVE_DATA, "its k3s data gets a disk of its own")
@@ -494,15 +493,19 @@ def _plan_data_disk(node: NodeFacts) -> NodePlan:
 def _describe_changed_settings(node: NodeFacts) -> str:
     """Return a note listing the settings in `.env` that differ from a managed VM. They do not cause a rebuild."""
     is_managed_on_node = node.found.is_ours and node.found.node == node.name
-    changed = changed_settings(node.config, node.found.config) if is_managed_on_node else ()
+    changed = find_changed_settings(node.config, node.found.config) if is_managed_on_node else ()
     if not changed:
         return ""
     config = node.found.config
     resize_hint = ""
-    data_drive = drive_of(config)
+    data_drive = find_data_drive(config)
     drive = data_drive or config.system_drive
     if drive and node.config.key("VM_DISK_SIZE") in changed:
-        size = f"{shared(node.config.disk_bytes).data_gib}G" if data_drive else show_size(node.config.disk_bytes)
+        size = (
+            f"{split_disk_size(node.config.disk_bytes).data_gib}G"
+            if data_drive
+            else format_size(node.config.disk_bytes)
+        )
         resize_hint = f"; on {node.name}, qm resize {node.found.vmid} {drive.key} {size} grows the disk"
     return f"{', '.join(changed)}: only for a new VM, see --replace{resize_hint}"
 
@@ -547,13 +550,13 @@ def _plan_claimed(node: NodeFacts) -> NodePlan:
 def _plan_unfinished(node: NodeFacts, config: Config) -> NodePlan:
     if (keep_reason := keep_tag_reason(node)) and not node.found.is_running:
         return NodePlan(node, Action.NOTHING, keep_reason)
-    task = switched_off_by_another(node, config.api.token) if node.power.was_stopped_since_boot else None
+    task = find_user_stop_task(node, config.api.token) if node.power.was_stopped_since_boot else None
     if task and config.request.is_unattended and not node.found.is_running:
         return NodePlan(node, Action.NOTHING, f"{node.reason}; switched off by {_format_user(task)} ({task.kind})")
     if node.found.status.status == "running" or not node.power.has_never_run:
         return NodePlan(node, Action.FINISH, node.reason)
     if node.guards:
-        return guarded_plan(node)
+        return plan_guarded(node)
     if has_just_booted(node) and not node.found.status.lock:
         return NodePlan(node, Action.FINISH, f"{node.reason}; nothing is deleted on a host that has just booted")
     return NodePlan(node, Action.REPLACE, f"{node.reason}; it never booted, so it is recreated")

@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from homelab.errors import Problem
 from homelab.model import DAY_S, TAG_KEEP, Action, K3sFacts, KnownImage, NodeFacts, NodePlan, Verdict
-from homelab.planning.guards import combined
+from homelab.planning.guards import combine_guards
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 
-class Work(Enum):
+class RenewalKind(Enum):
     """The kind of renewal that a VM gets."""
 
     FRESH = "a fresh Ubuntu"
@@ -22,12 +22,12 @@ class Work(Enum):
     NOTHING = "nothing"
 
 
-class Step(NamedTuple):
+class RenewalStep(NamedTuple):
     """The renewal of one VM."""
 
     node: NodePlan
     """What `--replace` would do with the VM."""
-    work: Work
+    work: RenewalKind
     why: str = ""
     """Why the VM is not rebuilt, or what its new OS will lack."""
     cure: str = ""
@@ -46,7 +46,7 @@ class Step(NamedTuple):
     @property
     def moves_data(self) -> bool:
         """Return True if the VM's k3s data is first moved to a data disk."""
-        return self.work is Work.FRESH and self.node.facts.moves_data
+        return self.work is RenewalKind.FRESH and self.node.facts.moves_data
 
     @property
     def description(self) -> str:
@@ -62,16 +62,16 @@ class Step(NamedTuple):
         return f"{self.name}: {prefix}{self.work.value}{why}{cure}"
 
 
-def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> Step:
+def plan_renewal(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> RenewalStep:
     """Decide how to renew a VM from the Proxmox and k3s facts. `newest` is None if that image is unknown."""
-    step = Step(node, Work.NOTHING, is_named=is_named)
+    step = RenewalStep(node, RenewalKind.NOTHING, is_named=is_named)
     if step.is_begun:
-        return step._replace(work=Work.FRESH)
+        return step._replace(work=RenewalKind.FRESH)
     if blocker := _find_blocker(node, is_named=is_named):
         return step._replace(why=blocker[0], cure=blocker[1])
     absolute_guards = tuple(guard for guard in node.facts.guards if guard.is_absolute)
     if absolute_guards:
-        why, cure = combined(absolute_guards)
+        why, cure = combine_guards(absolute_guards)
         return step._replace(why=why, cure=cure)
     record = vm_notes.read(node.facts.found.config)
     current_image = node.facts.past.image
@@ -83,17 +83,17 @@ def step_for(node: NodePlan, newest: KnownImage | None, *, is_named: bool) -> St
             return step._replace(why="a system from the newest image has failed, or was taken back", cure=renew_cure)
     if newest is None and not is_named:
         why = "with IMAGE_UNVERIFIED nobody can tell whether there is a newer image"
-        return step._replace(work=Work.UPDATES, why=why, cure=renew_cure)
+        return step._replace(work=RenewalKind.UPDATES, why=why, cure=renew_cure)
     # For a single-disk VM, what the new OS would lack is reported later, once the size of its data is known.
     if node.action is Action.REPLACE or (node.facts.moves_data and not node.facts.guards):
-        return step._replace(work=Work.FRESH)
+        return step._replace(work=RenewalKind.FRESH)
     why, cure = (node.problem.why, node.problem.cure) if node.problem else (node.reason, "")
-    return without_fresh_system(step, why, cure)
+    return without_rebuild(step, why, cure)
 
 
-def without_fresh_system(step: Step, why: str, cure: str) -> Step:
+def without_rebuild(step: RenewalStep, why: str, cure: str) -> RenewalStep:
     """Return the step with package updates instead of a rebuild, or with no work if the user named the VM."""
-    return step._replace(work=Work.NOTHING if step.is_named else Work.UPDATES, why=why, cure=cure)
+    return step._replace(work=RenewalKind.NOTHING if step.is_named else RenewalKind.UPDATES, why=why, cure=cure)
 
 
 def plan_updates(node: NodeFacts) -> NodePlan:
@@ -118,30 +118,30 @@ def _find_blocker(node: NodePlan, *, is_named: bool) -> tuple[str, str] | None:
     return None
 
 
-def with_customizations(step: Step, description: str) -> Step:
+def with_customizations(step: RenewalStep, description: str) -> RenewalStep:
     """Return the step for a VM whose OS the user has customized: it gets updates in place of a rebuild."""
     cure = f"to rebuild it anyway: {command(f'renew {step.name}')}"
-    return step._replace(work=Work.UPDATES, why=f"a rebuild would not keep {description}", cure=cure)
+    return step._replace(work=RenewalKind.UPDATES, why=f"a rebuild would not keep {description}", cure=cure)
 
 
-def in_order(steps: Sequence[Step], k3s: K3sFacts) -> list[Step]:
+def sort_steps(steps: Sequence[RenewalStep], k3s: K3sFacts) -> list[RenewalStep]:
     """Sort the steps: resumed rebuilds first, then agents before servers, and the oldest OS first in each group.
 
     The server that this machine talks to comes last.
     """
     answering_node = k3s.answering_node
 
-    def sort_key(step: Step) -> tuple[bool, bool, bool, float]:
+    def sort_key(step: RenewalStep) -> tuple[bool, bool, bool, float]:
         vm = step.node.facts.vm
         k3s_node = next((node for node in k3s.nodes if vm and node.system_uuid == vm.config.uuid), None)
         is_server = bool(k3s_node and k3s_node.is_server)
         is_answering = k3s_node is not None and k3s_node == answering_node
-        return not step.is_begun, is_server, is_answering, system_of(step.node) or 0.0
+        return not step.is_begun, is_server, is_answering, os_timestamp(step.node) or 0.0
 
     return sorted(steps, key=sort_key)
 
 
-def system_of(node: NodePlan) -> float | None:
+def os_timestamp(node: NodePlan) -> float | None:
     """Return the Unix time that the VM's OS dates from, or None if it is unknown.
 
     That is the publication of its image or its last package update, whichever is later.
@@ -157,5 +157,5 @@ def system_of(node: NodePlan) -> float | None:
 
 def is_due(node: NodePlan, now: float, after_days: int) -> bool:
     """Return True if the VM's OS is older than `after_days`, or if its age is unknown."""
-    os_time = system_of(node)
+    os_time = os_timestamp(node)
     return os_time is None or now - os_time > after_days * DAY_S

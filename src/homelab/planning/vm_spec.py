@@ -16,15 +16,15 @@ from homelab.model import (
     NET_KEY,
     TAG,
     TAG_UNFINISHED,
-    CarriedOver,
     HostStatus,
     ImageOnNode,
     NodePlan,
+    PreservedSettings,
     Verdict,
     VmConfig,
     VmRow,
     VmSpec,
-    property_string,
+    parse_property_string,
 )
 from homelab.model.proxmox import has_setting
 from homelab.model.settings import GuestConfig, NodeConfig
@@ -35,7 +35,7 @@ from homelab.state import vm_notes
 MIN_MEMORY_MIB = 2048
 
 
-def cores(node: NodeConfig, host: HostStatus) -> int:
+def compute_cores(node: NodeConfig, host: HostStatus) -> int:
     """Return the VM's core count: VM_CORES_n, or CPU_RATIO_n of the host's threads, rounded down but at least 1.
 
     Raise NodeFailed if VM_CORES_n exceeds the host's threads, because Proxmox would refuse to start the VM.
@@ -50,7 +50,7 @@ def cores(node: NodeConfig, host: HostStatus) -> int:
     return core_count
 
 
-def memory_mib(
+def compute_memory_mib(
     node: NodeConfig, host: HostStatus, *, reserve_mib: int, reclaimed_bytes: int = 0, promised_bytes: int = 0
 ) -> int:
     """Return the VM's memory in MiB: VM_MEMORY_n, or MEMORY_RATIO_n of the host's total memory.
@@ -103,12 +103,12 @@ def _describe_limit(free_mib: int, unassigned_mib: int) -> str:
 DESCRIPTION = "Made by homelab. Its settings come from .env; changes by hand are kept until the VM is replaced."
 
 
-def vm_parameters(spec: VmSpec, guest: GuestConfig, image: ImageOnNode) -> dict[str, str]:
+def build_vm_parameters(spec: VmSpec, guest: GuestConfig, image: ImageOnNode) -> dict[str, str]:
     """Return the parameters of POST /nodes/{node}/qemu for a VM that boots the cloud image.
 
     Only root may import an image from a path, so the client adds such an image itself.
     """
-    preserved = spec.carried or CarriedOver(spec.vmid)
+    preserved = spec.carried or PreservedSettings(spec.vmid)
     import_option = "" if image.needs_root else f",import-from={image.source}"
     parameters = {
         "vmid": str(spec.vmid),
@@ -138,10 +138,10 @@ def vm_parameters(spec: VmSpec, guest: GuestConfig, image: ImageOnNode) -> dict[
     if preserved.pool:
         parameters["pool"] = preserved.pool
     parameters |= {key: value for key, value in preserved.kept.items() if _can_preserve(key, spec.bridges, preserved)}
-    return parameters | networks(spec.bridges, preserved)
+    return parameters | build_network_cards(spec.bridges, preserved)
 
 
-def with_keys_of(guest: GuestConfig, config: VmConfig) -> str:
+def merge_ssh_keys(guest: GuestConfig, config: VmConfig) -> str:
     """Return an `sshkeys` value that authorizes this machine from the VM's next boot on.
 
     Return an empty string if the VM already has one of this machine's keys.
@@ -154,14 +154,14 @@ def with_keys_of(guest: GuestConfig, config: VmConfig) -> str:
     return quote(f"{current_keys.strip()}\n{guest.public_keys.strip()}\n".lstrip(), safe="")
 
 
-def settings_of_new_system(spec: VmSpec, guest: GuestConfig, config: VmConfig) -> dict[str, str]:
+def build_rebuild_settings(spec: VmSpec, guest: GuestConfig, config: VmConfig) -> dict[str, str]:
     """Return the VM settings to change for a rebuild, so that size, network and login match `.env`.
 
     Everything else is left alone, such as hardware and extra network cards that the user has added.
     """
-    desired = vm_parameters(spec, guest, ImageOnNode("", needs_root=True))
+    desired = build_vm_parameters(spec, guest, ImageOnNode("", needs_root=True))
     settings = {
-        key: value for key, value in desired.items() if key in FOR_NEW_SYSTEM and not has_setting(config, key, value)
+        key: value for key, value in desired.items() if key in REBUILD_KEYS and not has_setting(config, key, value)
     }
     devices = {
         key: value
@@ -177,12 +177,12 @@ def settings_of_new_system(spec: VmSpec, guest: GuestConfig, config: VmConfig) -
     return settings | devices
 
 
-FOR_NEW_SYSTEM = frozenset({"cores", "memory", "cpu", "ciuser", "sshkeys", "ciupgrade", "nameserver", "ipconfig0"})
+REBUILD_KEYS = frozenset({"cores", "memory", "cpu", "ciuser", "sshkeys", "ciupgrade", "nameserver", "ipconfig0"})
 
 
 def _is_card_unchanged(config: VmConfig, card_key: str, desired: str) -> bool:
     """Return True if the VM's network card is on the desired bridge and VLAN."""
-    return _matches_network(property_string(config.values.get(card_key, "")), property_string(desired))
+    return _matches_network(parse_property_string(config.values.get(card_key, "")), parse_property_string(desired))
 
 
 def _matches_network(card: Mapping[str, str], desired: Mapping[str, str]) -> bool:
@@ -190,7 +190,7 @@ def _matches_network(card: Mapping[str, str], desired: Mapping[str, str]) -> boo
     return card.get("bridge") == desired.get("bridge") and desired.get("tag") in (None, card.get("tag"))
 
 
-def _can_preserve(key: str, bridges: Sequence[str], preserved: CarriedOver) -> bool:
+def _can_preserve(key: str, bridges: Sequence[str], preserved: PreservedSettings) -> bool:
     """Return True if an old setting can be copied to the new VM.
 
     Network cards are always created again. An address is kept only if its card stays on the same network.
@@ -198,11 +198,13 @@ def _can_preserve(key: str, bridges: Sequence[str], preserved: CarriedOver) -> b
     _, is_address, number = key.partition("ipconfig")
     if not is_address:
         return not NET_KEY.fullmatch(key)
-    old_card = property_string(preserved.kept.get(f"net{number}", ""))
-    return any(_matches_network(old_card, property_string(f"bridge={bridge}")) for bridge in bridges[int(number) :][:1])
+    old_card = parse_property_string(preserved.kept.get(f"net{number}", ""))
+    return any(
+        _matches_network(old_card, parse_property_string(f"bridge={bridge}")) for bridge in bridges[int(number) :][:1]
+    )
 
 
-def networks(bridges: Sequence[str], carried: CarriedOver) -> dict[str, str]:
+def build_network_cards(bridges: Sequence[str], carried: PreservedSettings) -> dict[str, str]:
     """Return the settings of one network card for each bridge, such as `vmbr0` or `vmbr0,tag=40`.
 
     Each card keeps the old VM's MAC address. If its bridge is unchanged, it also keeps its VLAN and other options.
@@ -210,9 +212,9 @@ def networks(bridges: Sequence[str], carried: CarriedOver) -> dict[str, str]:
     cards = {}
     for position, bridge in enumerate(bridges):
         key = f"net{position}"
-        desired = property_string(f"bridge={bridge}")
+        desired = parse_property_string(f"bridge={bridge}")
         mac = carried.macs.get(key)
-        old_card = property_string(carried.kept.get(key, ""))
+        old_card = parse_property_string(carried.kept.get(key, ""))
         has_same_bridge = old_card.get("bridge") == desired["bridge"]
         kept_options = {name: old_card[name] for name in KEPT_NET_OPTIONS if name in old_card and has_same_bridge}
         options = ",".join(f"{name}={value}" for name, value in {"bridge": "", **kept_options, **desired}.items())
@@ -221,17 +223,19 @@ def networks(bridges: Sequence[str], carried: CarriedOver) -> dict[str, str]:
     return cards
 
 
-def vlan(node: NodePlan) -> str:
+def resolve_vlan(node: NodePlan) -> str:
     """Return the VLAN tag of a new VM's first network card, from `.env` or the old VM, or an empty string."""
-    return property_string(networks(node.config.bridges, carried_over(node) or CarriedOver(0))["net0"]).get("tag", "")
+    return parse_property_string(
+        build_network_cards(node.config.bridges, find_preserved_settings(node) or PreservedSettings(0))["net0"]
+    ).get("tag", "")
 
 
-def fixed_addresses(settings: str) -> tuple[str, ...]:
+def parse_static_addresses(settings: str) -> tuple[str, ...]:
     """Return the static addresses in a VM's ipconfig0 or a container's net0.
 
     An example of such a setting is `ip=192.0.2.5/24,gw=192.0.2.1,ip6=auto`.
     """
-    options = property_string(settings)
+    options = parse_property_string(settings)
     addresses = []
     for family in ("ip", "ip6"):
         try:
@@ -243,23 +247,23 @@ def fixed_addresses(settings: str) -> tuple[str, ...]:
 
 def static_address(ip_config: str) -> str | None:
     """Return the IPv4 address in `ip=192.0.2.5/24,gw=...`, or None for DHCP."""
-    return next((address for address in fixed_addresses(ip_config) if ":" not in address), None)
+    return next((address for address in parse_static_addresses(ip_config) if ":" not in address), None)
 
 
-def own_address(node: NodeConfig, config: VmConfig) -> str | None:
+def configured_address(node: NodeConfig, config: VmConfig) -> str | None:
     """Return the static address that the VM was created with, even if `.env` has changed, or None for DHCP."""
     return static_address(config.values.get("ipconfig0", node.ip_config))
 
 
-def changed_settings(node: NodeConfig, config: VmConfig) -> tuple[str, ...]:
+def find_changed_settings(node: NodeConfig, config: VmConfig) -> tuple[str, ...]:
     """Return the `.env` keys whose values differ from the VM. They take effect when it is created or rebuilt."""
-    cards = [property_string(config.values[key]) for key in sorted(config.values) if NET_KEY.fullmatch(key)]
+    cards = [parse_property_string(config.values[key]) for key in sorted(config.values) if NET_KEY.fullmatch(key)]
     differences = {
         "VM_CORES": node.cores is not None and config.values.get("cores", "1") != str(node.cores),
         "VM_MEMORY": node.memory_mib is not None and config.memory_bytes != node.memory_mib * MIB,
         "VM_DISK_SIZE": _is_disk_smaller(config, node.disk_bytes),
         "NETWORK_IFACES": len(cards) != len(node.bridges) or not all(map(_matches_network_name, cards, node.bridges)),
-        "CLOUD_IP_CONFIG": own_address(node, config) != static_address(node.ip_config),
+        "CLOUD_IP_CONFIG": configured_address(node, config) != static_address(node.ip_config),
     }
     return tuple(node.key(name) for name, differs in differences.items() if differs)
 
@@ -275,13 +279,13 @@ def _is_disk_smaller(config: VmConfig, size_bytes: int) -> bool:
     The data disk is the one that would be grown. Return False if a size is missing or invalid, because the result only
     feeds a note and must not stop the run.
     """
-    data_drive = data_disk.drive_of(config)
+    data_drive = data_disk.find_data_drive(config)
     try:
         sizes = [parse_size(drive.options.get("size", "")) for drive in (config.system_drive, data_drive) if drive]
     except Misunderstood:
         return False
     return 0 < sum(sizes) < size_bytes and (
-        data_drive is None or sizes[-1] < data_disk.shared(size_bytes).data_gib * GIB
+        data_drive is None or sizes[-1] < data_disk.split_disk_size(size_bytes).data_gib * GIB
     )
 
 
@@ -290,7 +294,7 @@ KEPT_NET_OPTIONS = ("tag", "trunks", "rate", "queues", "firewall", "mtu")
 """The network card options that `.env` does not control, such as the VLAN."""
 
 
-def carried_over(node: NodePlan) -> CarriedOver | None:
+def find_preserved_settings(node: NodePlan) -> PreservedSettings | None:
     """Return the settings that the new VM preserves, or None if there was no old VM.
 
     They come from the record of the run that started the replacement, or otherwise from the old VM.
@@ -299,13 +303,13 @@ def carried_over(node: NodePlan) -> CarriedOver | None:
     old_vm = node.facts.vm
     if recorded and (old_vm is None or node.facts.verdict is Verdict.UNFINISHED):
         return recorded
-    return taken_over(old_vm.config, old_vm.vmid, old_vm.pool) if old_vm else None
+    return extract_preserved_settings(old_vm.config, old_vm.vmid, old_vm.pool) if old_vm else None
 
 
-def taken_over(config: VmConfig, vmid: int, pool: str) -> CarriedOver:
+def extract_preserved_settings(config: VmConfig, vmid: int, pool: str) -> PreservedSettings:
     """Return the settings of an old VM that its replacement preserves."""
-    values = {**config.values, **vm_notes.changes(vm_notes.read(config).for_next_vm())}
-    return CarriedOver(
+    values = {**config.values, **vm_notes.changed_settings(vm_notes.read(config).for_next_vm())}
+    return PreservedSettings(
         vmid=vmid,
         uuid=config.uuid,
         macs=config.macs,
@@ -319,7 +323,7 @@ def taken_over(config: VmConfig, vmid: int, pool: str) -> CarriedOver:
     )
 
 
-def vmid_for(list_vms: Callable[[], Iterable[VmRow]], node: NodePlan) -> int:
+def choose_vmid(list_vms: Callable[[], Iterable[VmRow]], node: NodePlan) -> int:
     """Return the VMID for a new VM, or 0 if any free one will do.
 
     The order of preference is the old VM's VMID, VMID_n, and the VMID of a VM that an earlier run deleted.
@@ -328,7 +332,7 @@ def vmid_for(list_vms: Callable[[], Iterable[VmRow]], node: NodePlan) -> int:
         return node.facts.vm.vmid
     if node.config.vmid:
         return node.config.vmid
-    deleted = carried_over(node)
+    deleted = find_preserved_settings(node)
     if deleted is None or any(row.vmid == deleted.vmid for row in list_vms()):
         return 0
     return deleted.vmid

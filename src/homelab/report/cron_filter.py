@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from homelab.model import NodePlan, Notice, Outcome, Rule, Status
 
 
-def lasting_notices(outcomes: Sequence[Outcome], plans: Sequence[NodePlan]) -> dict[Outcome, Notice]:
+def find_persistent_notices(outcomes: Sequence[Outcome], plans: Sequence[NodePlan]) -> dict[Outcome, Notice]:
     """Return a notice for each outcome that the next run would repeat."""
     by_name = {plan.name: plan for plan in plans}
     notices = {outcome: _persistent_notice(outcome, by_name.get(outcome.node)) for outcome in outcomes}
@@ -23,14 +23,14 @@ def _persistent_notice(outcome: Outcome, plan: NodePlan | None) -> Notice | None
     if plan and is_in_grace_period and plan.facts.power.host_uptime_s is not None:
         return None
     if outcome.status is Status.FAILED or outcome.cure:
-        return Notice(outcome.node, str(outcome), is_trouble=outcome.status is Status.FAILED)
+        return Notice(outcome.node, str(outcome), is_problem=outcome.status is Status.FAILED)
     if outcome.status is not Status.SKIPPED or plan is None or plan.is_write or not plan.facts.is_off:
         return None
     may_have_crashed = plan.rule is Rule.PARKED and not plan.facts.power.was_switched_off
-    return Notice(outcome.node, str(outcome), is_trouble=may_have_crashed)
+    return Notice(outcome.node, str(outcome), is_problem=may_have_crashed)
 
 
-def changes_and_news(
+def select_outcomes(
     outcomes: Sequence[Outcome], notices: Mapping[Outcome, Notice], new: Collection[Notice]
 ) -> list[Outcome]:
     """Return the changes, the outcomes with new notices, and the other non-persistent outcomes of those nodes."""

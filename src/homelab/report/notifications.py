@@ -12,14 +12,14 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 from homelab.clients import http
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.model import DAILY_S
-from homelab.model.settings import MessageConfig, Secret
+from homelab.model.settings import NotificationConfig, Secret
 from homelab.runtime.invocation import command
 from homelab.state import notified
-from homelab.state.notified import ReceiverState
+from homelab.state.notified import NotificationState
 
-MAX_REPORT = 50_000
+MAX_REPORT_CHARS = 50_000
 """In characters; healthchecks.io keeps 100 kB."""
-MAX_MESSAGE = 1500
+MAX_MESSAGE_CHARS = 1500
 """Discord refuses more than 2000 characters."""
 KUMA_SETTING = "Heartbeat Interval 3600 seconds"
 """The recommended setting, which allows for a long run. By default, Uptime Kuma expects a call every minute."""
@@ -27,7 +27,7 @@ HEALTHCHECKS_SETTING = "Period 30 minutes, Grace Time 30 minutes"
 """The recommended setting, which allows for a long run. By default, healthchecks.io expects one call a day."""
 
 
-class End(NamedTuple):
+class RunSummary(NamedTuple):
     """How a run ended."""
 
     code: int
@@ -37,7 +37,7 @@ class End(NamedTuple):
     """The whole result, including the parts that had been reported before."""
 
 
-def send(messages: MessageConfig, end: End, folder: Path, env_id: str, now: float) -> list[Problem]:
+def send(messages: NotificationConfig, end: RunSummary, folder: Path, env_id: str, now: float) -> list[Problem]:
     """Notify each configured target, and return the delivery failures, each at most once a day.
 
     An undelivered message is sent again with that of a later run. An interrupted run is not reported. The state
@@ -62,11 +62,11 @@ def send(messages: MessageConfig, end: End, folder: Path, env_id: str, now: floa
             with suppress(HomelabError):  # the run has already reported that state cannot be saved
                 notified.write(folder, url, after, env_id)
         if is_warning_due:
-            problems.append(not_delivered(key, url, failure))
+            problems.append(delivery_problem(key, url, failure))
     return problems
 
 
-def described(messages: MessageConfig) -> list[str]:
+def describe_targets(messages: NotificationConfig) -> list[str]:
     """Return lines that describe what each notification target receives. Only the host of its URL is shown."""
     lines = []
     if url := messages.ping_url:
@@ -78,7 +78,7 @@ def described(messages: MessageConfig) -> list[str]:
     return lines
 
 
-def not_delivered(key: str, url: Secret, why: str) -> Problem:
+def delivery_problem(key: str, url: Secret, why: str) -> Problem:
     """Return the problem to report when a target did not receive a message."""
     cure = f"try it, and correct {key} if it is wrong: {command('notify --test')}"
     return Problem(f"{key}: {host_of(url)} did not get the message", why, cure)
@@ -91,7 +91,7 @@ def host_of(url: Secret) -> str:
 # --- PING_URL: a monitoring service that expects every run ------------------------------------------------------------
 
 
-def _ping_result(url: Secret, end: End, before: ReceiverState, _now: float) -> tuple[ReceiverState, str]:
+def _ping_result(url: Secret, end: RunSummary, before: NotificationState, _now: float) -> tuple[NotificationState, str]:
     """Ping with the run's result. A run that was locked out sends nothing, because the other run will."""
     return before, "" if end.code == ExitCode.LOCKED else ping(url, end.code, end.in_full)
 
@@ -101,7 +101,7 @@ def ping(url: Secret, code: int, text: str) -> str:
     parts = urlsplit(url.reveal())
     if not _is_kuma(url):
         with_code = parts._replace(path=f"{parts.path.rstrip('/')}/{code}")
-        return http.send("POST", with_code.geturl(), data=text[:MAX_REPORT].encode())
+        return http.send("POST", with_code.geturl(), data=text[:MAX_REPORT_CHARS].encode())
     last_line = text.rpartition("\n")[2][:200]
     query = {**dict(parse_qsl(parts.query)), "status": "down" if code else "up", "msg": last_line or "OK"}
     return http.send("GET", parts._replace(query=urlencode(query)).geturl())  # Uptime Kuma 1.x takes no POST
@@ -114,40 +114,46 @@ def _is_kuma(url: Secret) -> bool:
 # --- NOTIFY_URL: messages to the user ---------------------------------------------------------------------------------
 
 
-def _notify_result(url: Secret, end: End, before: ReceiverState, now: float) -> tuple[ReceiverState, str]:
+def _notify_result(
+    url: Secret, end: RunSummary, before: NotificationState, now: float
+) -> tuple[NotificationState, str]:
     """Send the new and any undelivered text. Return the target's new state, and why delivery failed if it did."""
-    new_text = due(end, before, now)
+    new_text = select_text(end, before, now)
     keeps_state = end.code == ExitCode.LOCKED or (end.code and not new_text)
-    after = before._replace(is_in_trouble=before.is_in_trouble if keeps_state else bool(end.code))
+    after = before._replace(is_failing=before.is_failing if keeps_state else bool(end.code))
     if not new_text and not before.unsent:
         return after, ""
     text = before.unsent if new_text in before.unsent else "\n".join(filter(None, (before.unsent, new_text)))
     if end.code:
         state = "trouble"
-    elif before.is_in_trouble:
+    elif before.is_failing:
         state = "all is well again"
     else:
         state = "news"
     failure = notify(url, state, text, is_urgent=bool(end.code))
-    return after._replace(last=end.printed, told_at=now, unsent=text[-MAX_MESSAGE:] if failure else ""), failure
+    return after._replace(
+        last=end.printed, notified_at=now, unsent=text[-MAX_MESSAGE_CHARS:] if failure else ""
+    ), failure
 
 
-def due(end: End, before: ReceiverState, now: float) -> str:
+def select_text(end: RunSummary, before: NotificationState, now: float) -> str:
     """Return the text to send: what the run printed, or the whole result after a recovery. Pure.
 
     A run with an invalid `.env` cannot record what it has reported, so its repeated output is sent only once a day.
     """
-    is_repeated = end.code == ExitCode.CONFIGURATION and end.printed == before.last and now - before.told_at < DAILY_S
+    is_repeated = (
+        end.code == ExitCode.CONFIGURATION and end.printed == before.last and now - before.notified_at < DAILY_S
+    )
     if end.printed and not is_repeated:
         return end.printed
-    return end.in_full if end.code == ExitCode.OK and before.is_in_trouble else ""
+    return end.in_full if end.code == ExitCode.OK and before.is_failing else ""
 
 
 def notify(url: Secret, state: str, text: str, *, is_urgent: bool = False) -> str:
     """Send a message to ntfy or a webhook. Return why delivery failed, or an empty string."""
     title = f"homelab on {platform.node() or 'a machine without a name'}: {state}"
-    if len(text) > MAX_MESSAGE:
-        text = f"{text[:MAX_MESSAGE].rpartition(chr(10))[0] or text[:MAX_MESSAGE]}\n..."
+    if len(text) > MAX_MESSAGE_CHARS:
+        text = f"{text[:MAX_MESSAGE_CHARS].rpartition(chr(10))[0] or text[:MAX_MESSAGE_CHARS]}\n..."
     return http.send(
         "POST", url.reveal(), **_build_request(host_of(url), url.reveal(), title, text, is_urgent=is_urgent)
     )

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from homelab.model import GIB, Action, K3sFacts, NodePlan, Outcome, Plan, Size, Status, Verdict
+from homelab.model import GIB, Action, K3sFacts, NodePlan, Outcome, Plan, Status, Verdict, VmSize
 from homelab.runtime.invocation import command
-from homelab.state.vm_notes import disk_title
+from homelab.state.vm_notes import describe_old_disk
 
-KEY = "K3S_EXISTING_NODE_IP"
-NOT_WANTED = f"{KEY} not set, skipping k3s join"
+SERVER_KEY = "K3S_EXISTING_NODE_IP"
+K3S_NOT_CONFIGURED = f"{SERVER_KEY} not set, skipping k3s join"
 
 
-def way_to_new_cluster() -> str:
+def create_cluster_cure() -> str:
     """Return the cure for having no k3s cluster configured, whether or not its creation was started."""
     return f"to create a k3s cluster, or to finish one that was begun: {command('create-cluster')}"
 
 
-def way_to_cluster(k3s: K3sFacts) -> str:
+def configure_cluster_cure(k3s: K3sFacts) -> str:
     """Return the cure for an unset K3S_EXISTING_NODE_IP, with its former value if earlier runs saw a cluster."""
     if k3s.remembered:
-        return f"put the line of your k3s cluster back into .env: {KEY}={','.join(k3s.remembered)}"
-    return f"set it to the address of a k3s server; {way_to_new_cluster()}"
+        return f"put the line of your k3s cluster back into .env: {SERVER_KEY}={','.join(k3s.remembered)}"
+    return f"set it to the address of a k3s server; {create_cluster_cure()}"
 
 
-def announcement(node: NodePlan) -> str:
+def format_announcement(node: NodePlan) -> str:
     """Return the line that a run prints before it changes the node's VM."""
     return f"{node.name}: {node.action.value}: {node.reason}{_format_notes(node)}"
 
@@ -36,7 +36,7 @@ def dry_run_outcomes(plan: Plan) -> Iterator[Outcome]:
         if not plan.is_k3s_started:
             yield from _join_failure(node, plan.k3s)
     if not plan.k3s.is_wanted:
-        yield Outcome("k3s", Status.SKIPPED, NOT_WANTED, way_to_cluster(plan.k3s))
+        yield Outcome("k3s", Status.SKIPPED, K3S_NOT_CONFIGURED, configure_cluster_cure(plan.k3s))
 
 
 def _planned_outcomes(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:
@@ -58,7 +58,9 @@ def _planned_outcomes(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:
         labels = f"{node.config.vm_name} gets the labels {', '.join(node.labels)}"
         outcomes.append(Outcome(node.name, Status.CHANGED, labels))
     for old_disk in node.old_disks:
-        outcomes.append(Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title}: delete {disk_title(old_disk)}"))
+        outcomes.append(
+            Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title}: delete {describe_old_disk(old_disk)}")
+        )
     return tuple(outcomes)
 
 
@@ -69,7 +71,7 @@ def _join_failure(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:
     return (Outcome.failed(node.name, k3s.problem._replace(what=node.unknown_membership)),)
 
 
-def _describe_size(size: Size | None) -> str:
+def _describe_size(size: VmSize | None) -> str:
     if size is None:
         return ""
     cores = f"{size.cores} core{'s' * (size.cores > 1)}"

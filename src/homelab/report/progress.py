@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
-from homelab.model import without_name
+from homelab.model import strip_name_prefix
 
 REFRESH_S = 1.0
 REMIND_AFTER_S = 60
@@ -17,7 +17,7 @@ NUMBERS = re.compile(r"\d+(?:\.\d+)?")
 
 
 @dataclass(slots=True, eq=False)
-class Step:
+class ProgressStep:
     """The current activity on one node, or on all nodes if `node` is empty. Times are in seconds."""
 
     node: str
@@ -34,7 +34,7 @@ class Step:
 
         The elapsed time is reset unless only numbers have changed, as in `34 %`.
         """
-        text = without_name(text, *self.names)
+        text = strip_name_prefix(text, *self.names)
         if text == self.text:
             return ""
         if NUMBERS.sub("#", text) != NUMBERS.sub("#", self.text):
@@ -54,31 +54,31 @@ class Step:
         return f"{self.node}: {text}" if self.node else text
 
 
-def lines(steps: Sequence[Step], now: float) -> list[str]:
+def render_lines(steps: Sequence[ProgressStep], now: float) -> list[str]:
     """Return a line with the node, elapsed time and text of each step that has a text."""
     shown = [step for step in steps if step.text]
     width = max((len(step.node) for step in shown), default=0)
     return [f"{step.node:<{width}}  {_format_elapsed(step, now):>5}  {' '.join(step.text.split())}" for step in shown]
 
 
-def _format_elapsed(step: Step, now: float) -> str:
+def _format_elapsed(step: ProgressStep, now: float) -> str:
     seconds = int(now - step.started_at)
     return "" if step.is_done else f"{seconds // 60}:{seconds % 60:02}"
 
 
-_CURRENT: ContextVar[Step | None] = ContextVar("current", default=None)
+_CURRENT: ContextVar[ProgressStep | None] = ContextVar("current", default=None)
 """The step of the current thread. Threads started by clock.start_thread inherit it."""
 
 
 @dataclass(slots=True)
-class Steps:
+class ProgressTracker:
     """The steps of one run. Thread-safe."""
 
     print_line: Callable[[str], None]
     """Prints a line that stays on the screen."""
     draw: Callable[[Sequence[str]], None]
     """Replaces the lines that are redrawn in place."""
-    _steps: list[Step] = field(default_factory=list)
+    _steps: list[ProgressStep] = field(default_factory=list)
     _now: Callable[[], float] = lambda: 0.0
     _is_drawing: bool = False
     _is_reminding: bool = False
@@ -108,7 +108,7 @@ class Steps:
         with self._lock:
             now = self._now()
             if self._is_drawing:
-                self.draw(lines(self._steps, now))
+                self.draw(render_lines(self._steps, now))
             reminders = [step.reminder(now) for step in self._steps] if self._is_reminding else []
         for text in filter(None, reminders):
             self.print_line(text)
@@ -121,9 +121,9 @@ class Steps:
             self._is_drawing = self._is_reminding = False
 
     @contextmanager
-    def started(self, node: str, names: Collection[str], text: str) -> Iterator[Step]:
+    def started(self, node: str, names: Collection[str], text: str) -> Iterator[ProgressStep]:
         """Start a step. Calls of `update` inside the block change it, including those from threads started there."""
-        step = Step(node, {node, *names}, text, self._now(), self._now())
+        step = ProgressStep(node, {node, *names}, text, self._now(), self._now())
         with self._lock:
             self._steps.append(step)
         token = _CURRENT.set(step)
@@ -134,7 +134,7 @@ class Steps:
             _CURRENT.reset(token)
             self._finish(step)
 
-    def _finish(self, step: Step) -> None:
+    def _finish(self, step: ProgressStep) -> None:
         """Mark the step as done. Its line stays visible until the steps of all nodes are done."""
         with self._lock:
             step.is_done = True

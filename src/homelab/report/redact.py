@@ -14,30 +14,30 @@ from homelab.model.settings import Secret
 # --- secrets ----------------------------------------------------------------------------------------------------------
 
 
-LOOKS_SECRET = re.compile(
+SECRET_PATTERN = re.compile(
     r"K10[0-9a-f]{64}::\S+|(?<=PVEAPIToken=)[^\s'\"]+|(?<=Bearer )[^\s'\"]+|(?<=://)[^/\s:@]+:[^/\s@]+(?=@)"
 )
 """k3s join tokens, credentials in HTTP headers, and user and password in a URL."""
-SHORT = 8
+SHORT_SECRET_CHARS = 8
 """Secrets shorter than this are only redacted as whole words, since a password such as `0` is part of many numbers."""
 
 
-def redacted(text: str, secrets: Collection[Secret]) -> str:
+def redact_text(text: str, secrets: Collection[Secret]) -> str:
     """Replace every secret, in any encoding of _encodings(), by `***`."""
     for form in _encode_all(frozenset(secrets)):
         if form in text:
-            text = text.replace(form, "***") if len(form) >= SHORT else _whole_word(form).sub("***", text)
-    return LOOKS_SECRET.sub("***", text)
+            text = text.replace(form, "***") if len(form) >= SHORT_SECRET_CHARS else _whole_word(form).sub("***", text)
+    return SECRET_PATTERN.sub("***", text)
 
 
-def redacted_data(value: object, secrets: Collection[Secret]) -> object:
+def redact_data(value: object, secrets: Collection[Secret]) -> object:
     """Redact every string in nested JSON data."""
     if isinstance(value, str):
-        return redacted(value, secrets)
+        return redact_text(value, secrets)
     if isinstance(value, dict):
-        return {key: redacted_data(item, secrets) for key, item in value.items()}
+        return {key: redact_data(item, secrets) for key, item in value.items()}
     if isinstance(value, list):
-        return [redacted_data(item, secrets) for item in value]
+        return [redact_data(item, secrets) for item in value]
     return value
 
 
@@ -62,13 +62,13 @@ def _encodings(secret: str) -> Iterator[str]:
         yield from (quote(part, safe=""), quote(part), quote_plus(part))
         yield part.replace("'", "'\"'\"'")
         yield from (json.dumps(part)[1:-1], repr(part)[1:-1])
-        if len(part) >= SHORT:
+        if len(part) >= SHORT_SECRET_CHARS:
             yield from _base64_encodings(part.encode())
 
 
 def _lines(secret: str) -> Iterable[str]:
     """Return the lines of a multi-line secret such as a PEM key, without the BEGIN and END lines."""
-    return (line for line in secret.splitlines() if len(line) >= SHORT and not line.startswith("-----"))
+    return (line for line in secret.splitlines() if len(line) >= SHORT_SECRET_CHARS and not line.startswith("-----"))
 
 
 def _base64_encodings(secret: bytes) -> Iterator[str]:
@@ -91,7 +91,7 @@ MAX_LINE_LENGTH = 4000
 TAB = "\t"
 
 
-def printable(text: str) -> str:
+def make_printable(text: str) -> str:
     """Escape control characters and surrogates, as in `\\x1b` and `\\ud800`, and cut long lines."""
     if text.isprintable() and len(text) <= MAX_LINE_LENGTH:
         return text
@@ -114,6 +114,6 @@ def _escape(character: str) -> str:
 TOKEN_LIKE = re.compile(r"K10[0-9a-f]{64}::\S+|\b[a-z0-9]{6}\.[a-z0-9]{16}\b|(?<=-token[ =])\S+")
 
 
-def without_tokens(text: str) -> str:
+def redact_tokens(text: str) -> str:
     """Replace anything that looks like a k3s join token with `***`."""
     return TOKEN_LIKE.sub("***", text)

@@ -14,18 +14,19 @@ from dataclasses import dataclass, field
 from shutil import get_terminal_size
 from textwrap import wrap
 
-from homelab.errors import GO_ON, ConfigError, ExitCode, HomelabError, Problem
-from homelab.model import Notice, Outcome, Plan, RunResult, Size, Status, without_name
+from homelab.compat import DeprecatedReportAttributes
+from homelab.errors import RESUME_CURE, ConfigError, ExitCode, HomelabError, Problem
+from homelab.model import Notice, Outcome, Plan, RunResult, Status, VmSize, strip_name_prefix
 from homelab.model.settings import Config, Secret
 from homelab.report import cron_filter, plan_messages, redact
-from homelab.report.progress import Steps
-from homelab.report.redact import printable
-from homelab.report.terminal import Output, styled
+from homelab.report.progress import ProgressTracker
+from homelab.report.redact import make_printable
+from homelab.report.terminal import Output, apply_style
 
 # --- log records ------------------------------------------------------------------------------------------------------
 
 
-OWN_LOGGER = "homelab"
+PACKAGE_LOGGER = "homelab"
 logger = logging.getLogger(__name__)
 
 
@@ -38,13 +39,13 @@ class _Handler(logging.Handler):
         self._is_verbose = is_verbose
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.name.partition(".")[0] == OWN_LOGGER:
+        if record.name.partition(".")[0] == PACKAGE_LOGGER:
             self._print_record(record.levelno, self.format(record))
         elif self._is_verbose:
             self._print_record(logging.DEBUG, f"{record.name}: {self.format(record)}")
 
 
-def unexpected(error: Exception) -> Problem:
+def internal_error_problem(error: Exception) -> Problem:
     """Return the problem to report for an exception that only a bug can cause. Log its traceback for --verbose."""
     logger.debug("%s", "".join(traceback.format_exception(error)))
     cure = "run again with -v and report what it prints"
@@ -59,10 +60,10 @@ STATUS_LABELS = {Status.OK: "ok", Status.CHANGED: "changed", Status.SKIPPED: "sk
 DRY_RUN_LABELS = {**STATUS_LABELS, Status.CHANGED: "change"}
 STATUS_STYLES = {Status.OK: "green", Status.CHANGED: "cyan", Status.SKIPPED: "dim", Status.FAILED: "bold red"}
 
-News = Callable[[Sequence[Notice], Collection[str]], Sequence[Notice]]
+UnreportedFilter = Callable[[Sequence[Notice], Collection[str]], Sequence[Notice]]
 """Takes all current notices and the examined nodes, and returns the notices that have not been reported yet."""
 
-Row = tuple[tuple[str, str], ...]
+TableRow = tuple[tuple[str, str], ...]
 """The cells of a line, each with its style."""
 
 DEFAULT_COLUMNS = 100
@@ -71,7 +72,7 @@ MIN_LAST_CELL_COLUMNS = 20
 
 
 @dataclass(slots=True)
-class Report:
+class Report(DeprecatedReportAttributes):
     """Prints progress while a command runs, and its result at the end.
 
     With `is_cron`, it prints only changes and the notices that have not been reported yet.
@@ -83,7 +84,7 @@ class Report:
     is_dry_run: bool = False
     is_cron: bool = False
     secrets: tuple[Secret, ...] = ()
-    news: News | None = None
+    news: UnreportedFilter | None = None
     resumed_by: str = ""
     """The command that resumes this work after an interruption. Empty if repeating the same command does."""
     result: RunResult = field(default_factory=RunResult)
@@ -93,11 +94,13 @@ class Report:
     _fatal_problems: tuple[Problem, ...] = ()
     _printed: list[str] = field(default_factory=list)
     _output: Output = field(default_factory=Output)
-    _steps: Steps = field(init=False)
+    _steps: ProgressTracker = field(init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
-        self._steps = Steps(self.note, lambda lines: self._output.draw([self._sanitize(line) for line in lines]))
+        self._steps = ProgressTracker(
+            self.note, lambda lines: self._output.draw([self._sanitize(line) for line in lines])
+        )
 
     # --- while it runs ---------------------------------------------------------------------------------------
 
@@ -144,7 +147,7 @@ class Report:
         An unexpected exception in the block is logged with its traceback and raised again as HomelabError.
         """
         root_logger = logging.getLogger()
-        package_logger = logging.getLogger(OWN_LOGGER)
+        package_logger = logging.getLogger(PACKAGE_LOGGER)
         handler = _Handler(self._print_record, is_verbose=self.is_verbose)
         package_logger.setLevel(logging.DEBUG if self.is_verbose else logging.WARNING)
         root_logger.addHandler(handler)
@@ -153,7 +156,7 @@ class Report:
         except HomelabError:
             raise
         except Exception as error:
-            problem = unexpected(error)
+            problem = internal_error_problem(error)
             raise HomelabError(problem.what, problem.why, problem.cure) from error
         finally:
             root_logger.removeHandler(handler)
@@ -203,7 +206,7 @@ class Report:
         lines = wrap(texts[-1], width, break_long_words=False, break_on_hyphens=False) or [""]
         texts[-1] = f"\n{'':<{indent}}".join(lines)
         styles = [style if self._output.has_colours() else "" for _, style in cells]
-        self._output.to_stdout("".join(map(styled, texts, styles)).rstrip())
+        self._output.to_stdout("".join(map(apply_style, texts, styles)).rstrip())
 
     def print_row(self, *cells: tuple[str, str]) -> None:
         """Print a row, wrapped on a terminal and on a single line elsewhere, so that grep can find it."""
@@ -213,7 +216,7 @@ class Report:
             self.say("".join(text for text, _ in cells).rstrip())
 
     def say_json(self, data: dict[str, object]) -> None:
-        self._output.to_stdout(json.dumps(redact.redacted_data(data, self.secrets), indent=2))
+        self._output.to_stdout(json.dumps(redact.redact_data(data, self.secrets), indent=2))
 
     def warn(self, text: str) -> None:
         """Print a warning now, or with --cron at the end and only if it is new. It also goes into the JSON."""
@@ -275,7 +278,7 @@ class Report:
         This happens on a second Ctrl-C, or on the first if no work has started. Threads that are still running can no
         longer print.
         """
-        problem = Problem("interrupted", "", f"to go on: {self.resumed_by}" if self.resumed_by else GO_ON)
+        problem = Problem("interrupted", "", f"to go on: {self.resumed_by}" if self.resumed_by else RESUME_CURE)
         try:
             if self.result.is_interrupted and self.result.plan:
                 self._fatal_problems = (problem,)
@@ -306,7 +309,7 @@ class Report:
 
     def _with_resume_command(self, cure: str) -> str:
         """Put the command that resumes the work into the cure, if repeating the run would not resume it."""
-        return cure.replace(GO_ON, self.resumed_by) if self.resumed_by else cure
+        return cure.replace(RESUME_CURE, self.resumed_by) if self.resumed_by else cure
 
     def _with_vmid(self, outcome: Outcome) -> Outcome:
         """Fill in the VMID placeholder of a cure. Proxmox and k3s errors use it because they do not know the VM."""
@@ -319,12 +322,12 @@ class Report:
 
     def add_defect(self, node: str, error: Exception) -> None:
         """Record an unexpected exception as a failure of the node."""
-        self.add([Outcome.failed(node, unexpected(error))])
+        self.add([Outcome.failed(node, internal_error_problem(error))])
 
     def dropped(self, config: Config) -> None:
         """Record a failure for each node that is skipped because of invalid settings in `.env`."""
         for node in config.dropped:
-            if config.request.is_worked_on(node.number):
+            if config.request.includes_vm(node.number):
                 self._skipped_nodes.add(node.name)
                 self.add(Outcome.failed(node.name, problem) for problem in node.problems)
 
@@ -343,13 +346,13 @@ class Report:
         else:
             for node in plan.nodes:
                 if node.is_write:
-                    self.progress(plan_messages.announcement(node))
+                    self.progress(plan_messages.format_announcement(node))
 
     def finish(self) -> int:
         """Print the table of outcomes and then each problem with its cure. Return the exit code."""
         self._steps.stop()
         why = "the run was ended while it was worked on"
-        cure = self._with_resume_command(GO_ON)
+        cure = self._with_resume_command(RESUME_CURE)
         unfinished = self._steps.unfinished()
         self.result.add(Outcome.failed(node, Problem(f"{node}: not finished", why, cure)) for node in unfinished)
         self.result.sort_outcomes()
@@ -387,7 +390,7 @@ class Report:
     def _what_without_names(self, outcome: Outcome) -> str:
         """Return the outcome's text without its node and VM names, so that it can be compared across nodes."""
         node = next((node for node in self.result.planned if node.name == outcome.node), None)
-        what = without_name(outcome.what, outcome.node)
+        what = strip_name_prefix(outcome.what, outcome.node)
         if node is None:
             return what
         for name in (node.facts.vm_title, f"VM {node.config.vm_name}", node.config.vm_name):
@@ -403,8 +406,8 @@ class Report:
         """
         if self.is_dry_run or self.result.is_interrupted:
             return self.result.outcomes
-        notices = cron_filter.lasting_notices(self.result.outcomes, self.result.planned)
-        warnings = {Notice("", text, is_trouble=False): text for text in self._warnings} if self.is_cron else {}
+        notices = cron_filter.find_persistent_notices(self.result.outcomes, self.result.planned)
+        warnings = {Notice("", text, is_problem=False): text for text in self._warnings} if self.is_cron else {}
         examined = {"", "k3s", *(node.name for node in self.result.planned)}
         examined.update(outcome.node for outcome in self.result.outcomes)
         unreported = self._select_unreported([*warnings, *notices.values()], examined)
@@ -413,7 +416,7 @@ class Report:
         for notice in unreported:
             if notice in warnings:
                 self._print_to_stderr(f"warning: {notice.text}")
-        return cron_filter.changes_and_news(self.result.outcomes, notices, unreported)
+        return cron_filter.select_outcomes(self.result.outcomes, notices, unreported)
 
     def _select_unreported(self, notices: Sequence[Notice], examined: Collection[str]) -> Sequence[Notice]:
         """Return the notices that have not been reported yet, or all of them if there is no readable record."""
@@ -435,11 +438,11 @@ class Report:
         lines.extend(map(str, self._fatal_problems))
         return "\n".join(map(self._sanitize, lines))
 
-    def _build_rows(self, shown: Sequence[Outcome], format_outcome: Callable[[Outcome], str]) -> Iterator[Row]:
+    def _build_rows(self, shown: Sequence[Outcome], format_outcome: Callable[[Outcome], str]) -> Iterator[TableRow]:
         labels = DRY_RUN_LABELS if self.is_dry_run else STATUS_LABELS
         width = max((len(outcome.node) for outcome in shown), default=0)
         for outcome in shown:
-            text = without_name(format_outcome(outcome), outcome.node)
+            text = strip_name_prefix(format_outcome(outcome), outcome.node)
             status = (f"{labels[outcome.status]:<7}", STATUS_STYLES[outcome.status])
             yield (f"{outcome.node:<{width}}  ", ""), status, ("  ", ""), (text, "")
 
@@ -497,7 +500,7 @@ class Report:
         self._output.to_stderr(text)
 
     def _sanitize(self, text: str) -> str:
-        return printable(redact.redacted(text, self.secrets))
+        return make_printable(redact.redact_text(text, self.secrets))
 
 
 def problem_to_json(problem: Problem) -> dict[str, object]:
@@ -514,7 +517,7 @@ def outcome_to_json(outcome: Outcome) -> dict[str, object]:
     }
 
 
-def size_to_json(size: Size) -> dict[str, object]:
+def size_to_json(size: VmSize) -> dict[str, object]:
     return {"cores": size.cores, "memory_mib": size.memory_mib, "disk_bytes": size.disk_bytes}
 
 

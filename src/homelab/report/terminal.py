@@ -16,7 +16,7 @@ from unicodedata import combining, east_asian_width
 
 CLEAR_LINE = "\x1b[K"
 CLEAR_BELOW = "\x1b[J"
-CUT = "..."
+ELLIPSIS = "..."
 STYLES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "magenta": "35", "cyan": "36"}
 
 
@@ -57,7 +57,7 @@ class Output:
             if self._is_drawing_paused or self._is_closed:
                 return
             columns, rows = _terminal_size()
-            visible_lines = tuple(cut(line, columns - 1) for line in lines[: rows - 1])
+            visible_lines = tuple(truncate(line, columns - 1) for line in lines[: rows - 1])
             if visible_lines != self._drawn:
                 _write(
                     sys.stderr, f"{_cursor_up(self._drawn, clears=False)}{_render_lines(visible_lines)}{CLEAR_BELOW}"
@@ -90,7 +90,7 @@ class Output:
             self._is_closed = True
 
 
-def styled(text: str, style: str) -> str:
+def apply_style(text: str, style: str) -> str:
     """Wrap the text in the escape codes for a style such as "bold red". An empty style leaves it unchanged."""
     codes = ";".join(STYLES[name] for name in style.split())
     return f"\x1b[{codes}m{text}\x1b[0m" if codes else text
@@ -115,17 +115,17 @@ def _terminal_size() -> tuple[int, int]:
     return 80, 24
 
 
-def cut(line: str, columns: int) -> str:
+def truncate(line: str, columns: int) -> str:
     """Shorten the line to this many terminal columns; wide characters count as two."""
     widths = [_character_width(character) for character in line]
     if sum(widths) <= columns:
         return line
-    remaining_columns = columns - len(CUT)
+    remaining_columns = columns - len(ELLIPSIS)
     end = 0
     while remaining_columns >= widths[end]:
         remaining_columns -= widths[end]
         end += 1
-    return f"{line[:end]}{CUT}"
+    return f"{line[:end]}{ELLIPSIS}"
 
 
 def _character_width(character: str) -> int:

@@ -12,7 +12,7 @@ from contextvars import copy_context
 from datetime import UTC, datetime
 from typing import NamedTuple, Protocol, TypeVar
 
-from homelab.errors import GO_ON, Interrupted, TimedOut
+from homelab.errors import RESUME_CURE, Interrupted, TimedOut
 
 Result = TypeVar("Result")
 _INTERRUPTION_FILES: list[int] = []
@@ -52,10 +52,10 @@ class Interruption:
     def check(self) -> None:
         """Raise Interrupted if the run was asked to stop."""
         if self.is_requested:
-            raise Interrupted("interrupted", "nothing new is begun", GO_ON)
+            raise Interrupted("interrupted", "nothing new is begun", RESUME_CURE)
 
-    def wait_for(self, ended: Sequence[threading.Event], on_ending: Callable[[], None]) -> None:
-        """Wait for all events. On Ctrl-C, ask the run to stop, call `on_ending` and keep waiting.
+    def wait_for(self, ended: Sequence[threading.Event], on_interrupt: Callable[[], None]) -> None:
+        """Wait for all events. On Ctrl-C, ask the run to stop, call `on_interrupt` and keep waiting.
 
         A second Ctrl-C raises KeyboardInterrupt. Waits for events instead of threads because in Python 3.11, a
         Thread.join that Ctrl-C interrupts marks its thread as ended.
@@ -64,10 +64,10 @@ class Interruption:
             _wait(ended)
         except KeyboardInterrupt:
             self._is_requested.set()
-            on_ending()
+            on_interrupt()
             _wait(ended)
 
-    def run_to_its_end(self, work: Callable[[], object], on_ending: Callable[[], None]) -> None:
+    def run_to_completion(self, work: Callable[[], object], on_interrupt: Callable[[], None]) -> None:
         """Run `work` in a thread, where Ctrl-C does not interrupt it, and wait for it. Raises what `work` raises."""
         errors: list[BaseException] = []
 
@@ -77,7 +77,7 @@ class Interruption:
             except BaseException as error:  # noqa: BLE001
                 errors.append(error)
 
-        self.wait_for([start_thread(catch_errors, "work")], on_ending)
+        self.wait_for([start_thread(catch_errors, "work")], on_interrupt)
         for error in errors:
             raise error
 
@@ -134,7 +134,7 @@ class InterruptibleClock(NamedTuple):
 
 
 @contextmanager
-def ended_like_ctrl_c() -> Iterator[None]:
+def handle_termination_signals() -> Iterator[None]:
     """Make SIGTERM, which systemd and a shutdown send, raise KeyboardInterrupt as Ctrl-C does. Main thread only.
 
     Ctrl-C stays ignored if the program was started that way, as a shell does for background jobs.
@@ -157,7 +157,7 @@ def ended_like_ctrl_c() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def interruption_files() -> Sequence[int]:
+def interruption_fds() -> Sequence[int]:
     """Return the file descriptors that become readable on Ctrl-C or SIGTERM.
 
     A thread that waits for input can select on them, since Python handles signals in the main thread only.
@@ -165,7 +165,7 @@ def interruption_files() -> Sequence[int]:
     return tuple(_INTERRUPTION_FILES)
 
 
-def day_of(seconds: float) -> str:
+def format_date(seconds: float) -> str:
     """Format a Unix time as a UTC date, such as 2026-09-26."""
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d")
 
@@ -176,7 +176,7 @@ def minute_of_day(seconds: float) -> int:
     return 60 * local.hour + local.minute
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration such as 90s, 5min or 2d, using the largest unit that fits at least twice."""
     for unit, length_s in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:
@@ -184,7 +184,7 @@ def duration(seconds: float) -> str:
     return f"{max(seconds, 0):.0f}s"
 
 
-class Pace(NamedTuple):
+class Backoff(NamedTuple):
     """The delay between polls. It starts at `first_s` and grows fourfold each time, up to `longest_s`."""
 
     first_s: float = 0.05
@@ -201,7 +201,7 @@ class Wait(NamedTuple):
     timeout_s: float
     clock: Clock
     cure: str = ""
-    pace: Pace = Pace()
+    pace: Backoff = Backoff()
 
 
 def wait_for(

@@ -24,7 +24,7 @@ _ENV_OPTION: list[str] = []
 
 
 @contextmanager
-def reading(env_file: Path | None) -> Iterator[None]:
+def use_env_file(env_file: Path | None) -> Iterator[None]:
     """Add --env with this file to the commands shown in messages inside the block."""
     before = _ENV_OPTION[:]
     _ENV_OPTION[:] = ["--env", shlex.quote(str(env_file.absolute()))] if env_file else []
@@ -41,10 +41,10 @@ def is_on_macos() -> bool:
 def command(*argv: str) -> str:
     """Return the command line for `homelab ARGV`, spelled the way the user starts homelab."""
     env_option = () if argv and argv[0].startswith("--env") else _ENV_OPTION
-    return " ".join([as_called(), *env_option, *argv])
+    return " ".join([program_command(), *env_option, *argv])
 
 
-def as_called() -> str:
+def program_command() -> str:
     """Return the command that started this process, such as `homelab` or `poetry run python -m homelab.main`.
 
     If another program imported homelab, return a command that works in this installation.

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 
-def make_folder(directory: Path) -> None:
+def create_directory(directory: Path) -> None:
     """Create the directory and its missing parents with mode 0700, as the XDG specification requires.
 
     Raises OSError.
@@ -19,14 +19,14 @@ def make_folder(directory: Path) -> None:
             path.mkdir(mode=0o700, exist_ok=True)
 
 
-def write_whole(path: Path, content: str | bytes) -> None:
+def write_atomically(path: Path, content: str | bytes) -> None:
     """Replace the file, so that after a power failure it has the old or the new content. Raises OSError."""
-    with replacing(path, path.with_name(f".{path.name}.new")) as file:
+    with open_atomically(path, path.with_name(f".{path.name}.new")) as file:
         file.write(content.encode() if isinstance(content, str) else content)
 
 
 @contextmanager
-def replacing(path: Path, new: Path, check: Callable[[Path], object] = lambda _: None) -> Iterator[BinaryIO]:
+def open_atomically(path: Path, new: Path, check: Callable[[Path], object] = lambda _: None) -> Iterator[BinaryIO]:
     """Yield the temporary file `new` for writing.
 
     Once it is flushed to disk and passes `check`, rename it to `path`.
@@ -59,7 +59,7 @@ def remove_older(directory: Path, time_of: Callable[[str], str], kept: int) -> N
 
 def write_new(path: Path, text: str) -> None:
     """Write a file that must not exist yet, creating its directories. Raises OSError, and leaves no partial file."""
-    make_folder(path.parent)
+    create_directory(path.parent)
     with open(path, "x", encoding="utf-8", opener=opener) as file:
         try:
             file.write(text)

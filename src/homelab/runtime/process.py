@@ -17,7 +17,7 @@ OBJECTS_UNTIL_COLLECTION = 100_000
 """Imports create many objects and no garbage. With Python's default of 700, collecting takes 10 % of a short run."""
 
 
-def begin() -> None:
+def set_up() -> None:
     """Make Ctrl-C exit immediately, until the work starts and installs its own signal handlers.
 
     Also reopen closed standard streams (`>&-`) on /dev/null. Otherwise the next file to be opened would get their
@@ -38,7 +38,7 @@ def _exit_interrupted(*_: object) -> None:
         os._exit(INTERRUPTED)
 
 
-def end(code: int) -> NoReturn:
+def exit_now(code: int) -> NoReturn:
     """Flush the output and exit without Python's cleanup, which takes as long as a request to a node."""
     try:
         sys.stdout.flush()

@@ -17,7 +17,7 @@ INTERRUPTED_WAIT_S = 1.0
 """How long to wait for running tasks after Ctrl-C."""
 
 
-class Workers(Executor):
+class ThreadPool(Executor):
     """Like ThreadPoolExecutor, but after Ctrl-C it does not wait for tasks that hang."""
 
     def __init__(self, max_workers: int = 32) -> None:

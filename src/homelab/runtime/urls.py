@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def with_port(host: str, port: int | None) -> str:
+def join_host_port(host: str, port: int | None) -> str:
     """Return 192.168.4.11:8006, or [fd00::11]:8006 for an IPv6 address. Without a port, return the host unchanged."""
     if port is None:
         return host

@@ -5,25 +5,27 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from homelab.state.directory import CLUSTER_FILE, replace_file, unusable
+from homelab.state.directory import CLUSTER_FILE, replace_file, state_dir_error
 
-FILE = "destroyed"
-KEPT = frozenset({FILE, CLUSTER_FILE})
+MARKER_FILE = "destroyed"
+KEPT_FILES = frozenset({MARKER_FILE, CLUSTER_FILE})
 """The files that `destroy` leaves in the directory: the marker, and the identity of the Proxmox cluster."""
 
 
-def note(state_dir: Path) -> None:
+def write_marker(state_dir: Path) -> None:
     """Write the marker file. Raises HomelabError."""
-    replace_file(state_dir / FILE, "While this file is here, runs of homelab make nothing on this Proxmox cluster.")
+    replace_file(
+        state_dir / MARKER_FILE, "While this file is here, runs of homelab make nothing on this Proxmox cluster."
+    )
 
 
-def is_noted(state_dir: Path) -> bool:
-    return os.path.lexists(state_dir / FILE)
+def has_marker(state_dir: Path) -> bool:
+    return os.path.lexists(state_dir / MARKER_FILE)
 
 
-def forget(state_dir: Path) -> None:
+def remove_marker(state_dir: Path) -> None:
     """Remove the marker file, so that runs may create VMs again. Raises HomelabError."""
     try:
-        (state_dir / FILE).unlink(missing_ok=True)
+        (state_dir / MARKER_FILE).unlink(missing_ok=True)
     except OSError as error:
-        raise unusable(state_dir, error) from error
+        raise state_dir_error(state_dir, error) from error

@@ -27,7 +27,7 @@ MACHINE_FILE = "machine"
 MACHINE_ID = Path("/etc/machine-id")
 
 
-class Cluster(NamedTuple):
+class ProxmoxClusterId(NamedTuple):
     """A Proxmox cluster, identified by its configured nodes (NODE_n) and addresses (NODE_HOST_n, PVE_IPS)."""
 
     nodes: frozenset[str]
@@ -35,7 +35,7 @@ class Cluster(NamedTuple):
     identity: str = ""
     """The fingerprint of the cluster's CA, or empty until it has been read."""
 
-    def may_be(self, other: Cluster) -> bool:
+    def may_be_same_as(self, other: ProxmoxClusterId) -> bool:
         """Return whether this could be the same cluster after nodes or addresses were added or removed.
 
         The addresses have to match too, since many clusters use the same node names.
@@ -43,25 +43,25 @@ class Cluster(NamedTuple):
         has_matching_nodes = self.nodes <= other.nodes or other.nodes <= self.nodes
         return has_matching_nodes and (self.addresses == other.addresses or bool(self.addresses & other.addresses))
 
-    def has_same_names(self, other: Cluster) -> bool:
+    def has_same_names(self, other: ProxmoxClusterId) -> bool:
         return (self.nodes, self.addresses) == (other.nodes, other.addresses)
 
-    def merged_with(self, other: Cluster) -> Cluster:
+    def merged_with(self, other: ProxmoxClusterId) -> ProxmoxClusterId:
         """Return a cluster with the nodes and addresses of both, so that any of them finds it."""
         identity = other.identity or self.identity
-        return Cluster(self.nodes | other.nodes, self.addresses | other.addresses, identity)
+        return ProxmoxClusterId(self.nodes | other.nodes, self.addresses | other.addresses, identity)
 
 
-def find_folder(root: Path, cluster: Cluster) -> Path:
+def find_state_dir(root: Path, cluster: ProxmoxClusterId) -> Path:
     """Return the cluster's directory under `root` ($XDG_STATE_HOME/homelab). The directory need not exist yet.
 
     The stored cluster whose names and addresses match best is chosen. Raises HomelabError if `root` cannot be read.
     """
-    candidates = [(stored, state_dir) for stored, state_dir in _stored_clusters(root) if cluster.may_be(stored)]
+    candidates = [(stored, state_dir) for stored, state_dir in _stored_clusters(root) if cluster.may_be_same_as(stored)]
     if not candidates:
         return _new_state_dir(root, cluster)
 
-    def similarity(candidate: tuple[Cluster, Path]) -> tuple[bool, int]:
+    def similarity(candidate: tuple[ProxmoxClusterId, Path]) -> tuple[bool, int]:
         stored, _ = candidate
         return stored.has_same_names(cluster), len(stored.nodes & cluster.nodes)
 
@@ -69,13 +69,13 @@ def find_folder(root: Path, cluster: Cluster) -> Path:
     return best_dir
 
 
-def is_identified(state_dir: Path, cluster: Cluster) -> bool:
+def is_identified(state_dir: Path, cluster: ProxmoxClusterId) -> bool:
     """Return whether the directory has the cluster's identity and all its names, so the identity need not be read."""
     stored = _read_cluster(state_dir)
     return stored is not None and stored.identity != "" and stored.merged_with(cluster) == stored
 
 
-def folder_by_identity(root: Path, matched_dir: Path, cluster: Cluster) -> Path:
+def find_state_dir_by_identity(root: Path, matched_dir: Path, cluster: ProxmoxClusterId) -> Path:
     """Return the directory of the cluster with this identity. `matched_dir` is the one that was found by name.
 
     The result differs from `matched_dir` if the cluster's addresses have changed. If `matched_dir` belongs to another
@@ -92,25 +92,25 @@ def folder_by_identity(root: Path, matched_dir: Path, cluster: Cluster) -> Path:
     return _new_state_dir(root, cluster) if identities.get(matched_dir) else matched_dir
 
 
-def make_folder(state_dir: Path) -> None:
+def create_state_dir(state_dir: Path) -> None:
     """Create the directory, readable only by its owner. Raises HomelabError if that fails.
 
     A directory that was copied from another machine gets a new owner ID, because that machine may still be in use.
     """
     try:
-        private_files.make_folder(state_dir)
+        private_files.create_directory(state_dir)
         machine = _hashed_machine_id()
         stored_machine = _read_line(state_dir / MACHINE_FILE)
         is_copy = machine != stored_machine and "" not in (machine, stored_machine)
-        if is_copy or not owner(state_dir):
+        if is_copy or not read_owner_id(state_dir):
             replace_file(state_dir / OWNER_FILE, f"{os.uname().nodename or 'somewhere'}-{secrets.token_hex(4)}")
         if machine not in ("", stored_machine):
             replace_file(state_dir / MACHINE_FILE, machine)
     except OSError as error:
-        raise unusable(state_dir, error) from error
+        raise state_dir_error(state_dir, error) from error
 
 
-def note_cluster(state_dir: Path, cluster: Cluster) -> None:
+def record_cluster(state_dir: Path, cluster: ProxmoxClusterId) -> None:
     """Store the cluster's names and identity in its directory, keeping earlier names. Raises HomelabError."""
     stored = _read_cluster(state_dir)
     merged = stored.merged_with(cluster) if stored else cluster
@@ -120,21 +120,21 @@ def note_cluster(state_dir: Path, cluster: Cluster) -> None:
     replace_file(state_dir / CLUSTER_FILE, json.dumps(fields))
 
 
-def _stored_clusters(root: Path) -> list[tuple[Cluster, Path]]:
+def _stored_clusters(root: Path) -> list[tuple[ProxmoxClusterId, Path]]:
     """Return each stored cluster with its directory, sorted by directory name."""
     try:
         state_dirs = sorted(root.iterdir()) if root.is_dir() else []
     except OSError as error:
-        raise unusable(root, error) from error
+        raise state_dir_error(root, error) from error
     return [(cluster, state_dir) for state_dir in state_dirs if (cluster := _read_cluster(state_dir))]
 
 
-def _new_state_dir(root: Path, cluster: Cluster) -> Path:
+def _new_state_dir(root: Path, cluster: ProxmoxClusterId) -> Path:
     parts = [*sorted(cluster.nodes), "", *sorted(cluster.addresses), *filter(None, [cluster.identity])]
     return root / hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]
 
 
-def owner(state_dir: Path) -> str:
+def read_owner_id(state_dir: Path) -> str:
     """Return the ID with which runs that use this directory mark VMs and locks in Proxmox. It is empty at first."""
     return _read_line(state_dir / OWNER_FILE)
 
@@ -152,30 +152,30 @@ def _read_line(path: Path) -> str:
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise unusable(path.parent, error) from error
+        raise state_dir_error(path.parent, error) from error
 
 
 def replace_file(path: Path, text: str) -> None:
     """Write a private file atomically, even across a power failure. Raises HomelabError."""
     try:
-        private_files.make_folder(path.parent)
-        private_files.write_whole(path, f"{text}\n")
+        private_files.create_directory(path.parent)
+        private_files.write_atomically(path, f"{text}\n")
     except OSError as error:
-        raise unusable(path.parent, error) from error
+        raise state_dir_error(path.parent, error) from error
 
 
-def _read_cluster(state_dir: Path) -> Cluster | None:
+def _read_cluster(state_dir: Path) -> ProxmoxClusterId | None:
     """Return the directory's cluster, or None if its cluster file is missing or cannot be parsed."""
     try:
         document: Any = safe_json.read((state_dir / CLUSTER_FILE).read_text(encoding="utf-8"))
         nodes = frozenset(map(str, document["nodes"]))
         addresses = frozenset(map(str, document["addresses"]))
-        return Cluster(nodes, addresses, str(document.get("identity", "")))
+        return ProxmoxClusterId(nodes, addresses, str(document.get("identity", "")))
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
-def unusable(state_dir: Path, error: OSError) -> HomelabError:
+def state_dir_error(state_dir: Path, error: OSError) -> HomelabError:
     """Return the error to raise for an OSError in the state directory."""
     return HomelabError(
         "the state directory cannot be used",
@@ -188,7 +188,7 @@ def unusable(state_dir: Path, error: OSError) -> HomelabError:
 # --- the lock ---------------------------------------------------------------------------------------------------------
 
 
-def holder(state_dir: Path) -> str:
+def read_lock_holder(state_dir: Path) -> str:
     """Describe the process that holds the directory's lock.
 
     Return an empty string if there is none or it is unknown.
@@ -202,7 +202,7 @@ def holder(state_dir: Path) -> str:
 
 
 @contextmanager
-def locked(state_dir: Path, now: float) -> Iterator[None]:
+def hold_lock(state_dir: Path, now: float) -> Iterator[None]:
     """Hold the directory's lock, and describe this process in the lock file. `now` is the Unix time.
 
     Raises Locked immediately if another process holds the lock, and HomelabError if the lock file cannot be opened.
@@ -211,7 +211,7 @@ def locked(state_dir: Path, now: float) -> Iterator[None]:
     try:
         file = open(path, "a+b", buffering=0, opener=private_files.opener)  # noqa: SIM115
     except OSError as error:
-        raise unusable(state_dir, error) from error
+        raise state_dir_error(state_dir, error) from error
     with file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -223,7 +223,7 @@ def locked(state_dir: Path, now: float) -> Iterator[None]:
                 "wait until it has ended; if it hangs, end that process, and run again: the lock goes with it",
             ) from None
         except OSError as error:
-            raise unusable(state_dir, error) from error
+            raise state_dir_error(state_dir, error) from error
         since = datetime.fromtimestamp(now, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         with suppress(OSError):
             file.truncate(0)

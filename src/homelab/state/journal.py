@@ -14,34 +14,34 @@ from typing import Any, NamedTuple
 
 from homelab import errors
 from homelab.errors import HomelabError, Misunderstood, TimedOut, Undecided
-from homelab.model import TAG_UNFINISHED, CarriedOver, Claim, Creation, FormerNode, Past, VmConfig
+from homelab.model import TAG_UNFINISHED, Claim, FormerNode, PreservedSettings, VmConfig, VmCreation, VmHistory
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock, Interruption
 from homelab.state import vm_notes
-from homelab.state.directory import unusable
-from homelab.state.legacy.journal import translated
+from homelab.state.directory import state_dir_error
+from homelab.state.legacy.journal import translate_entries
 
 # --- the journal ------------------------------------------------------------------------------------------------------
 
 
-KEPT_S = 30 * 86_400
+RETENTION_S = 30 * 86_400
 """How long entries about finished work are kept."""
-REWRITTEN_AT_BYTES = 1 << 18
-RUN_S = 86_400
+COMPACT_AT_BYTES = 1 << 18
+MAX_RUN_S = 86_400
 """An upper bound on the duration of a run.
 
 Entries up to this much older than unfinished work may belong to the same run.
 """
 REPLACING = "replacing"
 REPLACED = "replaced"
-GIVEN_UP = "given-up"
+ABANDONED = "given-up"
 CORDONED = "cordoned"
 UNCORDONED = "uncordoned"
-LEFT = "left-k3s"
-TAKEN_OVER = "taken-over"
-TAKEN_OUT = "taken-out"
-FOUNDING = "founding"
-FOUNDED = "founded"
+LEFT_K3S = "left-k3s"
+NODE_SETTINGS_APPLIED = "taken-over"
+DISK_DETACHED = "taken-out"
+BOOTSTRAPPING = "founding"
+BOOTSTRAPPED = "founded"
 DESTROYING = "destroying"
 DESTROYED = "destroyed"
 RESTORING = "restoring"
@@ -49,9 +49,9 @@ RESTORED = "restored"
 START_OF: Mapping[str, str] = MappingProxyType(
     {
         REPLACED: REPLACING,
-        GIVEN_UP: REPLACING,
+        ABANDONED: REPLACING,
         UNCORDONED: CORDONED,
-        FOUNDED: FOUNDING,
+        BOOTSTRAPPED: BOOTSTRAPPING,
         DESTROYED: DESTROYING,
         RESTORED: RESTORING,
     }
@@ -75,10 +75,10 @@ ERROR_NAMES: Mapping[type, str] = MappingProxyType(
 )
 """How a failed write is recorded. An error that is not listed is recorded as its nearest base class."""
 
-Entry = Mapping[str, Any]
+JournalEntry = Mapping[str, Any]
 
 
-class Intent(NamedTuple):
+class PendingWrite(NamedTuple):
     """A write whose result is unknown."""
 
     number: int
@@ -111,9 +111,9 @@ class Journal:
         self.interruption = Interruption()
         self._lock = threading.Lock()
         stored = list(_read(path))
-        self._entries: list[Entry] = list(translated(stored))
+        self._entries: list[JournalEntry] = list(translate_entries(stored))
         self._last_number = max((entry["number"] for entry in self._entries if entry["event"] == "intended"), default=0)
-        if not is_read_only and path.exists() and path.stat().st_size > REWRITTEN_AT_BYTES:
+        if not is_read_only and path.exists() and path.stat().st_size > COMPACT_AT_BYTES:
             self._rewrite(stored)
 
     @property
@@ -153,7 +153,7 @@ class Journal:
     def note(self, event: str, **fields: object) -> None:
         """Add an entry and flush it to disk. Raises HomelabError if that fails."""
         json_fields = {name: list(value) if isinstance(value, tuple) else value for name, value in fields.items()}
-        entry: Entry = {"at": self._clock.now(), "event": event, **json_fields}
+        entry: JournalEntry = {"at": self._clock.now(), "event": event, **json_fields}
         with self._lock:
             self._entries.append(entry)
             if self.is_read_only:
@@ -161,9 +161,9 @@ class Journal:
             try:
                 _append(self._path, [entry])
             except OSError as error:
-                raise unusable(self._path.parent, error) from error
+                raise state_dir_error(self._path.parent, error) from error
 
-    def unfinished(self) -> tuple[Intent, ...]:
+    def unfinished(self) -> tuple[PendingWrite, ...]:
         """Return the writes whose result is unknown, oldest first."""
         with self._lock:
             ended = {entry["number"] for entry in self._entries if entry["event"] == "ended"}
@@ -172,7 +172,7 @@ class Journal:
                 entry for entry in self._entries if entry["event"] == "intended" and entry["number"] not in ended
             ]
         return tuple(
-            Intent(
+            PendingWrite(
                 entry["number"],
                 entry["at"],
                 entry["node"],
@@ -188,8 +188,8 @@ class Journal:
         self.note("ended", number=number, how=how)
 
     def latest(
-        self, events: Sequence[str], fits: Callable[[Entry], bool] = lambda _: True, **fields: object
-    ) -> Entry | None:
+        self, events: Sequence[str], fits: Callable[[JournalEntry], bool] = lambda _: True, **fields: object
+    ) -> JournalEntry | None:
         """Return the newest entry that has one of these events and these field values, and satisfies `fits`."""
         with self._lock:
             for entry in reversed(self._entries):
@@ -199,20 +199,20 @@ class Journal:
                     return entry
         return None
 
-    def _rewrite(self, stored: Sequence[Entry]) -> None:
+    def _rewrite(self, stored: Sequence[JournalEntry]) -> None:
         """Rewrite the file without its old entries. Unfinished work and all later entries are kept."""
-        since = min([self._clock.now() - KEPT_S, *(at - RUN_S for at in self._unfinished_start_times())])
+        since = min([self._clock.now() - RETENTION_S, *(at - MAX_RUN_S for at in self._unfinished_start_times())])
         kept = [entry for entry in stored if entry["at"] > since]
         if len(kept) == len(stored):
             return
-        self._entries = list(translated(kept))
+        self._entries = list(translate_entries(kept))
         temporary_path = self._path.with_suffix(".new")
         try:
             temporary_path.unlink(missing_ok=True)
             _append(temporary_path, kept)
             temporary_path.replace(self._path)
         except OSError as error:
-            raise unusable(self._path.parent, error) from error
+            raise state_dir_error(self._path.parent, error) from error
 
     def _unfinished_start_times(self) -> Iterator[float]:
         """Yield the start time of each operation that has not ended."""
@@ -228,7 +228,7 @@ class Journal:
         yield from started.values()
 
 
-def _append(path: Path, entries: Sequence[Entry]) -> None:
+def _append(path: Path, entries: Sequence[JournalEntry]) -> None:
     """Append the entries and flush them to disk.
 
     The newline comes before each entry, so that a partial line from a killed run does not corrupt the next entry.
@@ -243,13 +243,13 @@ def _append(path: Path, entries: Sequence[Entry]) -> None:
         os.close(descriptor)
 
 
-def _read(path: Path) -> Iterator[Entry]:
+def _read(path: Path) -> Iterator[JournalEntry]:
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
         return
     except OSError as error:
-        raise unusable(path.parent, error) from error
+        raise state_dir_error(path.parent, error) from error
     for line in text.splitlines():
         try:
             entry = safe_json.read(line)
@@ -259,7 +259,7 @@ def _read(path: Path) -> Iterator[Entry]:
             yield entry
 
 
-def _is_valid(entry: Entry) -> bool:
+def _is_valid(entry: JournalEntry) -> bool:
     """Return whether the entry has the fields that its event requires."""
     required: dict[str, type | tuple[type, ...]] = {"at": (int, float), "event": str}
     if entry.get("event") in ("intended", "sent", "ended"):
@@ -279,24 +279,24 @@ START_FAILED = "start-failed"
 CREATING = "creating"
 
 
-def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
+def read_vm_history(journal: Journal, vm: str, config: VmConfig | None = None) -> VmHistory:
     """Return what earlier runs recorded about the VM with this name, in the journal and in the VM's notes.
 
     `config` belongs to the current VM. Entries about an earlier VM with the same name but another UUID are ignored.
     """
 
-    def latest_start(event: str) -> Entry:
+    def latest_start(event: str) -> JournalEntry:
         return journal.latest((event,), lambda entry: _is_about(entry, config), vm=vm) or {}
 
     record = vm_notes.read(config or VmConfig({}))
-    former = former_node(journal, vm, config)
-    return Past(
+    former = find_former_node(journal, vm, config)
+    return VmHistory(
         replaced_at=record.replaced_at,
         unattended_start_at=latest_start(STARTED_UNATTENDED).get("at"),
-        config_not_started=str(latest_start(START_FAILED).get("digest", "")),
+        failed_config_digest=str(latest_start(START_FAILED).get("digest", "")),
         replacing=_pending_recreation(journal, vm),
         image=record.image,
-        rebuild=None if record.is_rebuild_over else record.rebuild,
+        rebuild=None if record.is_rebuild_stale else record.rebuild,
         claimed_by=_describe_foreign_claim(journal, record.claim),
         role=former.role if former else "",
         data_disk=record.data_disk,
@@ -309,81 +309,81 @@ def past_of(journal: Journal, vm: str, config: VmConfig | None = None) -> Past:
 def _describe_foreign_claim(journal: Journal, claim: Claim | None) -> str:
     """Describe the claim of a run on another machine. Return an empty string if there is none or it has expired."""
     if claim and claim.owner != journal.owner and journal.now < claim.until:
-        return f"{claim.owner} until {vm_notes.stamp(claim.until)}"
+        return f"{claim.owner} until {vm_notes.format_time(claim.until)}"
     return ""
 
 
-def _is_about(entry: Entry, config: VmConfig | None) -> bool:
+def _is_about(entry: JournalEntry, config: VmConfig | None) -> bool:
     """Return whether the entry applies to this VM. An entry without UUIDs applies to every VM."""
     uuids = entry.get("uuids")
     return config is None or not isinstance(uuids, list) or config.uuid in uuids
 
 
-def note_deleting(journal: Journal, vm: str, node: str, preserved: CarriedOver) -> None:
+def record_deletion(journal: Journal, vm: str, node: str, preserved: PreservedSettings) -> None:
     """Record the settings that the next VM inherits. Call this before deleting the old VM, which loses them."""
     journal.note(REPLACING, vm=vm, node=node, carried=_carried_to_json(preserved))
 
 
-def _pending_recreation(journal: Journal, vm: str) -> CarriedOver | None:
-    entry = journal.latest((REPLACING, REPLACED, GIVEN_UP), vm=vm)
+def _pending_recreation(journal: Journal, vm: str) -> PreservedSettings | None:
+    entry = journal.latest((REPLACING, REPLACED, ABANDONED), vm=vm)
     return _carried_from_json(entry.get("carried")) if entry and entry["event"] == REPLACING else None
 
 
-def end_replacement(journal: Journal, vm: str, running: VmConfig) -> None:
+def end_recreation(journal: Journal, vm: str, running: VmConfig) -> None:
     """Mark a pending recreation as ended, because a VM with this name is running. It may be the new or the old VM."""
     if (old := _pending_recreation(journal, vm)) is None:
         return
     if running.uuid == old.uuid and not (old.is_unfinished or TAG_UNFINISHED in running.tags):
-        journal.note(TAKEN_OVER, uuid=old.uuid)  # The old VM has lost nothing.
-    journal.note(GIVEN_UP if old.is_unfinished else REPLACED, vm=vm, uuids=(running.uuid, old.uuid))
+        journal.note(NODE_SETTINGS_APPLIED, uuid=old.uuid)  # The old VM has lost nothing.
+    journal.note(ABANDONED if old.is_unfinished else REPLACED, vm=vm, uuids=(running.uuid, old.uuid))
 
 
-def has_replaced(journal: Journal, uuid: str) -> bool:
+def was_recreated(journal: Journal, uuid: str) -> bool:
     """Return whether the VM with this UUID was recreated, or was created in place of another VM."""
 
-    def is_about(entry: Entry) -> bool:
+    def is_about(entry: JournalEntry) -> bool:
         old = _carried_from_json(entry.get("carried"))
         return uuid in (entry.get("uuids") or ()) or (old is not None and old.uuid == uuid)
 
-    return journal.latest((REPLACING, REPLACED, GIVEN_UP), is_about) is not None
+    return journal.latest((REPLACING, REPLACED, ABANDONED), is_about) is not None
 
 
-def note_unattended_start(journal: Journal, vm: str, uuid: str) -> None:
+def record_unattended_start(journal: Journal, vm: str, uuid: str) -> None:
     """Record that a --cron run found the VM down and started it."""
     journal.note(STARTED_UNATTENDED, vm=vm, uuids=(uuid,))
 
 
-def note_start_failed(journal: Journal, vm: str, config: VmConfig) -> None:
+def record_failed_start(journal: Journal, vm: str, config: VmConfig) -> None:
     """Record the configuration with which the VM failed to start. Proxmox logs no task when it is changed later."""
     journal.note(START_FAILED, vm=vm, uuids=(config.uuid,), digest=config.digest)
 
 
-def note_creating(journal: Journal, creation: Creation) -> None:
+def record_creation(journal: Journal, creation: VmCreation) -> None:
     """Record a VM's storage and the volumes that already have its VMID. Call this before creating the VM."""
     journal.note(CREATING, node=creation.node, vmid=creation.vmid, storage=creation.storage, found=creation.found)
 
 
-def creation_of(journal: Journal, node: str, vmid: int) -> Creation | None:
+def find_creation(journal: Journal, node: str, vmid: int) -> VmCreation | None:
     """Return the latest creation of this VMID on this node, or None if there is none or its volumes are unknown."""
     entry: Any = journal.latest((CREATING,), node=node, vmid=vmid)
     try:
-        return Creation(node, vmid, str(entry["storage"]), tuple(map(str, entry["found"]))) if entry else None
+        return VmCreation(node, vmid, str(entry["storage"]), tuple(map(str, entry["found"]))) if entry else None
     except (KeyError, TypeError):
         return None
 
 
-def note_taken_out(journal: Journal, node: str, vmid: int, volume: str) -> None:
+def record_detached_disk(journal: Journal, node: str, vmid: int, volume: str) -> None:
     """Record the disk of a new OS that failed. Call this before detaching the disk in order to delete it."""
-    journal.note(TAKEN_OUT, node=node, vmid=vmid, volume=volume)
+    journal.note(DISK_DETACHED, node=node, vmid=vmid, volume=volume)
 
 
-def taken_out(journal: Journal, node: str, vmid: int, since: float) -> str:
+def find_detached_disk(journal: Journal, node: str, vmid: int, since: float) -> str:
     """Return the disk that was last detached from the VM at or after `since`, or an empty string."""
-    entry = journal.latest((TAKEN_OUT,), lambda candidate: candidate["at"] >= since, node=node, vmid=vmid)
+    entry = journal.latest((DISK_DETACHED,), lambda candidate: candidate["at"] >= since, node=node, vmid=vmid)
     return str(entry.get("volume", "")) if entry else ""
 
 
-def _carried_to_json(preserved: CarriedOver) -> dict[str, object]:
+def _carried_to_json(preserved: PreservedSettings) -> dict[str, object]:
     return {
         "vmid": preserved.vmid,
         "uuid": preserved.uuid,
@@ -397,10 +397,10 @@ def _carried_to_json(preserved: CarriedOver) -> dict[str, object]:
     }
 
 
-def _carried_from_json(fields: Any) -> CarriedOver | None:
+def _carried_from_json(fields: Any) -> PreservedSettings | None:
     """Return None if the document has an unknown format."""
     try:
-        return CarriedOver(
+        return PreservedSettings(
             vmid=int(fields["vmid"]),
             uuid=str(fields["uuid"]),
             macs={str(key): str(mac) for key, mac in fields["macs"].items()},
@@ -417,22 +417,22 @@ def _carried_from_json(fields: Any) -> CarriedOver | None:
 # --- k3s --------------------------------------------------------------------------------------------------------------
 
 
-def note_leaving(journal: Journal, uuid: str, node: FormerNode) -> None:
+def record_leaving_node(journal: Journal, uuid: str, node: FormerNode) -> None:
     """Record the role, labels and taints of the VM's k3s node. Call this before removing it from the cluster."""
-    journal.note(LEFT, uuid=uuid, role=node.role, labels=node.labels, taints=node.taints)
+    journal.note(LEFT_K3S, uuid=uuid, role=node.role, labels=node.labels, taints=node.taints)
 
 
-def former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNode | None:
+def find_former_node(journal: Journal, vm: str, config: VmConfig | None) -> FormerNode | None:
     """Return the role, labels and taints that the VM's k3s node had when it left the cluster.
 
     Return None if it has not left, or if they have already been applied to its new k3s node.
     """
 
-    def is_about(entry: Entry) -> bool:
+    def is_about(entry: JournalEntry) -> bool:
         return vm == entry.get("vm") or (config is not None and config.uuid == entry.get("uuid"))
 
-    entry = journal.latest((LEFT, TAKEN_OVER), is_about)
-    if entry is None or entry["event"] == TAKEN_OVER:
+    entry = journal.latest((LEFT_K3S, NODE_SETTINGS_APPLIED), is_about)
+    if entry is None or entry["event"] == NODE_SETTINGS_APPLIED:
         return None
     labels, taints = (tuple(map(str, entry.get(name, ()))) for name in ("labels", "taints"))
     return FormerNode(str(entry.get("role", "")), labels, taints)
@@ -444,16 +444,16 @@ def is_cordoned_by_us(journal: Journal, uuid: str) -> bool:
     return entry is not None and entry["event"] == CORDONED
 
 
-def vm_of_new_cluster(journal: Journal) -> str:
+def find_bootstrap_uuid(journal: Journal) -> str:
     """Return the system UUID of the VM on which a k3s cluster is being created, or an empty string."""
-    entry = journal.latest((FOUNDING, FOUNDED))
-    return str(entry.get("uuid", "")) if entry and entry["event"] == FOUNDING else ""
+    entry = journal.latest((BOOTSTRAPPING, BOOTSTRAPPED))
+    return str(entry.get("uuid", "")) if entry and entry["event"] == BOOTSTRAPPING else ""
 
 
 def end_cluster_creation(journal: Journal) -> None:
     """Record that the creation of the k3s cluster is complete or was abandoned."""
-    if uuid := vm_of_new_cluster(journal):
-        journal.note(FOUNDED, uuid=uuid)
+    if uuid := find_bootstrap_uuid(journal):
+        journal.note(BOOTSTRAPPED, uuid=uuid)
 
 
 # --- `destroy` --------------------------------------------------------------------------------------------------------
@@ -465,18 +465,18 @@ def is_being_destroyed(journal: Journal) -> bool:
     return entry is not None and entry["event"] == DESTROYING
 
 
-def vms_of_ending_cluster(journal: Journal) -> list[str]:
+def list_uuids_being_destroyed(journal: Journal) -> list[str]:
     """Return the system UUIDs of the VMs whose k3s cluster an unfinished `destroy` has started to delete."""
     entry = journal.latest((DESTROYING, DESTROYED))
     return [str(uuid) for uuid in entry.get("uuids", ())] if entry and entry["event"] == DESTROYING else []
 
 
-def note_destroying(journal: Journal, uuids: Iterable[str]) -> None:
+def record_destroy_start(journal: Journal, uuids: Iterable[str]) -> None:
     """Record that VMs are about to be deleted. Deleting those with these system UUIDs ends the k3s cluster."""
-    journal.note(DESTROYING, uuids=sorted({*vms_of_ending_cluster(journal), *uuids}))
+    journal.note(DESTROYING, uuids=sorted({*list_uuids_being_destroyed(journal), *uuids}))
 
 
-def end_destroying(journal: Journal) -> None:
+def record_destroy_end(journal: Journal) -> None:
     """Record that `destroy` is complete, or that the remaining VMs are to be kept."""
     if is_being_destroyed(journal):
         journal.note(DESTROYED)

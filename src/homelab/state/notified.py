@@ -10,63 +10,63 @@ from typing import Any, NamedTuple
 from homelab.model.settings import Secret
 from homelab.runtime import safe_json
 from homelab.state.directory import replace_file
-from homelab.state.legacy.notified import take_over
+from homelab.state.legacy.notified import migrate_shared_file
 
 
-class ReceiverState(NamedTuple):
+class NotificationState(NamedTuple):
     """The delivery state of one notification target."""
 
     last: str = ""
     """The latest message that was delivered."""
-    told_at: float = 0.0
+    notified_at: float = 0.0
     """The Unix time of that delivery."""
     unsent: str = ""
     """A message that has yet to be delivered."""
-    is_in_trouble: bool = False
+    is_failing: bool = False
     """The last run that the target was notified of had failed."""
     warned_at: float = 0.0
     """When the user was last warned that the target does not respond, or 0 if it responds."""
 
 
-def read(directory: Path, target: Secret, env_id: str = "") -> ReceiverState:
+def read(directory: Path, target: Secret, env_id: str = "") -> NotificationState:
     """Return the target's state for the `.env` with this ID, or the default state if the file is missing or invalid.
 
     A file from an earlier version is renamed first.
     """
     path = _state_path(directory, target, env_id)
-    take_over(_state_path(directory, target), path)
+    migrate_shared_file(_state_path(directory, target), path)
     try:
         return _from_json(safe_json.read(path.read_bytes()))
     except (OSError, ValueError, TypeError):
-        return ReceiverState()
+        return NotificationState()
 
 
-def write(directory: Path, target: Secret, state: ReceiverState, env_id: str = "") -> None:
+def write(directory: Path, target: Secret, state: NotificationState, env_id: str = "") -> None:
     """Store the target's state for the `.env` with this ID. Raises HomelabError."""
     replace_file(_state_path(directory, target, env_id), json.dumps(_to_json(state)))
 
 
-def _to_json(state: ReceiverState) -> dict[str, object]:
+def _to_json(state: NotificationState) -> dict[str, object]:
     return {
         "last": state.last,
-        "told_at": state.told_at,
+        "told_at": state.notified_at,
         "unsent": state.unsent,
-        "is_in_trouble": state.is_in_trouble,
+        "is_in_trouble": state.is_failing,
         "warned_at": state.warned_at,
     }
 
 
-def _from_json(document: Any) -> ReceiverState:
+def _from_json(document: Any) -> NotificationState:
     """Use defaults for missing keys. Raise TypeError or ValueError for an unknown key or a value of the wrong type."""
-    defaults = _to_json(ReceiverState())
+    defaults = _to_json(NotificationState())
     fields = {**defaults, **document}
     if any(key not in defaults or type(value) is not type(defaults[key]) for key, value in fields.items()):
         raise ValueError("unknown format")
-    return ReceiverState(
+    return NotificationState(
         last=fields["last"],
-        told_at=fields["told_at"],
+        notified_at=fields["told_at"],
         unsent=fields["unsent"],
-        is_in_trouble=fields["is_in_trouble"],
+        is_failing=fields["is_in_trouble"],
         warned_at=fields["warned_at"],
     )
 

@@ -38,7 +38,7 @@ class ScanCache(NamedTuple):
 
     def save(self, os_id: str, scan: CachedScan) -> None:
         try:
-            private_files.make_folder(self.directory)
+            private_files.create_directory(self.directory)
             replace_file(self._path(os_id), json.dumps({"fetched_at": scan.fetched_at, "result": scan.result}))
         except (OSError, HomelabError) as error:
             logger.info("cannot cache the scan of an OS disk: %s", error)

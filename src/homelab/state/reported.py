@@ -26,7 +26,7 @@ ReportTimes = dict[str, dict[str, float]]
 """When each persistent notice was last reported, by node and by the notice's `_key`."""
 
 
-def is_lock_due(state_dir: Path, now: float) -> bool:
+def claim_daily_lock_report(state_dir: Path, now: float) -> bool:
     """Return whether to report that another run holds the lock, which is done once a day.
 
     When this returns True, it also updates the timestamp file beside the journal.
@@ -41,7 +41,7 @@ def is_lock_due(state_dir: Path, now: float) -> bool:
     return True
 
 
-def unreported(
+def select_unreported(
     journal: Journal, notices: Sequence[Notice], examined: Collection[str], *, is_told: bool
 ) -> tuple[Notice, ...]:
     """Return the notices that are due to be reported. With `is_told`, record in the journal that they were reported.
@@ -65,7 +65,7 @@ def unreported(
 
 def _is_due(notice: Notice, times: ReportTimes, now: float) -> bool:
     reported_at = times.get(notice.node, {}).get(_key(notice))
-    return reported_at is None or (notice.is_trouble and not 0 <= now - reported_at < DAILY_S)
+    return reported_at is None or (notice.is_problem and not 0 <= now - reported_at < DAILY_S)
 
 
 def _key(notice: Notice) -> str:

@@ -6,7 +6,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from homelab.model import VmConfig, VmFacts
-from homelab.state.journal import RESTORED, RESTORING, Entry, Journal
+from homelab.state.journal import RESTORED, RESTORING, Journal, JournalEntry
 
 STEP = "restore-step"
 START_S = 120
@@ -17,7 +17,7 @@ RECENT_S = 1800
 """A server that the restore started may be reset for this long. After that, it may hold new data."""
 
 
-class Step(Enum):
+class RestoreStep(Enum):
     """The steps that a restore performs on a VM, in order."""
 
     MAKING = "making"
@@ -32,27 +32,27 @@ class Step(Enum):
     """The VM runs the cluster, and other VMs may have joined it."""
 
 
-class Hold(NamedTuple):
+class VmRestoreState(NamedTuple):
     """The last restore step that is still valid for a running VM."""
 
-    step: Step
+    step: RestoreStep
     may_run_k3s: bool
     """If a k3s server is running in the VM, this restore started it."""
 
 
-def unfinished_file(journal: Journal) -> str:
+def find_unfinished_backup(journal: Journal) -> str:
     """Return the path of the backup whose restore is unfinished, or an empty string."""
     entry = journal.latest((RESTORING, RESTORED))
     return str(entry.get("file", "")) if entry and entry["event"] == RESTORING else ""
 
 
-def end(journal: Journal) -> None:
+def record_restore_end(journal: Journal) -> None:
     """Record that the restore is complete or was abandoned."""
-    if unfinished_file(journal):
+    if find_unfinished_backup(journal):
         journal.note(RESTORED)
 
 
-class Progress(NamedTuple):
+class RestoreProgress(NamedTuple):
     """The steps that were recorded since the last restore ended."""
 
     journal: Journal
@@ -68,15 +68,15 @@ class Progress(NamedTuple):
     def begin(self, file: str) -> None:
         self.journal.note(RESTORING, file=file, backup=self.backup)
 
-    def note(self, step: Step, name: str, config: VmConfig | None = None, **details: object) -> None:
+    def note(self, step: RestoreStep, name: str, config: VmConfig | None = None, **details: object) -> None:
         """Record a step for the VM with this name. `config` is the VM's configuration, if the VM exists."""
         self.journal.note(STEP, step=step.value, name=name, disks=_disks_id(config), backup=self.backup, **details)
 
-    def has_done(self, step: Step, name: str, config: VmConfig | None = None) -> bool:
+    def has_done(self, step: RestoreStep, name: str, config: VmConfig | None = None) -> bool:
         """Return whether the step was performed on this same VM, with any backup."""
         return self._latest(step, name=name, disks=_disks_id(config)) is not None
 
-    def hold_on(self, name: str, vm: VmFacts) -> Hold | None:
+    def state_since_boot(self, name: str, vm: VmFacts) -> VmRestoreState | None:
         """Return what the restore has done to the VM since it last booted; None if nothing, or if the VM is off.
 
         Earlier steps do not count, because the cluster may have been restored from another machine since. `vm` must
@@ -85,34 +85,38 @@ class Progress(NamedTuple):
         if not vm.is_running:
             return None
         booted_at = self.journal.now - vm.status.uptime_s
-        changed = self._latest(Step.PREPARED, Step.LOADED, name=name, disks=_disks_id(vm.config))
+        changed = self._latest(RestoreStep.PREPARED, RestoreStep.LOADED, name=name, disks=_disks_id(vm.config))
         if changed and changed["at"] >= booted_at:
-            step = Step(changed["step"])
+            step = RestoreStep(changed["step"])
             is_current = changed.get("backup") == self.backup
-            may_run_k3s = step is Step.LOADED and (is_current or self._is_recent(changed))
-            return Hold(step if is_current else Step.TAKEN, may_run_k3s)
-        last = self._latest(Step.TAKEN, Step.PREPARED, Step.LOADED, name=name, disks=_disks_id(vm.config))
-        if last is None or last["step"] != Step.TAKEN.value:
+            may_run_k3s = step is RestoreStep.LOADED and (is_current or self._is_recent(changed))
+            return VmRestoreState(step if is_current else RestoreStep.TAKEN, may_run_k3s)
+        last = self._latest(
+            RestoreStep.TAKEN, RestoreStep.PREPARED, RestoreStep.LOADED, name=name, disks=_disks_id(vm.config)
+        )
+        if last is None or last["step"] != RestoreStep.TAKEN.value:
             return None
         boot_deadline = last["at"] + (ROUNDING_S if last.get("is_running") else START_S)
         if booted_at > boot_deadline:
             return None
-        return Hold(Step.TAKEN, may_run_k3s=self._is_recent(last))  # an old VM starts its k3s when it boots
+        return VmRestoreState(
+            RestoreStep.TAKEN, may_run_k3s=self._is_recent(last)
+        )  # an old VM starts its k3s when it boots
 
-    def _is_recent(self, entry: Entry) -> bool:
+    def _is_recent(self, entry: JournalEntry) -> bool:
         return bool(self.journal.now - entry["at"] < RECENT_S)
 
     def blocked_paths(self, name: str) -> tuple[str, ...]:
         """Return the directories of the volumes that were missing from the VM."""
-        return tuple((self._latest(Step.PREPARED, name=name) or {}).get("blocked", ()))
+        return tuple((self._latest(RestoreStep.PREPARED, name=name) or {}).get("blocked", ()))
 
     @property
     def server_address(self) -> str:
         """The address of the restored cluster, or empty until it is running."""
-        return str((self._latest(Step.RUNNING) or {}).get("address", ""))
+        return str((self._latest(RestoreStep.RUNNING) or {}).get("address", ""))
 
-    def _latest(self, *steps: Step, **fields: str) -> Entry | None:
-        def matches(entry: Entry) -> bool:
+    def _latest(self, *steps: RestoreStep, **fields: str) -> JournalEntry | None:
+        def matches(entry: JournalEntry) -> bool:
             has_step = entry.get("step") in [step.value for step in steps]
             return entry["event"] == RESTORED or (has_step and all(entry.get(key) == fields[key] for key in fields))
 

@@ -15,7 +15,7 @@ from homelab.errors import Misunderstood, Problem
 from homelab.model import DataDisk, KnownCluster, KnownServer
 from homelab.runtime import safe_json
 from homelab.runtime.invocation import command
-from homelab.state.directory import replace_file, unusable
+from homelab.state.directory import replace_file, state_dir_error
 
 # --- the k3s cluster --------------------------------------------------------------------------------------------------
 
@@ -23,7 +23,7 @@ from homelab.state.directory import replace_file, unusable
 K3S_FILE = "k3s.json"
 
 
-class ClusterMemory(NamedTuple):
+class ClusterStore(NamedTuple):
     """Stores the known k3s cluster in one file of the state directory. A dry run writes nothing."""
 
     folder: Path
@@ -33,7 +33,7 @@ class ClusterMemory(NamedTuple):
     def path(self) -> Path:
         return self.folder / K3S_FILE
 
-    def recall(self) -> KnownCluster | None:
+    def load(self) -> KnownCluster | None:
         """Return the stored cluster, or None if there is none yet. Raises Misunderstood if the file cannot be read."""
         try:
             document: Any = safe_json.read(self.path.read_bytes())
@@ -52,7 +52,7 @@ class ClusterMemory(NamedTuple):
 
     def keep(self, cluster: KnownCluster) -> None:
         """Store the cluster if it has changed. Raises HomelabError if that fails."""
-        if self.is_read_only or cluster == self.recall():
+        if self.is_read_only or cluster == self.load():
             return
         servers = [
             {"name": server.name, "uuid": server.uuid, "addresses": list(server.addresses)}
@@ -66,7 +66,7 @@ class ClusterMemory(NamedTuple):
         try:
             self.path.unlink(missing_ok=True)
         except OSError as error:
-            raise unusable(self.folder, error) from error
+            raise state_dir_error(self.folder, error) from error
 
     def _unreadable(self, why: str) -> Misunderstood:
         return Misunderstood(
@@ -85,7 +85,7 @@ MAX_KEYS = 200
 
 
 @dataclass(frozen=True, slots=True)
-class GuestKeys:
+class GuestKeyStore:
     """The public host keys of the VMs that runs have seen in this Proxmox cluster, by SMBIOS UUID. Thread-safe.
 
     They are stored in one file of the state directory. A recreated VM has a new UUID, so its new key is not mistaken
@@ -96,7 +96,7 @@ class GuestKeys:
     is_read_only: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock, compare=False, repr=False)
 
-    def recall(self, uuid: str) -> str:
+    def load(self, uuid: str) -> str:
         """Return the key as its type and base64 text, or an empty string if none is stored."""
         return self._read().get(uuid, "")
 
@@ -109,7 +109,7 @@ class GuestKeys:
             keys.pop(uuid, None)
             self._write({**keys, uuid: key})
 
-    def keep_data_disk(self, uuid: str, disk: DataDisk) -> None:
+    def save_data_disk(self, uuid: str, disk: DataDisk) -> None:
         """Store which disk holds a VM's k3s data, since its notes may come from an older backup.
 
         Raises HomelabError.
@@ -118,14 +118,14 @@ class GuestKeys:
 
     def data_disk(self, uuid: str) -> DataDisk | None:
         """Return the VM's stored data disk, or None if there is none."""
-        volume, _, since = self.recall(f"{DATA_DISK_OF}{uuid}").partition(" ")
+        volume, _, since = self.load(f"{DATA_DISK_OF}{uuid}").partition(" ")
         return DataDisk(volume, float(since)) if uuid and since.isdecimal() else None
 
     def has_seen(self, uuid: str) -> bool:
         """Return whether a run has seen a VM with this UUID."""
         return uuid in self._read()
 
-    def note_seen(self, uuids: Iterable[str]) -> None:
+    def record_seen(self, uuids: Iterable[str]) -> None:
         """Record that these VMs exist, even if their host keys are unknown. Raises HomelabError if that fails."""
         with self._lock:
             keys = self._read()
@@ -185,7 +185,7 @@ class TrustStore(NamedTuple):
         endpoint = _endpoint(host, port)
         return fingerprints.get(endpoint) or (None if is_confirmed else fingerprints.get(f"{BY_SSH}{endpoint}"))
 
-    def keep_certificate(self, host: str, port: int, fingerprint: str, *, is_confirmed: bool = True) -> None:
+    def save_certificate(self, host: str, port: int, fingerprint: str, *, is_confirmed: bool = True) -> None:
         """Store a fingerprint, replacing an earlier one for this endpoint. Raises HomelabError if that fails."""
         endpoint = _endpoint(host, port)
         fingerprints = self._certificates()

@@ -13,10 +13,21 @@ from functools import lru_cache
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
-from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, Rebuild, VmConfig, VmFacts, VmRecord
+from homelab.model import (
+    Claim,
+    DataDisk,
+    KnownImage,
+    PreviousOs,
+    Rebuild,
+    RebuildDue,
+    RecordedHostKey,
+    VmConfig,
+    VmFacts,
+    VmRecord,
+)
 from homelab.model.vm_record import HourlyJob
 from homelab.runtime import safe_json
-from homelab.state.legacy.vm_notes import completed
+from homelab.state.legacy.vm_notes import complete_record
 
 # --- times ------------------------------------------------------------------------------------------------------------
 
@@ -24,12 +35,12 @@ from homelab.state.legacy.vm_notes import completed
 FORMAT = "%Y-%m-%dT%H:%M:%SZ"
 
 
-def stamp(at: float) -> str:
+def format_time(at: float) -> str:
     """Format a Unix time as it is written in the notes."""
     return datetime.fromtimestamp(at, UTC).strftime(FORMAT)
 
 
-def read_stamp(text: str) -> float | None:
+def parse_time(text: str) -> float | None:
     """Parse a time from the notes into Unix seconds. Return None if the text is not a valid time."""
     try:
         return datetime.strptime(text, FORMAT).replace(tzinfo=UTC).timestamp()
@@ -37,8 +48,8 @@ def read_stamp(text: str) -> float | None:
         return None
 
 
-def disk_title(old: OldSystem) -> str:
-    return f"the disk of its system until {stamp(old.replaced_at)} ({old.volume}, {old.size})"
+def describe_old_disk(old: PreviousOs) -> str:
+    return f"the disk of its system until {format_time(old.replaced_at)} ({old.volume}, {old.size})"
 
 
 # --- the record in Proxmox --------------------------------------------------------------------------------------------
@@ -72,16 +83,16 @@ def save(
     record was read.
     """
     config = record.config
-    values = {**settings, **changes(record)}
+    values = {**settings, **changed_settings(record)}
     if values or delete:
         config = pve.set_vm(vm.node, vm.vmid, values, delete=delete, digest=config.digest)
     return vm._replace(config=config)
 
 
-def changes(record: VmRecord) -> dict[str, str]:
+def changed_settings(record: VmRecord) -> dict[str, str]:
     """Return the settings in which the record differs from the config that it was read from."""
     values = {}
-    if (text := text_of(record)) != record.config.notes.strip():
+    if (text := render_notes(record)) != record.config.notes.strip():
         values["description"] = text
     if record.tags != record.config.tags:
         values["tags"] = ";".join(sorted(record.tags))
@@ -125,12 +136,12 @@ REBUILD = _line_pattern(r"rebuilding (?P<fields>\{.*\})")
 CLAIM = _line_pattern(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
 
 
-def without_record(text: str) -> str:
+def strip_record(text: str) -> str:
     """Return the notes without any `homelab:` line, including those of other versions."""
     return ANY.sub("", text).strip()
 
 
-def text_of(record: VmRecord) -> str:
+def render_notes(record: VmRecord) -> str:
     """Return the VM's notes updated with this record.
 
     Changed lines move to the end. Everything else stays in place, including lines that this version does not know.
@@ -148,9 +159,9 @@ def text_of(record: VmRecord) -> str:
 def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     """Yield the pattern and the content of each line of the record."""
     if record.replaced_at is not None:
-        yield REPLACED, f"replaced {stamp(record.replaced_at)}"
+        yield REPLACED, f"replaced {format_time(record.replaced_at)}"
     for old in record.replaced_systems:
-        yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {stamp(old.replaced_at)}"
+        yield OLD_SYSTEM, f"old system disk {old.volume} ({old.size}), replaced {format_time(old.replaced_at)}"
         if old.image:
             yield IMAGE_ON, f"{_format_image(old.image)} is on {old.volume}"
         if old.setup_script:
@@ -158,7 +169,7 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if record.only_copies:
         yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
     for volume, replaced_at in sorted(record.redundant_disks):
-        yield REDUNDANT_DISK, f"nothing exists only on {volume}, replaced {stamp(replaced_at)}"
+        yield REDUNDANT_DISK, f"nothing exists only on {volume}, replaced {format_time(replaced_at)}"
     if record.refused_image:
         yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
     if record.image:
@@ -166,22 +177,22 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if record.setup_script:
         yield SETUP_SCRIPT, f"setup script {record.setup_script}"
     if record.updated_at is not None:
-        yield UPDATED, f"packages updated {stamp(record.updated_at)}"
+        yield UPDATED, f"packages updated {format_time(record.updated_at)}"
     yield from _data_disk_lines(record)
     if job := record.hourly_job:
         yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
     yield from _identity_lines(record)
     if due := record.due:
-        yield DUE, f"due for a new system since {stamp(due.since)}, generation {due.generation or 'none'}"
+        yield DUE, f"due for a new system since {format_time(due.since)}, generation {due.generation or 'none'}"
     if rebuild := record.rebuild:
         yield REBUILD, f"rebuilding {json.dumps(_rebuild_to_json(rebuild))}"
     if record.claim:
-        yield CLAIM, f"being made by {record.claim.owner} until {stamp(record.claim.until)}"
+        yield CLAIM, f"being made by {record.claim.owner} until {format_time(record.claim.until)}"
 
 
 def _data_disk_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if disk := record.data_disk:
-        since = f"in use since {stamp(disk.since)}, generation {disk.generation or 'none'}"
+        since = f"in use since {format_time(disk.since)}, generation {disk.generation or 'none'}"
         yield DATA_DISK, f"data disk {disk.volume}, {since}"
     elif record.is_data_disk_new:
         yield DATA_DISK, "data disk not used yet"
@@ -207,7 +218,7 @@ def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
 
 
 def _format_image(image: KnownImage) -> str:
-    published = "" if image.published_at is None else f" of {stamp(image.published_at)}"
+    published = "" if image.published_at is None else f" of {format_time(image.published_at)}"
     return f"image {image.sha256[:IMAGE_DIGITS]}{published}"
 
 
@@ -225,16 +236,16 @@ def _parse_notes(text: str) -> VmRecord:
         return line.groupdict("") if line else dict.fromkeys(kind.groupindex, "")
 
     def dated(kind: re.Pattern[str]) -> list[tuple[re.Match[str], float]]:
-        return [(line, at) for line in kind.finditer(text) if (at := read_stamp(line["when"])) is not None]
+        return [(line, at) for line in kind.finditer(text) if (at := parse_time(line["when"])) is not None]
 
     claim = first(CLAIM)
     cluster = first(CLUSTER)
     key = first(HOST_KEY)
     data = first(DATA_DISK)
     due = first(DUE)
-    until = read_stamp(claim["when"])
-    used_since = read_stamp(data["when"])
-    due_since = read_stamp(due["when"])
+    until = parse_time(claim["when"])
+    used_since = parse_time(data["when"])
+    due_since = parse_time(due["when"])
     images = {line["volume"]: _read_image(line.groupdict("")) for line in IMAGE_ON.finditer(text)}
     scripts = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
     job = first(HOURLY_JOB)
@@ -246,8 +257,8 @@ def _parse_notes(text: str) -> VmRecord:
         image=_read_image(first(IMAGE)),
         setup_script=first(SETUP_SCRIPT)["digest"],
         refused_image=first(REFUSED_IMAGE)["sum"],
-        updated_at=read_stamp(first(UPDATED)["when"]),
-        noted_key=NotedKey(key["system"], key["key"]) if key["key"] else None,
+        updated_at=parse_time(first(UPDATED)["when"]),
+        noted_key=RecordedHostKey(key["system"], key["key"]) if key["key"] else None,
         is_key_unseen=key["unseen"] != "",
         data_disk=None if used_since is None else DataDisk(data["volume"], used_since, _generation(data)),
         is_data_disk_new=data["new"] != "",
@@ -256,17 +267,17 @@ def _parse_notes(text: str) -> VmRecord:
             map(unquote, first(ENCODED_HOST_PATHS)["folders"].split())
         ),
         replaced_at=max((at for _, at in dated(REPLACED)), default=None),
-        due=None if due_since is None else Due(due_since, _generation(due)),
+        due=None if due_since is None else RebuildDue(due_since, _generation(due)),
         rebuild=_rebuild_or_none(first(REBUILD)["fields"]),
         replaced_systems=tuple(
-            OldSystem(line["volume"], line["size"], at, images.get(line["volume"]), scripts.get(line["volume"], ""))
+            PreviousOs(line["volume"], line["size"], at, images.get(line["volume"]), scripts.get(line["volume"], ""))
             for line, at in dated(OLD_SYSTEM)
         ),
         only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
         redundant_disks=frozenset((line["volume"], int(at)) for line, at in dated(REDUNDANT_DISK)),
         hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
     )
-    return completed(record)
+    return complete_record(record)
 
 
 def _generation(line: Mapping[str, str]) -> str:
@@ -274,7 +285,7 @@ def _generation(line: Mapping[str, str]) -> str:
 
 
 def _read_image(line: Mapping[str, str]) -> KnownImage | None:
-    return KnownImage(line["sum"], read_stamp(line["when"])) if line["sum"] else None
+    return KnownImage(line["sum"], parse_time(line["when"])) if line["sum"] else None
 
 
 def _rebuild_or_none(fields: str) -> Rebuild | None:
@@ -294,7 +305,7 @@ def _image_from_json(pair: Sequence[Any]) -> KnownImage:
 
 def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
     return {
-        "at": stamp(rebuild.at),
+        "at": format_time(rebuild.at),
         "drive": rebuild.drive,
         "disk": rebuild.disk,
         "was_running": rebuild.was_running,
@@ -306,13 +317,13 @@ def _rebuild_to_json(rebuild: Rebuild) -> dict[str, object]:
         "generation": rebuild.generation,
         "host_key": rebuild.host_key,
         "copies_data": rebuild.copies_data,
-        "copies_folders": rebuild.copies_folders,
+        "copies_folders": rebuild.copies_host_paths,
         "setup_script": rebuild.setup_script,
     }
 
 
 def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
-    at = read_stamp(fields["at"])
+    at = parse_time(fields["at"])
     image = fields["image"]
     if at is None:
         raise ValueError("it has no time")
@@ -329,6 +340,6 @@ def _rebuild_from_json(fields: Mapping[str, Any]) -> Rebuild:
         generation=str(fields.get("generation", "")),
         host_key=str(fields.get("host_key", "")),
         copies_data=bool(fields.get("copies_data")),
-        copies_folders=bool(fields.get("copies_folders")),
+        copies_host_paths=bool(fields.get("copies_folders")),
         setup_script=str(fields.get("setup_script", "")),
     )

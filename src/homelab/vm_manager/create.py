@@ -11,7 +11,7 @@ from homelab.errors import (
     NodeFailed,
     Problem,
 )
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.risks import RiskAssessor
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
@@ -25,8 +25,8 @@ from homelab.model import (
     VmFacts,
     VmSpec,
 )
-from homelab.planning.data_disk import size_of_system
-from homelab.planning.vm_spec import carried_over
+from homelab.planning.data_disk import os_disk_bytes
+from homelab.planning.vm_spec import find_preserved_settings
 from homelab.state import journal
 from homelab.vm_manager import power
 from homelab.vm_manager.delete import check_unchanged, delete_vm, refuse_if_guarded
@@ -34,16 +34,16 @@ from homelab.vm_manager.preflight.runner import require_resources
 from homelab.vm_manager.provision import (
     VmidPool,
     build_spec,
+    check_leftover_disks,
     create_vm,
-    leftover_disks,
     prepare_first_start,
     refuse_duplicate,
 )
-from homelab.vm_manager.result import Result, report_started
+from homelab.vm_manager.result import NodeResult, report_started
 from homelab.vm_manager.start_probe import require_start
 
 
-class Maker:
+class VmCreator:
     """Creates VMs, at most MAX_PARALLEL at a time."""
 
     def __init__(self, context: Context, images: ImageManager, k3s: K3sManager) -> None:
@@ -62,11 +62,11 @@ class Maker:
         all_facts = (*plan.others, *(node.facts for node in plan.nodes))
         self.vmids.exclude(vmid for facts in all_facts for vmid in _claimed_vmids(facts))
         for node in plan.nodes:
-            if node.action is Action.CREATE and node.config.vmid is None and carried_over(node) is None:
+            if node.action is Action.CREATE and node.config.vmid is None and find_preserved_settings(node) is None:
                 with suppress(HomelabError):
                     self.vmids.reserve(node.name)
 
-    def create(self, node: NodePlan) -> Result:
+    def create(self, node: NodePlan) -> NodeResult:
         image = self.images.ensure(node.config)
         spec = self.spec(node, image)
         is_replacement = spec.carried is not None and not spec.carried.is_unfinished
@@ -77,8 +77,8 @@ class Maker:
         size = require_resources(self.context, self.images, node, image.disk_bytes)
         return build_spec(self.pve, self.config, node, size)
 
-    def _create_and_start(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> Result:
-        leftovers = leftover_disks(self.pve, spec)
+    def _create_and_start(self, node: NodePlan, spec: VmSpec, image: ImageOnNode, what: str) -> NodeResult:
+        leftovers = check_leftover_disks(self.pve, spec)
         with self.slots:
             self.say(f"{node.name}: creating VM {spec.name}")
             vmid, missing_pool = create_vm(self.pve, self.journal, self.config.guest, spec, image, self.vmids)
@@ -89,9 +89,9 @@ class Maker:
             *Outcome.noted(node.name, leftovers),
             *Outcome.noted(node.name, _missing_pool_problem(vm, missing_pool)),
         )
-        return Result(outcomes, vm)
+        return NodeResult(outcomes, vm)
 
-    def make_again(self, node: NodePlan) -> Result:
+    def make_again(self, node: NodePlan) -> NodeResult:
         """Delete a VM that has never run, and create it again."""
         vm = node.facts.found
         image = self.images.ensure(node.config)
@@ -102,29 +102,29 @@ class Maker:
             vm = self._unlock(node)
         refuse_duplicate(self.pve, spec)
         if spec.carried and spec.carried != node.facts.past.replacing:
-            journal.note_deleting(self.journal, spec.name, node.name, spec.carried)
+            journal.record_deletion(self.journal, spec.name, node.name, spec.carried)
 
         def check_guards() -> None:
             refuse_if_guarded(
-                vm, StakesReader(self.context, self.k3s).reasons_against_deleting(vm, spec.name, self.k3s.observe())
+                vm, RiskAssessor(self.context, self.k3s).reasons_against_deleting(vm, spec.name, self.k3s.observe())
             )
 
         check_guards()
         delete_vm(self.pve, vm, self.k3s, check_guards)
         return self._create_and_start(node, spec, image, f"deleted ({node.reason}) and recreated")
 
-    def finish(self, node: NodePlan) -> Result:
+    def finish(self, node: NodePlan) -> NodeResult:
         """Finish a VM that an earlier run created but did not complete."""
         vm = self._unlock(node) if node.facts.found.status.lock else node.facts.found
         if vm.status.status == "stopped" and node.facts.power.last_vm_start_time is None:
-            size_bytes = size_of_system(vm.config, node.config.disk_bytes)
+            size_bytes = os_disk_bytes(vm.config, node.config.disk_bytes)
             prepare_first_start(self.pve, self.config.guest, vm.node, vm.vmid, size_bytes)
             self.pve.start_vm(vm.node, vm.vmid, timeout_s=self.config.guest.start_timeout_s)
         elif not vm.is_running:
             power.power_on(self.context, vm)
         if node.facts.found.is_running:
             what = f"{node.facts.vm_title} is running; this run went on with what an earlier one had left unfinished"
-            return Result((Outcome(node.name, Status.OK, what),), self.pve.vm(vm.node, vm.vmid))
+            return NodeResult((Outcome(node.name, Status.OK, what),), self.pve.vm(vm.node, vm.vmid))
         return report_started(node, self.pve.vm(vm.node, vm.vmid), "started: an earlier run had left it unfinished")
 
     def _unlock(self, node: NodePlan) -> VmFacts:

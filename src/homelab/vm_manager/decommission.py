@@ -8,19 +8,19 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, StillMember
-from homelab.health_checker.checker import live_copy, wait_for_node_status
+from homelab.health_checker.checker import find_live_copy, wait_for_node_status
 from homelab.k3s_manager import K3sManager
 from homelab.model import DeletionRisks, Guard, K3sFacts, VmConfig, VmFacts
 from homelab.planning import guards
 from homelab.runtime.clock import Wait, wait_for
-from homelab.state.journal import end_cluster_creation, is_cordoned_by_us, vm_of_new_cluster
+from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid, is_cordoned_by_us
 from homelab.vm_manager.delete import check_unchanged, delete_vm
 
-UNCORDONED_WITHIN_S = 180
+UNCORDON_TIMEOUT_S = 180
 """A server that was started again needs about a minute until etcd has its quorum back."""
 
 
-class Membership(NamedTuple):
+class DeletionImpact(NamedTuple):
     """What deleting a VM means for k3s."""
 
     k3s: K3sManager
@@ -32,26 +32,28 @@ class Membership(NamedTuple):
     """The VM must leave etcd while it is still running."""
 
 
-def read_membership(context: Context, k3s: K3sManager, vm: VmFacts, known: Sequence[VmFacts] = ()) -> Membership:
+def read_deletion_impact(
+    context: Context, k3s: K3sManager, vm: VmFacts, known: Sequence[VmFacts] = ()
+) -> DeletionImpact:
     """Return what deleting the VM means for k3s. Raises HomelabError.
 
     `known` VMs are used to find servers whose VM name differs from their Node name.
     """
-    cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [live_copy(vm, facts)])
-    risks = k3s.risks.of_deleting(vm, cluster)
+    cluster = wait_for_node_status(context, k3s, k3s.observe(), lambda facts: [find_live_copy(vm, facts)])
+    risks = k3s.risks.assess_deletion(vm, cluster)
     adjusted = cluster
     if any(node.is_server and node.system_uuid == vm.config.uuid for node in cluster.nodes):
-        adjusted = with_machines_off(context, cluster, _vms_of_servers(context, cluster, known))
+        adjusted = mark_down_nodes(context, cluster, _vms_of_servers(context, cluster, known))
     blockers = guards.loss_guards(vm, adjusted, risks)
-    if copy := live_copy(vm, cluster):
+    if copy := find_live_copy(vm, cluster):
         cure = f"to delete this one alone, with all its disks, on {vm.node}: qm destroy {vm.vmid}"
         blockers += (
             Guard(f"it is off, but its Node {copy} is Ready: a copy of it runs elsewhere", cure, is_absolute=True),
         )
-    return Membership(k3s, cluster, risks, blockers, guards.must_leave_etcd_before_stop(vm, adjusted, risks))
+    return DeletionImpact(k3s, cluster, risks, blockers, guards.must_leave_etcd_before_stop(vm, adjusted, risks))
 
 
-def with_machines_off(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts]) -> K3sFacts:
+def mark_down_nodes(context: Context, cluster: K3sFacts, vms: Sequence[VmFacts]) -> K3sFacts:
     """Return the cluster with a Node marked not Ready if its VM or host is down. Raises HomelabError.
 
     k3s takes a minute to notice that. `vms` have just been read. Other VMs are matched by name in the Proxmox VM list,
@@ -87,10 +89,10 @@ def _vms_of_servers(context: Context, cluster: K3sFacts, known: Sequence[VmFacts
     return vms
 
 
-def delete_member(
+def decommission_vm(
     context: Context,
     vm: VmFacts,
-    member: Membership | None,
+    member: DeletionImpact | None,
     look_again: Callable[[], object],
     *,
     keeps_added_disks: bool = False,
@@ -124,7 +126,7 @@ def delete_member(
         if k3s and not isinstance(error, Interrupted):
             _uncordon(context, k3s, vm)
         raise
-    if vm.config.uuid == vm_of_new_cluster(context.journal) != "":
+    if vm.config.uuid == find_bootstrap_uuid(context.journal) != "":
         end_cluster_creation(context.journal)  # so that create-cluster checks for other clusters again
     return leftover_config
 
@@ -139,7 +141,7 @@ def _uncordon(context: Context, k3s: K3sManager, vm: VmFacts) -> None:
         return not is_cordoned_by_us(context.journal, uuid)
 
     if is_cordoned_by_us(context.journal, uuid):
-        wait = Wait(f"{name} takes no new pods", UNCORDONED_WITHIN_S, context.clock, f"kubectl uncordon {name}")
+        wait = Wait(f"{name} takes no new pods", UNCORDON_TIMEOUT_S, context.clock, f"kubectl uncordon {name}")
         try:
             wait_for(is_done, bool, wait, lambda _: "k3s does not answer")
         except HomelabError as error:

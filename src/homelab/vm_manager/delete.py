@@ -15,7 +15,7 @@ from homelab.model import (
     TAG_UNFINISHED,
     Drive,
     Guard,
-    OldSystem,
+    PreviousOs,
     VmConfig,
     VmFacts,
     VmRecord,
@@ -67,9 +67,9 @@ def delete_vm(
 # --- disks that the user has added ------------------------------------------------------------------------------------
 
 
-DISKS_OF = "disks-of-"
-MAX_NAME = 63
-FOR_FIRST_BOOT = re.compile(
+LEFTOVER_VM_PREFIX = "disks-of-"
+MAX_NAME_LENGTH = 63
+FIRST_BOOT_KEYS = re.compile(
     r"ci(?:user|password|custom|type|upgrade)|ipconfig\d+|sshkeys|nameserver|searchdomain|onboot"
 )
 
@@ -84,7 +84,7 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     node = vm.node
     vmid = vm.vmid
     config = pve.vm_config(node, vmid)
-    added = guards.data_drives(config)
+    added = guards.find_user_drives(config)
     volumes = {drive.volume for drive in added}
     config = vm_notes.save(pve, vm, _without_old_disks(vm_notes.read(config), volumes)).config
     if attached := _attached_slots(added):
@@ -101,11 +101,11 @@ def delete_all_but_added_disks(pve: Proxmox, vm: VmFacts) -> VmConfig | None:
     if unused := [drive.key for drive in _managed_drives(config)]:
         config = pve.set_vm(node, vmid, {}, delete=unused, digest=config.digest)
     values = {
-        "name": f"{DISKS_OF}{config.name}"[:MAX_NAME].rstrip("-."),
+        "name": f"{LEFTOVER_VM_PREFIX}{config.name}"[:MAX_NAME_LENGTH].rstrip("-."),
         "tags": ";".join(sorted(config.tags - MEMBER_TAGS - {TAG, TAG_UNFINISHED})),
-        "description": _leftover_vm_notes(vm, config, users_of_disks(pve, config, vmid)),
+        "description": _leftover_vm_notes(vm, config, find_disk_users(pve, config, vmid)),
     }
-    return pve.set_vm(node, vmid, values, delete=list(filter(FOR_FIRST_BOOT.fullmatch, config.values)))
+    return pve.set_vm(node, vmid, values, delete=list(filter(FIRST_BOOT_KEYS.fullmatch, config.values)))
 
 
 def _attached_slots(drives: Iterable[Drive]) -> list[str]:
@@ -113,7 +113,7 @@ def _attached_slots(drives: Iterable[Drive]) -> list[str]:
 
 
 def _managed_drives(config: VmConfig) -> list[Drive]:
-    added = guards.data_drives(config)
+    added = guards.find_user_drives(config)
     return [drive for drive in config.drives if drive not in added]
 
 
@@ -127,16 +127,18 @@ def _without_old_disks(record: VmRecord, volumes: Collection[str]) -> VmRecord:
 
 def _with_old_disks(record: VmRecord, drives: Iterable[Drive]) -> VmRecord:
     """Record these drives as old OS disks, so that they do not count as user disks once they are detached."""
-    old_systems = (OldSystem(drive.volume, drive.options.get("size", "?"), 0) for drive in drives if not drive.is_cdrom)
+    old_systems = (
+        PreviousOs(drive.volume, drive.options.get("size", "?"), 0) for drive in drives if not drive.is_cdrom
+    )
     return record._replace(replaced_systems=(*record.replaced_systems, *old_systems))
 
 
-def without_own_notes(text: str) -> str:
+def strip_managed_notes(text: str) -> str:
     """Return a VM's notes without the text that homelab wrote."""
-    return vm_notes.without_record(text).replace(DESCRIPTION, "").strip()
+    return vm_notes.strip_record(text).replace(DESCRIPTION, "").strip()
 
 
-def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
+def find_disk_users(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
     """Return, by volume, the other VMs that also use or may use a disk of this VM. Raises HomelabError."""
     volumes = [drive.volume for drive in config.drives if not drive.is_cdrom]
     users: dict[str, str] = {}
@@ -159,13 +161,13 @@ def users_of_disks(pve: Proxmox, config: VmConfig, vmid: int) -> dict[str, str]:
 
 def _leftover_vm_notes(vm: VmFacts, config: VmConfig, users: Mapping[str, str]) -> str:
     """Return the notes for the leftover VM: the user's own text, and what the VM is now for."""
-    user_notes = without_own_notes(config.notes)
+    user_notes = strip_managed_notes(config.notes)
     what = f"homelab has deleted the VM {vm.config.name}. What is left are the disks that somebody had added to it."
-    return "\n\n".join([*filter(None, [user_notes]), what, *next_steps(vm, config, users)])
+    return "\n\n".join([*filter(None, [user_notes]), what, *advise_on_leftover_disks(vm, config, users)])
 
 
-def next_steps(vm: VmFacts, left: VmConfig, users: Mapping[str, str]) -> Iterator[str]:
-    """Yield advice on the disks that remain in the VM config `left`. `users` is the result of `users_of_disks`.
+def advise_on_leftover_disks(vm: VmFacts, left: VmConfig, users: Mapping[str, str]) -> Iterator[str]:
+    """Yield advice on the disks that remain in the VM config `left`. `users` is the result of `find_disk_users`.
 
     Reassigning a disk renames it, and `qm destroy` deletes it. Neither is suggested for a disk that another VM uses.
     """
@@ -176,7 +178,7 @@ def next_steps(vm: VmFacts, left: VmConfig, users: Mapping[str, str]) -> Iterato
     for volume, user in users.items():
         yield f"Do not delete VM {vm.vmid}: {user} uses {volume}"
     if not users:
-        name_check = f"qm config {vm.vmid} | grep -q '^name: {DISKS_OF}'"  # Proxmox reuses VMIDs
+        name_check = f"qm config {vm.vmid} | grep -q '^name: {LEFTOVER_VM_PREFIX}'"  # Proxmox reuses VMIDs
         yield f"To delete them, on {vm.node}: {name_check} && qm destroy {vm.vmid}"
 
 
@@ -219,7 +221,7 @@ def check_unchanged(pve: Proxmox, seen: VmFacts, done: str = "deleted") -> None:
         raise NodeFailed(
             f"{seen.title} is not deleted",
             f"it has been replicated since ({', '.join(jobs)})",
-            guards.unreplicating(jobs),
+            guards.replication_cure(jobs),
         )
     refuse_if_busy(pve, seen, done)
 
@@ -254,4 +256,4 @@ def refuse_if_busy(pve: Proxmox, vm: VmFacts, done: str = "deleted") -> None:
 
 def refuse_if_guarded(vm: VmFacts, blockers: tuple[Guard, ...], done: str = "deleted") -> None:
     if blockers:
-        raise NodeFailed(f"{vm.title} is not {done}", *guards.combined(blockers))
+        raise NodeFailed(f"{vm.title} is not {done}", *guards.combine_guards(blockers))

@@ -17,20 +17,20 @@ from homelab.model import (
     Drive,
     K3sFacts,
     NodePlan,
-    OldSystem,
     Outcome,
     Plan,
+    PreviousOs,
     Status,
     Verdict,
     VmConfig,
     VmFacts,
     VolumeRow,
 )
-from homelab.model.sizes import show_size
+from homelab.model.sizes import format_size
 from homelab.planning import data_disk
 from homelab.planning.vm_spec import DESCRIPTION
 from homelab.state import vm_notes
-from homelab.vm_manager.delete import users_of_disks
+from homelab.vm_manager.delete import find_disk_users
 
 SHUTDOWN_S = 3_600
 """For a file, a storage reports the last write, and the old OS kept writing until it had shut down."""
@@ -38,7 +38,7 @@ EXTENT_MIB = 4
 """LVM rounds a volume up to whole extents, while the VM's config has the size that was asked for."""
 
 
-def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tuple[OldSystem, ...]:
+def find_expired_systems(config: VmConfig, now: float, keep_days: int | None) -> tuple[PreviousOs, ...]:
     """Return the old OS disks that may be deleted according to the VM's config. `keep_days` is None to keep all.
 
     A disk qualifies only if a scan made after its OS last ran found nothing that exists only there. All disks are kept
@@ -58,7 +58,7 @@ def kept_long_enough(config: VmConfig, now: float, keep_days: int | None) -> tup
     return tuple(old for old in redundant if now - old.replaced_at >= keep_days * DAY_S)
 
 
-def with_expired(context: Context, plan: Plan) -> Plan:
+def plan_expired_disks(context: Context, plan: Plan) -> Plan:
     """Return the plan with the expired OS disks of healthy VMs. Nothing is read if no disk is old enough."""
     return plan._replace(nodes=tuple(_with_expired(context, node, plan.k3s) for node in plan.nodes))
 
@@ -73,34 +73,34 @@ def _with_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> NodePlan:
         return node
 
 
-def _expired(context: Context, vm: VmFacts) -> list[tuple[OldSystem, Drive]]:
+def _expired(context: Context, vm: VmFacts) -> list[tuple[PreviousOs, Drive]]:
     """Return the old OS disks that may be deleted, each with its drive. Raises HomelabError."""
     pve = context.pve
     keep_days = context.config.policy.keep_old_disk_days
-    if vm.status.uptime_s < DAY_S or not kept_long_enough(vm.config, context.clock.now(), keep_days):
+    if vm.status.uptime_s < DAY_S or not find_expired_systems(vm.config, context.clock.now(), keep_days):
         return []
     # Both clocks must agree, because a clock without a battery can be years off.
-    candidates = kept_long_enough(vm.config, min(context.clock.now(), pve.host_time(vm.node)), keep_days)
-    users = users_of_disks(pve, vm.config, vm.vmid) if candidates else {}
+    candidates = find_expired_systems(vm.config, min(context.clock.now(), pve.host_time(vm.node)), keep_days)
+    users = find_disk_users(pve, vm.config, vm.vmid) if candidates else {}
     drives = {drive.volume: drive for drive in vm.config.unused_drives}
     return [
         (old, drives[old.volume]) for old in candidates if old.volume not in users and _is_same_disk(context, vm, old)
     ]
 
 
-def _is_same_disk(context: Context, vm: VmFacts, old: OldSystem) -> bool:
+def _is_same_disk(context: Context, vm: VmFacts, old: PreviousOs) -> bool:
     """Return whether the volume of this name is still the old OS disk."""
-    rows = context.pve.disks_of_vm(vm.node, old.volume.partition(":")[0], vm.vmid) or ()
+    rows = context.pve.list_vm_disks(vm.node, old.volume.partition(":")[0], vm.vmid) or ()
     return any(is_disk_of(old, row) for row in rows)
 
 
-def is_disk_of(old: OldSystem, row: VolumeRow) -> bool:
+def is_disk_of(old: PreviousOs, row: VolumeRow) -> bool:
     """Return whether the volume has the name and size of the old OS disk, and is old enough to be that disk."""
     if row.volume != old.volume or row.changed_at is None:
         return False
     is_file = "/" in old.volume
     roundings_mib = range(1 if is_file else EXTENT_MIB)
-    sizes = {show_size(row.size_bytes - added_mib * MIB) for added_mib in roundings_mib}
+    sizes = {format_size(row.size_bytes - added_mib * MIB) for added_mib in roundings_mib}
     slack_s = SHUTDOWN_S if is_file else 0
     return old.size in sizes and row.changed_at <= old.replaced_at + slack_s
 
@@ -125,7 +125,7 @@ def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Ou
                 current = vm_notes.save(
                     pve, current, vm_notes.read(current.config).without_old_disks({old.volume}), delete=[drive.key]
                 )
-                yield Outcome(node.name, Status.CHANGED, f"{title}: deleted {vm_notes.disk_title(old)}")
+                yield Outcome(node.name, Status.CHANGED, f"{title}: deleted {vm_notes.describe_old_disk(old)}")
     except Interrupted:
         return
     except HomelabError as error:

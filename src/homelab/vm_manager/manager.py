@@ -22,13 +22,13 @@ from homelab.model import (
 from homelab.state import journal
 from homelab.state.legacy.snippets import remove_old_snippet
 from homelab.vm_manager import disk_retention
-from homelab.vm_manager.create import Maker
+from homelab.vm_manager.create import VmCreator
 from homelab.vm_manager.os_update import install_updates
 from homelab.vm_manager.rebuild.add_data_disk import move_to_data_disk
-from homelab.vm_manager.rebuild.disk_swap import settle_restored
-from homelab.vm_manager.rebuild.workflow import Replacer
-from homelab.vm_manager.result import Result, report_kept
-from homelab.vm_manager.start import Starter
+from homelab.vm_manager.rebuild.disk_swap import clear_stale_rebuild
+from homelab.vm_manager.rebuild.workflow import RebuildWorkflow
+from homelab.vm_manager.result import NodeResult, report_kept
+from homelab.vm_manager.start import VmStarter
 from homelab.vm_manager.start_probe import remove_test_vm
 
 
@@ -39,9 +39,9 @@ class VmManager:
         self.context = context
         self.pve = context.pve
         self.k3s = k3s
-        self.creator = Maker(context, images, k3s)
-        self.starter = Starter(context, health)
-        self.replacer = Replacer(context, k3s, self.creator, self.starter)
+        self.creator = VmCreator(context, images, k3s)
+        self.starter = VmStarter(context, health)
+        self.rebuild_workflow = RebuildWorkflow(context, k3s, self.creator, self.starter)
 
     def reserve_vmids(self, plan: Plan) -> None:
         """Reserve the VMIDs of new VMs, so that they follow the order of the nodes."""
@@ -51,44 +51,50 @@ class VmManager:
         """Provision the VM's OS if it is new, and return the warnings. Raises HomelabError if k3s must not start."""
         return self.k3s.provisioner.provision(node, vm)
 
-    def apply(self, node: NodePlan) -> Result:
+    def apply(self, node: NodePlan) -> NodeResult:
         """Carry out the node's plan. Errors become outcomes."""
         snippet_outcomes: tuple[Outcome, ...] = ()
         try:
             if node.facts.vm and node.action is not Action.NOTHING:
-                vm, snippet_outcomes = remove_old_snippet(self.pve, node.name, settle_restored(self.pve, node.facts.vm))
+                vm, snippet_outcomes = remove_old_snippet(
+                    self.pve, node.name, clear_stale_rebuild(self.pve, node.facts.vm)
+                )
                 node = node._replace(facts=node.facts._replace(vm=vm))
             result = self._apply(node)
             if result.running:
-                journal.end_replacement(self.context.journal, node.config.vm_name, result.running.config)
+                journal.end_recreation(self.context.journal, node.config.vm_name, result.running.config)
             return result._replace(outcomes=(*result.outcomes, *snippet_outcomes))
         except HomelabError as error:
-            return Result((Outcome.failed(node.name, error.problem),))
+            return NodeResult((Outcome.failed(node.name, error.problem),))
 
-    def _apply(self, node: NodePlan) -> Result:
+    def _apply(self, node: NodePlan) -> NodeResult:
         for vmid in node.facts.test_vms:
             remove_test_vm(self.pve, node.name, vmid)
         match node.action:
             case Action.CREATE:
                 return self.creator.create(node)
             case Action.REPLACE:
-                return self.creator.make_again(node) if node.facts.is_half_made else self.replacer.replace(node)
+                return self.creator.make_again(node) if node.facts.is_half_made else self.rebuild_workflow.replace(node)
             case Action.START:
                 return self.starter.start(node)
             case Action.FINISH:
                 pending_rebuild = node.facts.past.rebuild
-                return self.replacer.finish(node, pending_rebuild) if pending_rebuild else self.creator.finish(node)
+                return (
+                    self.rebuild_workflow.finish(node, pending_rebuild)
+                    if pending_rebuild
+                    else self.creator.finish(node)
+                )
             case Action.UNDO:
-                return self.replacer.undo(node)
+                return self.rebuild_workflow.undo(node)
             case Action.MOVE_DATA:
                 return self._move_data(node)
             case Action.PATCH:
                 outcome = install_updates(self.context, self.k3s, node)
-                return Result((outcome,), self.pve.vm(node.facts.found.node, node.facts.found.vmid))
+                return NodeResult((outcome,), self.pve.vm(node.facts.found.node, node.facts.found.vmid))
             case Action.KEEP | Action.NOTHING:
                 return report_kept(node)
 
-    def _move_data(self, node: NodePlan) -> Result:
+    def _move_data(self, node: NodePlan) -> NodeResult:
         vm = node.facts.found
         try:
             outcome = move_to_data_disk(self.context, self.k3s, node)
@@ -96,7 +102,7 @@ class VmManager:
             raise
         except HomelabError as error:
             outcome = Outcome.failed(node.name, error.problem)
-        return Result((outcome,), self.pve.vm(vm.node, vm.vmid))
+        return NodeResult((outcome,), self.pve.vm(vm.node, vm.vmid))
 
     def delete_old_disks(self, node: NodePlan, vm: VmFacts) -> Iterable[Outcome]:
         """Delete the old OS disks that the plan lists."""

@@ -13,7 +13,7 @@ from homelab.runtime.clock import Wait, wait_for
 from homelab.state import vm_notes
 from homelab.vm_manager import power
 
-REBOOT_S = 600
+REBOOT_TIMEOUT_S = 600
 
 
 def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcome:
@@ -21,7 +21,9 @@ def install_updates(context: Context, k3s: K3sManager, node: NodePlan) -> Outcom
     vm = node.facts.found
     title = node.facts.vm_title
     pve = context.pve
-    patched = os_update.patch(k3s.data_disks.ensure_mounted(node.config, vm), context.clock, context.report.progress)
+    patched = os_update.install_updates(
+        k3s.data_disks.ensure_mounted(node.config, vm), context.clock, context.report.progress
+    )
     if patched.needs_reboot:
         _reboot(context, k3s, node)
     vm_notes.save(pve, vm, vm_notes.load(pve, vm)._replace(updated_at=context.journal.now))
@@ -49,12 +51,12 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
         def has_booted() -> bool:
             """Return whether the VM, and its Node if any, has a new boot ID. Ready may date from before."""
             with suppress(HomelabError):
-                boot_id = os_update.boot_id(shell)
+                boot_id = os_update.read_boot_id(shell)
                 return boot_id != old_boot_id and k3s.servers.boot_id(vm.config.uuid) in ("", boot_id)
             return False
 
         cure = f"look at its console, on {vm.node}: qm terminal {vm.vmid}"
-        wait = Wait(f"{title} does not come back", REBOOT_S, context.clock, cure)
+        wait = Wait(f"{title} does not come back", REBOOT_TIMEOUT_S, context.clock, cure)
         wait_for(has_booted, bool, wait, lambda _: "no new boot, in the VM or on its Node")
     k3s.data_disks.mount_again(node.config, vm)
     k3s.members.uncordon_machine(vm.config.uuid)

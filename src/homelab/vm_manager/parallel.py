@@ -9,7 +9,7 @@ from homelab.context import Context
 from homelab.model import Action, NodePlan
 from homelab.runtime.clock import start_thread
 from homelab.vm_manager.manager import VmManager
-from homelab.vm_manager.rolling_rebuild import replace_in_turn
+from homelab.vm_manager.rolling_rebuild import run_rolling_rebuild
 
 
 def for_each_node(
@@ -35,6 +35,6 @@ def for_each_node(
 
     threads = [start_thread(partial(work_on, node), node.name) for node in nodes if node not in rolling_nodes]
     if rolling_nodes:
-        rolling_rebuild = partial(replace_in_turn, context, vms, rolling_nodes, work_on)
+        rolling_rebuild = partial(run_rolling_rebuild, context, vms, rolling_nodes, work_on)
         threads.append(start_thread(partial(guarded, rolling_nodes[0], rolling_rebuild), rolling_nodes[0].name))
     context.journal.interruption.wait_for(threads, report.on_interrupt)

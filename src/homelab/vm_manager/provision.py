@@ -10,26 +10,26 @@ from dataclasses import dataclass, field
 
 from homelab import network_validator
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.errors import is_stale
-from homelab.clients.proxmox.queries import OfflineVms, creation_task, with_name
+from homelab.clients.proxmox.errors import is_stale_digest
+from homelab.clients.proxmox.queries import OfflineVms, fill_in_name, find_creation_task
 from homelab.errors import HomelabError, NodeFailed, Problem, Refused, TaskFailed
 from homelab.model import (
-    CLAIMED_S,
+    CLAIM_DURATION_S,
     TAG_UNFINISHED,
     Claim,
-    Creation,
     ImageOnNode,
     NodePlan,
-    Size,
     VmConfig,
+    VmCreation,
     VmRecord,
+    VmSize,
     VmSpec,
 )
 from homelab.model.settings import Config, GuestConfig
 from homelab.planning import data_disk, vm_spec
 from homelab.state import vm_notes
-from homelab.state.journal import Journal, note_creating
-from homelab.vm_manager.preflight.storage import takes_disks
+from homelab.state.journal import Journal, record_creation
+from homelab.vm_manager.preflight.storage import accepts_vm_disks
 from homelab.vm_manager.recovery import free_volumes
 
 # --- VMIDs ------------------------------------------------------------------------------------------------------------
@@ -64,12 +64,12 @@ class VmidPool:
         with self._lock:
             vmid = self.pve.next_vmid()
             taken = {row.vmid for row in self.pve.cluster_vms()} | self._allocated
-            storages = [storage.name for storage in self.pve.storages(node) if takes_disks(storage)]
+            storages = [storage.name for storage in self.pve.storages(node) if accepts_vm_disks(storage)]
             blocking_storages: set[str] = set()
             for candidate in range(vmid, vmid + len(taken) + VMID_TRIES):
                 if candidate in taken:
                     continue
-                with_leftovers = {name for name in storages if self.pve.disks_of_vm(node, name, candidate)}
+                with_leftovers = {name for name in storages if self.pve.list_vm_disks(node, name, candidate)}
                 if not with_leftovers:
                     self._allocated.add(candidate)
                     return candidate
@@ -87,24 +87,24 @@ class VmidPool:
 # --- specification ----------------------------------------------------------------------------------------------------
 
 
-def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: Size) -> VmSpec:
+def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: VmSize) -> VmSpec:
     """Return the specification of the VM to create on this node. Raises HomelabError."""
     node_config = node.config
     facts = node.facts
     existing_vm = None if facts.is_half_made else facts.vm
-    sizes = data_disk.shared(size.disk_bytes)
+    sizes = data_disk.split_disk_size(size.disk_bytes)
     return VmSpec(
         name=node_config.vm_name,
         node=node.name,
-        vmid=vm_spec.vmid_for(pve.cluster_vms, node),
+        vmid=vm_spec.choose_vmid(pve.cluster_vms, node),
         cores=size.cores,
         memory_mib=size.memory_mib,
         cpu_type=config.guest.cpu_type,
-        bridges=network_validator.with_vlans(pve, node_config).bridges,
+        bridges=network_validator.resolve_vlans(pve, node_config).bridges,
         disk_storage=node_config.disk_storage,
-        disk_bytes=data_disk.size_of_system(existing_vm.config, size.disk_bytes) if existing_vm else sizes.system_bytes,
+        disk_bytes=data_disk.os_disk_bytes(existing_vm.config, size.disk_bytes) if existing_vm else sizes.system_bytes,
         ip_config=node_config.ip_config,
-        carried=vm_spec.carried_over(node),
+        carried=vm_spec.find_preserved_settings(node),
         data_gib=0 if existing_vm else sizes.data_gib,
     )
 
@@ -132,7 +132,7 @@ def create_vm(
         prepare_first_start(pve, guest, spec.node, spec.vmid, spec.disk_bytes)
         pve.start_vm(spec.node, spec.vmid, timeout_s=guest.start_timeout_s)
     except DEFINITE_FAILURES as error:
-        if not is_stale(error):
+        if not is_stale_digest(error):
             _delete_failed(pve, spec)
         raise
     return spec.vmid, missing_pool
@@ -157,8 +157,8 @@ def _create(
     for _ in range(VMID_TRIES):
         numbered = spec if spec.vmid else spec._replace(vmid=vmids.next_free(spec.node))
         refuse_duplicate(pve, spec)
-        parameters = vm_spec.vm_parameters(numbered, guest, image)
-        parameters["description"] = vm_notes.text_of(_first_record(VmConfig(parameters), spec, image, journal))
+        parameters = vm_spec.build_vm_parameters(numbered, guest, image)
+        parameters["description"] = vm_notes.render_notes(_first_record(VmConfig(parameters), spec, image, journal))
         path = image.source if image.needs_root else None
         try:
             return numbered, create_recorded(pve, journal, spec.node, spec.disk_storage, parameters, path)
@@ -177,7 +177,7 @@ def _first_record(config: VmConfig, spec: VmSpec, image: ImageOnNode, journal: J
         image=image.known or record.image,
         is_data_disk_new=spec.data_gib > 0,
         is_key_unseen=True,
-        claim=Claim(journal.owner, journal.now + CLAIMED_S),
+        claim=Claim(journal.owner, journal.now + CLAIM_DURATION_S),
     )
 
 
@@ -189,7 +189,7 @@ def create_recorded(
     If its resource pool no longer exists, create it outside any pool and return the pool's name. Otherwise return "".
     """
     pool = parameters.get("pool", "")
-    creation = note_new_disk(pve, journal, node, int(parameters["vmid"]), storage)
+    creation = record_disk_creation(pve, journal, node, int(parameters["vmid"]), storage)
     try:
         try:
             pve.create_vm(node, parameters, import_path=import_path)
@@ -204,11 +204,11 @@ def create_recorded(
         raise
 
 
-def note_new_disk(pve: Proxmox, journal: Journal, node: str, vmid: int, storage: str) -> Creation:
+def record_disk_creation(pve: Proxmox, journal: Journal, node: str, vmid: int, storage: str) -> VmCreation:
     """Record the VMID's existing disks on a storage, so that cleaning up a failed creation removes only new ones."""
-    existing = pve.disks_of_vm(node, storage, vmid)
-    creation = Creation(node, vmid, storage, None if existing is None else tuple(row.volume for row in existing))
-    note_creating(journal, creation)
+    existing = pve.list_vm_disks(node, storage, vmid)
+    creation = VmCreation(node, vmid, storage, None if existing is None else tuple(row.volume for row in existing))
+    record_creation(journal, creation)
     return creation
 
 
@@ -219,8 +219,8 @@ def refuse_duplicate(pve: Proxmox, spec: VmSpec) -> None:
     """
     rows = (row for row in (*pve.vms(spec.node), *pve.cluster_vms()) if row.vmid != spec.vmid and not row.is_container)
     offline: OfflineVms = {}
-    duplicate = next((row for row in rows if with_name(pve, row, offline).name.lower() == spec.name), None)
-    if duplicate or creation_task(pve, spec.node):
+    duplicate = next((row for row in rows if fill_in_name(pve, row, offline).name.lower() == spec.name), None)
+    if duplicate or find_creation_task(pve, spec.node):
         raise NodeFailed(
             f"{spec.node}: VM {spec.name} is not created a second time",
             f"VM {duplicate.vmid} now has that name" if duplicate else "another VM is being created there",
@@ -239,7 +239,7 @@ def _delete_failed(pve: Proxmox, spec: VmSpec) -> None:
         logger.warning("VM %s (vmid=%s) is left unfinished for the next run: %s", spec.name, spec.vmid, error)
 
 
-def leftover_disks(pve: Proxmox, spec: VmSpec) -> Problem | None:
+def check_leftover_disks(pve: Proxmox, spec: VmSpec) -> Problem | None:
     """Return a warning that lists the disks left behind by the deleted VM. Unreadable storages are skipped."""
     old = spec.carried
     if old is None or any(row.vmid == old.vmid for row in pve.cluster_vms()):

@@ -9,15 +9,15 @@ from collections.abc import Callable, Collection
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.context.trust import Questions
+from homelab.context.trust import Prompter
 from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, Unreachable
-from homelab.model import CREATE_TASKS, TAG_UNFINISHED, Creation, TaskRow, VmConfig
+from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation
 from homelab.runtime.invocation import command
 from homelab.state import destroyed, restore_progress
-from homelab.state.journal import Intent, Journal, creation_of, is_being_destroyed
+from homelab.state.journal import Journal, PendingWrite, find_creation, is_being_destroyed
 
 
-def settle_earlier_runs(context: Context) -> None:
+def recover_earlier_runs(context: Context) -> None:
     """Finish the writes that earlier runs left unfinished. Raises HomelabError if no run is allowed now."""
     check_run_allowed(context)
     if context.journal.unfinished() and not context.is_dry_run:
@@ -40,7 +40,7 @@ def finish_earlier_writes(context: Context) -> None:
         try:
             _finish(context, intent)
         except HomelabError as error:
-            what = f"{describe(intent)}, begun by an earlier run, is not finished yet"
+            what = f"{describe_write(intent)}, begun by an earlier run, is not finished yet"
             report.progress(f"{intent.node}: {what}: {error}")
     configured = {node.name for node in config.nodes} | {node.name for node in config.dropped}
     warn_of_removed_nodes(context.pve, context.journal, report.warn, configured)
@@ -51,27 +51,27 @@ def check_run_allowed(context: Context) -> None:
 
     In the last case, a user at a terminal is asked whether to create the VMs again.
     """
-    refusal = refusal_of_runs(context)
+    refusal = find_run_blocker(context)
     if refusal is None:
         return
-    questions = Questions(context.report)
-    is_interrupted = is_being_destroyed(context.journal) or restore_progress.unfinished_file(context.journal)
-    can_prompt = questions.can_be_asked and not context.is_dry_run and not is_interrupted
+    questions = Prompter(context.report)
+    is_interrupted = is_being_destroyed(context.journal) or restore_progress.find_unfinished_backup(context.journal)
+    can_prompt = questions.can_prompt and not context.is_dry_run and not is_interrupted
     if not (can_prompt and questions.agreed([f"{refusal.why}."], "Make them anew?")):
         raise HomelabError(*refusal)
-    destroyed.forget(context.folder)
+    destroyed.remove_marker(context.folder)
 
 
-def refusal_of_runs(context: Context) -> Problem | None:
+def find_run_blocker(context: Context) -> Problem | None:
     """Return why runs are blocked by a `restore` or `destroy`, or None if they are allowed."""
     if is_being_destroyed(context.journal):
         cure = f"to go on with it: {command('destroy')}; to keep what is left: {command('destroy --keep-rest')}"
         return Problem("nothing was done", "an earlier homelab destroy was broken off", cure)
-    if (file := restore_progress.unfinished_file(context.journal)) and not context.config.request.is_restore:
+    if (file := restore_progress.find_unfinished_backup(context.journal)) and not context.config.request.is_restore:
         resume_command = command("restore", shlex.quote(file))
         cure = f"to go on with it: {resume_command}; only to give that cluster up: {command('forget-cluster')}"
         return Problem("nothing was done", "an earlier homelab restore is not finished", cure)
-    if destroyed.is_noted(context.folder):
+    if destroyed.has_marker(context.folder):
         cure = f"to begin anew: {command('init')}"
         if context.config.request.is_unattended:
             cure += "; else remove the timer or the line in a crontab that starts this run"
@@ -85,42 +85,42 @@ def refusal_of_runs(context: Context) -> Problem | None:
 logger = logging.getLogger(__name__)
 
 WAIT_S = 900
-LEAST_WAIT_S = 60.0
+MIN_WAIT_S = 60.0
 """The wait for a task older than WAIT_S, so that a task stuck for days delays each run only this long."""
-CREATION = re.compile(r"POST /nodes/[^/]+/qemu")
-ANOTHER_DISK = re.compile(r"POST /nodes/[^/]+/qemu/\d+/config")
-FILE = re.compile(r"upload of (?P<volume>\S+)")
+CREATE_VM_REQUEST = re.compile(r"POST /nodes/[^/]+/qemu")
+CONFIG_REQUEST = re.compile(r"POST /nodes/[^/]+/qemu/\d+/config")
+UPLOAD_REQUEST = re.compile(r"upload of (?P<volume>\S+)")
 FILE_TASKS = frozenset({"imgcopy", "download"})
 """Tasks that write a file to a storage."""
 CREATE_TASK = "qmcreate"
 MAX_CLOCK_DIFFERENCE_S = 300
 
 
-def _finish(context: Context, intent: Intent) -> None:
+def _finish(context: Context, intent: PendingWrite) -> None:
     pve = context.pve
     pve.link(intent.node)
     _wait(context, intent)
-    if CREATION.fullmatch(intent.what):
+    if CREATE_VM_REQUEST.fullmatch(intent.what):
         _remove_files(pve, intent.node, pve.remove_key_files)
         _remove_failed_creation(context, intent)
-    elif ANOTHER_DISK.fullmatch(intent.what):
+    elif CONFIG_REQUEST.fullmatch(intent.what):
         _remove_interrupted_import(context, intent)
-    elif file := FILE.fullmatch(intent.what):
+    elif file := UPLOAD_REQUEST.fullmatch(intent.what):
         _remove_files(pve, intent.node, lambda node: pve.remove_parts(node, file["volume"]))
     context.journal.end(intent.number, "looked after")
 
 
-def _wait(context: Context, intent: Intent) -> None:
+def _wait(context: Context, intent: PendingWrite) -> None:
     """Wait until no Proxmox task of this write is running. Raises TimedOut."""
     if not is_busy(context.pve, intent):
         return
-    context.report.progress(f"{intent.node}: waiting for {describe(intent)}, begun by an earlier run")
-    what = f"{describe(intent)} on {intent.node}"
+    context.report.progress(f"{intent.node}: waiting for {describe_write(intent)}, begun by an earlier run")
+    what = f"{describe_write(intent)} on {intent.node}"
     context.pve.wait_while(lambda: is_busy(context.pve, intent), what, _wait_s(context, intent))
 
 
-def _wait_s(context: Context, intent: Intent) -> float:
-    return max(LEAST_WAIT_S, intent.at + WAIT_S - context.journal.now)
+def _wait_s(context: Context, intent: PendingWrite) -> float:
+    return max(MIN_WAIT_S, intent.at + WAIT_S - context.journal.now)
 
 
 def _remove_files(pve: Proxmox, node: str, remove: Callable[[str], None]) -> None:
@@ -132,7 +132,7 @@ def _remove_files(pve: Proxmox, node: str, remove: Callable[[str], None]) -> Non
     remove(node)
 
 
-def _remove_failed_creation(context: Context, intent: Intent) -> None:
+def _remove_failed_creation(context: Context, intent: PendingWrite) -> None:
     """Remove a half-created VM and its volumes.
 
     The node's task list must prove that this write created the VM, because the VMID may have been reused since.
@@ -147,66 +147,74 @@ def _remove_failed_creation(context: Context, intent: Intent) -> None:
         context.report.progress(f"{node}: VM {vmid} is only half created, {why}; removing it")
         pve.unlock_vm(node, vmid)
         pve.delete_vm(node, vmid)
-    creation = creation_of(context.journal, node, vmid)
+    creation = find_creation(context.journal, node, vmid)
     if creation:
         free_volumes(pve, creation)
 
 
-def _remove_interrupted_import(context: Context, intent: Intent) -> None:
+def _remove_interrupted_import(context: Context, intent: PendingWrite) -> None:
     """Remove the orphaned volume of an OS disk whose import was interrupted, for example by a host crash."""
     pve = context.pve
     node = intent.node
     vmid = intent.vmid
-    creation = creation_of(context.journal, node, vmid)
+    creation = find_creation(context.journal, node, vmid)
     if creation is None or pve.has_snapshots(node, vmid) or not _orphaned_volumes(pve, creation):
         return
-    pve.wait_while(lambda: pve.is_being_changed(node, vmid), f"{describe(intent)} on {node}", _wait_s(context, intent))
+    pve.wait_while(
+        lambda: pve.is_being_changed(node, vmid), f"{describe_write(intent)} on {node}", _wait_s(context, intent)
+    )
     for volume in _orphaned_volumes(pve, creation):
         context.report.progress(f"{node}: removing {volume}, a system disk that is only half written")
-        pve.free_volume(node, volume)
+        pve.delete_volume(node, volume)
 
 
-def _orphaned_volumes(pve: Proxmox, creation: Creation) -> list[str]:
+def _orphaned_volumes(pve: Proxmox, creation: VmCreation) -> list[str]:
     """Return the new volumes that the VM's config does not list. An import adds its volume only when it ends."""
     configs = [pve.vm_config(creation.node, creation.vmid, is_current=is_current) for is_current in (False, True)]
     referenced = {drive.volume for config in configs for drive in config.drives}
     return [volume for volume in _created_volumes(pve, creation) if volume not in referenced]
 
 
-def is_busy(pve: Proxmox, intent: Intent) -> bool:
+def is_busy(pve: Proxmox, intent: PendingWrite) -> bool:
     """Return whether a task that belongs to this write is still running."""
     if intent.upid and pve.is_running(intent.node, intent.upid):
         return True
     if intent.vmid:
         return bool(pve.tasks(intent.node, vmid=intent.vmid, is_active=True))
     active = pve.tasks(intent.node, is_active=True)
-    return any(task.kind in FILE_TASKS and began_with(task, intent) for task in active)
+    return any(task.kind in FILE_TASKS and is_concurrent_with(task, intent) for task in active)
 
 
-def is_created_by(pve: Proxmox, intent: Intent) -> bool:
+def is_created_by(pve: Proxmox, intent: PendingWrite) -> bool:
     """Return whether this write created the VM that now has the VMID, judging by the newest creation task."""
     tasks = [task for task in pve.tasks(intent.node, vmid=intent.vmid) if task.kind in CREATE_TASKS]
     newest = max(tasks, key=lambda task: task.start_time, default=None)
     if newest is None or newest.kind != CREATE_TASK:
         return False
-    return newest.upid == intent.upid if intent.upid else began_with(newest, intent)
+    return newest.upid == intent.upid if intent.upid else is_concurrent_with(newest, intent)
 
 
-def began_with(task: TaskRow, intent: Intent) -> bool:
+def is_concurrent_with(task: TaskRow, intent: PendingWrite) -> bool:
     """Return whether the task started within MAX_CLOCK_DIFFERENCE_S of the write."""
     return abs(task.start_time - intent.at) <= MAX_CLOCK_DIFFERENCE_S
 
 
-CHANGES = {"qemu": "creation", "start": "start", "stop": "stop", "shutdown": "shutdown", "download-url": "download"}
+OPERATION_NAMES = {
+    "qemu": "creation",
+    "start": "start",
+    "stop": "stop",
+    "shutdown": "shutdown",
+    "download-url": "download",
+}
 """The name of the operation, by the last segment of the request's path."""
 
 
-def describe(intent: Intent) -> str:
+def describe_write(intent: PendingWrite) -> str:
     """Describe the write, for example as "creation of VM 100"."""
     method, _, path = intent.what.partition(" ")
     if not path.startswith("/"):
         return intent.what
-    change = "deletion" if method == "DELETE" else CHANGES.get(path.rpartition("/")[2], "change")
+    change = "deletion" if method == "DELETE" else OPERATION_NAMES.get(path.rpartition("/")[2], "change")
     return f"{change} of VM {intent.vmid}" if intent.vmid else f"{change} of a file"
 
 
@@ -227,7 +235,9 @@ def refuse_if_half_created(pve: Proxmox, journal: Journal, node: str) -> None:
 
     A dry run removes nothing, so it only fails if a real run could not remove the VM either.
     """
-    creations = (intent for intent in journal.unfinished() if intent.node == node and CREATION.fullmatch(intent.what))
+    creations = (
+        intent for intent in journal.unfinished() if intent.node == node and CREATE_VM_REQUEST.fullmatch(intent.what)
+    )
     vmids = (intent.vmid for intent in creations if is_created_by(pve, intent))
     vmid = next((vmid for vmid in vmids if is_half_created(pve, node, vmid)), None)
     if vmid is None:
@@ -268,17 +278,17 @@ def warn_of_removed_nodes(
         except HomelabError as error:
             leftovers = f"it cannot be checked: {error}; this ends when the node answers, or has left the cluster"
         if leftovers:
-            what = f"an earlier run did not finish {describe(intent)}, and the node is no longer in .env"
+            what = f"an earlier run did not finish {describe_write(intent)}, and the node is no longer in .env"
             warn(f"{intent.node}: {what}: {leftovers}")
-        if not leftovers or FILE.fullmatch(intent.what):
+        if not leftovers or UPLOAD_REQUEST.fullmatch(intent.what):
             journal.end(intent.number, "no node of ours any more")
 
 
-def _describe_leftovers(pve: Proxmox, journal: Journal, intent: Intent) -> str:
+def _describe_leftovers(pve: Proxmox, journal: Journal, intent: PendingWrite) -> str:
     """Describe what the write left on the node and how to remove it. Return "" if it left nothing."""
     node = intent.node
     vmid = intent.vmid
-    if file := FILE.fullmatch(intent.what):
+    if file := UPLOAD_REQUEST.fullmatch(intent.what):
         volume = file["volume"]
         return f"a part of the file may be left; on {node}: ls -A $(dirname $(pvesm path {volume}))"
     if is_busy(pve, intent):
@@ -294,9 +304,9 @@ def _describe_leftovers(pve: Proxmox, journal: Journal, intent: Intent) -> str:
     return ""
 
 
-def _describe_leftover_volumes(pve: Proxmox, journal: Journal, intent: Intent) -> str:
-    creation = creation_of(journal, intent.node, intent.vmid)
-    if creation is None or not CREATION.fullmatch(intent.what):
+def _describe_leftover_volumes(pve: Proxmox, journal: Journal, intent: PendingWrite) -> str:
+    creation = find_creation(journal, intent.node, intent.vmid)
+    if creation is None or not CREATE_VM_REQUEST.fullmatch(intent.what):
         return ""
     volumes = _created_volumes(pve, creation)
     if not volumes:
@@ -304,13 +314,13 @@ def _describe_leftover_volumes(pve: Proxmox, journal: Journal, intent: Intent) -
     return f"it left disks; on {intent.node}: " + "; ".join(f"pvesm free {volume}" for volume in volumes)
 
 
-def free_volumes(pve: Proxmox, creation: Creation) -> None:
+def free_volumes(pve: Proxmox, creation: VmCreation) -> None:
     """Remove the volumes of a failed creation, unless its VMID is in use. Logs a warning if that fails."""
     try:
         if any(row.vmid == creation.vmid for row in pve.cluster_vms()):
             return
         for volume in _created_volumes(pve, creation):
-            pve.free_volume(creation.node, volume)
+            pve.delete_volume(creation.node, volume)
     except HomelabError as error:
         logger.warning(
             "%s: volumes of VMID %s may be left on %s: %s; pvesm list %s --vmid %s shows them, pvesm free VOLUME "
@@ -318,7 +328,7 @@ def free_volumes(pve: Proxmox, creation: Creation) -> None:
         )  # fmt: skip
 
 
-def _created_volumes(pve: Proxmox, creation: Creation) -> list[str]:
+def _created_volumes(pve: Proxmox, creation: VmCreation) -> list[str]:
     """Return the volumes that the creation added to its storage, or none if the earlier contents are unknown."""
-    rows = pve.disks_of_vm(creation.node, creation.storage, creation.vmid) or ()
+    rows = pve.list_vm_disks(creation.node, creation.storage, creation.vmid) or ()
     return [row.volume for row in rows if creation.found is not None and row.volume not in creation.found]

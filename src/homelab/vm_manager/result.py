@@ -14,7 +14,7 @@ from homelab.model import (
 )
 
 
-class Result(NamedTuple):
+class NodeResult(NamedTuple):
     """The result of applying one node's plan."""
 
     outcomes: tuple[Outcome, ...]
@@ -24,15 +24,17 @@ class Result(NamedTuple):
     """The state of k3s when the VM last went off, if the VM has run since the plan was made."""
 
 
-def report_kept(node: NodePlan) -> Result:
+def report_kept(node: NodePlan) -> NodeResult:
     """Return the result for a VM that is left unchanged."""
     running = node.facts.vm if node.ends_running else None
     if node.problem:
         outcomes = tuple(Outcome.failed(node.name, problem) for problem in node.problems)
-        return Result(outcomes, running)
+        return NodeResult(outcomes, running)
     if running is None:
-        return Result((Outcome(node.name, Status.SKIPPED, f"{node.facts.vm_title} is left as it is: {node.reason}"),))
-    return Result((Outcome(node.name, Status.OK, _running_title(node, running)),), running)
+        return NodeResult(
+            (Outcome(node.name, Status.SKIPPED, f"{node.facts.vm_title} is left as it is: {node.reason}"),)
+        )
+    return NodeResult((Outcome(node.name, Status.OK, _running_title(node, running)),), running)
 
 
 def _running_title(node: NodePlan, vm: VmFacts) -> str:
@@ -51,7 +53,7 @@ def _running_title(node: NodePlan, vm: VmFacts) -> str:
     return f"{node.facts.vm_title} is {node.reason}{note}"
 
 
-def report_started(node: NodePlan, now: VmFacts, what: str) -> Result:
+def report_started(node: NodePlan, now: VmFacts, what: str) -> NodeResult:
     """Return the result for a VM that was down and has been started. `now` is its current state."""
     cure = "; ".join(problem.cure for problem in node.problems)
-    return Result((Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title} {what}", cure=cure),), now)
+    return NodeResult((Outcome(node.name, Status.CHANGED, f"{node.facts.vm_title} {what}", cure=cure),), now)

@@ -10,13 +10,13 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Problem
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
-from homelab.k3s_manager.cluster.rolling import Turn, take_turns
+from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.model import NodePlan
 from homelab.runtime.invocation import command
 from homelab.vm_manager.manager import VmManager
 
 
-def replace_in_turn(
+def run_rolling_rebuild(
     context: Context, vms: VmManager, nodes: Sequence[NodePlan], work: Callable[[NodePlan], None]
 ) -> None:
     """Call `work` for each node in order. After a rebuild fails, the remaining VMs are kept.
@@ -30,15 +30,15 @@ def replace_in_turn(
 
     def replace(node: NodePlan) -> bool:
         work(node)
-        return not (node.name in vms.replacer.rebuilder.begun and context.result.has_failed(node.name))
+        return not (node.name in vms.rebuild_workflow.swapper.begun and context.result.has_failed(node.name))
 
-    def turn(node: NodePlan) -> Turn:
+    def turn(node: NodePlan) -> RollingStep:
         if ready_pods is None or node is nodes[0] or not request.for_vm(node.config.number).has_operation:
-            return Turn(node.name, partial(replace, node))
+            return RollingStep(node.name, partial(replace, node))
         reasons_to_wait = partial(disruption.reasons_to_wait, k3s.servers, node.config.vm_name, ready_pods)
-        return Turn(node.name, partial(replace, node), reasons_to_wait)
+        return RollingStep(node.name, partial(replace, node), reasons_to_wait)
 
-    started_count, error = take_turns(context, list(map(turn, nodes)))
+    started_count, error = run_rolling(context, list(map(turn, nodes)))
     for node in nodes[started_count:]:
         is_interrupted = context.journal.interruption.is_requested  # `work` reports this for each node
         work(node if is_interrupted else node.dropped(_not_rebuilt_problem(node, nodes[started_count - 1], error)))

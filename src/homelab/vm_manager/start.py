@@ -6,7 +6,7 @@ from homelab.context import Context
 from homelab.errors import (
     HomelabError,
     NodeFailed,
-    TakenBack,
+    RolledBack,
     TaskFailed,
     TimedOut,
     Undecided,
@@ -16,15 +16,15 @@ from homelab.model import (
     NodePlan,
     Rule,
 )
-from homelab.planning.planner import is_replaced_next
+from homelab.planning.planner import would_rebuild_next
 from homelab.runtime.invocation import command
 from homelab.state import journal
 from homelab.vm_manager import power
-from homelab.vm_manager.result import Result, report_started
+from homelab.vm_manager.result import NodeResult, report_started
 from homelab.vm_manager.start_probe import CannotStartVms
 
 
-class Starter:
+class VmStarter:
     """Starts VMs, and raises NodeFailed for a VM that does not start."""
 
     def __init__(self, context: Context, health: VMHealthChecker) -> None:
@@ -34,7 +34,7 @@ class Starter:
         self.journal = context.journal
         self.health = health
 
-    def start(self, node: NodePlan) -> Result:
+    def start(self, node: NodePlan) -> NodeResult:
         vm = node.facts.found
         self.context.report.progress(f"{node.name}: starting {node.facts.vm_title}")
         try:
@@ -42,17 +42,17 @@ class Starter:
         except (TaskFailed, TimedOut, Undecided) as error:
             raise self._start_error(node, error) from error
         if node.rule is Rule.UNATTENDED_START:  # if it is down again within 24 h, it will be replaced
-            journal.note_unattended_start(self.journal, node.config.vm_name, vm.config.uuid)
+            journal.record_unattended_start(self.journal, node.config.vm_name, vm.config.uuid)
         return report_started(node, self.pve.vm(vm.node, vm.vmid), f"started ({node.reason})")
 
-    def start_instead(self, node: NodePlan, reason: HomelabError) -> Result:
+    def start_instead(self, node: NodePlan, reason: HomelabError) -> NodeResult:
         """Start a VM that is down and cannot be replaced; if that fails too, both reasons are reported."""
         try:
             return self.start(node)
         except HomelabError as error:
             if isinstance(reason, CannotStartVms):
                 raise reason from error
-            if isinstance(reason, TakenBack) and isinstance(error, NodeFailed) and error.why in reason.why:
+            if isinstance(reason, RolledBack) and isinstance(error, NodeFailed) and error.why in reason.why:
                 why = f"{error.why}; nor did it with a new system disk"
                 raise NodeFailed(error.what, why, error.cure) from error
             raise _combine_errors(reason, "nor does it start", error) from error
@@ -76,10 +76,10 @@ class Starter:
         vm = node.facts.found
         try:
             history = self.health.power_history(vm)
-            journal.note_start_failed(self.journal, node.config.vm_name, self.pve.vm_config(vm.node, vm.vmid))
+            journal.record_failed_start(self.journal, node.config.vm_name, self.pve.vm_config(vm.node, vm.vmid))
         except HomelabError:
             return False
-        return is_replaced_next(node.facts._replace(power=history), self.config)
+        return would_rebuild_next(node.facts._replace(power=history), self.config)
 
 
 def _combine_errors(first: HomelabError, then: str, second: HomelabError) -> NodeFailed:

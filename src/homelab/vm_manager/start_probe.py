@@ -10,10 +10,10 @@ from __future__ import annotations
 import logging
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.errors import cure_for
+from homelab.clients.proxmox.errors import find_cure
 from homelab.errors import HomelabError, Interrupted, NodeFailed, NotThere, TaskFailed
-from homelab.model import START_TEST_VM, TAG_UNFINISHED, CarriedOver, VmConfig, VmSpec
-from homelab.planning.vm_spec import networks
+from homelab.model import START_TEST_VM, TAG_UNFINISHED, PreservedSettings, VmConfig, VmSpec
+from homelab.planning.vm_spec import build_network_cards
 from homelab.state.journal import Journal
 from homelab.vm_manager.provision import create_recorded
 
@@ -44,7 +44,7 @@ def require_start(pve: Proxmox, journal: Journal, wanted: VmSpec, vmid: int) -> 
         why = f"testing whether {host} can start VMs failed: {error}"
         raise NodeFailed(kept, why, error.cure or "run again") from error
     if reason:
-        cure = cure_for(reason) or f"repair {host}: `systemctl --failed` there shows which services are down"
+        cure = find_cure(reason) or f"repair {host}: `systemctl --failed` there shows which services are down"
         raise CannotStartVms(kept, f"{host} cannot start VMs: {reason}", f"{cure}; then run again")
 
 
@@ -81,8 +81,8 @@ def _create(pve: Proxmox, journal: Journal, spec: VmSpec, vmid: int) -> None:
         "tags": TAG_UNFINISHED,
         "description": NOTES,
     }
-    preserved = spec.carried or CarriedOver(0)
-    nics = networks(spec.bridges, preserved._replace(macs={}))
+    preserved = spec.carried or PreservedSettings(0)
+    nics = build_network_cards(spec.bridges, preserved._replace(macs={}))
     parameters |= {key: f"{card},link_down=1" for key, card in nics.items()}
     if preserved.pool:
         parameters["pool"] = preserved.pool

@@ -209,10 +209,10 @@ def test_cluster_that_is_not_finished_is_told_in_json_too(lab, home):
 
     problems = {one["what"]: one["cure"] for one in json.loads(home("create-cluster", "--json").out)["outcomes"]}
 
-    goes_on = problems["the new k3s cluster is not finished"]
-    assert goes_on.endswith(" create-cluster")
-    assert json.loads(home("doctor", "--json").out)["findings"][0]["cure"] == goes_on
-    assert goes_on in json.loads(home("status", "--json").out)["warnings"][0]
+    report_progress = problems["the new k3s cluster is not finished"]
+    assert report_progress.endswith(" create-cluster")
+    assert json.loads(home("doctor", "--json").out)["findings"][0]["cure"] == report_progress
+    assert report_progress in json.loads(home("status", "--json").out)["warnings"][0]
 
 
 # --- where there is a cluster, or was one -----------------------------------------------------------------------------

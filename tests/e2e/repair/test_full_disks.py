@@ -82,5 +82,10 @@ def test_node_tells_where_the_guest_agent_cannot_be_asked(lab: Lab, homelab: Hom
 
 
 def test_guest_agent_is_asked_once_for_each_vm(lab: Lab, homelab: Homelab) -> None:
+    """It is also asked for the result of the hourly scan, but only if that was not fetched recently."""
     assert homelab().exit_code == 0
-    assert sum("/agent/" in one.what for one in lab.requests) == 3
+    assert sum("/agent/file-read" in request.what for request in lab.requests) == 3
+    earlier = len(lab.requests)
+
+    assert homelab().exit_code == 0
+    assert sum("/agent/" in request.what for request in lab.requests[earlier:]) == 3

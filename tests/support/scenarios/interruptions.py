@@ -92,18 +92,18 @@ def killed_at_command(words: str) -> Any:
 @contextmanager
 def under_way(lab: Lab, homelab: Any) -> Iterator[None]:
     """A run goes on in another process: it has begun to look at VMs, and waits for an answer until it is killed."""
-    has_begun = threading.Event()
+    is_resumed = threading.Event()
 
     def hold(arrival: Arrival) -> Action | None:
-        if has_begun.is_set() or "/cluster/resources" not in asked(arrival):
+        if is_resumed.is_set() or "/cluster/resources" not in asked(arrival):
             return None
-        has_begun.set()
+        is_resumed.set()
         return Action("hang")
 
     lab.on_request(hold)
     run = threading.Thread(target=homelab.elsewhere)
     run.start()
-    assert has_begun.wait(PATIENCE_S)
+    assert is_resumed.wait(PATIENCE_S)
     try:
         yield
     finally:

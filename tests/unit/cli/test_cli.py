@@ -13,7 +13,7 @@ import pytest
 
 from homelab.cli.command_table import COMMANDS
 from homelab.cli.options import read_request
-from homelab.cli.parser import in_plain_form, parse_arguments
+from homelab.cli.parser import expand_aliases, parse_arguments
 from homelab.main import main
 from homelab.model.settings import RequestByName
 
@@ -211,7 +211,7 @@ def test_run_is_the_same_as_no_command():
 def test_node_or_file_may_be_called_as_a_command(name):
     words = ["--env", name, "--via", "ssh", "--node", name, "--replace", name]
 
-    assert in_plain_form(words) == words
+    assert expand_aliases(words) == words
     assert parse_arguments(words)[0] == "run"
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from homelab.cli.commands.destroy import plan
 from homelab.cli.commands.schedule import crontab, systemd
-from homelab.cli.commands.schedule.command_line import Call
+from homelab.cli.commands.schedule.command_line import ScheduledCommand
 from homelab.errors import Problem
 from homelab.model import K3sFacts, TaskRow, VmConfig
 from homelab.planning.vm_spec import DESCRIPTION
@@ -41,7 +41,7 @@ MADE_AT = 1_760_000_000
 def test_vm_is_homelab_s_by_its_tag_and_notes_with_its_name_or_host_key(values: dict[str, str], is_ours: bool) -> None:
     config = VmConfig({"smbios1": "uuid=uuid-1", **values})
 
-    assert plan.is_made_by_homelab(config, NAMES) is is_ours
+    assert plan.is_created_by_homelab(config, NAMES) is is_ours
 
 
 def data_disk_of(vmid: int) -> str:
@@ -76,10 +76,10 @@ def test_copy_is_known_by_the_disk_in_its_notes_or_by_its_tasks(
 
 
 def test_vm_that_boots_from_a_disk_of_its_owner_stays() -> None:
-    (reason,) = plan.reasons_to_keep(vm({"scsi1": "local-zfs:vm-107-disk-5", "boot": "order=scsi1;scsi0"}))
+    (reason,) = plan.config_guards(vm({"scsi1": "local-zfs:vm-107-disk-5", "boot": "order=scsi1;scsi0"}))
 
     assert "it boots from scsi1" in reason.sentence
-    assert plan.reasons_to_keep(vm()) == ()
+    assert plan.config_guards(vm()) == ()
 
 
 def test_newest_backup_is_found_on_any_storage() -> None:
@@ -89,8 +89,8 @@ def test_newest_backup_is_found_on_any_storage() -> None:
         "local:backup/my-notes.txt",
     ]
 
-    assert plan.newest_backup(names) == "2026-12-01 04:30 on pbs"
-    assert plan.newest_backup(names[2:]) == ""
+    assert plan.describe_newest_backup(names) == "2026-12-01 04:30 on pbs"
+    assert plan.describe_newest_backup(names[2:]) == ""
 
 
 @pytest.mark.parametrize(
@@ -109,16 +109,16 @@ def test_schedule_is_of_these_settings_unless_it_names_others(
     line: str, is_ours: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", "/home/me")
-    entry = systemd.entry_of("homelab", line) if line.startswith("ExecStart=") else crontab.entry_of(line)
+    entry = systemd.parse_entry("homelab", line) if line.startswith("ExecStart=") else crontab.parse_entry(line)
     assert entry.may_read(Path("/home/me/.env")) is is_ours
 
 
 def test_schedule_is_found_by_a_path_with_a_percent_sign() -> None:
     env_file = Path("/home/me/100% mine/.env")
-    call = Call(("/bin/homelab", "--env", str(env_file), "--cron"), {})
+    call = ScheduledCommand(("/bin/homelab", "--env", str(env_file), "--cron"), {})
 
-    assert crontab.entry_of(crontab.line_for(call)).reads(env_file)
-    assert systemd.entry_of("homelab", systemd.service_text(call)).reads(env_file)
+    assert crontab.parse_entry(crontab.format_line(call)).reads(env_file)
+    assert systemd.parse_entry("homelab", systemd.render_service(call)).reads(env_file)
 
 
 # --- the cluster ------------------------------------------------------------------------------------------------------
@@ -154,14 +154,14 @@ def cluster(*nodes: object) -> K3sFacts:
 def test_cluster_ends_only_if_all_its_members_go(
     facts: K3sFacts, going: str, silent: tuple[str, ...], is_whole_cluster: bool, obstacle: str
 ) -> None:
-    found = plan.member_removal(facts, list(going), silent)
+    found = plan.plan_cluster_removal(facts, list(going), silent)
 
     assert found.is_whole_cluster is is_whole_cluster
     assert obstacle in found.obstacle.cure if obstacle and found.obstacle else not (obstacle or found.obstacle)
 
 
 def test_cluster_that_an_earlier_command_began_to_end_need_not_answer_any_more() -> None:
-    assert plan.member_removal(SILENT, ["1"], has_begun=True).is_whole_cluster
+    assert plan.plan_cluster_removal(SILENT, ["1"], is_resumed=True).is_whole_cluster
 
 
 @pytest.mark.parametrize(
@@ -177,18 +177,18 @@ def test_cluster_that_an_earlier_command_began_to_end_need_not_answer_any_more()
 def test_warns_if_the_cluster_can_lose_fewer_servers_than_before(voters: int, going: str, told: str) -> None:
     facts = cluster(*(k3s_node(f"n{number}", system_uuid=str(number)) for number in range(1, voters + 1)))
 
-    assert told in plan.lost_tolerance(facts, going)
-    assert bool(told) is bool(plan.lost_tolerance(facts, going))
+    assert told in plan.describe_lost_tolerance(facts, going)
+    assert bool(told) is bool(plan.describe_lost_tolerance(facts, going))
 
 
 def test_only_members_stay_for_the_cluster_and_agents_go_first() -> None:
     facts = cluster(ONE, PI)
     server, agent, other = (
-        plan.OwnVm(vm({"smbios1": f"uuid={uuid}", "name": name, "tags": "homelab"}))
+        plan.ManagedVm(vm({"smbios1": f"uuid={uuid}", "name": name, "tags": "homelab"}))
         for uuid, name in (("1", "a"), ("9", "b"), ("7", "c"))
     )
-    found = plan.member_removal(cluster(ONE, PI), ["1"])
+    found = plan.plan_cluster_removal(cluster(ONE, PI), ["1"])
 
-    assert plan.with_obstacle(server, found, facts).reasons
-    assert not plan.with_obstacle(other, found, facts).reasons
-    assert plan.in_order([server, agent, other], facts) == [agent, other, server]
+    assert plan.apply_cluster_blocker(server, found, facts).reasons
+    assert not plan.apply_cluster_blocker(other, found, facts).reasons
+    assert plan.sort_for_deletion([server, agent, other], facts) == [agent, other, server]

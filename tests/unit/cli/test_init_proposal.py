@@ -8,23 +8,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from homelab.cli.commands.init.add_nodes import new_members
+from homelab.cli.commands.init.add_nodes import find_new_hosts
 from homelab.cli.commands.init.defaults import (
-    FoundNode,
-    Setting,
+    DiscoveredNode,
+    EnvSetting,
+    allocate_addresses,
     best_storage,
-    disk_size,
-    env_text,
-    free_addresses,
     ip_config,
-    own_vm_name,
+    reduced_disk_size,
+    render_env,
+    unique_vm_name_block,
 )
-from homelab.cli.commands.init.node_keys import OtherNodes, free_numbers, node_block
-from homelab.config import env_file, without_file
-from homelab.config.build import Texts, build
+from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers, node_block
+from homelab.config import env_file, load_without_file
+from homelab.config.build import RawValues, build
 from homelab.config.parsers import ip_config as checked_ip_config
 from homelab.config.writer import append, with_lines
-from homelab.model import GIB, BridgeState, Member, StorageState, VmRow
+from homelab.model import GIB, BridgeState, ProxmoxHost, StorageState, VmRow
 from homelab.model.settings import Via
 
 DAY = "2026-12-21"
@@ -38,7 +38,7 @@ def storage(name="local-lvm", free_gib=300, *content, kind="lvmthin", is_active=
 
 
 def node(name="pve1", address="192.168.4.11", bridges=(LAN,), its_storage=None):
-    return FoundNode(name, address, address, its_storage or storage(), tuple(bridges))
+    return DiscoveredNode(name, address, address, its_storage or storage(), tuple(bridges))
 
 
 # --- storages -----------------------------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ def test_disk_goes_to_the_storage_with_most_room_that_takes_disks_or_could_be_ma
     ("free_gib", "size"), [(300, ""), (200, ""), (199, "150G"), (120, "90G"), (25, "20G"), (24, ""), (0, "")]
 )
 def test_disk_is_smaller_where_the_usual_size_does_not_fit(free_gib, size):
-    assert disk_size(storage(free_gib=free_gib), 200 * GIB) == size
+    assert reduced_disk_size(storage(free_gib=free_gib), 200 * GIB) == size
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_disk_is_smaller_where_the_usual_size_does_not_fit(free_gib, size):
     ],
 )
 def test_disk_on_a_thick_storage_leaves_room_for_two_more_os_disks(kind, free_gib, size):
-    assert disk_size(storage(free_gib=free_gib, kind=kind), 200 * GIB, is_thick=True) == size
+    assert reduced_disk_size(storage(free_gib=free_gib, kind=kind), 200 * GIB, is_thick=True) == size
 
 
 # --- bridges ------------------------------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ SMALL = bridge("vmbr0", "10.0.0.2/29", "10.0.0.6")
 def test_addresses_are_the_last_free_ones_or_those_from_the_one_that_is_wanted(
     nodes, taken, holders, first, last_parts
 ):
-    found = free_addresses(nodes, taken, holders, first)
+    found = allocate_addresses(nodes, taken, holders, first)
 
     assert list(found) == [one.name for one in nodes][: len(last_parts)]
     assert [int(address.rpartition(".")[2]) for address in found.values()] == last_parts
@@ -181,7 +181,7 @@ def test_each_vm_has_a_usable_address_of_its_own_in_its_node_s_network(home):
     nodes, taken = home
     of_hosts = {address for one in nodes for address in (one.host, one.bridge.gateway)}
 
-    found = free_addresses(nodes, (), somebody_at(*taken))
+    found = allocate_addresses(nodes, (), somebody_at(*taken))
 
     assert len(set(found.values())) == len(found)
     assert not set(found.values()) & (taken | of_hosts)
@@ -197,7 +197,7 @@ def test_each_vm_has_a_usable_address_of_its_own_in_its_node_s_network(home):
 
 def written(tmp_path, blocks):
     path = tmp_path / ".env"
-    path.write_text(env_text(blocks, DAY))
+    path.write_text(render_env(blocks, DAY))
     path.chmod(0o600)
     return env_file.read(path)
 
@@ -206,7 +206,7 @@ def test_lines_of_a_node_say_what_differs_from_the_defaults(tmp_path):
     lan = BridgeState("vmbr2", is_active=True, cidr="10.0.0.5/24", gateway="10.0.0.1")
     small = node("pve2", "10.0.0.5", [lan], storage("local-zfs", 100))
 
-    none = OtherNodes(without_file({})[0])
+    none = ExistingNodes(load_without_file({})[0])
 
     read = written(tmp_path, [node_block(1, THREE[0], none), node_block(2, small, none, "ip=10.0.0.9/24,gw=10.0.0.1")])
 
@@ -225,7 +225,7 @@ def test_lines_of_a_node_say_what_differs_from_the_defaults(tmp_path):
 
 @pytest.mark.parametrize("value", ["/home/me/my keys/id #1", "it's", "back\\slash", "root@pam!homelab=a-b", '"quoted"'])
 def test_values_are_read_as_they_were_written(tmp_path, value):
-    read = written(tmp_path, [[Setting("SSH_KEY_PATH", value, "a key")]])
+    read = written(tmp_path, [[EnvSetting("SSH_KEY_PATH", value, "a key")]])
 
     assert [(line.key, line.value) for line in read.lines] == [("SSH_KEY_PATH", value)]
     assert read.problems == read.unreadable == ()
@@ -235,10 +235,10 @@ def test_values_are_read_as_they_were_written(tmp_path, value):
     ("name", "vm_name"), [("pve", "k3s-vm-pve-12"), ("proxmox", "k3s-vm-proxmox-12"), ("pve1", "")]
 )
 def test_vm_of_a_node_with_the_name_that_the_installer_gives_has_one_of_its_own(name, vm_name):
-    block = own_vm_name(node(name, "192.168.4.12"), [VmRow(100, name, "router")])
+    block = unique_vm_name_block(node(name, "192.168.4.12"), [VmRow(100, name, "router")])
 
     assert [one.value for one in block] == ([vm_name] if vm_name else [])
-    assert own_vm_name(node(name, "192.168.4.12"), [VmRow(100, name, f"k3s-vm-{name}")]) == []
+    assert unique_vm_name_block(node(name, "192.168.4.12"), [VmRow(100, name, f"k3s-vm-{name}")]) == []
 
 
 # --- further nodes ------------------------------------------------------------------------------------------------
@@ -260,9 +260,11 @@ def test_numbers_of_further_nodes_are_above_all_that_are_used(keys, numbers):
 
 
 def test_members_that_env_names_are_not_new():
-    members = [Member(name, f"192.168.4.{place}", True, False) for place, name in enumerate(("a", "b", "c", "d", "e"))]
+    members = [
+        ProxmoxHost(name, f"192.168.4.{place}", True, False) for place, name in enumerate(("a", "b", "c", "d", "e"))
+    ]
 
-    found = new_members(members, {"A.lan"}, {"NODE_3": "B.lan", "NODE_HOST_4": "192.168.4.2", "STORAGE_5": "d"})
+    found = find_new_hosts(members, {"A.lan"}, {"NODE_3": "B.lan", "NODE_HOST_4": "192.168.4.2", "STORAGE_5": "d"})
 
     assert [member.name for member in found.members] == ["d", "e"]
     assert found.commented_out == {"b": "NODE_3", "c": "NODE_HOST_4"}
@@ -272,7 +274,7 @@ def home_with(*nodes, **general):
     """The nodes of a `.env`, each with its keys without the number."""
     numbered = {f"{key}_{number}": value for number, one in enumerate(nodes, 1) for key, value in one.items()}
     values = {"STORAGE_1": "local-lvm", **numbered, **general}
-    return OtherNodes(build(Texts(values), Via.SSH), values)
+    return ExistingNodes(build(RawValues(values), Via.SSH), values)
 
 
 def pve(number, **keys):

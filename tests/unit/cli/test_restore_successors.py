@@ -2,31 +2,31 @@
 
 import pytest
 
-from homelab.cli.commands.init.defaults import FoundNode
+from homelab.cli.commands.init.defaults import DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.restore.node_mapping import Choices, on_new_nodes
-from homelab.context.trust import Questions
+from homelab.cli.commands.restore.node_mapping import NameMapper, map_to_new_nodes
+from homelab.context.trust import Prompter
 from homelab.errors import CannotBegin
-from homelab.k3s_manager.backup.manifest import Backup, Manifest, Member, Vm
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm
 from homelab.model import BridgeState, StorageState
-from homelab.model import Member as Host
+from homelab.model import ProxmoxHost as Host
 from homelab.model.settings import Secret
 from homelab.report import Report
 
-AGENT = Member("vm-a", False, ("192.0.2.21",), "uuid-a", Vm(1, "a", 100, {"name": "vm-a"}))
-SERVER = Member("vm-b", True, ("192.0.2.22",), "uuid-b", Vm(2, "b", 101, {"name": "vm-b"}))
+AGENT = SavedNode("vm-a", False, ("192.0.2.21",), "uuid-a", SavedVm(1, "a", 100, {"name": "vm-a"}))
+SERVER = SavedNode("vm-b", True, ("192.0.2.22",), "uuid-b", SavedVm(2, "b", 101, {"name": "vm-b"}))
 BACKUP = Backup(Manifest(0, "vm-b", "v1.33.5+k3s1", "3.5.21", (), "", (AGENT, SERVER), ()), Secret(""), (), {})
 OLD = {"NODE_1": "a", "STORAGE_1": "lvm", "NODE_2": "b.lan", "NODE_HOST_2": "192.0.2.2", "STORAGE_2": "lvm"}
 
 
 def node(name, number, storage="lvm", bridge="vmbr0"):
     disks = StorageState(storage, "lvmthin", frozenset({"images"}), True, True, False, 1 << 40)
-    return FoundNode(name, f"192.0.2.{number}", f"192.0.2.{number}", disks, (BridgeState(bridge, True),), (disks,))
+    return DiscoveredNode(name, f"192.0.2.{number}", f"192.0.2.{number}", disks, (BridgeState(bridge, True),), (disks,))
 
 
 def placed(nodes, given="", off=(), **old):
-    choices = Choices(Prompts(Questions(Report()), True), dict(one.split("=") for one in given.split()))
-    return {key: text for key, text in on_new_nodes(OLD | old, BACKUP, nodes, off, choices).items() if text}
+    choices = NameMapper(Prompts(Prompter(Report()), True), dict(one.split("=") for one in given.split()))
+    return {key: text for key, text in map_to_new_nodes(OLD | old, BACKUP, nodes, off, choices).items() if text}
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from homelab.cli.commands.schedule.systemd import signed
+from homelab.cli.commands.schedule.systemd import add_checksum
 from homelab.main import main
 from support.macos import be_a_mac
 
@@ -441,8 +441,8 @@ def test_timer_of_an_earlier_version_is_taken_over_for_its_home_only(with_system
     with_systemd.units.mkdir(parents=True)
     service = with_systemd.units / "homelab.service"
     parents = with_systemd.copy_of_env("parents.env")
-    service.write_text(signed(f"[Service]\nExecStart=/old/clone/.venv/bin/homelab --env {parents} --cron\n"))
-    service.with_suffix(".timer").write_text(signed("[Timer]\nOnCalendar=*:0/30\n"))
+    service.write_text(add_checksum(f"[Service]\nExecStart=/old/clone/.venv/bin/homelab --env {parents} --cron\n"))
+    service.with_suffix(".timer").write_text(add_checksum("[Timer]\nOnCalendar=*:0/30\n"))
     before = with_systemd.schedules()
 
     assert with_systemd.schedule()[0] == 0

@@ -13,17 +13,17 @@ from pathlib import Path
 import asyncssh
 import pytest
 
-from homelab.cli.commands.trust import IdentityChecks, Standing
-from homelab.clients.proxmox.connection import Link
+from homelab.cli.commands.trust import IdentityChecks, TrustStatus
+from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.transport import ChangedCertificate
-from homelab.clients.ssh.host_keys import HostKey, ShownKey
+from homelab.clients.ssh.host_keys import HostKey, PresentedKey
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import Shells
-from homelab.context.trust import Identities, Questions, host_key_lines
+from homelab.clients.ssh.shell import SshPool
+from homelab.context.trust import Prompter, TrustManager, describe_host_key
 from homelab.errors import ChangedIdentity, HomelabError, Unreachable
 from homelab.model.settings import ApiConfig, ApiToken, Secret, Via
 from homelab.report import Report
-from homelab.runtime.clock import ended_like_ctrl_c, start_thread
+from homelab.runtime.clock import handle_termination_signals, start_thread
 from homelab.state.trust_store import TrustStore
 from support.changes import replace
 from support.fake_transport import FakeTransport
@@ -46,7 +46,7 @@ def server(tmp_path: Path) -> Iterator[HttpsServer]:
         yield running
 
 
-class Person(Questions):
+class Person(Prompter):
     """Gives these answers, and counts the questions."""
 
     def __init__(self, *answers: bool) -> None:
@@ -56,7 +56,7 @@ class Person(Questions):
     left: list[bool]
 
     @property
-    def can_be_asked(self) -> bool:
+    def can_prompt(self) -> bool:
         return True
 
     def agreed(self, lines: object, question: str) -> bool:
@@ -69,8 +69,8 @@ class Person(Questions):
 
 
 def test_what_is_trusted_takes_the_place_of_what_was_trusted_there_before(store: TrustStore) -> None:
-    store.keep_certificate("PVE1", 8006, ONE)
-    store.keep_certificate("pve1", 8006, OTHER)
+    store.save_certificate("PVE1", 8006, ONE)
+    store.save_certificate("pve1", 8006, OTHER)
     for key in ("ssh-ed25519 old", "ssh-rsa kept", "ssh-ed25519 new"):
         store.keep_host_key("pve1", key)
     store.keep_host_key("pve2", "ssh-ed25519 old")
@@ -84,7 +84,7 @@ def test_what_is_trusted_takes_the_place_of_what_was_trusted_there_before(store:
 @pytest.mark.parametrize("text", ["", "[]", "not JSON"])
 def test_store_that_cannot_be_understood_trusts_nothing_and_says_so(store: TrustStore, text: str) -> None:
     assert store.read_problem() is None
-    store.keep_certificate("pve1", 8006, ONE)
+    store.save_certificate("pve1", 8006, ONE)
     assert store.read_problem() is None
     (store.folder / "certificates.json").write_text(text)
 
@@ -106,7 +106,7 @@ def test_store_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
 
     with pytest.raises(HomelabError, match="state directory"):
-        TrustStore(tmp_path / "file" / "trust").keep_certificate("pve1", 8006, ONE)
+        TrustStore(tmp_path / "file" / "trust").save_certificate("pve1", 8006, ONE)
 
 
 # --- who is asked ----------------------------------------------------------------------------------------------------
@@ -116,20 +116,20 @@ def test_store_that_cannot_be_written_is_an_error(tmp_path: Path) -> None:
 def test_answer_that_is_none_means_no(monkeypatch: pytest.MonkeyPatch, typed: bytes) -> None:
     with typing(monkeypatch, typed) as writer:
         os.close(writer)
-        assert not Questions(Report()).agreed(["line"], "question?")
+        assert not Prompter(Report()).agreed(["line"], "question?")
 
 
 def test_question_is_dropped_when_the_run_is_to_end_and_none_follows(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     answers: list[bool] = []
-    with typing(monkeypatch, b"") as writer, ended_like_ctrl_c():
-        answered = start_thread(lambda: answers.append(Questions(Report()).agreed(["line"], "question?")), "asking")
+    with typing(monkeypatch, b"") as writer, handle_termination_signals():
+        answered = start_thread(lambda: answers.append(Prompter(Report()).agreed(["line"], "question?")), "asking")
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
         assert answered.wait(5)
         capsys.readouterr()
-        assert not Questions(Report()).agreed(["line"], "another question?")
+        assert not Prompter(Report()).agreed(["line"], "another question?")
         os.close(writer)
     assert answers == [False]
     assert capsys.readouterr().err == ""
@@ -148,12 +148,12 @@ def typing(patch: pytest.MonkeyPatch, typed: bytes) -> Iterator[int]:
 def test_without_standard_input_nobody_can_be_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", None)
 
-    assert not Questions(Report()).can_be_asked
+    assert not Prompter(Report()).can_prompt
 
 
 def test_certificate_is_asked_about_once(store: TrustStore) -> None:
     person = Person(False, True)
-    identities = Identities(store, person)
+    identities = TrustManager(store, person)
 
     assert [identities.confirm_certificate("pve1", 8006, ONE) for _ in range(2)] == [False, False]
     assert [identities.confirm_certificate("pve1", 8006, OTHER) for _ in range(2)] == [True, True]
@@ -162,19 +162,19 @@ def test_certificate_is_asked_about_once(store: TrustStore) -> None:
 
 def test_what_cannot_be_stored_is_trusted_only_where_the_node_itself_named_it(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    identities = Identities(TrustStore(tmp_path / "file" / "trust"), Person(True, True))
+    identities = TrustManager(TrustStore(tmp_path / "file" / "trust"), Person(True, True))
 
     assert not identities.confirm_certificate("pve1", 8006, ONE)
-    assert not identities.confirm_host_key(ShownKey("pve1", 22, "pve1", HostKey.parse(_line("ssh-ed25519"))))
-    identities.learn_certificate("pve1", 8006, ONE)
+    assert not identities.confirm_host_key(PresentedKey("pve1", 22, "pve1", HostKey.parse(_line("ssh-ed25519"))))
+    identities.store_certificate("pve1", 8006, ONE)
     assert identities.certificate("pve1", 8006) == ONE
 
 
 def test_without_questions_nothing_is_asked(store: TrustStore) -> None:
-    shown = ShownKey("pve1", 22, "pve1", HostKey("ssh-ed25519", "AAAA"))
+    shown = PresentedKey("pve1", 22, "pve1", HostKey("ssh-ed25519", "AAAA"))
 
-    assert not Identities(store).confirm_host_key(shown)
-    assert not Identities(store).confirm_certificate("pve1", 8006, ONE)
+    assert not TrustManager(store).confirm_host_key(shown)
+    assert not TrustManager(store).confirm_certificate("pve1", 8006, ONE)
 
 
 def test_file_to_compare_with_is_that_of_the_kind_of_key() -> None:
@@ -186,9 +186,9 @@ def test_file_to_compare_with_is_that_of_the_kind_of_key() -> None:
 def test_machine_that_is_known_by_another_kind_of_key_is_told_as_such() -> None:
     shown, known = HostKey.parse(_line("ssh-rsa")), HostKey.parse(_line("ssh-ed25519"))
 
-    told = host_key_lines(ShownKey("pve1", 22, "pve1", shown, (known, shown)))
+    told = describe_host_key(PresentedKey("pve1", 22, "pve1", shown, (known, shown)))
     assert f"is known by another kind of key, and does not show it: ssh-ed25519 {known.fingerprint}" in "\n".join(told)
-    assert "another kind" not in "\n".join(host_key_lines(ShownKey("pve1", 22, "pve1", shown, (shown,))))
+    assert "another kind" not in "\n".join(describe_host_key(PresentedKey("pve1", 22, "pve1", shown, (shown,))))
 
 
 # --- certificates on the wire ----------------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ def test_node_that_changed_is_not_asked_again_on_either_wire(first: str) -> None
     api = FakeTransport({"GET /version": changed})
     ssh = FakeTransport({"GET /version": "ssh"})
     ssh.unreachable = changed if first == "root" else None
-    link = Link("pve1", api, ssh, Via.AUTO, lambda *_: pytest.fail("switched"))
+    link = NodeConnection("pve1", api, ssh, Via.AUTO, lambda *_: pytest.fail("switched"))
 
     for _ in range(2):
         with pytest.raises(ChangedIdentity, match="has changed"):
@@ -215,22 +215,24 @@ def test_node_that_changed_is_not_asked_again_on_either_wire(first: str) -> None
 
 
 def test_certificate_is_judged_by_pin_then_ca_then_answer(server: HttpsServer, store: TrustStore) -> None:
-    def judged(ca_bundle: Path | None = None, pin: str | None = None, *, is_own: bool = True) -> tuple[Standing, str]:
+    def judged(
+        ca_bundle: Path | None = None, pin: str | None = None, *, is_own: bool = True
+    ) -> tuple[TrustStatus, str]:
         node = replace(NODE, number=2, fingerprint=pin)
         config = replace(CONFIG, nodes=(node,), api=ApiConfig(TOKEN, ca_bundle))
         shown = IdentityChecks(config, store).certificate("127.0.0.1", server.port, node if is_own else None)
         assert shown.value == server.fingerprint
         return shown.standing, shown.by
 
-    assert judged(pin=server.fingerprint) == (Standing.TRUSTED, "PROXMOX_FINGERPRINT_2")
-    assert judged(pin=server.fingerprint, is_own=False) == (Standing.TRUSTED, "PROXMOX_FINGERPRINT_2")
-    assert judged(server.ca_bundle, ONE) == (Standing.REFUSED, "it is not the one of PROXMOX_FINGERPRINT_2")
-    assert judged(server.ca_bundle, ONE, is_own=False) == (Standing.TRUSTED, "PROXMOX_CA_BUNDLE")
-    assert judged()[0] is Standing.NEW
-    store.keep_certificate("127.0.0.1", server.port, ONE)
-    assert judged() == (Standing.CHANGED, f"before: {ONE}")
-    store.keep_certificate("127.0.0.1", server.port, server.fingerprint)
-    assert judged() == (Standing.TRUSTED, "known from before")
+    assert judged(pin=server.fingerprint) == (TrustStatus.TRUSTED, "PROXMOX_FINGERPRINT_2")
+    assert judged(pin=server.fingerprint, is_own=False) == (TrustStatus.TRUSTED, "PROXMOX_FINGERPRINT_2")
+    assert judged(server.ca_bundle, ONE) == (TrustStatus.REFUSED, "it is not the one of PROXMOX_FINGERPRINT_2")
+    assert judged(server.ca_bundle, ONE, is_own=False) == (TrustStatus.TRUSTED, "PROXMOX_CA_BUNDLE")
+    assert judged()[0] is TrustStatus.NEW
+    store.save_certificate("127.0.0.1", server.port, ONE)
+    assert judged() == (TrustStatus.CHANGED, f"before: {ONE}")
+    store.save_certificate("127.0.0.1", server.port, server.fingerprint)
+    assert judged() == (TrustStatus.TRUSTED, "known from before")
 
 
 def test_door_behind_which_no_tls_is_spoken_is_a_problem(store: TrustStore) -> None:
@@ -250,19 +252,23 @@ def test_host_key_is_shown_without_logging_in(tmp_path: Path, store: TrustStore)
         doors = IdentityChecks(CONFIG, store)
         with _shells(tmp_path, "") as shells:
             shown = doors.host_key(shells.node("127.0.0.1", server.port))
-            assert (shown.standing, shown.value, shown.by) == (Standing.NEW, server.host_key_line, "not in known_hosts")
+            assert (shown.standing, shown.value, shown.by) == (
+                TrustStatus.NEW,
+                server.host_key_line,
+                "not in known_hosts",
+            )
         for line, standing in _standings(server):
             with _shells(tmp_path, line) as shells:
                 assert doors.host_key(shells.node("127.0.0.1", server.port)).standing is standing
     assert server.commands == []
 
 
-def _standings(server: SshServer) -> list[tuple[str, Standing]]:
+def _standings(server: SshServer) -> list[tuple[str, TrustStatus]]:
     name, other = f"[127.0.0.1]:{server.port}", _line("ssh-ed25519")
     return [
-        (server.known_hosts_line, Standing.TRUSTED),
-        (f"{name} {other}\n", Standing.CHANGED),
-        (f"@revoked {server.known_hosts_line}", Standing.REFUSED),
+        (server.known_hosts_line, TrustStatus.TRUSTED),
+        (f"{name} {other}\n", TrustStatus.CHANGED),
+        (f"@revoked {server.known_hosts_line}", TrustStatus.REFUSED),
     ]
 
 
@@ -273,10 +279,10 @@ def test_machine_that_shows_no_host_key_is_a_problem(tmp_path: Path, store: Trus
         IdentityChecks(CONFIG, store).host_key(shells.node("127.0.0.1", port))
 
 
-def _shells(folder: Path, known: str) -> Shells:
+def _shells(folder: Path, known: str) -> SshPool:
     path = folder / "hosts"
     path.write_text(known)
-    return Shells(SshSettings("root", folder / "key", path, folder))
+    return SshPool(SshSettings("root", folder / "key", path, folder))
 
 
 def _line(kind: str) -> str:

@@ -13,7 +13,7 @@ from threading import Event, Thread
 import pytest
 
 from homelab.clients import http
-from homelab.clients.http import NotFetched, Source
+from homelab.clients.http import DownloadFailed, DownloadSource
 from support.clock import START, SteppingClock
 
 BODY = b"cloud image " * 200_000
@@ -82,7 +82,7 @@ def test_file_comes_whole_with_its_progress(serve: Callable[..., Server], tmp_pa
     server, seen = serve(good()), list[tuple[int, int]]()
     target = tmp_path / "cache" / "image.img"
     size = http.fetch(
-        Source(server.url),
+        DownloadSource(server.url),
         target,
         sha256=DIGEST.upper(),
         clock=SteppingClock(),
@@ -90,13 +90,13 @@ def test_file_comes_whole_with_its_progress(serve: Callable[..., Server], tmp_pa
     )
     assert (size, target.read_bytes()) == (len(BODY), BODY)
     assert seen[-1] == (len(BODY), len(BODY))
-    assert http.sha256_of(target) == DIGEST
+    assert http.hash_file(target) == DIGEST
     assert list(target.parent.iterdir()) == [target]
 
 
 def test_file_without_checksum_and_length_is_taken_as_it_comes(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve((200, BODY, None))
-    assert http.fetch(Source(server.url), tmp_path / "x", clock=SteppingClock()) == len(BODY)
+    assert http.fetch(DownloadSource(server.url), tmp_path / "x", clock=SteppingClock()) == len(BODY)
 
 
 @pytest.mark.parametrize(
@@ -106,15 +106,15 @@ def test_trouble_that_passes_is_tried_again_after_a_pause(
     serve: Callable[..., Server], tmp_path: Path, first: Step
 ) -> None:
     server, clock = serve(first, good()), SteppingClock()
-    http.fetch(Source(server.url), tmp_path / "x", sha256=DIGEST, clock=clock)
+    http.fetch(DownloadSource(server.url), tmp_path / "x", sha256=DIGEST, clock=clock)
     assert len(server.asked) == 2
     assert clock.now() == START + http.FIRST_PAUSE_S
 
 
 def test_trouble_that_stays_is_told_after_some_tries(serve: Callable[..., Server], tmp_path: Path) -> None:
     server = serve((200, BODY[:1000], len(BODY)))
-    with pytest.raises(NotFetched, match="cut off after") as failed:
-        http.fetch(Source(server.url), tmp_path / "x", clock=SteppingClock())
+    with pytest.raises(DownloadFailed, match="cut off after") as failed:
+        http.fetch(DownloadSource(server.url), tmp_path / "x", clock=SteppingClock())
     assert "another mirror" in failed.value.cure
     assert (len(server.asked), list(tmp_path.iterdir())) == (http.ATTEMPTS, [])
 
@@ -135,8 +135,8 @@ def test_wrong_file_is_told_at_once_and_leaves_nothing(
     server = serve(step)
     old = tmp_path / "x"
     old.write_bytes(b"old")
-    with pytest.raises(NotFetched, match=why) as failed:
-        http.fetch(Source(server.url), old, sha256=DIGEST, clock=SteppingClock())
+    with pytest.raises(DownloadFailed, match=why) as failed:
+        http.fetch(DownloadSource(server.url), old, sha256=DIGEST, clock=SteppingClock())
     assert "ISO_URL" in failed.value.cure
     assert (len(server.asked), [path.read_bytes() for path in tmp_path.iterdir()]) == (1, [b"old"])
 
@@ -162,8 +162,8 @@ def test_server_that_hardly_sends_is_given_up_after_some_tries(tmp_path: Path, m
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/x.img"
         Thread(target=accept, daemon=True).start()
-        with pytest.raises(NotFetched, match="slower than 50 kB/s"):
-            http.fetch(Source(url), tmp_path / "x", clock=SteppingClock())
+        with pytest.raises(DownloadFailed, match="slower than 50 kB/s"):
+            http.fetch(DownloadSource(url), tmp_path / "x", clock=SteppingClock())
         gone.set()
         listener.shutdown(socket.SHUT_RDWR)
     assert (len(asked), list(tmp_path.iterdir())) == (http.ATTEMPTS, [])
@@ -172,29 +172,29 @@ def test_server_that_hardly_sends_is_given_up_after_some_tries(tmp_path: Path, m
 def test_server_that_is_not_there_is_told_after_some_tries(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    with pytest.raises(NotFetched, match=r"no connection: .*refused"):
-        http.fetch(Source(f"http://127.0.0.1:{port}/x"), tmp_path / "x", clock=SteppingClock())
+    with pytest.raises(DownloadFailed, match=r"no connection: .*refused"):
+        http.fetch(DownloadSource(f"http://127.0.0.1:{port}/x"), tmp_path / "x", clock=SteppingClock())
 
 
 @pytest.mark.parametrize("url", ["no address", "ftp://127.0.0.1/x", "http://"])
 def test_address_that_is_none_is_told_at_once(tmp_path: Path, url: str) -> None:
     clock = SteppingClock()
-    with pytest.raises(NotFetched, match="no usable address"):
-        http.fetch(Source(url), tmp_path / "x", clock=clock)
+    with pytest.raises(DownloadFailed, match="no usable address"):
+        http.fetch(DownloadSource(url), tmp_path / "x", clock=clock)
     assert clock.now() == START
 
 
 def test_untrusted_server_is_told(tmp_path: Path) -> None:
     from support.https_server import https_server, json_reply
 
-    with https_server(tmp_path, lambda _: json_reply()) as server, pytest.raises(NotFetched, match="not trusted"):
-        http.fetch(Source(f"https://127.0.0.1:{server.port}/x"), tmp_path / "x", clock=SteppingClock())
+    with https_server(tmp_path, lambda _: json_reply()) as server, pytest.raises(DownloadFailed, match="not trusted"):
+        http.fetch(DownloadSource(f"https://127.0.0.1:{server.port}/x"), tmp_path / "x", clock=SteppingClock())
 
 
 def test_folder_that_cannot_be_written_is_named(serve: Callable[..., Server], tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
-    with pytest.raises(NotFetched, match="/file/x: "):
-        http.fetch(Source(serve(good()).url), tmp_path / "file" / "x", clock=SteppingClock())
+    with pytest.raises(DownloadFailed, match="/file/x: "):
+        http.fetch(DownloadSource(serve(good()).url), tmp_path / "file" / "x", clock=SteppingClock())
 
 
 def test_proxy_of_the_environment_is_used(
@@ -203,14 +203,14 @@ def test_proxy_of_the_environment_is_used(
     proxy = serve(good())
     monkeypatch.setenv("http_proxy", proxy.url)
     monkeypatch.setenv("no_proxy", "")
-    http.fetch(Source("http://images.example/x.img"), tmp_path / "x", clock=SteppingClock())
+    http.fetch(DownloadSource("http://images.example/x.img"), tmp_path / "x", clock=SteppingClock())
     assert proxy.asked == ["http://images.example/x.img"]
 
 
 def test_text_is_read_unless_it_is_large_or_no_text(serve: Callable[..., Server]) -> None:
     assert http.fetch_text(serve(good(b"abc  x.img\n")).url, clock=SteppingClock()) == "abc  x.img\n"
-    with pytest.raises(NotFetched, match="larger than 100 bytes"):
+    with pytest.raises(DownloadFailed, match="larger than 100 bytes"):
         http.fetch_text(serve(good()).url, max_bytes=100, clock=SteppingClock())
-    with pytest.raises(NotFetched, match="no text") as failed:
+    with pytest.raises(DownloadFailed, match="no text") as failed:
         http.fetch_text(serve(good(b"\xff\xfe")).url, clock=SteppingClock(), setting="K3S_INSTALL_URL")
     assert "K3S_INSTALL_URL" in failed.value.cure

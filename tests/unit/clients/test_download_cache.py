@@ -11,10 +11,10 @@ def test_text_is_kept_as_far_as_that_can_be_done(tmp_path):
     kept = cache(tmp_path / "cache")
     assert kept.text("x") == ""
 
-    kept.keep_text("x", "words")
+    kept.save_text("x", "words")
 
     assert kept.text("x") == "words"
     (tmp_path / "cache" / "y").write_bytes(b"\xff")
     assert kept.text("y") == ""
-    cache(tmp_path / "cache" / "x").keep_text("z", "words")
+    cache(tmp_path / "cache" / "x").save_text("z", "words")
     assert sorted(one.name for one in (tmp_path / "cache").iterdir()) == ["x", "y"]

@@ -14,7 +14,7 @@ from threading import Thread
 import pytest
 
 from homelab.clients import http
-from homelab.clients.http import NotFetched, Source
+from homelab.clients.http import DownloadFailed, DownloadSource
 from support.clock import START, SteppingClock
 
 BODY = b"cloud image " * 100_000
@@ -90,7 +90,9 @@ def serve(monkeypatch: pytest.MonkeyPatch) -> Iterator[Serve]:
 
 def fetched(server: Server, folder: Path, sha256: str | None = DIGEST) -> bytes:
     target = folder / "x.img"
-    assert http.fetch(Source(server.url), target, sha256=sha256, clock=SteppingClock()) == len(target.read_bytes())
+    assert http.fetch(DownloadSource(server.url), target, sha256=sha256, clock=SteppingClock()) == len(
+        target.read_bytes()
+    )
     assert [path.name for path in folder.iterdir()] == ["x.img"]
     return target.read_bytes()
 
@@ -98,7 +100,7 @@ def fetched(server: Server, folder: Path, sha256: str | None = DIGEST) -> bytes:
 def test_only_what_is_missing_is_asked_for_and_progress_counts_all_of_it(serve: Serve, tmp_path: Path) -> None:
     server, seen = serve(half(), rest()), list[tuple[int, int]]()
     http.fetch(
-        Source(server.url),
+        DownloadSource(server.url),
         tmp_path / "x",
         sha256=DIGEST,
         clock=SteppingClock(),
@@ -174,14 +176,16 @@ def test_without_a_checksum_it_is_gone_on_with_as_well(serve: Serve, tmp_path: P
 
 def test_what_came_stays_for_the_next_run_and_is_removed_where_nothing_came(serve: Serve, tmp_path: Path) -> None:
     steps = [half(), *(Step(206, b"", {"Content-Range": f"bytes {HALF}-/"}, 1) for _ in range(3))]
-    with pytest.raises(NotFetched, match="cut off after 0 bytes"):
+    with pytest.raises(DownloadFailed, match="cut off after 0 bytes"):
         fetched(serve(*steps), tmp_path)
     assert [path.name for path in sorted(tmp_path.iterdir())] == [".x.img.part", ".x.img.version"]
     assert (tmp_path / ".x.img.part").read_bytes() == BODY[:HALF]
 
-    with pytest.raises(NotFetched, match="cut off after 0 bytes"):
+    with pytest.raises(DownloadFailed, match="cut off after 0 bytes"):
         http.fetch(
-            Source(serve(*(Step(200, b"", length=9) for _ in range(4))).url), tmp_path / "y", clock=SteppingClock()
+            DownloadSource(serve(*(Step(200, b"", length=9) for _ in range(4))).url),
+            tmp_path / "y",
+            clock=SteppingClock(),
         )
     assert [path.name for path in tmp_path.iterdir() if "y" in path.name] == []
 
@@ -206,24 +210,24 @@ def test_whoever_waited_for_another_run_takes_what_that_one_brought(tmp_path: Pa
     clock.subscribe(bring)
     said: list[str] = []
     url = "http://127.0.0.1:9/x.img"
-    assert http.fetch(Source(url), tmp_path / "x.img", sha256=DIGEST, clock=clock, say=said.append)
+    assert http.fetch(DownloadSource(url), tmp_path / "x.img", sha256=DIGEST, clock=clock, say=said.append)
     assert [path.name for path in tmp_path.iterdir()] == ["x.img"]
     assert said == [f"download of {url}: waiting for another process that does the same"]
 
 
 def test_first_bytes_are_asked_for_alone_and_taken_from_a_server_that_sends_all(serve: Serve) -> None:
     server = serve(Step(206, BODY[:10], {"Content-Range": "bytes 0-9/100"}), Step(200, BODY), Step(404, b""))
-    assert http.first_bytes(server.url, 10) == http.Beginning(BODY[:10], 100)
-    whole = http.first_bytes(server.url, 10)
+    assert http.fetch_prefix(server.url, 10) == http.FilePrefix(BODY[:10], 100)
+    whole = http.fetch_prefix(server.url, 10)
     assert whole.content.startswith(BODY[:10])
     assert whole.total_bytes == len(BODY)
-    with pytest.raises(NotFetched, match="answered 404"):
-        http.first_bytes(server.url, 10)
+    with pytest.raises(DownloadFailed, match="answered 404"):
+        http.fetch_prefix(server.url, 10)
     assert server.asked == [("bytes=0-9", None)] * 3
 
 
 def test_first_bytes_of_a_shorter_file_are_all_of_it(serve: Serve) -> None:
-    assert http.first_bytes(serve(Step(200, b"short")).url, 10) == http.Beginning(b"short", 5)
+    assert http.fetch_prefix(serve(Step(200, b"short")).url, 10) == http.FilePrefix(b"short", 5)
 
 
 @pytest.mark.parametrize(("date", "seconds"), [(DATE, START), ("yesterday", None)])
@@ -238,7 +242,7 @@ def test_older_copies_and_abandoned_halves_are_removed_and_nothing_else(tmp_path
         (tmp_path / name).write_text("x")
     modified_at = (tmp_path / ".22-a.img.part").stat().st_mtime
 
-    http.remove_others(tmp_path / "11-a.img", "[0-9][0-9]-a.img", SteppingClock(modified_at + 80_000))
+    http.remove_other_versions(tmp_path / "11-a.img", "[0-9][0-9]-a.img", SteppingClock(modified_at + 80_000))
     assert {path.name for path in tmp_path.iterdir()} == {*names} - {"22-a.img"}
-    http.remove_others(tmp_path / "11-a.img", "[0-9][0-9]-a.img", SteppingClock(modified_at + 90_000))
+    http.remove_other_versions(tmp_path / "11-a.img", "[0-9][0-9]-a.img", SteppingClock(modified_at + 90_000))
     assert {path.name for path in tmp_path.iterdir()} == {"11-a.img", "33-b.img", "a.img"}

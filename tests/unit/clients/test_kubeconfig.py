@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from homelab.clients.kubeconfig import Access, read_access
+from homelab.clients.kubeconfig import Credentials, read_credentials
 from homelab.errors import HomelabError
 
 CA, CERTIFICATE, KEY = "the CA\n", "a certificate\n", "a key canary\n"
@@ -41,15 +41,15 @@ def written(folder: Path, content: object, name: str = "kubeconfig") -> Path:
     return file
 
 
-def access(*files: Path, hosts: tuple[str, ...] = ()) -> Access:
-    found = read_access(files, hosts)
+def access(*files: Path, hosts: tuple[str, ...] = ()) -> Credentials:
+    found = read_credentials(files, hosts)
     assert found is not None
     return found
 
 
 def refusal(file: Path) -> HomelabError:
     with pytest.raises(HomelabError) as refused:
-        read_access([file], [])
+        read_credentials([file], [])
     assert refused.value.what == f"the kubeconfig {file} is not used"
     assert "KUBECONFIG" in refused.value.cure
     return refused.value
@@ -85,7 +85,7 @@ def test_certificates_may_be_in_files_beside_it(tmp_path: Path) -> None:
 
 
 def test_no_file_is_no_kubeconfig(tmp_path: Path) -> None:
-    assert read_access([tmp_path / "nothing"], []) is None
+    assert read_credentials([tmp_path / "nothing"], []) is None
 
 
 def test_of_several_files_the_first_that_has_a_name_or_a_current_context_counts(tmp_path: Path) -> None:
@@ -163,6 +163,6 @@ def test_of_two_clusters_that_had_the_same_address_the_known_one_counts(tmp_path
     both = {key: [*before[key], *now[key]] for key in ("clusters", "contexts", "users")}
     file = written(tmp_path, {**both, "current-context": "homelab"})
 
-    found = read_access([file], ["192.0.2.10"], lambda authority: authority == CA)
+    found = read_credentials([file], ["192.0.2.10"], lambda authority: authority == CA)
 
     assert found and found.authority_pem == CA

@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.clients.kubeconfig import CONTEXT, with_context
+from homelab.clients.kubeconfig import CONTEXT_NAME, merge_context
 
 URL = "https://192.0.2.1:6443"
 AUTHORITY = "certificate-authority-data"
@@ -50,21 +50,31 @@ def with_user(document, user):
 @pytest.mark.parametrize(
     ("before", "contexts", "current"),
     [
-        ({}, {CONTEXT: OURS}, CONTEXT),
-        (kubeconfig(("work", "a"), current="work"), {"work": theirs("a"), CONTEXT: OURS}, "work"),
-        (kubeconfig(("work", "a"), current="in another file"), {"work": theirs("a"), CONTEXT: OURS}, "in another file"),
-        (kubeconfig(("work", "a")), {"work": theirs("a"), CONTEXT: OURS}, None),
-        (kubeconfig((CONTEXT, "ours"), current=CONTEXT), {CONTEXT: OURS}, CONTEXT),
-        (kubeconfig((CONTEXT, "a"), current=CONTEXT), {CONTEXT: theirs("a"), "homelab-2": OURS}, CONTEXT),
+        ({}, {CONTEXT_NAME: OURS}, CONTEXT_NAME),
+        (kubeconfig(("work", "a"), current="work"), {"work": theirs("a"), CONTEXT_NAME: OURS}, "work"),
         (
-            kubeconfig((CONTEXT, "a"), ("homelab-2", "ours"), current=CONTEXT),
-            {CONTEXT: theirs("a"), "homelab-2": OURS},
-            CONTEXT,
+            kubeconfig(("work", "a"), current="in another file"),
+            {"work": theirs("a"), CONTEXT_NAME: OURS},
+            "in another file",
+        ),
+        (kubeconfig(("work", "a")), {"work": theirs("a"), CONTEXT_NAME: OURS}, None),
+        (kubeconfig((CONTEXT_NAME, "ours"), current=CONTEXT_NAME), {CONTEXT_NAME: OURS}, CONTEXT_NAME),
+        (
+            kubeconfig((CONTEXT_NAME, "a"), current=CONTEXT_NAME),
+            {CONTEXT_NAME: theirs("a"), "homelab-2": OURS},
+            CONTEXT_NAME,
         ),
         (
-            with_user(kubeconfig((CONTEXT, "ours"), current=CONTEXT), {"token": "of a guest", "username": "guest"}),
-            {CONTEXT: ("ours", "https://old:6443", "of a guest"), "homelab-2": OURS},
-            CONTEXT,
+            kubeconfig((CONTEXT_NAME, "a"), ("homelab-2", "ours"), current=CONTEXT_NAME),
+            {CONTEXT_NAME: theirs("a"), "homelab-2": OURS},
+            CONTEXT_NAME,
+        ),
+        (
+            with_user(
+                kubeconfig((CONTEXT_NAME, "ours"), current=CONTEXT_NAME), {"token": "of a guest", "username": "guest"}
+            ),
+            {CONTEXT_NAME: ("ours", "https://old:6443", "of a guest"), "homelab-2": OURS},
+            CONTEXT_NAME,
         ),
     ],
     ids=[
@@ -79,7 +89,7 @@ def with_user(document, user):
     ],
 )
 def test_new_context_takes_no_other_ones_place(tmp_path, before, contexts, current):
-    after = with_context(before, NEW, URL, tmp_path).document
+    after = merge_context(before, NEW, URL, tmp_path).document
 
     assert read(after) == contexts
     assert after.get("current-context") == current
@@ -87,7 +97,7 @@ def test_new_context_takes_no_other_ones_place(tmp_path, before, contexts, curre
 
 def test_name_and_current_context_of_a_file_beside_it_count_too(tmp_path):
     """kubectl takes both from the first file of KUBECONFIG that has them."""
-    after = with_context({}, NEW, URL, tmp_path, [kubeconfig((CONTEXT, "a"), current=CONTEXT)])
+    after = merge_context({}, NEW, URL, tmp_path, [kubeconfig((CONTEXT_NAME, "a"), current=CONTEXT_NAME)])
 
     assert read(after.document) == {"homelab-2": OURS}
     assert "current-context" not in after.document
@@ -96,4 +106,4 @@ def test_name_and_current_context_of_a_file_beside_it_count_too(tmp_path):
 def test_what_this_program_does_not_know_stays(tmp_path):
     before = {**kubeconfig(("work", "a")), "preferences": {"colors": True}}
 
-    assert with_context(before, NEW, URL, tmp_path).document["preferences"] == {"colors": True}
+    assert merge_context(before, NEW, URL, tmp_path).document["preferences"] == {"colors": True}

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from homelab.clients import kubernetes
-from homelab.clients.kubeconfig import Access
+from homelab.clients.kubeconfig import Credentials
 from homelab.clients.kubernetes import KubernetesApi, UntrustedServer
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
 from homelab.model.settings import Secret
@@ -28,8 +28,8 @@ def url(server: HttpsServer) -> str:
     return f"https://127.0.0.1:{server.port}"
 
 
-def with_token(server: HttpsServer) -> Access:
-    return Access(Path("kubeconfig"), server.ca_bundle.read_text(), token=Secret("canary"))
+def with_token(server: HttpsServer) -> Credentials:
+    return Credentials(Path("kubeconfig"), server.ca_bundle.read_text(), token=Secret("canary"))
 
 
 def test_server_of_the_cluster_is_asked_with_the_token_over_one_connection(tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_server_of_the_cluster_is_asked_with_the_token_over_one_connection(tmp_p
 
 
 def test_server_of_another_cluster_is_asked_nothing(tmp_path: Path) -> None:
-    other = Access(Path("kubeconfig"), cluster_authority().certificate_pem.decode(), token=Secret("canary"))
+    other = Credentials(Path("kubeconfig"), cluster_authority().certificate_pem.decode(), token=Secret("canary"))
 
     with https_server(tmp_path, ok) as server, pytest.raises(UntrustedServer) as refused:
         KubernetesApi(other).get(url(server), PATH)
@@ -54,7 +54,7 @@ def test_server_of_another_cluster_is_asked_nothing(tmp_path: Path) -> None:
 def test_server_whose_certificate_is_from_a_public_authority_is_asked_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    other = Access(Path("kubeconfig"), cluster_authority().certificate_pem.decode(), token=Secret("canary"))
+    other = Credentials(Path("kubeconfig"), cluster_authority().certificate_pem.decode(), token=Secret("canary"))
 
     with https_server(tmp_path, ok) as server, pytest.raises(UntrustedServer):
         monkeypatch.setenv("SSL_CERT_FILE", str(server.ca_bundle))
@@ -99,7 +99,7 @@ def test_certificate_and_key_lie_in_no_file_afterwards(tmp_path: Path, monkeypat
     certificate, key = (path.read_text() for path in issued.write(tmp_path, "me"))
 
     with https_server(tmp_path, ok) as server:
-        access = Access(Path("kubeconfig"), server.ca_bundle.read_text(), certificate, Secret(key))
+        access = Credentials(Path("kubeconfig"), server.ca_bundle.read_text(), certificate, Secret(key))
         KubernetesApi(access).get(url(server), PATH)
 
     assert list(place.iterdir()) == []
@@ -120,9 +120,9 @@ def test_what_tls_cannot_read_is_said_and_no_passphrase_is_asked_for(tmp_path: P
     authority = cluster_authority().certificate_pem.decode()
 
     for access in (
-        Access(Path("kubeconfig"), "no certificate", token=Secret("canary")),
-        Access(Path("kubeconfig"), authority, "no certificate", Secret("no key")),
-        Access(Path("kubeconfig"), authority, certificate, Secret(locked_key())),
+        Credentials(Path("kubeconfig"), "no certificate", token=Secret("canary")),
+        Credentials(Path("kubeconfig"), authority, "no certificate", Secret("no key")),
+        Credentials(Path("kubeconfig"), authority, certificate, Secret(locked_key())),
     ):
         with pytest.raises(HomelabError) as refused:
             KubernetesApi(access).get("https://127.0.0.1:1", PATH)

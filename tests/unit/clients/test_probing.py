@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from homelab.clients.tcp_probe import Probes
+from homelab.clients.tcp_probe import TcpProber
 
 
 def test_dead_first_address_of_a_name_does_not_hide_the_second(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -22,7 +22,7 @@ def test_dead_first_address_of_a_name_does_not_hide_the_second(monkeypatch: pyte
             return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, 0)) for address in ("127.0.0.2", "127.0.0.3")]
 
         monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
-        probes = Probes()
+        probes = TcpProber()
         probes.start([("pve", port)])
 
         assert probes.wait_until(probes.all_done)
@@ -32,7 +32,7 @@ def test_dead_first_address_of_a_name_does_not_hide_the_second(monkeypatch: pyte
 def test_name_server_that_does_not_answer_is_not_a_node_that_is_off(monkeypatch: pytest.MonkeyPatch) -> None:
     is_over = threading.Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_words, **_options: is_over.wait(60) and [])
-    probes = Probes(timeout_s=0.1)
+    probes = TcpProber(timeout_s=0.1)
 
     probes.start([("pve", 8006)])
 
@@ -44,7 +44,7 @@ def test_name_server_that_does_not_answer_is_not_a_node_that_is_off(monkeypatch:
 
 def test_time_limit_begins_anew_with_further_addresses() -> None:
     with socket.create_server(("127.0.0.1", 0)) as alive:
-        probes = Probes(timeout_s=0.5)
+        probes = TcpProber(timeout_s=0.5)
         probes._started_at -= 10  # somebody has compared a host key meanwhile
         probes.start([("127.0.0.1", alive.getsockname()[1])])
 

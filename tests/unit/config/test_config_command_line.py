@@ -28,7 +28,7 @@ def refused(*nodes: str, replaced: tuple[str, ...] = (), forced: tuple[str, ...]
 
 def test_nothing_asked_means_all_nodes_and_no_replacement() -> None:
     assert request() == Request()
-    assert all(request().is_worked_on(number) for number in (1, 2, 3))
+    assert all(request().includes_vm(number) for number in (1, 2, 3))
 
 
 def test_nobody_watching_is_passed_on() -> None:
@@ -44,7 +44,7 @@ def test_a_node_goes_by_its_name_or_address_even_if_its_keys_are_wrong(name: str
     only_this = request(name)
 
     assert only_this == Request(only=frozenset({number}))
-    assert [one for one in (1, 2, 3, 4) if only_this.is_worked_on(one)] == [number]
+    assert [one for one in (1, 2, 3, 4) if only_this.includes_vm(one)] == [number]
 
 
 def test_what_is_to_be_replaced_goes_by_its_own_name_too_and_force_is_replacing() -> None:

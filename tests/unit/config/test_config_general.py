@@ -9,7 +9,7 @@ import certifi
 import pytest
 
 from homelab.config import files
-from homelab.config.build import Texts, build
+from homelab.config.build import RawValues, build
 from homelab.errors import ConfigError, Problem
 from homelab.model.settings import Config, SigningKey, StoppedVm, Via
 
@@ -29,7 +29,7 @@ def home(tmp_path, monkeypatch):
 
 
 def read(via: Via = Via.AUTO, **more: str) -> Config:
-    return build(Texts(BASE | more), via)
+    return build(RawValues(BASE | more), via)
 
 
 def problem(**more: str) -> Problem:

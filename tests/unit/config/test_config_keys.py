@@ -7,7 +7,7 @@ from typing import get_args, get_origin, get_type_hints
 import certifi
 import pytest
 
-from homelab.config.build import Texts, build
+from homelab.config.build import RawValues, build
 from homelab.config.keys import KEYS
 from homelab.model.settings import Via
 
@@ -113,9 +113,9 @@ def with_other_value(key):
 
 @pytest.mark.parametrize("key", KEYS, ids=lambda key: key.name)
 def test_key_changes_the_settings_and_fills_its_field_with_the_right_type(key):
-    settings = build(Texts(SHORTEST | with_other_value(key)), Via.AUTO)
+    settings = build(RawValues(SHORTEST | with_other_value(key)), Via.AUTO)
 
-    assert settings != build(Texts(SHORTEST), Via.AUTO)
+    assert settings != build(RawValues(SHORTEST), Via.AUTO)
     assert of_another_type(settings) == []
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.config.build import Texts, build
+from homelab.config.build import RawValues, build
 from homelab.errors import ConfigError
 from homelab.model.settings import Config, Role, Via
 
@@ -19,7 +19,7 @@ def home(monkeypatch):
 
 def read(*parts: dict[str, str]) -> Config:
     values = {key: value for part in (TOKEN, *parts) for key, value in part.items()}
-    return build(Texts(values), Via.AUTO)
+    return build(RawValues(values), Via.AUTO)
 
 
 def refused(*parts: dict[str, str]) -> list[str]:

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.config import load
-from homelab.config.build import Texts, build
+from homelab.config.build import RawValues, build
 from homelab.config.keys import GENERAL_KEYS, NODE_KEYS
 from homelab.errors import ConfigError
 from homelab.model.settings import Config, Via
@@ -42,7 +42,7 @@ def has_cures(error: ConfigError) -> bool:
 
 def outcome(values: dict[str, str]) -> Config | ConfigError:
     try:
-        return build(Texts(values), Via.AUTO)
+        return build(RawValues(values), Via.AUTO)
     except ConfigError as error:
         return error
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from homelab.config.build import Texts, build
+from homelab.config.build import RawValues, build
 from homelab.config.keys import GENERAL_KEYS, NODE_KEYS
 from homelab.errors import ConfigError
 from homelab.model.settings import ApiToken, Secret, Via
@@ -28,7 +28,7 @@ def home(monkeypatch):
 def everything_said(values: dict[str, str]) -> str:
     """All texts that a person or a log could get to see of these values."""
     try:
-        config = build(Texts(values), Via.AUTO)
+        config = build(RawValues(values), Via.AUTO)
     except ConfigError as error:
         return repr((error, error.problems, str(error), error.cure))
     return repr((config.warnings, config.dropped, config.api, config.guest.password))
@@ -64,7 +64,7 @@ def test_password_with_a_control_character_is_named_and_not_shown() -> None:
 
 def test_good_configuration_has_no_secret_in_its_repr() -> None:
     values = NODES | {"API_TOKEN": TOKEN, "CLOUD_PASSWORD": "hunter2-canary", "MAAS_API_KEY": "third-canary"}
-    config = build(Texts(values), Via.AUTO)
+    config = build(RawValues(values), Via.AUTO)
     assert "canary" not in repr(config)
     assert "canary" not in str(config)
 

@@ -46,7 +46,7 @@ class Cluster:
 
     def granted(self, path, *, node=""):
         assert node
-        needed = (*privileges.NEEDS, *privileges.OF_CPU_MODEL)
+        needed = (*privileges.REQUIRED_PRIVILEGES, *privileges.CPU_MODEL_PRIVILEGES)
         held = {name for need in needed for name in need.privileges}
         return {**dict.fromkeys(held - self.lacks.get(path, set()), 1), **self.more.get(path, {})}
 
@@ -76,10 +76,10 @@ def told(cluster, wanted=WANTED):
 
 @pytest.mark.parametrize("release", ["8.4", "9.2"])
 def test_every_single_privilege_that_is_missing_is_named_and_nothing_else(release):
-    for need in privileges.needs(WANTED, privileges.major_of(release)):
+    for need in privileges.list_required_privileges(WANTED, privileges.parse_major_version(release)):
         judgement = judged(Cluster({need.path: set(need.privileges)}, release))
         problem = judgement.problem or judgement.warning
-        assert problem.why.split("; without")[0] == f"{need.privilege} on {need.lasting_path}"
+        assert problem.why.split("; without")[0] == f"{need.privilege} on {need.grant_path}"
         assert judgement.hidden == {need.path}
 
 
@@ -88,18 +88,26 @@ def test_every_single_privilege_that_is_missing_is_named_and_nothing_else(releas
     [(8, ["VM.Monitor"]), (9, ["VM.GuestAgent.Audit", "VM.GuestAgent.FileRead"])],
 )
 def test_the_guest_agents_privileges_are_those_of_the_release(major, agent):
-    assert [need.privilege for need in privileges.needs(WANTED, major) if need.without == privileges.UNASKED] == agent
+    assert [
+        need.privilege
+        for need in privileges.list_required_privileges(WANTED, major)
+        if need.without == privileges.NO_AGENT_ACCESS
+    ] == agent
 
 
 @pytest.mark.parametrize(("release", "major"), [("8.2", 8), ("8.4", 8), ("9.2", 9), ("10.0", 10), ("", 9)])
 def test_names_go_by_the_major_release_and_newer_ones_are_taken_for_the_newest(release, major):
-    assert privileges.major_of(release) == major
-    assert privileges.needs(WANTED, max(major, 9)) == privileges.needs(WANTED, 9)
+    assert privileges.parse_major_version(release) == major
+    assert privileges.list_required_privileges(WANTED, max(major, 9)) == privileges.list_required_privileges(WANTED, 9)
 
 
 def test_without_a_join_nobody_asks_a_guest_agent():
     alone = replace(WANTED, is_join_wanted=False)
-    assert {need.without for need in privileges.needs(alone, 9)} == {"", privileges.BY_ROOT, privileges.UNNOTICED}
+    assert {need.without for need in privileges.list_required_privileges(alone, 9)} == {
+        "",
+        privileges.IMAGE_COPIED_BY_ROOT,
+        privileges.NO_CLUSTER_LOCK,
+    }
     assert alone.new_tags == {"homelab", "homelab-unfinished"}
 
 
@@ -114,7 +122,7 @@ def test_token_with_everything_may_make_the_vm():
 
 
 def test_root_over_ssh_is_not_asked_for_privileges():
-    nothing = {need.path: set(need.privileges) for need in privileges.needs(WANTED, 9)}
+    nothing = {need.path: set(need.privileges) for need in privileges.list_required_privileges(WANTED, 9)}
     assert judged(Cluster(nothing, is_ssh=True)) == privileges.PrivilegeCheck()
     assert judged(Cluster(nothing), token=None) == privileges.PrivilegeCheck()
 
@@ -140,7 +148,7 @@ def test_what_the_run_goes_without_is_told_and_does_not_stop_it():
     judgement = judged(Cluster({"/pool/homelab-run": {"Pool.Allocate", "Pool.Audit"}}))
 
     assert judgement.problem is None
-    assert judgement.warning.why == f"Pool.Allocate, Pool.Audit on /pool; without them {privileges.UNNOTICED}"
+    assert judgement.warning.why == f"Pool.Allocate, Pool.Audit on /pool; without them {privileges.NO_CLUSTER_LOCK}"
     assert judgement.warning.cure == RECIPE
 
 
@@ -152,14 +160,14 @@ def test_what_is_granted_on_the_zone_of_a_vnet_is_not_judged():
 
 
 def test_vlan_has_permissions_of_its_own_below_its_bridge():
-    needed = privileges.needs(WANTED._replace(bridges=("vmbr0,tag=40",)), 9)
+    needed = privileges.list_required_privileges(WANTED._replace(bridges=("vmbr0,tag=40",)), 9)
     assert [need.path for need in needed if need.privilege == "SDN.Use"] == ["/sdn/zones/localnetwork/vmbr0/40"]
 
 
 def test_root_over_ssh_brings_the_image_where_the_token_may_not():
     lacks = {"/storage/local": {"Datastore.AllocateTemplate"}}
     assert judged(Cluster(lacks, ssh=None)).problem is None
-    assert judged(Cluster(lacks, ssh=None)).warning.why.endswith(f"without them {privileges.BY_ROOT}")
+    assert judged(Cluster(lacks, ssh=None)).warning.why.endswith(f"without them {privileges.IMAGE_COPIED_BY_ROOT}")
     assert told(Cluster(lacks, ssh=TimedOut("SSH to node pve1", "no answer in time")))[0].endswith("on /storage/local")
 
 
@@ -228,13 +236,13 @@ def test_token_that_may_not_see_the_cluster_is_told_all_that_it_lacks_for_the_no
         "/sdn/zones/localnetwork/vmbr9": {"SDN.Use"},
     }
 
-    refused = privileges.all_missing(Cluster(lacks), config, FORBIDDEN)
+    refused = privileges.missing_privileges_error(Cluster(lacks), config, FORBIDDEN)
 
     assert refused.why == (
         "Sys.Audit on /; Datastore.AllocateSpace on /storage/tank; SDN.Use on /sdn/zones/localnetwork/vmbr9"
     )
     assert (refused.cure, refused.status) == (RECIPE, 403)
-    assert privileges.all_missing(Cluster(), config, FORBIDDEN) is FORBIDDEN
+    assert privileges.missing_privileges_error(Cluster(), config, FORBIDDEN) is FORBIDDEN
 
 
 @pytest.mark.parametrize(
@@ -261,4 +269,4 @@ def test_the_image_goes_to_the_storage_that_the_configuration_means(shown, hidde
     cluster = Cluster(ssh=NO_SSH if hidden is None else None, storages_are=states({**shown, **(hidden or {})}))
     node = replace(NODE, image_storage=configured, storage=preferred)
 
-    assert privileges.image_storage(cluster, node, states(shown)) == chosen
+    assert privileges.choose_image_storage(cluster, node, states(shown)) == chosen

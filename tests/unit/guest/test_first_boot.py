@@ -31,7 +31,7 @@ SCRIPT = "('scripts_user', RuntimeError('Runparts: 1 failures'))"
     ],
 )
 def test_troubles_are_told_without_the_document_around_them_and_deprecations_are_none(said, told):
-    assert cloud_init.cloud_init_errors(json.dumps(said, indent=2)) == told
+    assert cloud_init.describe_errors(json.dumps(said, indent=2)) == told
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_troubles_are_told_without_the_document_around_them_and_deprecations_are
     ],
 )
 def test_state_and_stage_are_read_from_json_and_from_plain_words(text, state, progress):
-    assert (cloud_init.cloud_init_state(text), cloud_init.cloud_init_progress(text)) == (state, progress)
+    assert (cloud_init.parse_status(text), cloud_init.describe_progress(text)) == (state, progress)
 
 
 def waited_for(respond):

@@ -3,8 +3,8 @@
 import pytest
 
 from homelab.clients.proxmox.parsers import AgentInterface
-from homelab.clients.proxmox.queries import interfaces_in
-from homelab.guest.address import address_of, link_local_address
+from homelab.clients.proxmox.queries import parse_interfaces
+from homelab.guest.address import find_routable_address, link_local_address
 from unit.builders import vm
 
 MAC, OTHER = "BC:24:11:B5:99:B2", "BC:24:11:00:00:02"
@@ -29,7 +29,7 @@ def test_agent_shows_addresses_of_other_cards_and_of_nobody_elses_use():
         AgentInterface("eth1", OTHER, ("192.0.2.8",)),
         AgentInterface("eth0", MAC.lower(), ("fe80::1", "2001:db8::7", "169.254.0.1", "192.0.2.7")),
     )
-    assert (address_of(cards, MAC), address_of(cards[:1], MAC)) == ("192.0.2.7", "")
+    assert (find_routable_address(cards, MAC), find_routable_address(cards[:1], MAC)) == ("192.0.2.7", "")
 
 
 def test_what_ip_prints_of_a_machine_is_read():
@@ -39,7 +39,7 @@ def test_what_ip_prints_of_a_machine_is_read():
         {"family":"inet","local":"192.0.2.7","prefixlen":24,"scope":"global","dynamic":true,"label":"eth0"}]},
       {"ifindex":3,"ifname":"tun0","link_type":"none","addr_info":[]}]"""
 
-    assert interfaces_in(printed) == (
+    assert parse_interfaces(printed) == (
         AgentInterface("lo", "00:00:00:00:00:00", ("127.0.0.1",)),
         AgentInterface("eth0", MAC, ("192.0.2.7",)),
         AgentInterface("tun0", "", ()),
@@ -48,4 +48,4 @@ def test_what_ip_prints_of_a_machine_is_read():
 
 @pytest.mark.parametrize("odd", ["", "1: lo: <LOOPBACK,UP>", "{}", "[1]", '[{"ifname": "eth0"}]', "null"])
 def test_what_ip_does_not_print_is_no_interface(odd):
-    assert interfaces_in(odd) == ()
+    assert parse_interfaces(odd) == ()

@@ -11,9 +11,9 @@ import yaml
 
 from homelab.guest.files import k3s_files
 from homelab.guest.files.k3s_files import CONFIG, REGISTRIES, Disk
-from homelab.guest.fstab import DATA
+from homelab.guest.fstab import DATA_MOUNT
 from homelab.guest.user_data.system_files import K3S_FILES
-from homelab.planning.data_disk import FOLDERS
+from homelab.planning.data_disk import MOUNTED_DIRS
 
 UNIT = "/etc/systemd/system/k3s.service"
 DPKG_LIST = "/var/lib/dpkg/info/some.list"
@@ -179,9 +179,9 @@ def test_deleted_unit_stays_in_the_archive(root: Path) -> None:
 
 
 def test_files_for_guests_know_the_layout_of_the_data_disk() -> None:
-    assert k3s_files.DATA == DATA
-    assert set(FOLDERS) <= set(k3s_files.PRESERVED_ELSEWHERE)
-    assert f"RequiresMountsFor={DATA} {' '.join(FOLDERS)}\n" in K3S_FILES[f"{UNIT}.d/homelab-data.conf"]
+    assert k3s_files.DATA == DATA_MOUNT
+    assert set(MOUNTED_DIRS) <= set(k3s_files.PRESERVED_ELSEWHERE)
+    assert f"RequiresMountsFor={DATA_MOUNT} {' '.join(MOUNTED_DIRS)}\n" in K3S_FILES[f"{UNIT}.d/homelab-data.conf"]
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")

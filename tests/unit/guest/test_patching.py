@@ -31,7 +31,7 @@ def test_source_that_does_not_answer_keeps_no_other_update_away():
     said = []
     shell = answering(done(HIT, DEAD_SOURCE), done(NOTHING))
 
-    assert os_update.patch(shell, SteppingClock(), said.append) == (False, False)
+    assert os_update.install_updates(shell, SteppingClock(), said.append) == (False, False)
     assert any(
         "not all sources of packages answer: Failed to fetch https://download.example.org" in one for one in said
     )
@@ -41,7 +41,7 @@ def test_updates_that_cannot_be_installed_are_told_with_apts_reason():
     shell = answering(done(HIT), done(stderr=FULL, exit_code=100))
 
     with pytest.raises(HomelabError, match="updates cannot be installed: You don't have enough free space") as failed:
-        os_update.patch(shell, SteppingClock(), lambda _: None)
+        os_update.install_updates(shell, SteppingClock(), lambda _: None)
     assert failed.value.cure == "look at it: ssh root@192.168.4.212 'df -h / /boot; sudo apt-get check'; then run again"
 
 
@@ -49,7 +49,7 @@ def test_answer_that_is_none_does_not_mean_that_no_reboot_is_needed():
     shell = answering(done(HIT), done(NOTHING), done(stderr="sudo: a password is required\n", exit_code=1))
 
     with pytest.raises(HomelabError, match="whether it needs a reboot is unknown: sudo: a password is required"):
-        os_update.patch(shell, SteppingClock(), lambda _: None)
+        os_update.install_updates(shell, SteppingClock(), lambda _: None)
 
 
 def test_connection_that_ends_with_the_system_is_no_failed_reboot():

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from homelab.model import Member, Verdict, VmRow
+from homelab.model import ProxmoxHost, Verdict, VmRow
 from support.changes import replace
 from unit.builders import STOPPED, node_config, vm
 from unit.observing import NO_ANSWER, QUORATE, observed
@@ -28,7 +28,7 @@ def test_without_quorum_no_vm_is_absent() -> None:
 
 def test_on_a_node_that_the_cluster_has_lost_no_vm_is_absent() -> None:
     """It may have been installed anew: a VM made there would keep it from joining the cluster again."""
-    members = (Member("pve1", "192.0.2.1", is_online=False, is_local=False),)
+    members = (ProxmoxHost("pve1", "192.0.2.1", is_online=False, is_local=False),)
 
     found = observed(ProxmoxReads(), cluster=replace(QUORATE, members=members))
 

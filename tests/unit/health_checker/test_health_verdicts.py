@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from homelab.context.cluster_lock import RunMarker
+from homelab.context.cluster_lock import ClusterLock
 from homelab.errors import Problem
 from homelab.health_checker.checker import why_not_member
 from homelab.model import ClusterStatus, K3sFacts, Verdict
@@ -400,7 +400,7 @@ def test_a_locked_vm_that_does_not_run_is_unknown(power: Mapping[str, Any]) -> N
 
 def test_the_pools_that_can_be_seen_are_noted(monkeypatch: pytest.MonkeyPatch) -> None:
     noticed: list[frozenset[str]] = []
-    monkeypatch.setattr(RunMarker, "note_pools", lambda _, pools: noticed.append(pools))
+    monkeypatch.setattr(ClusterLock, "note_pools", lambda _, pools: noticed.append(pools))
     reads = ProxmoxReads([vm()], pools=frozenset({"homelab-run"}))
     observe(reads, node_config())
     assert noticed == [{"homelab-run"}]

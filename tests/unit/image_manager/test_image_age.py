@@ -8,11 +8,11 @@ from typing import Any, cast
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.image_storage import checksum_in
-from homelab.clients.proxmox.transport import Place
+from homelab.clients.proxmox.image_storage import parse_version_checksum
+from homelab.clients.proxmox.transport import StorageLocation
 from homelab.errors import Unreachable
 from homelab.image_manager import manager
-from homelab.image_manager.source import progress_of
+from homelab.image_manager.source import create_progress_callback
 from homelab.model import KnownImage, VolumeRow
 from support.clock import SteppingClock
 from unit.recorded import noted, record_in
@@ -36,7 +36,7 @@ NOW = 1_790_446_992.0 + 12 * DAY_S
 def test_what_is_published_now_is_compared_with_what_a_vm_was_made_from(
     made_from: KnownImage, published: KnownImage, said: str
 ) -> None:
-    assert manager.image_age(made_from, published) == said
+    assert manager.describe_image_age(made_from, published) == said
 
 
 def test_notes_keep_the_image_beside_what_a_person_wrote_and_the_last_replacement() -> None:
@@ -54,7 +54,7 @@ def test_notes_keep_the_image_beside_what_a_person_wrote_and_the_last_replacemen
     assert noted(notes, replaced_at=1_770_000_000).startswith("rack 2\n\nhomelab: image 6a81")
 
 
-PLACE = Place("local", "import", "noble-server-6a81c37564db.qcow2", is_shared=False)
+PLACE = StorageLocation("local", "import", "noble-server-6a81c37564db.qcow2", is_shared=False)
 AGED = "local:import/noble-server-0123456789ab.qcow2"
 
 
@@ -71,7 +71,7 @@ AGED = "local:import/noble-server-0123456789ab.qcow2"
     ],
 )
 def test_an_image_of_before_has_the_same_name_with_another_checksum(volume: str, checksum: str) -> None:
-    assert checksum_in(volume, PLACE) == checksum
+    assert parse_version_checksum(volume, PLACE) == checksum
 
 
 @dataclass
@@ -97,7 +97,7 @@ class Node:
     def file_sha256(self, _node: str, _path: str) -> str:
         return self.sha256
 
-    def free_volume(self, _node: str, volume: str) -> None:
+    def delete_volume(self, _node: str, volume: str) -> None:
         self.freed.append(volume)
 
 
@@ -114,13 +114,13 @@ class Node:
 def test_an_image_of_before_is_removed_when_it_is_ours_and_nobody_names_it(
     node: Node, removed: tuple[str, ...]
 ) -> None:
-    assert manager.remove_older(cast(Proxmox, node), "pve1", PLACE) == removed
+    assert manager.remove_older_images(cast(Proxmox, node), "pve1", PLACE) == removed
     assert tuple(node.freed) == removed
 
 
 def test_a_long_transfer_tells_how_far_it_is_every_ten_seconds_and_a_short_one_nothing() -> None:
     said, clock = list[str](), SteppingClock()
-    tell = progress_of("download of noble.img", said.append, clock)
+    tell = create_progress_callback("download of noble.img", said.append, clock)
     tell(1 << 20, 600 << 20)
     assert said == []
     clock.sleep(10)

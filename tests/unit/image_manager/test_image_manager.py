@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from homelab.clients.http import Beginning, NotFetched, TemporaryFailure
-from homelab.clients.proxmox.transport import Place, Upload
+from homelab.clients.http import DownloadFailed, FilePrefix, TemporaryDownloadFailure
+from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.errors import NodeFailed, Refused
 from homelab.image_manager import ImageManager
 from homelab.model import MIB, Action, Plan, StorageState, VolumeRow
@@ -50,10 +50,10 @@ class Storages:
     def storage_content(self, *_: str, **__: Any) -> tuple[VolumeRow, ...]:
         return self.there
 
-    def reaches(self, _node: str, _url: str) -> bool:
+    def can_reach_url(self, _node: str, _url: str) -> bool:
         return True
 
-    def download_url(self, node: str, _place: Place, _url: str, _sha256: str) -> None:
+    def download_url(self, node: str, _place: StorageLocation, _url: str, _sha256: str) -> None:
         if node == "by-ssh":
             raise Refused("download", "no way to the mirror", status=500)
         self.brought.append(node)
@@ -73,11 +73,11 @@ def source(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """An image server that has what the image's name says; nothing has been downloaded yet."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
-    def first_bytes(url: str, count: int) -> Beginning:
+    def first_bytes(url: str, count: int) -> FilePrefix:
         head = bytes(510) + b"\x55\xaa" if url.endswith(".raw") else b"QFI\xfb".ljust(count, b"\0")
-        return Beginning(head, 600 * MIB)
+        return FilePrefix(head, 600 * MIB)
 
-    monkeypatch.setattr("homelab.clients.http.first_bytes", first_bytes)
+    monkeypatch.setattr("homelab.clients.http.fetch_prefix", first_bytes)
 
 
 def manager(pve: Storages, name: str = "noble.img") -> ImageManager:
@@ -164,9 +164,9 @@ def test_image_needs_room_only_where_it_is_not_yet(monkeypatch: pytest.MonkeyPat
     full.there = (VolumeRow("local:import/noble-abababababab.qcow2", "import", 600 * MIB, None),)
     checked_place(full)
     full.there = ()
-    monkeypatch.setattr("homelab.clients.http.first_bytes", _not_reached)
+    monkeypatch.setattr("homelab.clients.http.fetch_prefix", _not_reached)
     checked_place(full)
-    monkeypatch.setattr("homelab.clients.http.first_bytes", _no_file)
+    monkeypatch.setattr("homelab.clients.http.fetch_prefix", _no_file)
     with pytest.raises(NodeFailed, match="the server answered 404 Not Found"):
         checked_place(full)
 
@@ -177,17 +177,17 @@ def checked_place(pve: Storages) -> None:
     images.check_place(BY_API, pve.storages(BY_API.name))
 
 
-def _not_reached(url: str, _count: int) -> Beginning:
-    raise TemporaryFailure(f"download of {url}", "no connection", "run again")
+def _not_reached(url: str, _count: int) -> FilePrefix:
+    raise TemporaryDownloadFailure(f"download of {url}", "no connection", "run again")
 
 
-def _no_file(url: str, _count: int) -> Beginning:
-    raise NotFetched(f"download of {url}", "the server answered 404 Not Found", "correct ISO_URL")
+def _no_file(url: str, _count: int) -> FilePrefix:
+    raise DownloadFailed(f"download of {url}", "the server answered 404 Not Found", "correct ISO_URL")
 
 
 def test_source_that_fails_stops_nobody_who_has_the_image(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("homelab.clients.http.first_bytes", _no_file)
-    monkeypatch.setattr("homelab.image_manager.source.published_checksum", _unpublished)
+    monkeypatch.setattr("homelab.clients.http.fetch_prefix", _no_file)
+    monkeypatch.setattr("homelab.image_manager.source.fetch_published_checksum", _unpublished)
     kept = Plan((node_plan(Action.KEEP),), facts().k3s)
 
     assert manager(Storages()).size_bytes() == 0
@@ -195,4 +195,4 @@ def test_source_that_fails_stops_nobody_who_has_the_image(monkeypatch: pytest.Mo
 
 
 def _unpublished(*_: object) -> None:
-    raise NotFetched("download of SHA256SUMS", "the server answered 404 Not Found", "correct ISO_URL")
+    raise DownloadFailed("download of SHA256SUMS", "the server answered 404 Not Found", "correct ISO_URL")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from homelab.clients import http
-from homelab.clients.http import NotFetched, Small, TemporaryFailure
+from homelab.clients.http import DownloadFailed, SmallFile, TemporaryDownloadFailure
 from homelab.errors import HomelabError
 from homelab.image_manager import source
 from homelab.image_manager.source import ImageSource
@@ -36,11 +36,11 @@ def publish(monkeypatch: pytest.MonkeyPatch) -> Callable[[Mapping[str, bytes]], 
     def served(files: Mapping[str, bytes]) -> list[str]:
         asked: list[str] = []
 
-        def fetch_small(url: str, **_: object) -> Small:
+        def fetch_small(url: str, **_: object) -> SmallFile:
             asked.append(url)
             if url not in files:
-                raise NotFetched(f"download of {url}", "the server answered 404 Not Found", "set ISO_URL")
-            return Small(files[url], 1_750_000_000.0)
+                raise DownloadFailed(f"download of {url}", "the server answered 404 Not Found", "set ISO_URL")
+            return SmallFile(files[url], 1_750_000_000.0)
 
         monkeypatch.setattr(http, "fetch_small", fetch_small)
         return asked
@@ -53,7 +53,7 @@ def test_ubuntu_s_list_as_it_was_published_names_the_default_image(
 ) -> None:
     files = {f"{FOLDER}/{name}": (UBUNTU / name).read_bytes() for name in ("SHA256SUMS", "SHA256SUMS.gpg")}
     asked = publish(files)
-    assert source.published_checksum(DEFAULT, SteppingClock()) == KnownImage(NOBLE, SIGNED_AT)
+    assert source.fetch_published_checksum(DEFAULT, SteppingClock()) == KnownImage(NOBLE, SIGNED_AT)
     assert asked == list(files)
 
 
@@ -73,7 +73,7 @@ def test_a_list_of_one_s_own_choice_is_believed_as_its_https_server_is(
 ) -> None:
     image = replace(CONFIG.image, url="https://a.example/disk.img", sums_url="https://b.example/CHECKSUM")
     asked = publish({"https://b.example/CHECKSUM": f"{'0' * 64}  disk.img.xz\n{line.format(sum='AB' * 32)}\n".encode()})
-    assert source.published_checksum(image, SteppingClock()) == KnownImage("ab" * 32, 1_750_000_000.0)
+    assert source.fetch_published_checksum(image, SteppingClock()) == KnownImage("ab" * 32, 1_750_000_000.0)
     assert asked == ["https://b.example/CHECKSUM"]
 
 
@@ -90,7 +90,7 @@ def test_where_nothing_vouches_for_the_image_what_would_is_named(
 ) -> None:
     publish({f"{FOLDER}/SUMS": b"nothing\n" + b"0" * 63 + b" *noble-server-cloudimg-amd64.img\n"})
     with pytest.raises(HomelabError, match=said) as refused:
-        source.published_checksum(image, SteppingClock())
+        source.fetch_published_checksum(image, SteppingClock())
     assert cure in refused.value.cure
 
 
@@ -109,13 +109,13 @@ def test_where_nothing_vouches_for_the_image_what_would_is_named(
     ],
 )
 def test_a_file_is_known_by_its_first_bytes(head: bytes, name: str, flaw: str) -> None:
-    found = source.why_unusable(head, name, goes_by_name=True)
+    found = source.why_unusable(head, name, is_format_from_name=True)
     assert found.startswith(flaw) if flaw else found == ""
 
 
 @pytest.mark.parametrize("head", [QCOW2, RAW])
 def test_where_the_name_does_not_count_any_disk_will_do(head: bytes) -> None:
-    assert source.why_unusable(head, "x.img", goes_by_name=False) == ""
+    assert source.why_unusable(head, "x.img", is_format_from_name=False) == ""
 
 
 def test_a_source_that_cannot_be_looked_at_from_here_is_left_to_the_nodes(
@@ -125,21 +125,21 @@ def test_a_source_that_cannot_be_looked_at_from_here_is_left_to_the_nodes(
 
     def first_bytes(url: str, _count: int) -> bytes:
         looks.append(url)
-        raise TemporaryFailure(f"download of {url}", "no connection", "run again")
+        raise TemporaryDownloadFailure(f"download of {url}", "no connection", "run again")
 
-    monkeypatch.setattr(http, "first_bytes", first_bytes)
+    monkeypatch.setattr(http, "fetch_prefix", first_bytes)
     origin = ImageSource(replace(DEFAULT, sha256=NOBLE), tmp_path, SteppingClock(), lambda _: None)
-    origin.check_kind("x.qcow2")
-    origin.check_kind("x.img")
+    origin.check_format("x.qcow2")
+    origin.check_format("x.img")
     assert len(looks) == 1
 
 
 def test_a_source_that_has_failed_has_failed_for_all_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(http, "first_bytes", lambda *_: http.Beginning(ISO, len(ISO)))
+    monkeypatch.setattr(http, "fetch_prefix", lambda *_: http.FilePrefix(ISO, len(ISO)))
     origin = ImageSource(replace(DEFAULT, sha256=NOBLE), tmp_path, SteppingClock(), lambda _: None)
     for _ in range(2):
         with pytest.raises(HomelabError, match="is no usable image: it is an installer") as refused:
-            origin.check_kind("x.img")
+            origin.check_format("x.img")
     assert "set ISO_URL to the publisher's cloud image" in refused.value.cure
 
 

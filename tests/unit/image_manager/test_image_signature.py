@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from homelab.image_manager import signature
-from homelab.image_manager.signature import BadSignature, check, ubuntu_key
+from homelab.image_manager.signature import BadSignature, load_ubuntu_key, verify_signature
 from homelab.model.settings import SigningKey
 from support.changes import replace
 
@@ -38,14 +38,14 @@ def signed(name: str) -> bytes:
 
 def refusal(content: bytes, made: bytes, by: SigningKey, now: float = IN_2020) -> str:
     with pytest.raises(BadSignature) as refused:
-        check(content, made, by, now)
+        verify_signature(content, made, by, now)
     assert refused.value.cure
     return str(refused.value)
 
 
 def test_ubuntu_s_list_is_believed_by_the_key_that_comes_with_homelab_though_it_certifies_itself_by_sha1() -> None:
-    assert check(SUMS, SUMS_SIGNATURE, ubuntu_key(), SIGNED_AT + DAY_S) == SIGNED_AT
-    assert ubuntu_key().fingerprint == "D2EB44626FDDC30B513D5BB71A5D6C4C7DB87C81"
+    assert verify_signature(SUMS, SUMS_SIGNATURE, load_ubuntu_key(), SIGNED_AT + DAY_S) == SIGNED_AT
+    assert load_ubuntu_key().fingerprint == "D2EB44626FDDC30B513D5BB71A5D6C4C7DB87C81"
 
 
 @pytest.mark.parametrize(
@@ -62,13 +62,13 @@ def test_ubuntu_s_list_is_believed_by_the_key_that_comes_with_homelab_though_it_
     ids=["other-sum", "longer", "other-key", "empty", "page", "half", "no-signature"],
 )
 def test_what_ubuntu_did_not_sign_is_not_believed(content: bytes, made: bytes, said: str) -> None:
-    assert said in refusal(content, made, ubuntu_key(), SIGNED_AT)
+    assert said in refusal(content, made, load_ubuntu_key(), SIGNED_AT)
 
 
 @pytest.mark.parametrize("made", ["good", "good-binary"])
 @pytest.mark.parametrize("file", ["good", "two"])
 def test_a_signature_by_a_subkey_is_the_key_s_own_armored_or_not(file: str, made: str) -> None:
-    assert check(CONTENT, signed(made), key("good", file), IN_2020) == MADE_AT
+    assert verify_signature(CONTENT, signed(made), key("good", file), IN_2020) == MADE_AT
 
 
 @pytest.mark.parametrize(
@@ -88,9 +88,9 @@ def test_a_key_that_does_not_stand_for_its_signature_is_refused(by: SigningKey, 
 
 
 def test_a_subkey_is_good_until_it_expires() -> None:
-    assert check(CONTENT, signed("expired"), key("expired"), IN_2020) == MADE_AT
+    assert verify_signature(CONTENT, signed("expired"), key("expired"), IN_2020) == MADE_AT
 
 
 def test_the_key_does_not_show_in_messages() -> None:
-    assert "BEGIN PGP" not in repr(replace(ubuntu_key(), fingerprint="AB"))
+    assert "BEGIN PGP" not in repr(replace(load_ubuntu_key(), fingerprint="AB"))
     assert signature.STRONG_HASHES.isdisjoint({"md5", "sha1", "ripemd160"})

@@ -8,11 +8,11 @@ from typing import Any, cast
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import TimedOut
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.membership import join_checks
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
@@ -21,10 +21,10 @@ ONE = EtcdMember("one-1a2b3c4d", urls=("https://192.0.2.1:2380", "https://192.0.
 TWO = EtcdMember("two-1a2b3c4d", urls=("https://192.0.2.2:2380",))
 
 
-def ending(codes: Mapping[str, int]) -> Callable[[str, bytes], Result]:
+def ending(codes: Mapping[str, int]) -> Callable[[str, bytes], CommandResult]:
     """Every curl ends with the code of its URL; no other program is run."""
 
-    def respond(line: str, _: bytes) -> Result:
+    def respond(line: str, _: bytes) -> CommandResult:
         program, *_, url = shlex.split(line)
         assert program == "curl"
         return done(exit_code=codes[url])
@@ -70,7 +70,7 @@ class OneServer:
 
 def check_way_back(cluster: OneServer, host: str) -> None:
     machine = FakeShell(lambda *_: done(), host)
-    join_checks.check_reached_by_peers(cast(Servers, cluster), machine, "a", SteppingClock())
+    join_checks.check_reached_by_peers(cast(ServerPool, cluster), machine, "a", SteppingClock())
 
 
 @pytest.mark.parametrize("codes", [(7, 56), (127, 127), (0, 255)])
@@ -91,7 +91,7 @@ def test_packets_that_are_dropped_on_the_way_back_are_told_with_the_server_that_
 def test_etcd_that_accepts_connections_and_never_answers_is_no_firewall() -> None:
     """It has lost its quorum, or a reset on another server has left it out."""
 
-    def respond(line: str, _: bytes) -> Result:
+    def respond(line: str, _: bytes) -> CommandResult:
         assert "%{remote_ip}" in line
         return done("192.0.2.9", exit_code=28)
 

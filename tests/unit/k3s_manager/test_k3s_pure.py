@@ -8,25 +8,25 @@ import traceback
 import pytest
 import yaml
 
-from homelab.clients.kubernetes import url_at
+from homelab.clients.kubernetes import build_api_url
 from homelab.errors import Misunderstood
 from homelab.k3s_manager.cluster import roles
-from homelab.k3s_manager.cluster.api_reader import host_in
+from homelab.k3s_manager.cluster.api_reader import host_of_url
 from homelab.k3s_manager.cluster.k3s_config import (
-    config_file,
-    differences,
-    environment,
+    config_file_path,
     environment_files,
-    running_settings,
-    settings_of,
+    find_differences,
+    merge_settings,
+    parse_environment,
+    parse_running_settings,
     shared_by_servers,
 )
-from homelab.k3s_manager.cluster.roles import assign, check_roles
-from homelab.k3s_manager.cluster.tokens import Tokens
-from homelab.k3s_manager.service.install import JoinOrder, config_text
-from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Past, Plan, Verdict
+from homelab.k3s_manager.cluster.roles import assign_roles, check_roles
+from homelab.k3s_manager.cluster.tokens import JoinTokens
+from homelab.k3s_manager.service.install import JoinConfig, render_config
+from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Plan, Verdict, VmHistory
 from homelab.model.settings import Role, Secret
-from homelab.report.redact import without_tokens
+from homelab.report.redact import redact_tokens
 from support.changes import replace
 from unit.builders import STOPPED, agent_node, k3s_node, node_config, node_facts, node_plan, servers, vm
 
@@ -68,7 +68,7 @@ SERVER, AGENT = Role.SERVER, Role.AGENT
 def test_new_vms_become_servers_only_where_that_makes_exactly_three_voters(
     cluster: list[K3sNode], count: int, expected: list[Role]
 ) -> None:
-    roles = assign([new(number + 1) for number in range(count)], cluster)
+    roles = assign_roles([new(number + 1) for number in range(count)], cluster)
 
     assert list(roles.items()) == [(f"pve{number + 1}", role) for number, role in enumerate(expected)]
 
@@ -77,16 +77,16 @@ def test_new_vms_become_servers_only_where_that_makes_exactly_three_voters(
 def test_a_configured_role_wins_over_what_the_vm_was(role: Role) -> None:
     was = {SERVER: agent_node("k3s-vm-pve1"), AGENT: k3s_node("k3s-vm-pve1")}[role]
 
-    assert assign([new(1, role)], [FIRST, was])["pve1"] is role
+    assert assign_roles([new(1, role)], [FIRST, was])["pve1"] is role
 
 
 def test_the_node_s_label_wins_over_the_tag() -> None:
-    assert assign([tagged(1, "homelab-server")], [FIRST, agent_node("k3s-vm-pve1")])["pve1"] is AGENT
-    assert assign([tagged(1, "homelab-agent")], [FIRST, k3s_node("k3s-vm-pve1")])["pve1"] is SERVER
+    assert assign_roles([tagged(1, "homelab-server")], [FIRST, agent_node("k3s-vm-pve1")])["pve1"] is AGENT
+    assert assign_roles([tagged(1, "homelab-agent")], [FIRST, k3s_node("k3s-vm-pve1")])["pve1"] is SERVER
 
 
 def test_without_a_node_the_tag_says_what_a_vm_was() -> None:
-    roles = assign([tagged(1, "homelab-agent"), tagged(2, "homelab-server"), new(3)], [FIRST])
+    roles = assign_roles([tagged(1, "homelab-agent"), tagged(2, "homelab-server"), new(3)], [FIRST])
 
     assert roles == {"pve1": AGENT, "pve2": SERVER, "pve3": SERVER}
 
@@ -104,19 +104,19 @@ def test_without_a_node_the_tag_says_what_a_vm_was() -> None:
 def test_vm_that_took_a_place_and_has_not_joined_is_what_was_there_unless_that_place_is_taken(
     was: str, others: list[K3sNode], role: Role
 ) -> None:
-    facts = replace(node_facts(Verdict.JOINING, vm({"tags": "homelab"})), past=Past(role=was))
+    facts = replace(node_facts(Verdict.JOINING, vm({"tags": "homelab"})), past=VmHistory(role=was))
 
-    assert assign([node_plan(Action.KEEP, facts)], others)["pve1"] is role
+    assert assign_roles([node_plan(Action.KEEP, facts)], others)["pve1"] is role
 
 
 def test_configured_servers_count_among_the_three() -> None:
-    roles = assign([new(1), new(2, SERVER), new(3)], [FIRST])
+    roles = assign_roles([new(1), new(2, SERVER), new(3)], [FIRST])
 
     assert roles == {"pve1": SERVER, "pve2": SERVER, "pve3": AGENT}
 
 
 def test_a_server_whose_vm_is_not_part_of_this_run_counts_too() -> None:
-    assert assign([new(2)], [FIRST, k3s_node("k3s-vm-pve1")])["pve2"] is SERVER
+    assert assign_roles([new(2)], [FIRST, k3s_node("k3s-vm-pve1")])["pve2"] is SERVER
 
 
 # --- what is to become of a plan ----------------------------------------------------------------------------------
@@ -215,8 +215,8 @@ def test_a_node_s_zone_is_its_proxmox_node_unless_it_is_said_otherwise() -> None
     own = node_config(1, labels=(("disk", "ssd"),))
     rack = node_config(1, labels=(("topology.kubernetes.io/zone", "rack1"),))
 
-    assert roles.zone(own, "pve1") == ("topology.kubernetes.io/zone=pve1",)
-    assert roles.zone(rack, "pve1") == ()  # it is set with the other labels
+    assert roles.zone_labels(own, "pve1") == ("topology.kubernetes.io/zone=pve1",)
+    assert roles.zone_labels(rack, "pve1") == ()  # it is set with the other labels
 
 
 def test_of_a_member_s_labels_only_those_count_that_are_asked_for() -> None:
@@ -249,24 +249,24 @@ ExecStart=/usr/local/bin/k3s \\
 
 def test_token_of_the_agents_is_shared_as_a_secret_and_stands_in_the_file_of_a_server_only() -> None:
     whole = "K10" + "ab" * 32 + "::"
-    password = Tokens(Secret(f"{whole}server:one"), Secret(f"{whole}node:canary:two")).agent_password
+    password = JoinTokens(Secret(f"{whole}server:one"), Secret(f"{whole}node:canary:two")).agent_password
     found: dict[str, object] = {"agent-token": password}
 
     assert "canary" not in repr(found)
-    assert yaml.safe_load(config_text(replace(order(SERVER), shared_flags=found)))["agent-token"] == "canary:two"
-    assert "canary" not in config_text(replace(order(AGENT), shared_flags=found))
+    assert yaml.safe_load(render_config(replace(order(SERVER), shared_flags=found)))["agent-token"] == "canary:two"
+    assert "canary" not in render_config(replace(order(AGENT), shared_flags=found))
 
 
 def test_where_agents_join_with_the_token_of_servers_no_other_one_is_shared() -> None:
     token = Secret("K10" + "ab" * 32 + "::server:one")
 
-    assert Tokens(token, token).agent_password is None
+    assert JoinTokens(token, token).agent_password is None
 
 
 def test_flags_of_the_unit_replace_what_the_files_say_and_lists_are_added_together() -> None:
     files = {"/etc/rancher/k3s/config.yaml": "disable: [metrics-server]\ncluster-cidr: 10.52.0.0/16\nnode-name: a\n"}
 
-    assert shared_by_servers(settings_of(files, UNIT)) == {
+    assert shared_by_servers(merge_settings(files, UNIT)) == {
         "disable": ["metrics-server", "traefik", "servicelb"],
         "cluster-cidr": "10.52.0.0/16",
         "flannel-backend": "host-gw",
@@ -299,7 +299,7 @@ def test_flags_of_the_unit_replace_what_the_files_say_and_lists_are_added_togeth
     ],
 )
 def test_a_new_server_takes_over_all_but_the_settings_of_one_machine(text: str, shared: dict[str, object]) -> None:
-    assert shared_by_servers(settings_of({"config.yaml": text}, "")) == shared
+    assert shared_by_servers(merge_settings({"config.yaml": text}, "")) == shared
 
 
 def test_flags_count_before_files_and_these_before_the_environment() -> None:
@@ -308,30 +308,30 @@ def test_flags_count_before_files_and_these_before_the_environment() -> None:
         "EnvironmentFile=-/etc/default/%N\nEnvironmentFile=-/etc/systemd/system/k3s.service.env\n"
         "ExecStart=/usr/local/bin/k3s server -d /from-flag --kube-apiserver-arg --profiling=false\n"
     )
-    variables = environment(
+    variables = parse_environment(
         unit, ["# K3S_DATA_DIR=/no\n", "K3S_DATA_DIR='/from-file'\nK3S_CONFIG_FILE=/srv/k3s.yaml\n"]
     )
 
     assert environment_files(unit) == ["/etc/default/k3s", "/etc/systemd/system/k3s.service.env"]
-    assert config_file(unit, variables) == "/srv/k3s.yaml"
-    assert settings_of({}, "", variables)["data-dir"] == "/from-file"
-    assert settings_of({"a": "data-dir: /from-config"}, "", variables)["data-dir"] == "/from-config"
-    found = settings_of({"a": "data-dir: /from-config"}, unit, variables)
+    assert config_file_path(unit, variables) == "/srv/k3s.yaml"
+    assert merge_settings({}, "", variables)["data-dir"] == "/from-file"
+    assert merge_settings({"a": "data-dir: /from-config"}, "", variables)["data-dir"] == "/from-config"
+    found = merge_settings({"a": "data-dir: /from-config"}, unit, variables)
     assert (found["data-dir"], found["kube-apiserver-arg"]) == ("/from-flag", ["--profiling=false"])
     assert found["system-default-registry"] == "registry.lan"
 
 
 def test_servers_differ_only_in_what_has_effects_on_the_cluster() -> None:
-    first = running_settings(["server", "--cluster-init", "true", "--disable", "traefik,servicelb"], {})
+    first = parse_running_settings(["server", "--cluster-init", "true", "--disable", "traefik,servicelb"], {})
     same = ["server", "--server", "https://one:6443", "--token", "********", "--disable", "servicelb", "--tls-san", "x"]
-    second = running_settings(
+    second = parse_running_settings(
         [*same, "--disable", "traefik", "--embedded-registry", "false"],
         {"K3S_DATA_DIR": "/var/lib/rancher/k3s/data/0a1b"},
     )
-    third = running_settings([*same, "--kube-apiserver-arg", "oidc-issuer-url=https://id.example"], {})
+    third = parse_running_settings([*same, "--kube-apiserver-arg", "oidc-issuer-url=https://id.example"], {})
 
-    assert differences({"one": first, "two": second}) == {}
-    assert differences({"one": first, "two": second, "three": third}) == {
+    assert find_differences({"one": first, "two": second}) == {}
+    assert find_differences({"one": first, "two": second, "three": third}) == {
         "disable": ("three",),
         "kube-apiserver-arg": ("three",),
     }
@@ -345,7 +345,7 @@ def test_a_later_file_replaces_a_key_or_adds_to_it() -> None:
         "config.yaml.d/30-empty.yaml": "",
     }
 
-    assert settings_of(files, "") == {
+    assert merge_settings(files, "") == {
         "disable": ["traefik", "servicelb"],
         "flannel-backend": "none",
         "tls-san": ["192.0.2.100"],
@@ -355,7 +355,7 @@ def test_a_later_file_replaces_a_key_or_adds_to_it() -> None:
 def test_a_drop_in_of_the_unit_has_the_last_word() -> None:
     drop_in = "[Service]\nExecStart=\nExecStart=/usr/local/bin/k3s server --cluster-domain home.lan\n"
 
-    assert settings_of({}, UNIT + drop_in) == {"cluster-domain": "home.lan"}
+    assert merge_settings({}, UNIT + drop_in) == {"cluster-domain": "home.lan"}
 
 
 @pytest.mark.parametrize(
@@ -363,7 +363,7 @@ def test_a_drop_in_of_the_unit_has_the_last_word() -> None:
 )
 def test_settings_that_are_not_understood_are_not_guessed(files: dict[str, str], unit: str) -> None:
     with pytest.raises(Misunderstood, match="is not understood"):
-        settings_of(files, unit)
+        merge_settings(files, unit)
 
 
 @pytest.mark.parametrize(
@@ -376,7 +376,7 @@ def test_settings_that_are_not_understood_are_not_guessed(files: dict[str, str],
 )
 def test_of_a_config_file_that_is_broken_no_token_is_shown(text: str, why: str) -> None:
     with pytest.raises(Misunderstood) as error:
-        settings_of({"config.yaml": text}, "")
+        merge_settings({"config.yaml": text}, "")
 
     assert error.value.why == why
     assert "canary" not in "".join(traceback.format_exception(error.value))
@@ -387,13 +387,13 @@ def test_of_a_config_file_that_is_broken_no_token_is_shown(text: str, why: str) 
 TOKEN = "K10" + "ab" * 32 + "::server:0123456789abcdef"
 
 
-def order(role: Role) -> JoinOrder:
+def order(role: Role) -> JoinConfig:
     shared: dict[str, object] = {"disable": ["servicelb"], "tls-san": ["192.0.2.100"]}
-    return JoinOrder("k3s-vm-a", role, "https://192.0.2.10:6443", Secret(TOKEN), "v1.33.4+k3s1", "#!/bin/sh\n", shared)
+    return JoinConfig("k3s-vm-a", role, "https://192.0.2.10:6443", Secret(TOKEN), "v1.33.4+k3s1", "#!/bin/sh\n", shared)
 
 
 def test_a_server_joins_with_token_name_and_the_settings_that_servers_share() -> None:
-    assert yaml.safe_load(config_text(order(SERVER))) == {
+    assert yaml.safe_load(render_config(order(SERVER))) == {
         "server": "https://192.0.2.10:6443",
         "token": TOKEN,
         "node-name": "k3s-vm-a",
@@ -405,11 +405,11 @@ def test_a_server_joins_with_token_name_and_the_settings_that_servers_share() ->
 def test_labels_are_set_at_registration_whatever_the_role() -> None:
     labelled = replace(order(AGENT), labels=("topology.kubernetes.io/zone=pve1", "disk=ssd"))
 
-    assert yaml.safe_load(config_text(labelled))["node-label"] == ["topology.kubernetes.io/zone=pve1", "disk=ssd"]
+    assert yaml.safe_load(render_config(labelled))["node-label"] == ["topology.kubernetes.io/zone=pve1", "disk=ssd"]
 
 
 def test_an_agent_is_not_told_what_only_servers_understand() -> None:
-    assert set(yaml.safe_load(config_text(order(AGENT)))) == {"server", "token", "node-name"}
+    assert set(yaml.safe_load(render_config(order(AGENT)))) == {"server", "token", "node-name"}
 
 
 @pytest.mark.parametrize(
@@ -421,8 +421,8 @@ def test_an_agent_is_not_told_what_only_servers_understand() -> None:
     ],
 )
 def test_server_is_named_by_a_url_that_its_address_allows(address: str, url: str) -> None:
-    assert url_at(address) == url
-    assert host_in(url) == address
+    assert build_api_url(address) == url
+    assert host_of_url(url) == address
 
 
 def test_each_role_has_its_own_service() -> None:
@@ -446,4 +446,4 @@ def test_an_order_does_not_show_its_token() -> None:
     ],
 )
 def test_whatever_looks_like_a_token_is_not_shown(text: str, shown: str) -> None:
-    assert without_tokens(text) == shown
+    assert redact_tokens(text) == shown

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from homelab.errors import Misunderstood
-from homelab.k3s_manager.cluster.node_sync import is_member
+from homelab.k3s_manager.cluster.node_sync import is_ready_member
 from homelab.k3s_manager.cluster.parsers import EtcdMember, parse_members, parse_nodes
 from homelab.k3s_manager.cluster.server import parse_version
-from homelab.k3s_manager.service.install import without_stacks
-from homelab.k3s_manager.service.known_errors import KNOWN_ERRORS, diagnose, latest_error
+from homelab.k3s_manager.service.install import strip_stack_traces
+from homelab.k3s_manager.service.known_errors import KNOWN_ERRORS, diagnose, find_latest_error
 from homelab.model import K3sNode
 from replay.k3s import k3s_cases
 from unit.builders import k3s_node, vm
@@ -100,7 +100,7 @@ def test_a_known_line_of_the_log_gives_its_cause_and_cure(line: str, cause: str,
     assert problem is not None
     assert cause in problem.what
     assert cure in problem.cure
-    found = latest_error(journal)
+    found = find_latest_error(journal)
     assert found and found[0].is_temporary is not final
 
 
@@ -136,14 +136,14 @@ def test_a_log_without_known_trouble_gives_no_diagnosis(journal: str) -> None:
     ],
 )
 def test_a_genuine_log_gives_its_cause_and_a_harmless_one_none(case: str, cause: str | None) -> None:
-    problem = diagnose("k3s-vm-a", without_stacks(k3s_cases()[case].out))
+    problem = diagnose("k3s-vm-a", strip_stack_traces(k3s_cases()[case].out))
 
     assert (problem.what if problem else None) == cause
 
 
 def log_of_restarts(number: int, reason: str) -> str:
     """Each start says much before the end, and Go lists its calls after the reason."""
-    stack = without_stacks(k3s_cases()["k3s.crash.log"].out).splitlines()[-3:]
+    stack = strip_stack_traces(k3s_cases()["k3s.crash.log"].out).splitlines()[-3:]
     lines = [*(f'time="1" level=info msg="step {step}"' for step in range(59)), reason, *stack]
     restarts = (f"k3s.service: Scheduled restart job, restart counter is at {one}." for one in range(1, number + 1))
     return "\n".join(text for one in restarts for text in (*lines, one, *lines[:40]))
@@ -230,7 +230,7 @@ def test_a_member_of_etcd_that_does_not_answer_counts_all_the_same(
 
     assert (node.is_etcd_voter, node.is_etcd_healthy) == (counts, healthy)
     assert node.voting_since is None
-    assert is_member(node, vm()) is (counts and healthy)
+    assert is_ready_member(node, vm()) is (counts and healthy)
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_a_server_whose_release_does_not_say_whether_it_votes_counts(release: st
     info = {**item()["status"]["nodeInfo"], "kubeletVersion": f"{release}+k3s1"}
     node = parsed(status={"conditions": [{"type": "Ready", "status": "True"}], "nodeInfo": info})
 
-    assert (node.is_etcd_voter, is_member(node, vm())) == (votes, votes)
+    assert (node.is_etcd_voter, is_ready_member(node, vm())) == (votes, votes)
 
 
 def test_it_is_known_since_when_a_member_votes() -> None:

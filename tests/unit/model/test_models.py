@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from homelab.errors import ConfigError, HomelabError, Problem
-from homelab.model import Action, K3sFacts, NodeFacts, Outcome, Status, Verdict, VmConfig, property_string
+from homelab.model import Action, K3sFacts, NodeFacts, Outcome, Status, Verdict, VmConfig, parse_property_string
 from unit.builders import k3s_cluster, k3s_node, node_facts, node_plan, stopped, vm
 
 
@@ -19,7 +19,7 @@ from unit.builders import k3s_cluster, k3s_node, node_facts, node_plan, stopped,
     ],
 )
 def test_a_property_string_is_split_into_its_keys(text: str, parts: dict[str, str]) -> None:
-    assert property_string(text) == parts
+    assert parse_property_string(text) == parts
 
 
 @pytest.mark.parametrize("tags", ["homelab;homelab-server", "homelab,homelab-server", "homelab homelab-server; "])

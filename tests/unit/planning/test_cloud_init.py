@@ -7,8 +7,8 @@ from urllib.parse import unquote
 
 import pytest
 
-from homelab.model import CarriedOver, ImageOnNode, VmSpec, property_string
-from homelab.planning.vm_spec import static_address, vm_parameters
+from homelab.model import ImageOnNode, PreservedSettings, VmSpec, parse_property_string
+from homelab.planning.vm_spec import build_vm_parameters, static_address
 from support.changes import replace
 from unit.builders import GUEST, SPEC
 
@@ -17,11 +17,11 @@ PATH = ImageOnNode("/var/lib/vz/template/iso/noble-0123456789ab.img", needs_root
 
 
 def parameters(spec: VmSpec = SPEC, image: ImageOnNode = VOLUME, **guest: Any) -> dict[str, str]:
-    return vm_parameters(spec, replace(GUEST, **guest), image)
+    return build_vm_parameters(spec, replace(GUEST, **guest), image)
 
 
 def test_its_disk_is_imported_from_the_image_in_the_create_itself() -> None:
-    disk = property_string(parameters()["scsi0"])
+    disk = parse_property_string(parameters()["scsi0"])
 
     assert disk == {
         "": "local-zfs:0",
@@ -33,7 +33,7 @@ def test_its_disk_is_imported_from_the_image_in_the_create_itself() -> None:
 
 def test_a_vm_that_replaces_one_of_a_pool_is_made_in_that_pool() -> None:
     assert "pool" not in parameters()
-    assert parameters(replace(SPEC, carried=CarriedOver(107, pool="prod")))["pool"] == "prod"
+    assert parameters(replace(SPEC, carried=PreservedSettings(107, pool="prod")))["pool"] == "prod"
 
 
 def test_an_image_that_only_root_may_name_is_left_to_the_client() -> None:
@@ -91,7 +91,7 @@ def test_neither_a_password_nor_user_data_of_our_own_is_among_the_parameters() -
 
 
 def test_a_replacement_keeps_macs_notes_startup_order_and_tags() -> None:
-    carried = CarriedOver(
+    carried = PreservedSettings(
         vmid=107,
         macs={"net0": "BC:24:11:00:01:07"},
         kept={"description": "my notes", "startup": "order=3"},
@@ -109,7 +109,7 @@ def test_a_replacement_keeps_macs_notes_startup_order_and_tags() -> None:
 
 def test_a_network_card_keeps_its_vlan_and_other_options_while_it_keeps_its_bridge() -> None:
     kept = {"net0": "e1000=BC:24:11:00:01:07,bridge=vmbr0,tag=30,link_down=1,rate=50", "net1": "virtio,bridge=x,tag=4"}
-    carried = CarriedOver(vmid=107, macs={"net0": "BC:24:11:00:01:07"}, kept=kept)
+    carried = PreservedSettings(vmid=107, macs={"net0": "BC:24:11:00:01:07"}, kept=kept)
 
     given = parameters(replace(SPEC, carried=carried))
 
@@ -139,7 +139,9 @@ def test_the_address_of_a_vm_is_known_beforehand_only_when_it_is_static(ip_confi
 def test_address_of_a_further_network_card_stays_where_the_card_keeps_its_bridge(
     bridges: tuple[str, ...], kept: str | None
 ) -> None:
-    before = CarriedOver(107, kept={"net1": "virtio=BC:24:11:00:00:01,bridge=vmbr1", "ipconfig1": "ip=10.9.9.9/24"})
+    before = PreservedSettings(
+        107, kept={"net1": "virtio=BC:24:11:00:00:01,bridge=vmbr1", "ipconfig1": "ip=10.9.9.9/24"}
+    )
 
     made = parameters(replace(SPEC, bridges=bridges, carried=before))
 

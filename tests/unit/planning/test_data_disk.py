@@ -30,13 +30,13 @@ def vm(**values: str) -> VmFacts:
     [(200, 16, 184), (33, 16, 17), (32, 16, 16), (20, 10, 10), (9, 5, 4), (5.5, 3.5, 2), (1.5, 0.5, 1)],
 )
 def test_size_of_a_vm_is_shared_between_its_disks(size_gib: float, system_gib: float, data_gib: int) -> None:
-    assert data_disk.shared(int(size_gib * GIB)) == (int(system_gib * GIB), data_gib)
+    assert data_disk.split_disk_size(int(size_gib * GIB)) == (int(system_gib * GIB), data_gib)
 
 
 def test_data_disk_is_told_by_its_serial_in_any_slot() -> None:
-    assert data_disk.drive_of(config(scsi1=DISK)) is not None
-    assert data_disk.drive_of(config(scsi20="vmdata:vm-101-disk-1,size=84G")) is None
-    assert data_disk.free_slot(config(scsi20="x", scsi21="x")) == "scsi22"
+    assert data_disk.find_data_drive(config(scsi1=DISK)) is not None
+    assert data_disk.find_data_drive(config(scsi20="vmdata:vm-101-disk-1,size=84G")) is None
+    assert data_disk.find_free_slot(config(scsi20="x", scsi21="x")) == "scsi22"
 
 
 @pytest.mark.parametrize("text", ["", "My VM\n\nhomelab: image 0123456789ab"])
@@ -48,7 +48,7 @@ def test_notes_name_the_disk_once_and_keep_what_else_is_there(text: str) -> None
 
     assert (record_in(used).is_data_disk_new, record_in(used).data_disk) == (False, KNOWN)
     assert with_disk(used, KNOWN) == used
-    assert vm_notes.text_of(record_in(used).for_next_vm()) == text
+    assert vm_notes.render_notes(record_in(used).for_next_vm()) == text
     assert record_in(with_disk("", KNOWN._replace(generation=""))).data_disk == KNOWN._replace(generation="")
 
 
@@ -62,11 +62,11 @@ def test_disk_that_nothing_is_known_of_counts_as_used_and_is_never_formatted() -
 def test_vm_is_looked_into_again_where_its_system_may_not_find_the_data_disk_by_uuid() -> None:
     here = {"scsi20": DISK, "vmgenid": KNOWN.generation}
     now = with_disk("", KNOWN)
-    assert data_disk.is_use_noted(config(description=now, **here))
+    assert data_disk.is_use_recorded(config(description=now, **here))
     by_1_0_0 = now.replace("homelab: data disk mounted by UUID", "")
-    put_back = vm_notes.text_of(vm_notes.read(config(description=now, **here)).set_back())
+    put_back = vm_notes.render_notes(vm_notes.read(config(description=now, **here)).roll_back())
     for text in (by_1_0_0, put_back):
-        assert not data_disk.is_use_noted(config(description=text, **here))
+        assert not data_disk.is_use_recorded(config(description=text, **here))
         assert record_in(text).data_disk == KNOWN
 
 
@@ -90,7 +90,7 @@ def test_vm_is_looked_into_again_where_its_system_may_not_find_the_data_disk_by_
 def test_trouble_with_the_data_is_told_with_what_helps(values: dict[str, str], is_shared: bool, told: str) -> None:
     found = vm(description=with_disk("", KNOWN), **values)
 
-    problem = data_disk.trouble(found, KNOWN, None, is_shared=is_shared)
+    problem = data_disk.find_data_problem(found, KNOWN, None, is_shared=is_shared)
 
     assert (problem is None) == (told == "")
     assert problem is None or (told in problem.cure and "2025-10-09" in problem.why)

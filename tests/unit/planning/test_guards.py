@@ -8,9 +8,9 @@ import pytest
 
 from homelab.model import Attachments, Guard, K3sFacts, VmConfig, VmFacts
 from homelab.planning.guards import (
-    data_drives,
+    duplicate_disk_guards,
+    find_user_drives,
     k3s_guards,
-    plugged_in_twice,
     proxmox_guards,
     rebuild_guards,
     respected_by_force_delete,
@@ -154,17 +154,17 @@ def test_the_case_of_its_name_does_not_matter() -> None:
     ids=["efi-and-tpm", "empty-cd-drive", "old-bootdisk-key", "network-first", "file-as-a-key", "twice", "of-a-pod"],
 )
 def test_its_boot_disk_and_what_belongs_to_the_machine_are_no_data(values: dict[str, str]) -> None:
-    assert data_drives(vm(values).config) == ()
+    assert find_user_drives(vm(values).config) == ()
 
 
 def test_where_no_disk_is_known_to_be_the_boot_disk_every_disk_is_data() -> None:
-    assert [drive.key for drive in data_drives(vm({"boot": "order=net0"}).config)] == ["scsi0"]
+    assert [drive.key for drive in find_user_drives(vm({"boot": "order=net0"}).config)] == ["scsi0"]
 
 
 def test_only_the_first_bootable_disk_is_the_boot_disk() -> None:
     found = vm({"boot": "order=scsi1;scsi0", "scsi1": "local-zfs:vm-107-disk-1"})
 
-    assert [drive.key for drive in data_drives(found.config)] == ["scsi0"]
+    assert [drive.key for drive in find_user_drives(found.config)] == ["scsi0"]
 
 
 def test_a_person_who_insists_lifts_all_but_template_protection_and_lock() -> None:
@@ -224,6 +224,6 @@ def test_what_a_person_has_added_speaks_against_a_rebuild_unless_the_vm_is_named
     ids=["not-at-all", "boot-disk", "boot-disk-in-an-earlier-slot", "data", "cd", "unused"],
 )
 def test_disk_that_is_plugged_in_twice_stays_where_the_vm_needs_it(values: dict[str, str], slots: list[str]) -> None:
-    found = [guard.cure for guard in plugged_in_twice(vm(values))]
+    found = [guard.cure for guard in duplicate_disk_guards(vm(values))]
 
     assert found == [f"on pve1: qm set 107 --delete {slot}" for slot in slots]

@@ -7,7 +7,17 @@ from typing import Any
 import pytest
 
 from homelab.errors import Problem
-from homelab.model import Action, CarriedOver, Guard, K3sFacts, NodeFacts, NodePlan, Past, PowerHistory, Verdict
+from homelab.model import (
+    Action,
+    Guard,
+    K3sFacts,
+    NodeFacts,
+    NodePlan,
+    PowerHistory,
+    PreservedSettings,
+    Verdict,
+    VmHistory,
+)
 from homelab.model.settings import StoppedVm
 from homelab.vm_manager import plan
 from support.changes import replace
@@ -264,7 +274,9 @@ def test_asking_for_the_vm_of_a_node_without_one_is_a_mistake() -> None:
 
 def leaving(uuid: str = UUID, **changes: Any) -> NodeFacts:
     """A VM of a node that is down, while the journal says that its replacement was begun."""
-    return stopped(past=Past(replacing=CarriedOver(107, uuid), role="homelab-server"), power=POWER_CUT, **changes)
+    return stopped(
+        past=VmHistory(replacing=PreservedSettings(107, uuid), role="homelab-server"), power=POWER_CUT, **changes
+    )
 
 
 def plan_beside(node: NodeFacts, k3s: K3sFacts, **policy: Any) -> NodePlan:
@@ -286,7 +298,7 @@ def test_machine_whose_membership_was_ended_is_replaced_and_not_started() -> Non
         (leaving(guards=GUARDED), k3s_cluster()),
         (leaving(), K3sFacts(is_wanted=True, problem=Problem("k3s cannot be asked", "", ""))),
         (leaving(), K3sFacts(is_wanted=False)),
-        (stopped(past=Past(replacing=CarriedOver(107, UUID)), power=POWER_CUT), k3s_cluster()),
+        (stopped(past=VmHistory(replacing=PreservedSettings(107, UUID)), power=POWER_CUT), k3s_cluster()),
     ],
     ids=["still-member", "another-machine", "guarded", "not-to-be-asked", "no-k3s", "never-member"],
 )
@@ -298,7 +310,7 @@ def test_machine_that_may_be_a_member_yet_is_planned_by_the_rules(node: NodeFact
 def test_replacement_that_was_begun_is_ended_and_counted_before_another_vm_is_replaced(
     most: int, action: Action
 ) -> None:
-    gone = node_facts(Verdict.ABSENT, number=2, past=Past(replacing=CarriedOver(108, OTHER_UUID)))
+    gone = node_facts(Verdict.ABSENT, number=2, past=VmHistory(replacing=PreservedSettings(108, OTHER_UUID)))
 
     first, second = planned(stopped(), gone, max_replacements=most)
 
@@ -307,7 +319,9 @@ def test_replacement_that_was_begun_is_ended_and_counted_before_another_vm_is_re
 
 
 def test_vm_that_never_ran_is_made_again_and_not_counted() -> None:
-    gone = node_facts(Verdict.ABSENT, number=2, past=Past(replacing=CarriedOver(108, OTHER_UUID, is_unfinished=True)))
+    gone = node_facts(
+        Verdict.ABSENT, number=2, past=VmHistory(replacing=PreservedSettings(108, OTHER_UUID, is_unfinished=True))
+    )
 
     assert [node.action for node in planned(stopped(), gone)] == [Action.REPLACE, Action.CREATE]
 

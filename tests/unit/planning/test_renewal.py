@@ -5,7 +5,7 @@ import pytest
 from homelab.config.parsers import BadValue, window
 from homelab.errors import Problem
 from homelab.model import DAY_S, Action, DataMigration, Guard, KnownImage, Verdict
-from homelab.planning.renew import Work, in_order, is_due, plan_updates, step_for, with_customizations
+from homelab.planning.renew import RenewalKind, is_due, plan_renewal, plan_updates, sort_steps, with_customizations
 from unit.builders import agent_node, k3s_cluster, k3s_node, node_facts, node_plan, past, vm
 
 OLD, NEW = KnownImage("a" * 64, 1000.0 * DAY_S), KnownImage("b" * 64, 1030.0 * DAY_S)
@@ -21,30 +21,38 @@ def planned(action=Action.REPLACE, image=OLD, *, number=1, facts=None, **changes
 
 
 def work(node, newest=NEW, *, is_named=False):
-    return step_for(node, newest, is_named=is_named)
+    return plan_renewal(node, newest, is_named=is_named)
 
 
 KEPT = {"action": Action.KEEP, "problem": Problem("not replaced", "it uses host hardware", "--replace it")}
 HARDWARE = Guard("it uses host hardware", "--replace it")
-VOLUMES = Guard("data that exists only on this VM would be lost", "", is_of_k3s=True, is_data=True)
+VOLUMES = Guard("data that exists only on this VM would be lost", "", protects_k3s=True, is_data=True)
 HA = Guard("it is managed by Proxmox HA", "ha-manager remove vm:107", is_absolute=True)
 
 
 @pytest.mark.parametrize(
     ("node", "wanted", "when_named"),
     [
-        (planned(), Work.FRESH, Work.FRESH),
-        (planned(image=KnownImage("b" * 12)), Work.NOTHING, Work.FRESH),
-        (planned(image=None), Work.FRESH, Work.FRESH),
-        (planned(values={"description": f"homelab: not renewed with image {'b' * 12}"}), Work.NOTHING, Work.FRESH),
-        (planned(values={"description": f"homelab: not renewed with image {'a' * 12}"}), Work.FRESH, Work.FRESH),
-        (planned(values={"tags": "homelab-agent"}), Work.NOTHING, Work.FRESH),
-        (planned(values={"tags": "homelab;homelab-keep"}), Work.NOTHING, Work.FRESH),
-        (planned(**KEPT, facts={"guards": (HARDWARE,)}), Work.UPDATES, Work.NOTHING),
-        (planned(**KEPT, facts={"guards": (HA,)}), Work.NOTHING, Work.NOTHING),
-        (planned(facts={"verdict": Verdict.STOPPED}), Work.NOTHING, Work.NOTHING),
-        (planned(facts={"verdict": Verdict.UNKNOWN}), Work.NOTHING, Work.NOTHING),
-        (planned(facts={"is_changeable": False}), Work.NOTHING, Work.NOTHING),
+        (planned(), RenewalKind.FRESH, RenewalKind.FRESH),
+        (planned(image=KnownImage("b" * 12)), RenewalKind.NOTHING, RenewalKind.FRESH),
+        (planned(image=None), RenewalKind.FRESH, RenewalKind.FRESH),
+        (
+            planned(values={"description": f"homelab: not renewed with image {'b' * 12}"}),
+            RenewalKind.NOTHING,
+            RenewalKind.FRESH,
+        ),
+        (
+            planned(values={"description": f"homelab: not renewed with image {'a' * 12}"}),
+            RenewalKind.FRESH,
+            RenewalKind.FRESH,
+        ),
+        (planned(values={"tags": "homelab-agent"}), RenewalKind.NOTHING, RenewalKind.FRESH),
+        (planned(values={"tags": "homelab;homelab-keep"}), RenewalKind.NOTHING, RenewalKind.FRESH),
+        (planned(**KEPT, facts={"guards": (HARDWARE,)}), RenewalKind.UPDATES, RenewalKind.NOTHING),
+        (planned(**KEPT, facts={"guards": (HA,)}), RenewalKind.NOTHING, RenewalKind.NOTHING),
+        (planned(facts={"verdict": Verdict.STOPPED}), RenewalKind.NOTHING, RenewalKind.NOTHING),
+        (planned(facts={"verdict": Verdict.UNKNOWN}), RenewalKind.NOTHING, RenewalKind.NOTHING),
+        (planned(facts={"is_changeable": False}), RenewalKind.NOTHING, RenewalKind.NOTHING),
     ],
     ids=[
         "older-image",
@@ -69,8 +77,8 @@ def test_vm_with_one_disk_gets_a_data_disk_first_which_keeps_its_volumes():
     node = planned(facts={"data_migration": DataMigration.LIVE}, values={"scsi20": "none"})
     without_member = planned(**KEPT, facts={"guards": (VOLUMES,)}, values={"scsi20": "none"})
 
-    assert work(node)[1] is Work.FRESH and work(node).moves_data
-    assert work(without_member).work is Work.UPDATES
+    assert work(node)[1] is RenewalKind.FRESH and work(node).moves_data
+    assert work(without_member).work is RenewalKind.UPDATES
 
 
 @pytest.mark.parametrize(
@@ -89,13 +97,16 @@ def test_updates_are_left_out_if_the_vm_has_changed_until_its_turn(facts, action
 
 
 def test_without_a_known_newest_image_only_packages_are_updated():
-    assert (work(planned(), None).work, work(planned(), None, is_named=True).work) == (Work.UPDATES, Work.FRESH)
+    assert (work(planned(), None).work, work(planned(), None, is_named=True).work) == (
+        RenewalKind.UPDATES,
+        RenewalKind.FRESH,
+    )
 
 
 def test_what_the_owner_has_on_the_system_disk_is_named_and_stays():
     step = with_customizations(work(planned()), "package htop")
 
-    assert (step.work, step.why) == (Work.UPDATES, "a rebuild would not keep package htop")
+    assert (step.work, step.why) == (RenewalKind.UPDATES, "a rebuild would not keep package htop")
     assert "renew k3s-vm-pve1" in step.cure
 
 
@@ -104,7 +115,7 @@ def test_agents_come_first_and_the_server_that_answers_last():
     agent = agent_node("k3s-vm-pve3", system_uuid="vm3")
     k3s = k3s_cluster(*members, agent)._replace(answered_by="k3s-vm-pve1")
 
-    steps = in_order([work(planned(number=number)) for number in (1, 2, 3)], k3s)
+    steps = sort_steps([work(planned(number=number)) for number in (1, 2, 3)], k3s)
 
     assert [step.name for step in steps] == ["k3s-vm-pve3", "k3s-vm-pve2", "k3s-vm-pve1"]
 

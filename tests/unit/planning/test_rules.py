@@ -10,16 +10,16 @@ from homelab.errors import Problem
 from homelab.model import (
     DAILY_S,
     Action,
-    CarriedOver,
     Guard,
     NodeFacts,
     NodePlan,
-    Past,
     PowerHistory,
+    PreservedSettings,
     Rule,
     StartFailure,
     TaskRow,
     Verdict,
+    VmHistory,
 )
 from homelab.model.settings import ApiToken, Operation, Request, Secret, StoppedVm, VmRequest
 from homelab.vm_manager import plan
@@ -118,7 +118,7 @@ def test_a_vm_that_somebody_else_switched_off_stays_off_and_that_is_no_problem(
         (LONG_UP, past()),
         (switched("qmstart"), past()),
         (switched("qmstop", "root@pam", "homelab"), past()),
-        (switched("qmstop", "root@pam"), past(replacing=CarriedOver(107))),
+        (switched("qmstop", "root@pam"), past(replacing=PreservedSettings(107))),
     ],
     ids=["from-inside", "started-since", "our-token", "our-replacement"],
 )
@@ -260,7 +260,7 @@ def test_only_a_run_by_hand_replaces_a_vm_because_its_last_start_failed(
 
 @pytest.mark.parametrize("request_", [CRON, Request()], ids=["cron", "by-hand"])
 @pytest.mark.parametrize("then", [past(), past(unattended_start_at=NOW - 60), past(replaced_at=NOW - 60)])
-def test_a_vm_that_did_not_start_for_a_cause_outside_of_it_is_started_again(request_: Request, then: Past) -> None:
+def test_a_vm_that_did_not_start_for_a_cause_outside_of_it_is_started_again(request_: Request, then: VmHistory) -> None:
     no_bridge = StartFailure("bridge 'vmbr9' does not exist", is_outside_vm=True)
 
     decided = plan_of(stopped(power=replace(LONG_UP, start_failure=no_bridge), past=then), request_)

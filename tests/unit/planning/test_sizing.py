@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from homelab.errors import NodeFailed
 from homelab.model import GIB, MIB, VmConfig
-from homelab.planning.vm_spec import changed_settings, cores, memory_mib
+from homelab.planning.vm_spec import compute_cores, compute_memory_mib, find_changed_settings
 from support.changes import replace
 from unit.builders import HOST, node_config
 
@@ -23,24 +23,24 @@ from unit.builders import HOST, node_config
 def test_cores_are_the_ratio_of_the_threads_rounded_down_but_at_least_one(
     threads: int, ratio: float, granted: int
 ) -> None:
-    assert cores(node_config(cpu_ratio=ratio), replace(HOST, threads=threads)) == granted
+    assert compute_cores(node_config(cpu_ratio=ratio), replace(HOST, threads=threads)) == granted
 
 
 @settings(max_examples=100)
 @given(st.integers(1, 512), st.integers(1, 1000))
 def test_cores_are_exact_for_every_ratio_that_a_person_writes(threads: int, thousandths: int) -> None:
-    granted = cores(node_config(cpu_ratio=thousandths / 1000), replace(HOST, threads=threads))
+    granted = compute_cores(node_config(cpu_ratio=thousandths / 1000), replace(HOST, threads=threads))
 
     assert granted == max(1, Fraction(threads * thousandths, 1000).__floor__())
 
 
 def test_a_number_of_cores_wins_over_the_ratio() -> None:
-    assert cores(node_config(cores=6, cpu_ratio=0.1), HOST) == 6
+    assert compute_cores(node_config(cores=6, cpu_ratio=0.1), HOST) == 6
 
 
 def test_more_cores_than_the_host_has_threads_are_refused() -> None:
     with pytest.raises(NodeFailed) as refusal:
-        cores(node_config(2, cores=16), HOST)
+        compute_cores(node_config(2, cores=16), HOST)
 
     assert "8 threads" in refusal.value.why
     assert "VM_CORES_2" in refusal.value.cure
@@ -48,7 +48,7 @@ def test_more_cores_than_the_host_has_threads_are_refused() -> None:
 
 def granted(free_gib: float, *, reclaimed_gib: int = 0, **changes: Any) -> int:
     host = replace(HOST, memory_free_bytes=int(free_gib * GIB))
-    return memory_mib(node_config(2, **changes), host, reserve_mib=2048, reclaimed_bytes=reclaimed_gib * GIB)
+    return compute_memory_mib(node_config(2, **changes), host, reserve_mib=2048, reclaimed_bytes=reclaimed_gib * GIB)
 
 
 def test_memory_is_the_ratio_of_the_total() -> None:
@@ -94,9 +94,9 @@ def test_an_amount_of_memory_wins_over_the_ratio_even_below_two_gib() -> None:
 def test_an_amount_of_memory_may_count_on_what_other_guests_do_not_use() -> None:
     host = replace(HOST, memory_total_bytes=16 * GIB, memory_free_bytes=10 * GIB)
 
-    assert memory_mib(node_config(2, memory_mib=4096), host, reserve_mib=2048, promised_bytes=16 * GIB) == 4096
+    assert compute_memory_mib(node_config(2, memory_mib=4096), host, reserve_mib=2048, promised_bytes=16 * GIB) == 4096
     with pytest.raises(NodeFailed):
-        memory_mib(node_config(2), host, reserve_mib=2048, promised_bytes=16 * GIB)
+        compute_memory_mib(node_config(2), host, reserve_mib=2048, promised_bytes=16 * GIB)
 
 
 @pytest.mark.parametrize("free_gib", [5, 1])
@@ -131,9 +131,9 @@ MADE = {
     ],
 )
 def test_settings_that_a_vm_was_not_made_with_are_named(wanted, keys):
-    assert changed_settings(node_config(**wanted), VmConfig(MADE)) == keys
+    assert find_changed_settings(node_config(**wanted), VmConfig(MADE)) == keys
 
 
 @pytest.mark.parametrize("disk", ["local-lvm:vm-101-disk-0", "local-lvm:vm-101-disk-0,size=200 GB"])
 def test_disk_whose_size_cannot_be_read_stops_nothing(disk):
-    assert changed_settings(node_config(), VmConfig({**MADE, "scsi0": disk})) == ()
+    assert find_changed_settings(node_config(), VmConfig({**MADE, "scsi0": disk})) == ()

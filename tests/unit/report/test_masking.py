@@ -11,7 +11,7 @@ from urllib.parse import quote, quote_plus, urlencode
 import pytest
 
 from homelab.model.settings import Secret
-from homelab.report.redact import redacted, redacted_data
+from homelab.report.redact import redact_data, redact_text
 
 JOIN_TOKEN = "K10" + "0a" * 32 + "::server:5f0c6a58"
 AWKWARD = "o'hä /+&\"nary%-\\77"
@@ -39,21 +39,21 @@ xyZcanaryCanaryCANARY==
     ids=["long", "long-inside-a-word", "short-word", "short-inside-a-word", "join-token", "api", "bearer", "url", "no"],
 )
 def test_secret_is_hidden_and_what_merely_contains_a_short_one_is_not(text: str, shown: str) -> None:
-    assert redacted(text, [Secret("8c1f-canary-77"), Secret("pw")]) == shown
+    assert redact_text(text, [Secret("8c1f-canary-77"), Secret("pw")]) == shown
 
 
 def test_empty_secret_hides_nothing() -> None:
-    assert redacted("all is well", [Secret("")]) == "all is well"
+    assert redact_text("all is well", [Secret("")]) == "all is well"
 
 
 def test_longer_secret_goes_before_a_shorter_one_inside_it() -> None:
-    assert redacted("canary-long-one", [Secret("canary-long"), Secret("canary-long-one")]) == "***"
+    assert redact_text("canary-long-one", [Secret("canary-long"), Secret("canary-long-one")]) == "***"
 
 
 def test_json_stays_json_and_numbers_stay_numbers_whatever_the_secret_is() -> None:
     data = {"vmid": 100, "running": True, "outcomes": [{"what": "password 0 refused", "cure": None}]}
 
-    shown = json.loads(json.dumps(redacted_data(data, [Secret("0")])))
+    shown = json.loads(json.dumps(redact_data(data, [Secret("0")])))
 
     assert shown == {"vmid": 100, "running": True, "outcomes": [{"what": "password *** refused", "cure": None}]}
 
@@ -78,7 +78,7 @@ def test_json_stays_json_and_numbers_stay_numbers_whatever_the_secret_is() -> No
 def test_secret_is_hidden_however_it_is_written(written: Callable[[str], str]) -> None:
     line = f"before {written(AWKWARD)} after"
 
-    shown = redacted(line, [Secret(AWKWARD)])
+    shown = redact_text(line, [Secret(AWKWARD)])
 
     assert shown != line
     assert "***" in shown
@@ -92,7 +92,7 @@ def test_key_in_pem_form_is_hidden_whole_line_by_line_and_in_base64() -> None:
     line = PEM.splitlines()[1]
 
     assert (
-        redacted(f"a {PEM} b {line} c client-key-data: {encoded}", [Secret(PEM)])
+        redact_text(f"a {PEM} b {line} c client-key-data: {encoded}", [Secret(PEM)])
         == "a *** b *** c client-key-data: ***"
     )
-    assert redacted("-----BEGIN EC PRIVATE KEY-----", [Secret(PEM)]) == "-----BEGIN EC PRIVATE KEY-----"
+    assert redact_text("-----BEGIN EC PRIVATE KEY-----", [Secret(PEM)]) == "-----BEGIN EC PRIVATE KEY-----"

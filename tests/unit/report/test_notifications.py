@@ -4,9 +4,9 @@ import pytest
 
 from homelab.model.settings import Secret
 from homelab.report import notifications
-from homelab.report.notifications import MAX_MESSAGE, End, due
+from homelab.report.notifications import MAX_MESSAGE_CHARS, RunSummary, select_text
 from homelab.state import notified
-from homelab.state.notified import ReceiverState
+from homelab.state.notified import NotificationState
 
 NOW = 1_800_000_000.0
 
@@ -14,18 +14,18 @@ NOW = 1_800_000_000.0
 @pytest.mark.parametrize(
     ("end", "before", "expected"),
     [
-        (End(0, "", "all"), ReceiverState(), ""),
-        (End(0, "changed", "all"), ReceiverState(is_in_trouble=True), "changed"),
-        (End(0, "", "all"), ReceiverState(is_in_trouble=True), "all"),
-        (End(3, "", "all"), ReceiverState(is_in_trouble=True), ""),
-        (End(4, "a run is going on", ""), ReceiverState(), "a run is going on"),
-        (End(2, "wrong", ""), ReceiverState("wrong", NOW - 60), ""),
-        (End(2, "wrong", ""), ReceiverState("wrong", NOW - 86_400), "wrong"),
-        (End(2, "other", ""), ReceiverState("wrong", NOW - 60), "other"),
+        (RunSummary(0, "", "all"), NotificationState(), ""),
+        (RunSummary(0, "changed", "all"), NotificationState(is_failing=True), "changed"),
+        (RunSummary(0, "", "all"), NotificationState(is_failing=True), "all"),
+        (RunSummary(3, "", "all"), NotificationState(is_failing=True), ""),
+        (RunSummary(4, "a run is going on", ""), NotificationState(), "a run is going on"),
+        (RunSummary(2, "wrong", ""), NotificationState("wrong", NOW - 60), ""),
+        (RunSummary(2, "wrong", ""), NotificationState("wrong", NOW - 86_400), "wrong"),
+        (RunSummary(2, "other", ""), NotificationState("wrong", NOW - 60), "other"),
     ],
 )
 def test_owner_is_told_what_is_new_and_when_all_is_well_again(end, before, expected):
-    assert due(end, before, NOW) == expected
+    assert select_text(end, before, NOW) == expected
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_each_service_gets_the_message_in_its_own_format(sent):
 def test_long_message_ends_after_a_whole_line(sent):
     notifications.notify(Secret("https://ntfy.sh/home"), "news", "a line of text\n" * 1000)
     text = sent[0][1]["data"].decode()
-    assert len(text) <= MAX_MESSAGE + 4
+    assert len(text) <= MAX_MESSAGE_CHARS + 4
     assert text.endswith("a line of text\n...")
 
 
@@ -70,14 +70,14 @@ def test_ping_has_the_exit_code_where_the_service_looks_for_it(sent, url, code, 
 @pytest.mark.parametrize("text", ["", "{}]", "[]", '{"last": 1}', '{"other": ""}', '{"last": "a", "told_at": null}'])
 def test_damaged_memory_counts_as_none(tmp_path, text):
     receiver = Secret("https://ntfy.sh/home")
-    notified.write(tmp_path, receiver, ReceiverState("a", NOW))
-    assert notified.read(tmp_path, receiver) == ReceiverState("a", NOW)
+    notified.write(tmp_path, receiver, NotificationState("a", NOW))
+    assert notified.read(tmp_path, receiver) == NotificationState("a", NOW)
     next(tmp_path.iterdir()).write_text(text)
-    assert notified.read(tmp_path, receiver) == ReceiverState()
+    assert notified.read(tmp_path, receiver) == NotificationState()
 
 
 def test_memory_of_an_earlier_version_is_taken_over_by_one_env(tmp_path):
-    receiver, earlier = Secret("https://ntfy.sh/home"), ReceiverState("a", NOW, is_in_trouble=True)
+    receiver, earlier = Secret("https://ntfy.sh/home"), NotificationState("a", NOW, is_failing=True)
     notified.write(tmp_path, receiver, earlier)
     assert notified.read(tmp_path, receiver, "mine") == earlier
 

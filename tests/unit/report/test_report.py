@@ -17,7 +17,7 @@ from homelab.errors import ConfigError, HomelabError, NodeFailed, Problem
 from homelab.model import Action, Finding, Outcome, Severity, Status, Verdict
 from homelab.model.settings import DroppedNode, Secret
 from homelab.report import Report
-from homelab.report.redact import printable
+from homelab.report.redact import make_printable
 from support.changes import replace
 from support.terminal import terminal
 from unit.builders import config, node_facts, node_plan, stopped
@@ -91,7 +91,7 @@ def test_what_the_streams_encoding_has_no_letter_for_is_written_all_the_same(
     ],
 )
 def test_text_from_outside_steers_no_terminal_and_is_not_endless(text: str, shown: str) -> None:
-    assert printable(text) == shown
+    assert make_printable(text) == shown
 
 
 def test_json_is_whole_however_long_a_text_in_it_is(capsys: Captured) -> None:
@@ -430,7 +430,7 @@ def test_findings_are_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> 
     ]
     with os.fdopen(theirs, "w") as terminal, monkeypatch.context() as patched:
         patched.setattr(sys, "stdout", terminal)
-        assert doctor.show(Report(), ["pve1", "pve2"], found) == 1
+        assert doctor.print_result(Report(), ["pve1", "pve2"], found) == 1
         terminal.flush()
         seen = ""
         while "findings;" not in seen:
@@ -445,7 +445,7 @@ def test_finding_that_nodes_share_is_told_once(capsys: Captured) -> None:
     problem = Problem("{}: no SSH public key for the VM", "none was found", "make one")
     found = [Finding(node, replace(problem, what=problem.what.format(node))) for node in ("pve1", "pve2")]
 
-    assert doctor.show(Report(is_json=True), ["pve1", "pve2"], found) == 1
+    assert doctor.print_result(Report(is_json=True), ["pve1", "pve2"], found) == 1
     told = json.loads(capsys.readouterr().out)
     assert told == {
         "exit_code": 1,
@@ -460,5 +460,5 @@ def test_finding_that_nodes_share_is_told_once(capsys: Captured) -> None:
             }
         ],
     }
-    assert doctor.show(Report(), [], []) == 0
+    assert doctor.print_result(Report(), [], []) == 0
     assert capsys.readouterr().out == "0 nodes looked at, a run has all that it needs; nothing was changed\n"

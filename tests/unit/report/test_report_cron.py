@@ -54,7 +54,7 @@ def run(told: Told | None, *outcomes: Outcome, plan: Sequence[NodePlan] = (HEALT
 
 
 def test_a_run_in_which_nothing_happened_says_nothing(capsys: Captured) -> None:
-    told = Told(known={Notice("", "NODE_3 is missing", is_trouble=False)})
+    told = Told(known={Notice("", "NODE_3 is missing", is_problem=False)})
     run(told, OK, SKIPPED)
 
     assert capsys.readouterr() == ("", "")
@@ -111,7 +111,7 @@ def test_a_vm_that_is_left_down_is_named_and_is_no_trouble(capsys: Captured) -> 
 
     assert run(told, LEFT).result.exit_code == 0
     assert "pve2  skipped  VM k3s-vm-pve2 (vmid=108) is left as it is: parked" in capsys.readouterr().out
-    assert Notice("pve2", LEFT.what, is_trouble=False) in told.known
+    assert Notice("pve2", LEFT.what, is_problem=False) in told.known
 
 
 def test_a_program_gets_its_json_whether_or_not_there_is_news(capsys: Captured) -> None:

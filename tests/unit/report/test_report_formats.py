@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from homelab.errors import ConfigError, NodeFailed, Problem
-from homelab.model import GIB, Action, NodePlan, Rule, Size, Verdict
+from homelab.model import GIB, Action, NodePlan, Rule, Verdict, VmSize
 from homelab.model.settings import Secret
 from homelab.report import Report
 from support.changes import replace
@@ -67,7 +67,7 @@ def test_a_dry_run_names_what_stands_in_the_way_of_a_replacement(capsys: Capture
 
 
 def test_a_dry_run_says_how_large_a_vm_would_be_and_by_which_rule_and_says_it_once(capsys: Captured) -> None:
-    size = Size(4, 16384, 200 * GIB)
+    size = VmSize(4, 16384, 200 * GIB)
     replaced = node_plan(Action.REPLACE, stopped(), rule=Rule.BY_HAND, size=size)
     held = node_plan(Action.NOTHING, stopped(2), rule=Rule.HELD, problem=Problem("VM is held", "it was replaced", "x"))
     made = node_plan(Action.CREATE, node_facts(Verdict.ABSENT, number=3), size=replace(size, cores=1))

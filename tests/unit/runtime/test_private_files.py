@@ -26,8 +26,8 @@ def mode(path: Path) -> int:
 def test_every_folder_that_is_made_is_private_and_one_that_was_there_stays_as_it_is(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
 
-    private_files.make_folder(tmp_path / "state" / "homelab" / "abc")
-    private_files.make_folder(tmp_path / "state" / "homelab" / "abc")
+    private_files.create_directory(tmp_path / "state" / "homelab" / "abc")
+    private_files.create_directory(tmp_path / "state" / "homelab" / "abc")
 
     made = [tmp_path / name for name in ("state", "state/homelab", "state/homelab/abc")]
     assert [mode(folder) for folder in made] == [0o700] * 3
@@ -38,7 +38,7 @@ def test_file_is_replaced_by_a_private_one_also_where_an_open_one_was_left_half_
     (tmp_path / "k3s.json").write_text("old")
     (tmp_path / ".k3s.json.new").write_text("half of a longer te")
 
-    private_files.write_whole(tmp_path / "k3s.json", "new")
+    private_files.write_atomically(tmp_path / "k3s.json", "new")
 
     assert (tmp_path / "k3s.json").read_text() == "new"
     assert mode(tmp_path / "k3s.json") == 0o600

@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 
 from homelab.errors import TimedOut
-from homelab.runtime.clock import Pace, SystemClock, Wait, wait_for
+from homelab.runtime.clock import Backoff, SystemClock, Wait, wait_for
 from support.clock import SteppingClock
 
 
@@ -23,11 +23,11 @@ def looking(clock: SteppingClock, looks: list[float], becomes: float) -> Callabl
     return look
 
 
-def wait(clock: SteppingClock, look: Callable[[], str], timeout_s: float, pace: Pace | None = None) -> str:
+def wait(clock: SteppingClock, look: Callable[[], str], timeout_s: float, pace: Backoff | None = None) -> str:
     return wait_for(
         look,
         lambda seen: seen == "up",
-        Wait("VM 107 did not start", timeout_s, clock, "qm start 107", pace or Pace()),
+        Wait("VM 107 did not start", timeout_s, clock, "qm start 107", pace or Backoff()),
     )
 
 
@@ -41,7 +41,7 @@ def test_what_is_there_already_is_returned_without_any_waiting() -> None:
 def test_the_time_between_looks_grows_up_to_the_longest() -> None:
     clock, looks = SteppingClock(0), list[float]()
 
-    wait(clock, looking(clock, looks, 10), 60, Pace(first_s=1, longest_s=3))
+    wait(clock, looking(clock, looks, 10), 60, Backoff(first_s=1, longest_s=3))
 
     waits = [round(later - earlier, 3) for earlier, later in pairwise(looks)]
     assert waits == [1, 3, 3, 3]
@@ -50,7 +50,7 @@ def test_the_time_between_looks_grows_up_to_the_longest() -> None:
 def test_what_comes_just_at_the_deadline_is_still_seen() -> None:
     clock, looks = SteppingClock(0), list[float]()
 
-    assert wait(clock, looking(clock, looks, 10), 10, Pace(first_s=4, longest_s=4)) == "up"
+    assert wait(clock, looking(clock, looks, 10), 10, Backoff(first_s=4, longest_s=4)) == "up"
     assert looks == [0, 4, 8, 10]
 
 
@@ -78,7 +78,7 @@ def test_clock_that_is_set_back_meanwhile_does_not_prolong_the_wait() -> None:
         return "starting"
 
     with pytest.raises(TimedOut):
-        wait(clock, look, 10, Pace(first_s=2, longest_s=2))
+        wait(clock, look, 10, Backoff(first_s=2, longest_s=2))
 
     assert len(looks) == 6
 

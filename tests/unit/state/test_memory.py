@@ -14,15 +14,15 @@ from homelab.model import DAY_S
 from homelab.runtime.clock import Interruption
 from homelab.state import directory
 from homelab.state.directory import (
-    Cluster,
-    find_folder,
-    folder_by_identity,
+    ProxmoxClusterId,
+    create_state_dir,
+    find_state_dir,
+    find_state_dir_by_identity,
     is_identified,
-    make_folder,
-    note_cluster,
-    owner,
+    read_owner_id,
+    record_cluster,
 )
-from homelab.state.journal import KEPT_S, REWRITTEN_AT_BYTES, Journal
+from homelab.state.journal import COMPACT_AT_BYTES, RETENTION_S, Journal
 from support.changes import replace
 from support.clock import START, SteppingClock
 
@@ -37,16 +37,16 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "journal.jsonl"
 
 
-def cluster(*nodes: str, at: Sequence[str] = ()) -> Cluster:
-    return Cluster(frozenset(nodes), frozenset(at))
+def cluster(*nodes: str, at: Sequence[str] = ()) -> ProxmoxClusterId:
+    return ProxmoxClusterId(frozenset(nodes), frozenset(at))
 
 
-def made(root: Path, named: Cluster) -> Path:
+def made(root: Path, named: ProxmoxClusterId) -> Path:
     """The folder that a run uses which finds this cluster under these names."""
-    found = find_folder(root, replace(named, identity=""))
-    folder = folder_by_identity(root, found, named)
-    make_folder(folder)
-    note_cluster(folder, named)
+    found = find_state_dir(root, replace(named, identity=""))
+    folder = find_state_dir_by_identity(root, found, named)
+    create_state_dir(folder)
+    record_cluster(folder, named)
     return folder
 
 
@@ -83,17 +83,17 @@ def test_nodes_of_the_same_names_elsewhere_are_another_cluster(tmp_path: Path, a
 def test_folder_of_exactly_these_nodes_goes_before_one_that_contains_them(tmp_path: Path) -> None:
     small, big = tmp_path / "small", tmp_path / "big"
     for one, named in ((small, cluster("pve1")), (big, cluster("pve1", "pve2", "pve3"))):
-        make_folder(one)
-        note_cluster(one, named)
+        create_state_dir(one)
+        record_cluster(one, named)
 
-    assert find_folder(tmp_path, cluster("pve1")) == small
-    assert find_folder(tmp_path, cluster("pve1", "pve2")) == big
+    assert find_state_dir(tmp_path, cluster("pve1")) == small
+    assert find_state_dir(tmp_path, cluster("pve1", "pve2")) == big
 
 
 HERE, THERE = "AA:BB", "CC:DD"
 
 
-def shown(identity: str, *at: str) -> Cluster:
+def shown(identity: str, *at: str) -> ProxmoxClusterId:
     return replace(cluster("pve1", "pve2", at=at), identity=identity)
 
 
@@ -127,7 +127,7 @@ def test_folder_of_an_earlier_version_is_known_by_its_names_until_the_cluster_ha
 def test_cluster_that_cannot_be_noted_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "a file").touch()
     with pytest.raises(HomelabError, match="the state directory cannot be used"):
-        directory.note_cluster(tmp_path / "a file" / "folder", cluster("pve1"))
+        directory.record_cluster(tmp_path / "a file" / "folder", cluster("pve1"))
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{}", "[", '{"nodes": 1, "addresses": []}', "\0"])
@@ -135,7 +135,7 @@ def test_folder_whose_nodes_cannot_be_read_is_nobodys(tmp_path: Path, content: s
     (tmp_path / "odd").mkdir()
     (tmp_path / "odd" / "cluster.json").write_text(content)
 
-    assert directory.find_folder(tmp_path, cluster("pve1")).name != "odd"
+    assert directory.find_state_dir(tmp_path, cluster("pve1")).name != "odd"
 
 
 def test_clusters_without_a_common_node_have_folders_of_their_own(tmp_path: Path) -> None:
@@ -156,18 +156,20 @@ def test_directory_that_cannot_be_listed_is_an_error(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(Path, "iterdir", forbidden)
     with pytest.raises(HomelabError, match=r"the state directory cannot be used: .*Permission denied"):
-        directory.find_folder(tmp_path, cluster("pve1"))
+        directory.find_state_dir(tmp_path, cluster("pve1"))
 
 
 def test_looking_for_the_folder_makes_none(tmp_path: Path) -> None:
-    assert not directory.find_folder(tmp_path / "state", cluster("pve1")).parent.exists()
+    assert not directory.find_state_dir(tmp_path / "state", cluster("pve1")).parent.exists()
 
 
 def test_owner_stays_the_same_and_another_machines_is_another(tmp_path: Path) -> None:
     here, elsewhere = made(tmp_path / "here", cluster("pve1")), made(tmp_path / "elsewhere", cluster("pve1"))
 
     assert (
-        directory.owner(here) == directory.owner(made(tmp_path / "here", cluster("pve1"))) != directory.owner(elsewhere)
+        directory.read_owner_id(here)
+        == directory.read_owner_id(made(tmp_path / "here", cluster("pve1")))
+        != directory.read_owner_id(elsewhere)
     )
 
 
@@ -178,7 +180,7 @@ def test_folder_that_was_copied_to_another_machine_gets_an_owner_of_its_own(
     for machine in ("old-laptop", "", "old-laptop", "new-laptop", "new-laptop"):  # a Mac shows none
         (tmp_path / "machine-id").write_text(machine)
         monkeypatch.setattr("homelab.state.directory.MACHINE_ID", tmp_path / "machine-id")
-        owners.append(owner(made(tmp_path / "state", cluster("pve1"))))
+        owners.append(read_owner_id(made(tmp_path / "state", cluster("pve1"))))
 
     assert owners[0] == owners[1] == owners[2] != owners[3] == owners[4]
 
@@ -187,40 +189,40 @@ def test_owner_that_a_killed_run_left_empty_is_named_anew(tmp_path: Path) -> Non
     folder = made(tmp_path, cluster("pve1"))
     (folder / "owner").write_text("")
 
-    assert owner(made(tmp_path, cluster("pve1"))) != ""
+    assert read_owner_id(made(tmp_path, cluster("pve1"))) != ""
 
 
 def test_owner_that_cannot_be_read_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "owner").mkdir()
 
     with pytest.raises(HomelabError, match=r"the state directory cannot be used: .*owner"):
-        owner(tmp_path)
+        read_owner_id(tmp_path)
 
 
 # --- the lock ----------------------------------------------------------------------------------------------------
 
 
 def test_second_run_learns_who_holds_the_lock(tmp_path: Path) -> None:
-    with directory.locked(tmp_path, START):
-        with pytest.raises(Locked) as caught, directory.locked(tmp_path, START):
+    with directory.hold_lock(tmp_path, START):
+        with pytest.raises(Locked) as caught, directory.hold_lock(tmp_path, START):
             pytest.fail("held twice")
         assert f"process {os.getpid()} on " in caught.value.why
         assert "since 2025-10-09 08:53:20 UTC" in caught.value.why
-    with directory.locked(tmp_path, START):
+    with directory.hold_lock(tmp_path, START):
         assert (tmp_path / "lock").stat().st_mode & 0o777 == 0o600
 
 
 def test_holder_of_whom_nothing_is_known_still_holds(tmp_path: Path) -> None:
-    with directory.locked(tmp_path, START):
+    with directory.hold_lock(tmp_path, START):
         (tmp_path / "lock").write_text("")
-        with pytest.raises(Locked, match=r"it holds .*lock"), directory.locked(tmp_path, START):
+        with pytest.raises(Locked, match=r"it holds .*lock"), directory.hold_lock(tmp_path, START):
             pytest.fail("held twice")
 
 
 def test_lock_file_that_cannot_be_opened_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "lock").mkdir()
 
-    with pytest.raises(HomelabError, match="the state directory cannot be used"), directory.locked(tmp_path, START):
+    with pytest.raises(HomelabError, match="the state directory cannot be used"), directory.hold_lock(tmp_path, START):
         pytest.fail("held")
 
 
@@ -285,10 +287,10 @@ def test_reading_journal_writes_nothing(path: Path, clock: SteppingClock) -> Non
 
 def test_long_journal_keeps_what_is_young_or_open(path: Path, clock: SteppingClock) -> None:
     old = Journal(path, clock)
-    begun_and_ended(old, "w" * REWRITTEN_AT_BYTES)
+    begun_and_ended(old, "w" * COMPACT_AT_BYTES)
     clock.sleep(2 * DAY_S)
     old.begin("open", "pve1")
-    clock.sleep(KEPT_S + 1)
+    clock.sleep(RETENTION_S + 1)
     old.note("replaced", vm="k3s-vm-pve1")
 
     new = Journal(path, clock)
@@ -304,8 +306,8 @@ def test_long_journal_keeps_what_is_young_or_open(path: Path, clock: SteppingClo
 def test_work_is_forgotten_only_after_its_end(path: Path, clock: SteppingClock, begun: str, ended: str) -> None:
     old = Journal(path, clock)
     old.note(begun, vm="k3s-vm-pve1")
-    begun_and_ended(old, "w" * REWRITTEN_AT_BYTES)
-    clock.sleep(KEPT_S + 1)
+    begun_and_ended(old, "w" * COMPACT_AT_BYTES)
+    clock.sleep(RETENTION_S + 1)
     assert Journal(path, clock).latest((begun,), vm="k3s-vm-pve1") is not None
 
     old.note(ended, vm="k3s-vm-pve1")
@@ -316,8 +318,8 @@ def test_work_is_forgotten_only_after_its_end(path: Path, clock: SteppingClock, 
 @pytest.mark.parametrize("is_long", [False, True], ids=["appended to", "rewritten"])
 def test_journal_that_cannot_be_written_stops_the_write(tmp_path: Path, clock: SteppingClock, is_long: bool) -> None:
     path = tmp_path / "journal.jsonl"
-    begun_and_ended(Journal(path, clock), "w" * (REWRITTEN_AT_BYTES if is_long else 1))
-    clock.sleep(KEPT_S + 1)
+    begun_and_ended(Journal(path, clock), "w" * (COMPACT_AT_BYTES if is_long else 1))
+    clock.sleep(RETENTION_S + 1)
     (tmp_path / "journal.new").mkdir()
     journal = None if is_long else Journal(path, clock)
     path.unlink() if not is_long else None

@@ -7,22 +7,31 @@ from pathlib import Path
 import pytest
 
 from homelab.errors import HomelabError, Misunderstood
-from homelab.model import CarriedOver, Claim, Creation, FormerNode, KnownCluster, KnownServer, Past, VmConfig
+from homelab.model import (
+    Claim,
+    FormerNode,
+    KnownCluster,
+    KnownServer,
+    PreservedSettings,
+    VmConfig,
+    VmCreation,
+    VmHistory,
+)
 from homelab.state import journal
 from homelab.state.journal import (
+    NODE_SETTINGS_APPLIED,
     STARTED_UNATTENDED,
-    TAKEN_OVER,
     Journal,
-    creation_of,
-    end_replacement,
-    former_node,
-    note_creating,
-    note_deleting,
-    note_leaving,
-    note_unattended_start,
-    past_of,
+    end_recreation,
+    find_creation,
+    find_former_node,
+    read_vm_history,
+    record_creation,
+    record_deletion,
+    record_leaving_node,
+    record_unattended_start,
 )
-from homelab.state.trust_store import ClusterMemory
+from homelab.state.trust_store import ClusterStore
 from support.clock import START, SteppingClock
 from unit.recorded import noted
 
@@ -39,7 +48,7 @@ def path(tmp_path: Path) -> Path:
 
 # --- the past of a VM --------------------------------------------------------------------------------------------
 
-CARRIED = CarriedOver(
+CARRIED = PreservedSettings(
     107,
     "u-1",
     {"net0": "BC:24:11:00:00:01"},
@@ -52,11 +61,11 @@ CARRIED = CarriedOver(
 
 def test_past_of_a_vm_is_told_by_the_notes_about_it(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
-    assert past_of(journal, "vm") == Past()
-    note_unattended_start(journal, "vm", "u-1")
+    assert read_vm_history(journal, "vm") == VmHistory()
+    record_unattended_start(journal, "vm", "u-1")
     journal.note("replaced", vm="other")
 
-    assert past_of(Journal(path, clock), "vm") == Past(unattended_start_at=START)
+    assert read_vm_history(Journal(path, clock), "vm") == VmHistory(unattended_start_at=START)
 
 
 def machine(uuid: str) -> VmConfig:
@@ -73,27 +82,27 @@ def test_what_happened_to_one_machine_is_not_the_past_of_another_that_a_person_g
     journal = Journal(path, clock)
     journal.note(STARTED_UNATTENDED, vm="vm", uuids=("u-1", "u-0"))
     clock.sleep(60)
-    note_unattended_start(journal, "vm", "u-9")
+    record_unattended_start(journal, "vm", "u-9")
 
     for known in (journal, Journal(path, clock)):
-        pasts = [past_of(known, "vm", machine(uuid)) for uuid in ("u-1", "u-0", "u-9", "u-2")]
+        pasts = [read_vm_history(known, "vm", machine(uuid)) for uuid in ("u-1", "u-0", "u-9", "u-2")]
         assert [past.unattended_start_at for past in pasts] == [START, START, START + 60, None]
-        assert past_of(known, "vm").unattended_start_at == START + 60
+        assert read_vm_history(known, "vm").unattended_start_at == START + 60
 
 
 def test_past_that_an_earlier_version_noted_by_name_alone_still_counts(path: Path, clock: SteppingClock) -> None:
     Journal(path, clock).note("struck", vm="vm")
 
-    assert journal.past_of(Journal(path, clock), "vm", machine("u-1")).unattended_start_at == START
+    assert journal.read_vm_history(Journal(path, clock), "vm", machine("u-1")).unattended_start_at == START
 
 
 def test_replacement_that_was_begun_is_known_until_it_is_done(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
-    note_deleting(journal, "vm", "pve1", CARRIED)
-    assert past_of(Journal(path, clock), "vm").replacing == CARRIED
+    record_deletion(journal, "vm", "pve1", CARRIED)
+    assert read_vm_history(Journal(path, clock), "vm").replacing == CARRIED
 
-    end_replacement(journal, "vm", machine("u-2"))
-    assert past_of(Journal(path, clock), "vm") == Past()
+    end_recreation(journal, "vm", machine("u-2"))
+    assert read_vm_history(Journal(path, clock), "vm") == VmHistory()
 
 
 def begun_by_an_earlier_version(path: Path, clock: SteppingClock, **more: object) -> Journal:
@@ -106,30 +115,34 @@ def begun_by_an_earlier_version(path: Path, clock: SteppingClock, **more: object
 def test_machine_that_took_the_place_of_another_is_known_by_the_role_of_that_one(
     path: Path, clock: SteppingClock
 ) -> None:
-    assert past_of(Journal(path, clock), "vm", machine("u-2")).role == ""
+    assert read_vm_history(Journal(path, clock), "vm", machine("u-2")).role == ""
     journal = begun_by_an_earlier_version(path, clock)
-    assert past_of(journal, "vm") == Past(replacing=CARRIED, role="homelab-agent")
-    assert past_of(journal, "other") == Past()
-    end_replacement(journal, "vm", machine("u-2"))
+    assert read_vm_history(journal, "vm") == VmHistory(replacing=CARRIED, role="homelab-agent")
+    assert read_vm_history(journal, "other") == VmHistory()
+    end_recreation(journal, "vm", machine("u-2"))
 
     for known in (journal, Journal(path, clock)):
-        assert past_of(known, "vm", machine("u-2")) == Past(role="homelab-agent")
-    assert past_of(Journal(path, clock), "vm", machine("u-3")).role == ""
-    journal.note(TAKEN_OVER, uuid="u-2")
-    assert past_of(journal, "vm", machine("u-2")) == past_of(Journal(path, clock), "vm", machine("u-2")) == Past()
+        assert read_vm_history(known, "vm", machine("u-2")) == VmHistory(role="homelab-agent")
+    assert read_vm_history(Journal(path, clock), "vm", machine("u-3")).role == ""
+    journal.note(NODE_SETTINGS_APPLIED, uuid="u-2")
+    assert (
+        read_vm_history(journal, "vm", machine("u-2"))
+        == read_vm_history(Journal(path, clock), "vm", machine("u-2"))
+        == VmHistory()
+    )
 
 
 def test_node_that_left_the_cluster_is_known_until_the_next_one_is_like_it(path: Path, clock: SteppingClock) -> None:
     left = FormerNode("homelab-server", ("zigbee=true",), ("weak=yes:NoSchedule",))
     journal = Journal(path, clock)
-    assert former_node(journal, "vm", machine("u-1")) is None
-    note_leaving(journal, "u-1", left)
+    assert find_former_node(journal, "vm", machine("u-1")) is None
+    record_leaving_node(journal, "u-1", left)
 
     for known in (journal, Journal(path, clock)):
-        assert former_node(known, "vm", machine("u-1")) == left
-        assert former_node(known, "vm", machine("u-2")) is None
-    journal.note(TAKEN_OVER, uuid="u-1")
-    assert former_node(Journal(path, clock), "vm", machine("u-1")) is None
+        assert find_former_node(known, "vm", machine("u-1")) == left
+        assert find_former_node(known, "vm", machine("u-2")) is None
+    journal.note(NODE_SETTINGS_APPLIED, uuid="u-1")
+    assert find_former_node(Journal(path, clock), "vm", machine("u-1")) is None
 
 
 @pytest.mark.parametrize(("end", "is_known"), [("replaced", True), ("given-up", False)])
@@ -139,7 +152,7 @@ def test_labels_that_an_earlier_version_noted_of_a_vm_are_for_the_one_in_its_pla
     uuid = "u-1" if end == "given-up" else "u-2"
     begun_by_an_earlier_version(path, clock, labels=["zigbee=true"]).note(end, vm="vm", uuids=(uuid,))
 
-    former = former_node(Journal(path, clock), "vm", machine(uuid))
+    former = find_former_node(Journal(path, clock), "vm", machine(uuid))
     assert former == (FormerNode("homelab-agent", ("zigbee=true",)) if is_known else None)
 
 
@@ -148,10 +161,10 @@ def test_vm_that_an_earlier_version_did_not_delete_gets_the_noted_labels_only_wi
     path: Path, clock: SteppingClock, tags: str, is_known: bool
 ) -> None:
     journal = begun_by_an_earlier_version(path, clock, labels=["zigbee=true"])
-    end_replacement(journal, "vm", VmConfig({"smbios1": "uuid=u-1", "tags": tags}))
+    end_recreation(journal, "vm", VmConfig({"smbios1": "uuid=u-1", "tags": tags}))
 
     for known in (journal, Journal(path, clock)):
-        assert (former_node(known, "vm", machine("u-1")) is not None) is is_known
+        assert (find_former_node(known, "vm", machine("u-1")) is not None) is is_known
 
 
 def test_snippet_that_an_earlier_version_was_writing_is_an_upload(path: Path, clock: SteppingClock) -> None:
@@ -162,18 +175,18 @@ def test_snippet_that_an_earlier_version_was_writing_is_an_upload(path: Path, cl
 
 def test_replacement_that_was_given_up_is_none(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
-    note_deleting(journal, "vm", "pve1", CARRIED)
+    record_deletion(journal, "vm", "pve1", CARRIED)
     journal.note("given-up", vm="vm", uuids=())
 
-    assert past_of(Journal(path, clock), "vm") == Past()
+    assert read_vm_history(Journal(path, clock), "vm") == VmHistory()
 
 
 def test_newest_time_of_a_replacement_in_the_notes_counts(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
     lines = [noted(replaced_at=at) for at in (START + 60, START - 60)]
 
-    assert past_of(journal, "vm", described("\n\n".join(["mine", *lines]))).replaced_at == START + 60
-    assert past_of(journal, "vm", described("mine")).replaced_at is None
+    assert read_vm_history(journal, "vm", described("\n\n".join(["mine", *lines]))).replaced_at == START + 60
+    assert read_vm_history(journal, "vm", described("mine")).replaced_at is None
 
 
 def test_line_in_the_notes_leaves_those_of_a_person_as_they_are() -> None:
@@ -200,46 +213,46 @@ def test_vm_is_claimed_by_the_run_of_another_machine_that_makes_it_for_its_time(
     journal = Journal(path, clock, owner="desk-2")
     told = noted(noted("mine", claim=Claim("x", 1)), claim=Claim(owner, until))
 
-    assert past_of(journal, "vm", described(told)).claimed_by == claimed_by
+    assert read_vm_history(journal, "vm", described(told)).claimed_by == claimed_by
     assert noted(told, claim=None) == "mine"
-    assert past_of(journal, "vm", described("homelab: being made by x until then")).claimed_by == ""
+    assert read_vm_history(journal, "vm", described("homelab: being made by x until then")).claimed_by == ""
 
 
 @pytest.mark.parametrize("text", ["homelab: replaced yesterday", "homelab: replaced 2025-13-09T08:53:21Z", ""])
 def test_time_that_cannot_be_read_is_none(path: Path, clock: SteppingClock, text: str) -> None:
-    assert journal.past_of(Journal(path, clock), "vm", described(text)).replaced_at is None
+    assert journal.read_vm_history(Journal(path, clock), "vm", described(text)).replaced_at is None
 
 
 def test_creation_is_known_by_node_and_vmid(path: Path, clock: SteppingClock) -> None:
     journal = Journal(path, clock)
-    first = Creation("pve1", 107, "local-lvm", ("local-lvm:vm-107-disk-7",))
-    note_creating(journal, first)
-    note_creating(journal, Creation("pve2", 107, "local-lvm"))
+    first = VmCreation("pve1", 107, "local-lvm", ("local-lvm:vm-107-disk-7",))
+    record_creation(journal, first)
+    record_creation(journal, VmCreation("pve2", 107, "local-lvm"))
 
-    assert creation_of(Journal(path, clock), "pve1", 107) == first
-    assert creation_of(journal, "pve1", 108) is None
+    assert find_creation(Journal(path, clock), "pve1", 107) == first
+    assert find_creation(journal, "pve1", 108) is None
 
 
 def test_creation_is_none_where_earlier_disks_may_have_been_hidden(path: Path, clock: SteppingClock) -> None:
     """So that none of them is removed as a leftover."""
     journal = Journal(path, clock)
-    note_creating(journal, Creation("pve1", 107, "local-lvm", ("local-lvm:vm-107-disk-7",)))
-    note_creating(journal, Creation("pve1", 107, "local-lvm", None))
+    record_creation(journal, VmCreation("pve1", 107, "local-lvm", ("local-lvm:vm-107-disk-7",)))
+    record_creation(journal, VmCreation("pve1", 107, "local-lvm", None))
 
-    assert creation_of(journal, "pve1", 107) is None
+    assert find_creation(journal, "pve1", 107) is None
 
 
 def test_creation_noted_by_another_version_is_none(path: Path, clock: SteppingClock) -> None:
     Journal(path, clock).note("creating", node="pve1", vmid=107, storage="local-lvm")
 
-    assert journal.creation_of(Journal(path, clock), "pve1", 107) is None
+    assert journal.find_creation(Journal(path, clock), "pve1", 107) is None
 
 
 @pytest.mark.parametrize("carried", [None, 7, {}, {"vmid": "x"}, {"vmid": 1, "uuid": "", "macs": 3}])
 def test_replacement_noted_by_another_version_is_none(path: Path, clock: SteppingClock, carried: object) -> None:
     Journal(path, clock).note("replacing", vm="vm", node="pve1", carried=carried)
 
-    assert journal.past_of(Journal(path, clock), "vm").replacing is None
+    assert journal.read_vm_history(Journal(path, clock), "vm").replacing is None
 
 
 # --- the k3s cluster as it was last seen -------------------------------------------------------------------------
@@ -248,16 +261,16 @@ SEEN = KnownCluster(("cd", "ab"), (KnownServer("k3s-server", "u", ("192.0.2.1", 
 
 
 def test_cluster_is_remembered_from_run_to_run(tmp_path: Path) -> None:
-    kept = ClusterMemory(tmp_path)
-    assert kept.recall() is None
+    kept = ClusterStore(tmp_path)
+    assert kept.load() is None
 
     kept.keep(SEEN)
 
-    assert ClusterMemory(tmp_path).recall() == SEEN
+    assert ClusterStore(tmp_path).load() == SEEN
 
 
 def test_dry_run_remembers_nothing(tmp_path: Path) -> None:
-    ClusterMemory(tmp_path, is_read_only=True).keep(SEEN)
+    ClusterStore(tmp_path, is_read_only=True).keep(SEEN)
 
     assert list(tmp_path.iterdir()) == []
 
@@ -267,26 +280,26 @@ NO_MEMORIES = ["", "[]", "{}", '{"servers": [1], "authorities": ["ab"]}', '{"ser
 
 @pytest.mark.parametrize("text", NO_MEMORIES)
 def test_memory_of_a_cluster_that_is_not_understood_is_not_taken_for_none(tmp_path: Path, text: str) -> None:
-    kept = ClusterMemory(tmp_path)
+    kept = ClusterStore(tmp_path)
     kept.path.write_text(text)
 
     with pytest.raises(Misunderstood, match="it is not what an earlier run wrote") as told:
-        kept.recall()
+        kept.load()
 
     assert told.value.cure.endswith(f"rm {kept.path}; then run again")
 
 
 def test_memory_of_a_cluster_that_cannot_be_read_is_told_with_the_reason(tmp_path: Path) -> None:
-    kept = ClusterMemory(tmp_path)
+    kept = ClusterStore(tmp_path)
     kept.path.mkdir()
 
     with pytest.raises(Misunderstood, match="Is a directory"):
-        kept.recall()
+        kept.load()
 
 
 def test_folder_that_cannot_be_written_to_is_told(tmp_path: Path) -> None:
     (tmp_path / "folder").symlink_to(tmp_path / "gone")
     with pytest.raises(HomelabError) as refused:
-        ClusterMemory(tmp_path / "folder").keep(SEEN)
+        ClusterStore(tmp_path / "folder").keep(SEEN)
 
     assert "XDG_STATE_HOME" in refused.value.cure

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.model import DataDisk, KnownImage, OldSystem, Rebuild, VmConfig
+from homelab.model import DataDisk, KnownImage, PreviousOs, Rebuild, VmConfig
 from homelab.state import vm_notes
 from unit.recorded import noted, record_in
 
@@ -29,7 +29,7 @@ def config(description: str, *, volume: str = NEW, **values: str) -> VmConfig:
 
 
 def finished(config: VmConfig) -> str:
-    return vm_notes.text_of(vm_notes.read(config).finished())
+    return vm_notes.render_notes(vm_notes.read(config).finished())
 
 
 def test_rebuild_is_read_as_it_was_written_beside_what_its_owner_wrote() -> None:
@@ -65,13 +65,13 @@ def test_rebuild_is_over_once_the_vm_has_come_back_from_a_backup(
 ) -> None:
     text = noted(data_disk=data, rebuild=rebuild)
 
-    assert vm_notes.read(config(text, vmgenid=now)).is_rebuild_over is is_over
+    assert vm_notes.read(config(text, vmgenid=now)).is_rebuild_stale is is_over
 
 
 def test_finished_vm_names_its_old_disk_and_the_image_of_its_new_system() -> None:
     text = finished(config(noted("rack 2", rebuild=BEGUN)))
 
-    assert record_in(text).old_systems == (OldSystem(OLD, "32G", BEGUN.at),)
+    assert record_in(text).old_systems == (PreviousOs(OLD, "32G", BEGUN.at),)
     assert record_in(text).image == BEGUN.image
     assert text.startswith("rack 2\n\nhomelab: old system disk local-zfs:vm-107-disk-0 (32G), replaced 2026-12-23T")
     assert record_in(text).rebuild is None
@@ -100,7 +100,7 @@ def test_only_a_disk_that_is_still_in_the_vm_can_come_back() -> None:
     text = finished(config(noted("", rebuild=BEGUN)))
 
     assert vm_notes.read(config(text)).previous_system is None
-    assert vm_notes.read(config(text, unused3=OLD)).previous_system == OldSystem(OLD, "32G", BEGUN.at)
+    assert vm_notes.read(config(text, unused3=OLD)).previous_system == PreviousOs(OLD, "32G", BEGUN.at)
 
 
 def test_each_system_of_a_vm_has_its_own_name_from_its_first_boot_on() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from homelab.model import Claim, DataDisk, Due, KnownImage, NotedKey, OldSystem, VmConfig
+from homelab.model import Claim, DataDisk, KnownImage, PreviousOs, RebuildDue, RecordedHostKey, VmConfig
 from homelab.model.vm_record import HourlyJob
 from homelab.state import vm_notes
 from unit.recorded import noted, record_in
@@ -21,7 +21,7 @@ LINES = [
     ("image", KnownImage(SUM, AT), f"image {SUM} of {WHEN}"),
     ("refused_image", SUM, f"not renewed with image {SUM}"),
     ("updated_at", AT, f"packages updated {WHEN}"),
-    ("noted_key", NotedKey("u on a:b", "ssh-ed25519 AAAA"), "SSH host key of u on a:b: ssh-ed25519 AAAA"),
+    ("noted_key", RecordedHostKey("u on a:b", "ssh-ed25519 AAAA"), "SSH host key of u on a:b: ssh-ed25519 AAAA"),
     ("is_key_unseen", True, "SSH host key not seen yet"),
     ("data_disk", DataDisk("a:b", AT, "g"), f"data disk a:b, in use since {WHEN}, generation g"),
     ("is_data_disk_new", True, "data disk not used yet"),
@@ -30,11 +30,11 @@ LINES = [
     ("host_paths", frozenset({"/my app", "/é%20"}), "data disk also has, percent-encoded: /%C3%A9%2520 /my%20app"),
     ("hourly_job", HourlyJob(1, "a:b"), "hourly job 1 installed on a:b"),
     ("redundant_disks", frozenset({("a:b", int(AT))}), f"nothing exists only on a:b, replaced {WHEN}"),
-    ("due", Due(AT, ""), f"due for a new system since {WHEN}, generation none"),
+    ("due", RebuildDue(AT, ""), f"due for a new system since {WHEN}, generation none"),
     ("only_copies", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),
     (
         "replaced_systems",
-        (OldSystem("a:b", "32G", AT, KnownImage(SUM)),),
+        (PreviousOs("a:b", "32G", AT, KnownImage(SUM)),),
         f"old system disk a:b (32G), replaced {WHEN}\n\nhomelab: image {SUM} is on a:b",
     ),
 ]
@@ -54,8 +54,8 @@ def test_only_what_has_changed_is_written() -> None:
     text = f"homelab: replaced {WHEN}\nmine\n\nhomelab: packages updated yesterday\n"
     record = vm_notes.read(VmConfig({"description": text, "tags": "mine;homelab"}))
 
-    assert vm_notes.changes(record) == {}
-    assert vm_notes.changes(record._replace(tags=record.tags | {"new"})) == {"tags": "homelab;mine;new"}
-    assert vm_notes.changes(record._replace(cluster=SUM)) == {
+    assert vm_notes.changed_settings(record) == {}
+    assert vm_notes.changed_settings(record._replace(tags=record.tags | {"new"})) == {"tags": "homelab;mine;new"}
+    assert vm_notes.changed_settings(record._replace(cluster=SUM)) == {
         "description": f"{text}\nhomelab: member of k3s cluster {SUM}"
     }

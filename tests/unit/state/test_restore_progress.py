@@ -8,7 +8,7 @@ import pytest
 
 from homelab.model import DAY_S, VmFacts
 from homelab.state.journal import Journal
-from homelab.state.restore_progress import Hold, Progress, Step
+from homelab.state.restore_progress import RestoreProgress, RestoreStep, VmRestoreState
 from support.changes import replace
 from support.clock import SteppingClock
 from unit.builders import vm
@@ -21,38 +21,38 @@ def running_for(uptime_s: int) -> VmFacts:
 @pytest.mark.parametrize(
     ("step", "age_s", "uptime_s", "backup", "hold"),
     [
-        (Step.TAKEN, 60, 55, "same", Hold(Step.TAKEN, may_run_k3s=True)),
-        (Step.TAKEN, DAY_S, DAY_S - 5, "same", Hold(Step.TAKEN, may_run_k3s=False)),
-        (Step.TAKEN, 600, 60, "same", None),
-        (Step.PREPARED, DAY_S, DAY_S + 30, "same", Hold(Step.PREPARED, may_run_k3s=False)),
-        (Step.PREPARED, 60, 50, "same", None),
-        (Step.LOADED, DAY_S, DAY_S + 30, "same", Hold(Step.LOADED, may_run_k3s=True)),
-        (Step.LOADED, 60, 50, "same", None),
-        (Step.LOADED, 60, 90, "other", Hold(Step.TAKEN, may_run_k3s=True)),
-        (Step.LOADED, DAY_S, DAY_S + 30, "other", Hold(Step.TAKEN, may_run_k3s=False)),
+        (RestoreStep.TAKEN, 60, 55, "same", VmRestoreState(RestoreStep.TAKEN, may_run_k3s=True)),
+        (RestoreStep.TAKEN, DAY_S, DAY_S - 5, "same", VmRestoreState(RestoreStep.TAKEN, may_run_k3s=False)),
+        (RestoreStep.TAKEN, 600, 60, "same", None),
+        (RestoreStep.PREPARED, DAY_S, DAY_S + 30, "same", VmRestoreState(RestoreStep.PREPARED, may_run_k3s=False)),
+        (RestoreStep.PREPARED, 60, 50, "same", None),
+        (RestoreStep.LOADED, DAY_S, DAY_S + 30, "same", VmRestoreState(RestoreStep.LOADED, may_run_k3s=True)),
+        (RestoreStep.LOADED, 60, 50, "same", None),
+        (RestoreStep.LOADED, 60, 90, "other", VmRestoreState(RestoreStep.TAKEN, may_run_k3s=True)),
+        (RestoreStep.LOADED, DAY_S, DAY_S + 30, "other", VmRestoreState(RestoreStep.TAKEN, may_run_k3s=False)),
     ],
 )
 def test_step_counts_only_until_the_vm_restarts(
-    tmp_path: Path, step: Step, age_s: int, uptime_s: int, backup: str, hold: Hold | None
+    tmp_path: Path, step: RestoreStep, age_s: int, uptime_s: int, backup: str, hold: VmRestoreState | None
 ) -> None:
     clock = SteppingClock()
     journal = Journal(tmp_path / "journal.jsonl", clock)
     server = running_for(uptime_s)
-    Progress(journal, "same").note(step, "server", server.config)
+    RestoreProgress(journal, "same").note(step, "server", server.config)
     clock.sleep(age_s)
 
-    assert Progress(journal, backup).hold_on("server", server) == hold
+    assert RestoreProgress(journal, backup).state_since_boot("server", server) == hold
 
 
-@pytest.mark.parametrize(("step", "details"), [(Step.TAKEN, {"is_running": True}), (Step.PREPARED, {})])
+@pytest.mark.parametrize(("step", "details"), [(RestoreStep.TAKEN, {"is_running": True}), (RestoreStep.PREPARED, {})])
 def test_restart_soon_after_the_restore_started_the_vm_is_noticed(
-    tmp_path: Path, step: Step, details: dict[str, bool]
+    tmp_path: Path, step: RestoreStep, details: dict[str, bool]
 ) -> None:
     clock = SteppingClock()
-    progress = Progress(Journal(tmp_path / "journal.jsonl", clock), "backup")
+    progress = RestoreProgress(Journal(tmp_path / "journal.jsonl", clock), "backup")
     server = running_for(10)
-    progress.note(Step.TAKEN, "server", server.config)
+    progress.note(RestoreStep.TAKEN, "server", server.config)
     progress.note(step, "server", server.config, **details)
     clock.sleep(30)
 
-    assert progress.hold_on("server", server) is None
+    assert progress.state_since_boot("server", server) is None

@@ -14,7 +14,7 @@ from support.clock import START, SteppingClock
 
 FULL = Notice("pve2", "storage tank is full: 1.5 GiB is free")
 LOST = Notice("pve3", "no answer")
-PARKED = Notice("pve1", "VM is left as it is: parked", is_trouble=False)
+PARKED = Notice("pve1", "VM is left as it is: parked", is_problem=False)
 ALL = ("", "pve1", "pve2", "pve3")
 
 
@@ -29,7 +29,7 @@ def journal(tmp_path: Path, clock: SteppingClock) -> Journal:
 
 
 def told(journal: Journal, *matters: Notice, looked_at: tuple[str, ...] = ALL) -> tuple[Notice, ...]:
-    return reported.unreported(journal, matters, looked_at, is_told=True)
+    return reported.select_unreported(journal, matters, looked_at, is_told=True)
 
 
 def test_a_trouble_is_new_once_and_again_the_next_day(journal: Journal, clock: SteppingClock) -> None:
@@ -45,7 +45,7 @@ def test_a_trouble_is_new_once_and_again_the_next_day(journal: Journal, clock: S
 def test_trouble_that_ends_each_run_at_once_is_said_once_a_day_too(journal: Journal, clock: SteppingClock) -> None:
     """Such a run has looked at no node, so that what was told before stands."""
     offline = Notice("", "no node is reached")
-    told(journal, Notice("", "the file is open to others", is_trouble=False))
+    told(journal, Notice("", "the file is open to others", is_problem=False))
 
     for _ in range(3):
         assert told(journal, offline, looked_at=()) == (offline,)
@@ -111,7 +111,7 @@ def test_what_was_not_looked_at_is_not_over(journal: Journal) -> None:
 def test_by_hand_nothing_counts_as_told_but_what_is_over_is_forgotten(journal: Journal) -> None:
     told(journal, LOST)
 
-    assert reported.unreported(journal, (FULL,), ALL, is_told=False) == (FULL,)
+    assert reported.select_unreported(journal, (FULL,), ALL, is_told=False) == (FULL,)
     assert told(journal, FULL, LOST) == (FULL, LOST)
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.connection import NodeConnection
 from homelab.errors import NotThere, Unreachable
-from homelab.model import Creation
+from homelab.model import VmCreation
 from homelab.model.settings import Via
-from homelab.state.journal import Journal, note_creating
+from homelab.state.journal import Journal, record_creation
 from homelab.vm_manager.recovery import warn_of_removed_nodes
 from support.clock import SteppingClock
 from support.fake_transport import Answers, FakeTransport
@@ -38,9 +38,9 @@ def looked_at(path: Path, answers: Answers, what: str, vmid: int = 107, upid: st
     if upid:
         journal.note("sent", number=number, upid=upid)
     journal.begin("PUT /nodes/pve1/qemu/100/config", "pve1", 100)
-    note_creating(journal, Creation("pve9", 107, "local", ("local:107/mine.raw",)))
+    record_creation(journal, VmCreation("pve9", 107, "local", ("local:107/mine.raw",)))
     transport = FakeTransport({"GET /cluster/status": WITH_PVE9, TASKS: [], **answers})
-    pve = Proxmox({"pve1": Link("pve1", transport, transport, Via.API, lambda *_: None)}, clock)
+    pve = Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, clock)
     told: list[str] = []
     warn_of_removed_nodes(pve, journal, told.append, {"pve1"})
     assert "pve1" in {intent.node for intent in journal.unfinished()}

@@ -9,7 +9,7 @@ from typing import cast
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.context.cluster_lock import RunMarker
+from homelab.context.cluster_lock import ClusterLock
 from homelab.errors import Locked, NotThere, Refused, TaskFailed, Unreachable
 from homelab.model import TaskRow, VmConfig, VmRow, VolumeRow
 from homelab.state.journal import Journal
@@ -36,7 +36,7 @@ class Pools:
 def test_mark_that_another_run_makes_at_the_same_moment_is_theirs(tmp_path: Path, seen: str | None) -> None:
     clock = SteppingClock()
     pve = cast(Proxmox, Pools([None, seen]))
-    marker = RunMarker(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
+    marker = ClusterLock(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
 
     with pytest.raises(Locked, match="from another machine"):
         marker.acquire()
@@ -60,7 +60,7 @@ def test_mark_that_could_not_be_renewed_is_looked_at_again_before_the_next_write
     pve = cast(
         Proxmox, SleepyPools([None, "ours", "away", *["homelab: run of laptop-1 until 2100-01-01T00:00:00Z"] * 2])
     )
-    marker = RunMarker(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
+    marker = ClusterLock(pve, clock, "desk-2", pytest.fail, Journal(tmp_path / "journal.jsonl", clock))
     marker.acquire()
     clock.advance(3600)
     marker.acquire()
@@ -100,7 +100,7 @@ class Disks:
         self.answers = [before, (VolumeRow("local:107/theirs.raw", "images", 1, 107),)]
         self.freed: list[str] = []
 
-    def disks_of_vm(self, _node: str, _storage: str, _vmid: int) -> tuple[VolumeRow, ...] | None:
+    def list_vm_disks(self, _node: str, _storage: str, _vmid: int) -> tuple[VolumeRow, ...] | None:
         return self.answers.pop(0)
 
     def create_vm(self, _node: str, _parameters: object, *, import_path: str | None) -> None:
@@ -109,7 +109,7 @@ class Disks:
     def cluster_vms(self) -> tuple[VmRow, ...]:
         return ()
 
-    def free_volume(self, _node: str, volume: str) -> None:
+    def delete_volume(self, _node: str, volume: str) -> None:
         self.freed.append(volume)
 
 

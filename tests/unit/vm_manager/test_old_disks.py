@@ -2,10 +2,10 @@
 
 import pytest
 
-from homelab.model import MIB, DataDisk, OldSystem, VmConfig, VolumeRow
+from homelab.model import MIB, DataDisk, PreviousOs, VmConfig, VolumeRow
 from homelab.planning.vm_spec import DESCRIPTION
-from homelab.state.vm_notes import stamp, text_of
-from homelab.vm_manager.disk_retention import is_disk_of, kept_long_enough
+from homelab.state.vm_notes import format_time, render_notes
+from homelab.vm_manager.disk_retention import find_expired_systems, is_disk_of
 from unit.recorded import noted, record_in
 
 DAY_S = 86_400
@@ -21,7 +21,7 @@ def notes(
     scanned_days_ago: float | None = None,
 ) -> str:
     scanned_days_ago = replaced_days_ago if scanned_days_ago is None else scanned_days_ago
-    old = f"{made_by}\n\nhomelab: old system disk {OLD} (16G), replaced {stamp(NOW - replaced_days_ago * DAY_S)}"
+    old = f"{made_by}\n\nhomelab: old system disk {OLD} (16G), replaced {format_time(NOW - replaced_days_ago * DAY_S)}"
     redundant = frozenset({(OLD, int(NOW - scanned_days_ago * DAY_S))} if scanned_days_ago else ())
     return noted(old, data_disk=DataDisk(DATA, NOW - data_since_days_ago * DAY_S, "one"), redundant_disks=redundant)
 
@@ -37,7 +37,7 @@ def found(text: str, keep_days: int | None = 30, **settings: str) -> list[str]:
         "description": text,
     }
     given = {key: value for key, value in (values | settings).items() if value}
-    return [old.volume for old in kept_long_enough(VmConfig(given), NOW, keep_days)]
+    return [old.volume for old in find_expired_systems(VmConfig(given), NOW, keep_days)]
 
 
 def test_goes_after_its_time() -> None:
@@ -71,7 +71,7 @@ def test_stays(text: str, keep_days: int | None, settings: dict[str, str]) -> No
 
 
 def test_next_disk_of_that_name_is_no_old_system() -> None:
-    left = text_of(record_in(notes()).without_old_disks({OLD}))
+    left = render_notes(record_in(notes()).without_old_disks({OLD}))
 
     assert OLD not in left
     assert [old.volume for old in record_in(left).old_systems] == ["none"]
@@ -95,5 +95,5 @@ def test_next_disk_of_that_name_is_no_old_system() -> None:
 def test_volume_is_the_old_disk_by_size_and_age(volume, noted_size, size_mib, changed_at, is_it) -> None:
     row = VolumeRow(volume, "images", size_mib * MIB, 100, changed_at=changed_at)
 
-    assert is_disk_of(OldSystem(volume, noted_size, 1_000), row) == is_it
-    assert not is_disk_of(OldSystem(DATA, noted_size, 1_000), row)
+    assert is_disk_of(PreviousOs(volume, noted_size, 1_000), row) == is_it
+    assert not is_disk_of(PreviousOs(DATA, noted_size, 1_000), row)

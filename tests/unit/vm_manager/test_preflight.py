@@ -11,7 +11,7 @@ import pytest
 
 from homelab import network_validator
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.transport import Place
+from homelab.clients.proxmox.transport import StorageLocation
 from homelab.clients.ssh.host_keys import ChangedHostKey
 from homelab.context.privileges import PrivilegeCheck
 from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, Refused, TimedOut, Undecided, Unreachable
@@ -23,13 +23,13 @@ from homelab.model import (
     HostStatus,
     NodePlan,
     Plan,
-    Size,
     StorageState,
     Verdict,
     VmRow,
+    VmSize,
     VolumeRow,
 )
-from homelab.vm_manager.preflight.host import check_clock, check_release, promised_bytes
+from homelab.vm_manager.preflight.host import check_clock, check_release, committed_memory_bytes
 from homelab.vm_manager.preflight.runner import Preflight
 from homelab.vm_manager.preflight.storage import check_vmid
 from support.changes import replace
@@ -103,13 +103,13 @@ class Cluster:
     def host_time(self, _node: str) -> int:
         return int(self.now.now() + self.ahead_s)
 
-    def disks_of_vm(self, _node: str, _storage: str, vmid: int) -> tuple[VolumeRow, ...]:
+    def list_vm_disks(self, _node: str, _storage: str, vmid: int) -> tuple[VolumeRow, ...]:
         return tuple(row for row in self.volumes if row.vmid == vmid)
 
     def cluster_vms(self) -> tuple[VmRow, ...]:
         return self.guests
 
-    def memory_from_boot(self, row: VmRow) -> int:
+    def autostart_memory_bytes(self, row: VmRow) -> int:
         return int(_said(self.from_boot[row.vmid]))
 
 
@@ -119,8 +119,8 @@ class Image:
     def check_source(self) -> bool:
         return True
 
-    def check_place(self, _node: object, _there: object) -> Place:
-        return Place("local", "import", "noble-abababababab.qcow2", is_shared=False)
+    def check_place(self, _node: object, _there: object) -> StorageLocation:
+        return StorageLocation("local", "import", "noble-abababababab.qcow2", is_shared=False)
 
 
 def _said(answer: Any) -> Any:
@@ -167,7 +167,7 @@ def test_node_that_is_fit_has_no_findings_and_its_vm_a_size() -> None:
     looked = preflight(Cluster()).check_node(node_plan(Action.CREATE), facts().k3s)
 
     assert looked.findings == []
-    assert looked.size == Size(4, 16384, 50 * GIB)
+    assert looked.size == VmSize(4, 16384, 50 * GIB)
 
 
 def test_all_that_is_amiss_is_told_at_once() -> None:
@@ -218,7 +218,7 @@ def test_what_a_token_is_refused_or_not_shown_for_want_of_a_privilege_is_told_on
 
 def test_a_storage_for_the_image_that_is_hidden_is_not_missed() -> None:
     class NoPlace(Image):
-        def check_place(self, _node: object, _there: object) -> Place:
+        def check_place(self, _node: object, _there: object) -> StorageLocation:
             raise NodeFailed("pve1: no storage takes the image", "", "set ISO_STORAGE_1")
 
     lacks_image = replace(LACKS, hidden=frozenset({"/storage/local"}))
@@ -314,7 +314,7 @@ def test_memory_of_guests_that_run_or_start_with_the_host_is_promised() -> None:
         from_boot={102: 4, 103: 0, 104: NO_ANSWER, 105: NotThere("VM 105", "gone", status=500)},
     )
 
-    assert promised_bytes(cast(Proxmox, cluster), "pve1", except_vmid=106) == 2 + 4 + 16
+    assert committed_memory_bytes(cast(Proxmox, cluster), "pve1", except_vmid=106) == 2 + 4 + 16
 
 
 def test_memory_that_is_promised_is_not_given_away() -> None:

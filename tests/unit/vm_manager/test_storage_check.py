@@ -29,7 +29,7 @@ class Disks:
         assert storage == "local-zfs"
         return self.is_pool_sparse
 
-    def disks_of_vm(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...]:
+    def list_vm_disks(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...]:
         assert (node, storage, vmid) == ("pve1", "local-zfs", 107)
         return self.own, replace(self.own, volume="local-zfs:vm-107-disk-9")
 

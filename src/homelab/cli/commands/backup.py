@@ -12,36 +12,36 @@ from typing import NamedTuple
 
 from homelab.cli import backup_status
 from homelab.cli.common import App
-from homelab.cli.options import CommandParser, add_usual_options
+from homelab.cli.options import CommandParser, add_connection_options
 from homelab.config import files
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory, retention
-from homelab.k3s_manager.backup.create import Taking
-from homelab.k3s_manager.backup.manifest import Backup, Volume, volume_to_json
+from homelab.k3s_manager.backup.create import BackupWriter
+from homelab.k3s_manager.backup.manifest import Backup, VolumeRecord, volume_to_json
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.main import Managers
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
 from homelab.model.settings import Request
 from homelab.model.sizes import UNITS
 from homelab.planning.data_disk import is_restored
-from homelab.report.redact import redacted
-from homelab.runtime.clock import duration
+from homelab.report.redact import redact_text
+from homelab.runtime.clock import format_duration
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
-from homelab.state.trust_store import ClusterMemory
-from homelab.state.vm_notes import stamp
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.trust_store import ClusterStore
+from homelab.state.vm_notes import format_time
 from homelab.vm_manager.rebuild import os_changes
 
-FAILED = "backup-failed"
+FAILED_EVENT = "backup-failed"
 """The journal event for a failed scheduled backup."""
-AGAIN_AFTER_S = 4 * 3600
-PROXMOX_MACS = "BC:24:11:"
+RETRY_AFTER_S = 4 * 3600
+PROXMOX_MAC_PREFIX = "BC:24:11:"
 """The prefix of the MAC addresses that Proxmox VE assigns to guests since version 8.1."""
 
 
-class Made(NamedTuple):
+class CreatedBackup(NamedTuple):
     """The result of creating a backup."""
 
     path: Path
@@ -54,19 +54,19 @@ class Made(NamedTuple):
     """The VMs that `.env` configures."""
 
 
-def make(context: Context, k3s: K3sManager) -> Made:
+def create_backup(context: Context, k3s: K3sManager) -> CreatedBackup:
     """Create a backup and prune old ones. A dry run only reads. Raise HomelabError on failure."""
     facts = Managers.create(context, k3s).health.observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
     if not facts.k3s.is_wanted or k3s.cluster is None:
         raise NodeFailed("there is no k3s cluster to save", "K3S_EXISTING_NODE_IP is not set", "set it to a server")
-    writer = Taking(context, facts, k3s.cluster)
+    writer = BackupWriter(context, facts, k3s.cluster)
     with context.report.at_work(text="making a backup"):
         path, backup = writer.take()
     deleted = writer.prune(backup.manifest.made_at)
     vms = [node.vm for node in facts.nodes if node.vm]
-    return Made(path, backup, writer.gaps, deleted, vms)
+    return CreatedBackup(path, backup, writer.gaps, deleted, vms)
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
@@ -83,7 +83,7 @@ def add_arguments(parser: CommandParser) -> None:
     parser.epilog = "exit codes: 0 done, 1 failed, 2 wrong usage or .env, 4 another run is going on, 130 interrupted"
     parser.add_argument("--dry-run", action="store_true", help="show what would be in it, and change nothing")
     parser.add_argument("--json", action="store_true", help="write the result to stdout as JSON")
-    add_usual_options(parser)
+    add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -95,11 +95,11 @@ def run(args: argparse.Namespace, app: App) -> int:
 def _create_and_report(context: Context) -> int:
     report = context.report
     k3s = K3sManager(context)
-    result = make(context, k3s)
+    result = create_backup(context, k3s)
     local_files = _describe_local_files(context, k3s, result.vms)
-    vm_backups = backup_status.read(context, result.vms)
+    vm_backups = backup_status.read_statuses(context, result.vms)
     permission_warnings = files.warning_if_shared(str(result.path), result.path)  # e.g. a share without file owners
-    for warning in (*permission_warnings, *warnings_of_place(context, result.path.parent, result.vms)):
+    for warning in (*permission_warnings, *check_backup_location(context, result.path.parent, result.vms)):
         report.warn(warning)
     if report.is_json:
         report.say_json({**_as_json(context, result, vm_backups), "os_changes": local_files})
@@ -109,20 +109,19 @@ def _create_and_report(context: Context) -> int:
     for name, description in local_files.items():
         report.say(f"Not in it: your changes on the OS disk of {name}: {description}")
     if vm_backups:
-        report.say(
-            f"Proxmox last saved the VMs, with their volumes: {backup_status.ages(vm_backups, context.clock.now())}"
-        )
+        ages = backup_status.format_ages(vm_backups, context.clock.now())
+        report.say(f"Proxmox last saved the VMs, with their volumes: {ages}")
     return ExitCode.OK
 
 
 def _describe_local_files(context: Context, k3s: K3sManager, vms: Sequence[VmFacts]) -> dict[str, str]:
     """Return a description for each VM that has, or may have, files of the user on its OS disk."""
-    with Workers() as pool:
+    with ThreadPool() as pool:
         descriptions = list(pool.map(partial(os_changes.describe_local_files, context, k3s), vms))
     return {vm.config.name: text for vm, text in zip(vms, descriptions, strict=True) if text}
 
 
-def _format_summary(result: Made, *, is_dry_run: bool) -> Iterator[str]:
+def _format_summary(result: CreatedBackup, *, is_dry_run: bool) -> Iterator[str]:
     manifest = result.backup.manifest
     vm_count = sum(member.vm is not None for member in manifest.members)
     yield f"Would save: {result.path}" if is_dry_run else f"Saved and checked, to be kept secret: {result.path}"
@@ -146,21 +145,23 @@ def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
-def _format_size(volume: Volume) -> str:
+def _format_size(volume: VolumeRecord) -> str:
     if volume.used_bytes is None:
         return f"{volume.size} claimed" if volume.size else "size unknown"
     unit = next((unit for unit in "TGM" if volume.used_bytes >= 2 * UNITS[unit]), "K")
     return f"{volume.used_bytes / UNITS[unit]:.0f} {unit}iB"
 
 
-def _as_json(context: Context, result: Made, vm_backups: Sequence[backup_status.Saved]) -> dict[str, object]:
+def _as_json(
+    context: Context, result: CreatedBackup, vm_backups: Sequence[backup_status.VmBackupStatus]
+) -> dict[str, object]:
     manifest = result.backup.manifest
-    by_vmid = backup_status.as_json(vm_backups)
+    by_vmid = backup_status.to_json(vm_backups)
     return {
         "exit_code": int(ExitCode.OK),
         "dry_run": context.is_dry_run,
         "file": str(result.path),
-        "made_at": stamp(manifest.made_at),
+        "made_at": format_time(manifest.made_at),
         "database": "etcd" if manifest.has_etcd else "sqlite",
         "k3s_release": manifest.k3s_release,
         "servers": [server.name for server in result.backup.servers],
@@ -175,7 +176,7 @@ def _as_json(context: Context, result: Made, vm_backups: Sequence[backup_status.
 # --- scheduled backups ------------------------------------------------------------------------------------------------
 
 
-def make_one_if_due(context: Context) -> None:
+def create_backup_if_due(context: Context) -> None:
     """Create a backup at the end of an unattended run, if one is due.
 
     A failure is added to the report as an outcome. Only a second Ctrl-C raises an exception.
@@ -186,14 +187,16 @@ def make_one_if_due(context: Context) -> None:
         return  # the run itself reports an unreachable cluster
     all_nodes_context = replace(context, config=replace(context.config, request=Request(is_unattended=True)))
     try:
-        cluster = ClusterMemory(context.folder).recall()
+        cluster = ClusterStore(context.folder).load()
         now = context.clock.now()
         if not cluster:
             return
         series = retention.series_of(context, cluster)
         if retention.is_due(series.last(now), now):
             retention.prepare(context, series)
-            interruption.run_to_its_end(lambda: _create_unless_recently_failed(all_nodes_context), report.on_interrupt)
+            interruption.run_to_completion(
+                lambda: _create_unless_recently_failed(all_nodes_context), report.on_interrupt
+            )
     except Interrupted:
         return
     except HomelabError as error:
@@ -208,16 +211,16 @@ def _create_unless_recently_failed(context: Context) -> None:
 
     For a few hours after a failure, raise the recorded error instead, to spare the cluster another snapshot.
     """
-    failure = context.journal.latest((FAILED,))
-    if failure and 0 <= context.clock.now() - failure["at"] < AGAIN_AFTER_S:
+    failure = context.journal.latest((FAILED_EVENT,))
+    if failure and 0 <= context.clock.now() - failure["at"] < RETRY_AFTER_S:
         raise HomelabError(str(failure.get("what", "")), str(failure.get("why", "")), str(failure.get("cure", "")))
     try:
-        make(context, K3sManager(context))
+        create_backup(context, K3sManager(context))
     except Interrupted:
         raise
     except HomelabError as error:
-        redact = partial(redacted, secrets=context.report.secrets)
-        context.journal.note(FAILED, what=redact(error.what), why=redact(error.why), cure=redact(error.cure))
+        redact = partial(redact_text, secrets=context.report.secrets)
+        context.journal.note(FAILED_EVENT, what=redact(error.what), why=redact(error.why), cure=redact(error.cure))
         raise
 
 
@@ -229,9 +232,9 @@ def _can_be_backed_up(k3s: K3sFacts) -> bool:
 # --- when the cluster is lost -----------------------------------------------------------------------------------------
 
 
-def name_last_if_servers_are_lost(context: Context, plan: Plan) -> None:
+def suggest_restore_if_servers_are_lost(context: Context, plan: Plan) -> None:
     """Suggest `restore` if every server's VM is gone, or was restored from a Proxmox backup and is still stopped."""
-    cluster = ClusterMemory(context.folder).recall()
+    cluster = ClusterStore(context.folder).load()
     now = context.clock.now()
     nodes = {node.config.vm_name: node for node in (*(node_plan.facts for node_plan in plan.nodes), *plan.others)}
 
@@ -245,26 +248,30 @@ def name_last_if_servers_are_lost(context: Context, plan: Plan) -> None:
         return
     with suppress(HomelabError):
         if last := retention.series_of(context, cluster).last(now):
-            restore = command("restore", files.as_typed(last.path))
+            restore = command("restore", files.format_for_shell(last.path))
             context.report.warn(f"no k3s server is left as it was; this brings the cluster back: {restore}")
 
 
 # --- for status -------------------------------------------------------------------------------------------------------
 
 
-class Last(NamedTuple):
+class ClusterBackupStatus(NamedTuple):
     """The newest backup of the cluster in the backup directory."""
 
     folder: Path
-    file: retention.Kept | None
+    file: retention.BackupFile | None
     doubt: str = ""
     """Why a backup may exist although none was found."""
 
     def finding(self, now: float) -> tuple[str, str]:
         """Return the text for `status`, and a command if the user should act."""
         if self.file:
-            return f"the cluster: {duration(now - self.file.made_at)} ago, {files.as_typed(self.file.path)}", ""
-        state = f"unknown ({self.doubt})" if self.doubt else f"none in {files.as_typed(self.folder)}"
+            return (
+                f"the cluster: {format_duration(now - self.file.made_at)} ago, "
+                f"{files.format_for_shell(self.file.path)}",
+                "",
+            )
+        state = f"unknown ({self.doubt})" if self.doubt else f"none in {files.format_for_shell(self.folder)}"
         return f"the cluster: {state}", command("backup")
 
     def as_json(self) -> dict[str, object]:
@@ -272,35 +279,37 @@ class Last(NamedTuple):
         is_unknown = not self.file and bool(self.doubt)
         return {
             "exists": None if is_unknown else bool(self.file),
-            "saved_at": stamp(self.file.made_at) if self.file else None,
+            "saved_at": format_time(self.file.made_at) if self.file else None,
             "file": str(self.file.path) if self.file else None,
             "folder": str(self.folder),
             "doubt": self.doubt or None,
         }
 
 
-def last_of(context: Context, cluster: KnownCluster | None, k3s: K3sFacts) -> Last | None:
+def read_cluster_backup_status(
+    context: Context, cluster: KnownCluster | None, k3s: K3sFacts
+) -> ClusterBackupStatus | None:
     """Return the newest backup of the cluster, or None if there is no cluster that homelab could back up."""
     if cluster is None or not k3s.is_wanted or (k3s.is_known and not _can_be_backed_up(k3s)):
         return None
     series = retention.series_of(context, cluster)
     try:
         directory.prepare(context.config, is_dry_run=True)
-        return Last(series.folder, series.last(context.clock.now()))
+        return ClusterBackupStatus(series.folder, series.last(context.clock.now()))
     except HomelabError as error:
-        return Last(series.folder, None, str(error))
+        return ClusterBackupStatus(series.folder, None, str(error))
 
 
-def warnings_of_place(context: Context, backup_dir: Path, vms: Sequence[VmFacts]) -> list[str]:
+def check_backup_location(context: Context, backup_dir: Path, vms: Sequence[VmFacts]) -> list[str]:
     """Return a warning if the backup directory is on a disk of the Proxmox installation that it protects."""
     nodes = {node.name for node in context.config.nodes}
     if context.cluster:
         nodes |= {host.name for host in context.cluster.members}
-    if (node := directory.own_node()) in nodes:
+    if (node := directory.local_proxmox_node()) in nodes:
         location = f"on {node}, and would be lost with it"
     elif vm := next((candidate for candidate in vms if context.own_macs & set(candidate.config.macs.values())), None):
         location = f"in {vm.title}, and would be lost with it"
-    elif any(mac.startswith(PROXMOX_MACS) for mac in context.own_macs):
+    elif any(mac.startswith(PROXMOX_MAC_PREFIX) for mac in context.own_macs):
         location = "in a guest of Proxmox, and would be lost with the cluster if that is the same Proxmox"
     else:
         return []

@@ -15,20 +15,20 @@ from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.config.writer import is_in_environment, set_key
 from homelab.context import Context
-from homelab.errors import GO_ON, HomelabError, Interrupted, NodeFailed, Problem
-from homelab.k3s_manager.cluster.node_sync import address_to_reserve
-from homelab.k3s_manager.membership.bootstrap import ClusterCreation
+from homelab.errors import RESUME_CURE, HomelabError, Interrupted, NodeFailed, Problem
+from homelab.k3s_manager.cluster.node_sync import dhcp_reservation_advice
+from homelab.k3s_manager.membership.bootstrap import ClusterCreator
 from homelab.model import KnownCluster, Outcome, Status, VmFacts
 from homelab.model.settings import Config, NodeConfig, Role, Via, is_address
 from homelab.report import Report
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
-from homelab.state.journal import end_cluster_creation, vm_of_new_cluster
-from homelab.state.vm_notes import stamp
+from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid
+from homelab.state.vm_notes import format_time
 
-KEY = "K3S_EXISTING_NODE_IP"
-INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", GO_ON))
+SERVERS_KEY = "K3S_EXISTING_NODE_IP"
+INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", RESUME_CURE))
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -58,14 +58,14 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
     servers = config.k3s.existing_servers
     config = replace(config, k3s=k3s._replace(existing_servers=(), is_new_cluster=True))
     with context.opened(config, via, report, clock) as opened:
-        creation = ClusterCreation(opened)
+        creation = ClusterCreator(opened)
         if not creation.is_begun and creation.has_created(servers):
             return run_command.run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
         if not creation.is_begun:
             blockers = [_already_configured_problem(config, servers)] if servers else creation.obstacles()
             if blockers:
                 return report.refuse_to_start(blockers)
-        destroyed.forget(opened.folder)
+        destroyed.remove_marker(opened.folder)
         cluster = creation.known()
         if cluster is None:
             creation.check_release()
@@ -82,7 +82,7 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
         cluster = creation.known() or cluster
         env_message = ""
         try:
-            env_message = save_servers(config, addresses_of(cluster), stamp(clock.now()))
+            env_message = save_servers(config, list_server_addresses(cluster), format_time(clock.now()))
         except HomelabError as error:
             report.add([Outcome.failed("k3s", error.problem)])
         end_cluster_creation(opened.journal)
@@ -91,19 +91,21 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
         return exit_code
 
 
-def unfinished(context: Context) -> Iterator[Problem]:
+def find_unfinished_creation(context: Context) -> Iterator[Problem]:
     """Yield a problem if `create-cluster` was interrupted, unless `.env` names a cluster, so that a run can resume."""
-    if vm_of_new_cluster(context.journal) and not context.config.k3s.is_join_wanted:
+    if find_bootstrap_uuid(context.journal) and not context.config.k3s.is_join_wanted:
         yield Problem("the new k3s cluster is not finished", "", command(CREATE_CLUSTER))
 
 
 def _already_configured_problem(config: Config, servers: Sequence[str]) -> Problem:
     """Return the problem to report when K3S_EXISTING_NODE_IP is already set."""
-    is_set_in_file = config.file is not None and not is_in_environment(KEY)
-    clear_command = rf"sed -i.old 's/^ *\(export  *\)\{{0,1\}}{KEY} *=.*/{KEY}=/' {shlex.quote(str(config.file))}"
-    abandon_command = clear_command if is_set_in_file else f"unset {KEY}"
+    is_set_in_file = config.file is not None and not is_in_environment(SERVERS_KEY)
+    clear_command = (
+        rf"sed -i.old 's/^ *\(export  *\)\{{0,1\}}{SERVERS_KEY} *=.*/{SERVERS_KEY}=/' {shlex.quote(str(config.file))}"
+    )
+    abandon_command = clear_command if is_set_in_file else f"unset {SERVERS_KEY}"
     cure = f"to have the VMs join that cluster: {command()}; to give that one up: {abandon_command}"
-    return Problem("no second k3s cluster is created", f"{KEY} is {', '.join(servers)}", cure)
+    return Problem("no second k3s cluster is created", f"{SERVERS_KEY} is {', '.join(servers)}", cure)
 
 
 def _first_server_node(config: Config) -> NodeConfig:
@@ -117,7 +119,7 @@ def _first_server_node(config: Config) -> NodeConfig:
 
 
 def _bootstrap_first_server(
-    context: Context, creation: ClusterCreation, vms: Mapping[int, VmFacts]
+    context: Context, creation: ClusterCreator, vms: Mapping[int, VmFacts]
 ) -> KnownCluster | None:
     """Create the cluster on the first server's VM. On failure, add an outcome to the report and return None."""
     report = context.report
@@ -131,7 +133,7 @@ def _bootstrap_first_server(
             cure = f"fix {node.name}, or leave it out ({node.key('NODE_ENABLED')}=0); then the same command again"
             raise NodeFailed("no k3s cluster is created", why, cure)
         with report.at_work(node.name):
-            interruption.run_to_its_end(
+            interruption.run_to_completion(
                 lambda: clusters.append(creation.create_cluster(node, vms[node.number])), report.on_interrupt
             )
         report.add([Outcome(node.name, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
@@ -144,13 +146,15 @@ def _bootstrap_first_server(
     return clusters[0]
 
 
-def addresses_of(cluster: KnownCluster) -> tuple[str, ...]:
+def list_server_addresses(cluster: KnownCluster) -> tuple[str, ...]:
     """Return the first IP address of each server, or its name if it has none."""
     return tuple(next(filter(is_address, server.addresses), server.name) for server in cluster.servers)
 
 
 def _with_servers(config: Config, cluster: KnownCluster) -> Config:
-    return replace(config, k3s=config.k3s._replace(existing_servers=addresses_of(cluster), is_new_cluster=False))
+    return replace(
+        config, k3s=config.k3s._replace(existing_servers=list_server_addresses(cluster), is_new_cluster=False)
+    )
 
 
 def _print_next_steps(context: Context, cluster: KnownCluster, env_message: str) -> None:
@@ -172,11 +176,11 @@ def _print_next_steps(context: Context, cluster: KnownCluster, env_message: str)
 
 def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
     """Write the servers to `.env` and return a message. On failure, raise NodeFailed with the line to add manually."""
-    line = f"{KEY}={','.join(addresses)}"
-    if config.file is None or is_in_environment(KEY):
+    line = f"{SERVERS_KEY}={','.join(addresses)}"
+    if config.file is None or is_in_environment(SERVERS_KEY):
         return f"set this where your settings are, so that later runs find the cluster: {line}"
     try:
-        backup = set_key(config.file, KEY, ",".join(addresses), now.replace(":", "-"))
+        backup = set_key(config.file, SERVERS_KEY, ",".join(addresses), now.replace(":", "-"))
     except (OSError, UnicodeDecodeError) as error:
         why = (error.strerror if isinstance(error, OSError) else None) or "it is not text"
         cure = f"set this there, so that later runs find the cluster: {line}"
@@ -187,11 +191,11 @@ def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
 def _addresses_to_reserve(context: Context, cluster: KnownCluster) -> Iterator[str]:
     """Yield a message for each server that gets its address from DHCP."""
     nodes = {node.vm_name: node for node in context.config.nodes}
-    for server, address in zip(cluster.servers, addresses_of(cluster), strict=True):
+    for server, address in zip(cluster.servers, list_server_addresses(cluster), strict=True):
         node = nodes.get(server.name)
         if node is None:
             continue
         rows = [row for row in context.pve.cluster_vms() if row.name.lower() == server.name]
         for row in rows:
-            if message := address_to_reserve(node, context.pve.vm_config(row.node, row.vmid), address):
+            if message := dhcp_reservation_advice(node, context.pve.vm_config(row.node, row.vmid), address):
                 yield message

@@ -7,7 +7,7 @@ import argparse
 from homelab.cli import backup_status
 from homelab.cli.commands.run.command import run_workflow
 from homelab.cli.common import App
-from homelab.cli.options import VM_NAME, CommandParser, add_usual_options
+from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.context import Context
 from homelab.main import Managers
 from homelab.model.settings import RequestByName
@@ -20,9 +20,9 @@ def add_arguments(parser: CommandParser) -> None:
         "Give a VM that runs a disk of its own for its k3s data, with its volumes: on a new system it then "
         "goes on as the same member. k3s stops only while the last changes are copied."
     )
-    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("name", metavar="NAME", help=VM_NAME_HELP)
     parser.add_argument("--storage", default="", metavar="NAME", help="put the disk there, not beside the VM's")
-    add_usual_options(parser)
+    add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -36,7 +36,7 @@ def _move_to_data_disk(context: Context) -> int:
     named_vms = [node.vm for node in nodes if node.vm and node.config.number in context.config.request.vms]
     if vms := [vm for vm in named_vms if vm.is_running and not is_in_use(vm.config)]:
         downtime = "The apps in this VM are away for about a minute, after the copy"
-        backup_status.announce(
+        backup_status.announce_downtime(
             context, vms, downtime, "if the copy fails, k3s goes on with its data on the system disk"
         )
     return run_workflow(context)

@@ -6,12 +6,12 @@ import argparse
 from functools import partial
 
 from homelab.cli.command_table import DELETE_VM
-from homelab.cli.common import NO_TERMINAL, App, Ask, can_ask, typed
-from homelab.cli.options import VM_NAME, CommandParser, add_usual_options
-from homelab.cli.vm_names import named_vm
+from homelab.cli.common import NO_TERMINAL, App, Ask, can_prompt, prompt_text
+from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
+from homelab.cli.vm_names import find_named_vm
 from homelab.context import Context
 from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.risks import RiskAssessor
 from homelab.health_checker.vm_lookup import misspelled_node_problem
 from homelab.k3s_manager import K3sManager
 from homelab.model import Guard, VmFacts
@@ -19,14 +19,14 @@ from homelab.model.settings import NodeConfig, RequestByName, is_address
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.state.vm_notes import stamp
+from homelab.state.vm_notes import format_time
 from homelab.vm_manager import recovery
-from homelab.vm_manager.decommission import Membership, delete_member, read_membership
+from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.preflight import runner
 from homelab.vm_manager.rebuild import os_changes
 
-NOT_THERE = 3
+EXIT_NOT_FOUND = 3
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -36,7 +36,7 @@ def add_arguments(parser: CommandParser) -> None:
         "exit codes: 0 deleted, 1 failed or refused, 2 wrong usage or .env, 3 not there, "
         "4 another run is going on, 130 interrupted"
     )
-    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("name", metavar="NAME", help=VM_NAME_HELP)
     parser.add_argument("vm", nargs="?", metavar="VMID", help="after a node: any VM on it, also one that .env lacks")
     parser.add_argument("--yes", action="store_true", help="do not ask")
     parser.add_argument(
@@ -51,8 +51,8 @@ def add_arguments(parser: CommandParser) -> None:
         metavar="NAME",
         help="give up the volumes of k3s that are on this VM",
     )
-    add_usual_options(parser)
-    parser.read_words = parser.parse_intermixed_args
+    add_connection_options(parser)
+    parser.parse_argv = parser.parse_intermixed_args
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -65,20 +65,20 @@ def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
     """Show the VM, check the guards, prompt for confirmation and delete the VM. Return the exit code."""
     report = context.report
     k3s = K3sManager(context)
-    node, vmid = _select_vm(context, args, will_prompt=not args.yes and can_ask(ask))
+    node, vmid = _select_vm(context, args, will_prompt=not args.yes and can_prompt(ask))
     runner.refuse_changed_identity(context.pve, node.name)
     recovery.finish_earlier_writes(context)
     vm = None if vmid is None else _find_vm(context, node, vmid)
     if vm is None:
         context.marker.note_pools(context.pve.resources().pools)  # a killed run may have left its lock behind
         report.say(f"VM {node.vm_name if vmid is None else vmid} is not there: nothing to delete")
-        return NOT_THERE
-    for line in description(vm):
+        return EXIT_NOT_FOUND
+    for line in describe_vm(vm):
         report.say(line)
     check_guards = partial(_refuse_if_guarded, context, k3s, node, vm, is_forced=args.force)
     membership = check_guards()
     if data := membership.risks.data:
-        report.say(f"  data of k3s that exists only there: {len(data)} ({'; '.join(data[: guards.MAX_NAMED])})")
+        report.say(f"  data of k3s that exists only there: {len(data)} ({'; '.join(data[: guards.MAX_LISTED])})")
     if local_files := os_changes.describe_local_files(context, k3s, vm):
         report.say(f"  your changes on its OS disk: {local_files}")
     if not args.yes:
@@ -91,22 +91,22 @@ def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
         report.warn(f"{cluster_problem}: its Node stays in the cluster; kubectl delete node {name}")
 
     def delete_and_report() -> None:
-        delete_member(context, vm, None if cluster_problem else membership, check_guards)
+        decommission_vm(context, vm, None if cluster_problem else membership, check_guards)
         report.say(f"{vm.title} on {vm.node} is deleted{_recreation_note(vm, node)}")
 
     context.marker.acquire()  # before k3s is changed: another machine's run may be changing it
     interruption = context.journal.interruption
     with report.at_work(vm.node):
-        interruption.run_to_its_end(delete_and_report, report.on_interrupt)
+        interruption.run_to_completion(delete_and_report, report.on_interrupt)
     return ExitCode.INTERRUPTED if interruption.is_requested else ExitCode.OK
 
 
 def _refuse_if_guarded(
     context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts, *, is_forced: bool
-) -> Membership:
+) -> DeletionImpact:
     """Check all guards and return the VM's k3s membership. Raise NodeFailed with every reason not to delete it."""
-    membership = read_membership(context, k3s, vm)
-    reasons = StakesReader(context, k3s).reasons_against_deleting(vm, node.vm_name, membership.cluster)
+    membership = read_deletion_impact(context, k3s, vm)
+    reasons = RiskAssessor(context, k3s).reasons_against_deleting(vm, node.vm_name, membership.cluster)
     if not vm.is_ours:
         why = "it lacks the tag homelab, so somebody else may have made it"
         reasons += (Guard(why, f"check that it is the right VM ({vm.vmid})"),)
@@ -128,9 +128,9 @@ def _recreation_note(vm: VmFacts, node: NodeConfig) -> str:
     return "; the next run creates it again" if will_be_recreated else ""
 
 
-def description(vm: VmFacts) -> list[str]:
+def describe_vm(vm: VmFacts) -> list[str]:
     """Return the lines that describe the VM, its tags and its disks before the confirmation prompt."""
-    replaced_at = {old.volume: stamp(old.replaced_at) for old in vm_notes.read(vm.config).old_systems}
+    replaced_at = {old.volume: format_time(old.replaced_at) for old in vm_notes.read(vm.config).old_systems}
     old_disk_notes = {
         drive.key: f" (its system until {replaced_at[drive.volume]}, with the files of then)"
         for drive in vm.config.unused_drives
@@ -154,7 +154,7 @@ def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
     no_terminal_error = NodeFailed(title, NO_TERMINAL, "add --yes to delete it without being asked")
     label = "name" if vm.config.name else "VMID"
     expected = vm.config.name or str(vm.vmid)
-    answer = typed(f"Delete VM {vm.vmid} with its disks? Type its {label} to confirm: ", ask, no_terminal_error)
+    answer = prompt_text(f"Delete VM {vm.vmid} with its disks? Type its {label} to confirm: ", ask, no_terminal_error)
     return answer == expected
 
 
@@ -168,9 +168,9 @@ def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool)
         node = _find_configured_node(context, args.name)
         if args.vm.isdecimal():
             return node, int(args.vm)
-        facts = named_vm(context, DELETE_VM, args.vm)
+        facts = find_named_vm(context, DELETE_VM, args.vm)
     else:
-        facts = named_vm(context, DELETE_VM, args.name)
+        facts = find_named_vm(context, DELETE_VM, args.name)
         node = facts.config
         if not will_prompt and args.name.lower() != node.vm_name and not args.name.isdecimal():
             cure = f"name the VM itself: {command(DELETE_VM, node.vm_name, '--yes')}"

@@ -9,22 +9,22 @@ from homelab import context, vm_manager
 from homelab.cli.commands import create_cluster
 from homelab.cli.common import App
 from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
-from homelab.clients.proxmox.discovery import with_node_keys
+from homelab.clients.proxmox.discovery import substitute_node_keys
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import missing_storage
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
-from homelab.k3s_manager.preflight import check_joinable, settings_problems
+from homelab.k3s_manager.preflight import check_joinable, find_settings_problems
 from homelab.main import Managers
-from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, without_name
+from homelab.model import Action, Facts, Finding, K3sFacts, NodePlan, Severity, Verdict, strip_name_prefix
 from homelab.model.settings import Config, Via
 from homelab.report import Report
-from homelab.report.plan_messages import NOT_WANTED, way_to_cluster, way_to_new_cluster
+from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure, create_cluster_cure
 from homelab.report.report import ALL_NODES, problem_to_json
 from homelab.runtime.clock import Clock
-from homelab.runtime.thread_pool import Workers
-from homelab.vm_manager.preflight.checklist import Asker
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.vm_manager.preflight.checklist import CheckLevel
 from homelab.vm_manager.preflight.runner import Preflight
 
 
@@ -45,18 +45,18 @@ def check(config: Config, via: Via, report: Report, clock: Clock) -> int:
     """Print all problems with their cures. Return 0 if there are none, and 1 otherwise or if a check could not run."""
     try:
         with context.opened(config, via, report, clock, is_dry_run=True) as opened:
-            findings = examine(opened)
-            code = show(report, [node.name for node in opened.config.nodes_in_run], findings)
-            omit_hint = report.is_json or report.is_quiet or any(create_cluster.unfinished(opened))
-            omit_hint = omit_hint or NOT_WANTED in {finding.problem.what for finding in findings}
+            findings = run_checks(opened)
+            code = print_result(report, [node.name for node in opened.config.nodes_in_run], findings)
+            omit_hint = report.is_json or report.is_quiet or any(create_cluster.find_unfinished_creation(opened))
+            omit_hint = omit_hint or K3S_NOT_CONFIGURED in {finding.problem.what for finding in findings}
             if not (config.k3s.is_join_wanted or omit_hint):
-                report.say(f"{NOT_WANTED}; {way_to_new_cluster()}")
+                report.say(f"{K3S_NOT_CONFIGURED}; {create_cluster_cure()}")
             return code
     except HomelabError as error:
-        return show(report, [], [Finding("", error.problem)])
+        return print_result(report, [], [Finding("", error.problem)])
 
 
-def examine(context: Context) -> list[Finding]:
+def run_checks(context: Context) -> list[Finding]:
     """Run all checks in parallel and return the findings. Each node is checked for creating or rebuilding its VM."""
     managers = Managers.create(context)
     k3s = managers.k3s
@@ -64,12 +64,13 @@ def examine(context: Context) -> list[Finding]:
     facts = managers.health.observe()
     plan = vm_manager.plan(context.config, facts)
     nodes = [node for node in plan.nodes if node.config.is_enabled]
-    with Workers(len(nodes) + 1) as pool:
+    with ThreadPool(len(nodes) + 1) as pool:
         k3s_findings = pool.submit(_check_k3s, context, k3s, facts)
         by_node = list(pool.map(lambda node: _check_node(context, preflight, node, facts.k3s), nodes))
         problems = [Problem(text, "", "") for text in roles.check_roles(plan).warnings]
         warnings = [
-            Finding("", problem, Severity.WARNING) for problem in (*problems, *create_cluster.unfinished(context))
+            Finding("", problem, Severity.WARNING)
+            for problem in (*problems, *create_cluster.find_unfinished_creation(context))
         ]
         return [*warnings, *(finding for findings in by_node for finding in findings), *k3s_findings.result()]
 
@@ -80,18 +81,22 @@ def _check_node(context: Context, preflight: Preflight, node: NodePlan, k3s: K3s
     if name in context.unreached:
         return [Finding(name, context.unreached[name])]
     new_vm = NodePlan(facts, Action.REPLACE if facts.vm else Action.CREATE, node.reason)
-    findings = preflight.check_node(new_vm, k3s, Asker.DOCTOR).findings
+    findings = preflight.check_node(new_vm, k3s, CheckLevel.DOCTOR).findings
     if api_error := context.pve.link(name).trouble:
         fallback = Problem(f"{name}: its API is not used, but SSH", str(api_error), api_error.cure)
         findings.insert(0, Finding(name, fallback, Severity.WARNING))
-    if (vm := facts.vm) and vm.is_running and (storage_problem := missing_storage.trouble(context.pve, vm)):
+    if (
+        (vm := facts.vm)
+        and vm.is_running
+        and (storage_problem := missing_storage.find_missing_storage(context.pve, vm))
+    ):
         findings.append(
             Finding(
                 name, storage_problem._replace(what=f"{name}: {vm.title} would not start again: {storage_problem.what}")
             )
         )
     findings = [
-        finding._replace(problem=finding.problem._replace(cure=with_node_keys(node.config, finding.problem.cure)))
+        finding._replace(problem=finding.problem._replace(cure=substitute_node_keys(node.config, finding.problem.cure)))
         for finding in findings
     ]
     if facts.vm is None and facts.verdict is Verdict.UNKNOWN:
@@ -121,10 +126,10 @@ def _check_k3s(context: Context, k3s: K3sManager, facts: Facts) -> list[Finding]
     if facts.k3s.problem:
         return [Finding("", facts.k3s.problem)]
     if facts.k3s.remembered:
-        return [Finding("", Problem(NOT_WANTED, "", way_to_cluster(facts.k3s)), Severity.WARNING)]
+        return [Finding("", Problem(K3S_NOT_CONFIGURED, "", configure_cluster_cure(facts.k3s)), Severity.WARNING)]
     try:
         check_joinable(context, k3s)
-        problems = (*settings_problems(context, k3s, facts.k3s), *k3s.servers.unreachable_servers())
+        problems = (*find_settings_problems(context, k3s, facts.k3s), *k3s.servers.unreachable_servers())
     except HomelabError as error:
         return [Finding("", error.problem)]
     return [Finding("", problem, Severity.WARNING) for problem in problems]
@@ -137,12 +142,12 @@ OK = "ok"
 SEVERITY_STYLES = {OK: "green", "error": "bold red", "warning": "yellow", "unknown": "magenta"}
 
 
-def show(report: Report, nodes: Sequence[str], findings: Sequence[Finding]) -> int:
+def print_result(report: Report, nodes: Sequence[str], findings: Sequence[Finding]) -> int:
     """Print the findings for these nodes. Return the exit code, which is 0 if there are no findings."""
     skipped_nodes = [
         Finding(finding.node, Problem(finding.what, finding.why, finding.cure)) for finding in report.result.outcomes
     ]
-    nodes_by_finding = grouped([*skipped_nodes, *findings])
+    nodes_by_finding = group_findings([*skipped_nodes, *findings])
     code = ExitCode.FAILED if nodes_by_finding else ExitCode.OK
     if report.is_json:
         entries = [
@@ -173,11 +178,11 @@ def _print_findings(report: Report, nodes: Sequence[str], findings: Mapping[Find
     report.say(f"{len(nodes)} node{'s' * (len(nodes) != 1)} looked at, {count}; nothing was changed")
 
 
-def grouped(findings: Iterable[Finding]) -> dict[Finding, list[str]]:
+def group_findings(findings: Iterable[Finding]) -> dict[Finding, list[str]]:
     """Merge findings that differ only in the node. Map each to its nodes, which are empty for a cluster finding."""
     nodes_by_finding: dict[Finding, list[str]] = {}
     for finding in findings:
-        problem = finding.problem._replace(what=without_name(finding.problem.what, finding.node))
+        problem = finding.problem._replace(what=strip_name_prefix(finding.problem.what, finding.node))
         nodes = nodes_by_finding.setdefault(finding._replace(node="", problem=problem), [])
         if finding.node and finding.node not in nodes:
             nodes.append(finding.node)

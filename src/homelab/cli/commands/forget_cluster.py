@@ -9,20 +9,20 @@ from homelab.cli.common import App
 from homelab.cli.options import TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.context import Context
-from homelab.context.trust import Questions
+from homelab.context.trust import Prompter
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
-from homelab.k3s_manager.membership.live_servers import Survivors, find_survivors
+from homelab.k3s_manager.membership.live_servers import LiveServers, find_live_servers
 from homelab.model import MEMBER_TAGS, KnownCluster, VmConfig
 from homelab.model.settings import Config, Via
 from homelab.report import Report
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.state import restore_progress, vm_notes
-from homelab.state.trust_store import ClusterMemory
+from homelab.state.trust_store import ClusterStore
 
-NEXT = (
+NEXT_RUN_NOTICE = (
     "The next run takes the k3s cluster that answers as its own. It replaces stopped VMs, with any data of the old "
     "cluster on them; a VM that still runs k3s of the old cluster needs --replace NAME."
 )
@@ -51,7 +51,7 @@ def _forget(config: Config, via: Via, report: Report, clock: Clock, *, is_confir
     """
     with context.opened(config, via, report, clock) as opened:
         _require_every_node(opened)
-        store = ClusterMemory(opened.folder)
+        store = ClusterStore(opened.folder)
         known, remembered = _load_stored_cluster(store)
         k3s = K3sManager(opened)
         responding_cluster, answering = _find_responding_cluster(k3s)
@@ -59,17 +59,17 @@ def _forget(config: Config, via: Via, report: Report, clock: Clock, *, is_confir
             report.say(f"remembered: {remembered}")
             report.say(f"answers now: {answering}")
         with report.at_work(text="asking the servers of the old cluster"):
-            survivors = find_survivors(k3s.servers, known, responding_cluster)
+            survivors = find_live_servers(k3s.servers, known, responding_cluster)
         if not _may_be_forgotten(survivors, known, report, is_confirmed=is_confirmed):
             report.say("nothing was forgotten")
             return ExitCode.FAILED
         _remove_marks(opened, known.ca_hash if known else "")
         store.forget()
-        restore_progress.end(opened.journal)
+        restore_progress.record_restore_end(opened.journal)
         if report.is_json:
             report.say_json({"exit_code": 0, "remembered": remembered, "answers": answering})
         else:
-            report.say(f"The cluster is forgotten. {NEXT}")
+            report.say(f"The cluster is forgotten. {NEXT_RUN_NOTICE}")
         return ExitCode.OK
 
 
@@ -81,10 +81,10 @@ def _require_every_node(context: Context) -> None:
         raise _not_forgotten_error(f"the VM on {name} cannot be examined: {problem}", cure)
 
 
-def _load_stored_cluster(store: ClusterMemory) -> tuple[KnownCluster | None, str]:
+def _load_stored_cluster(store: ClusterStore) -> tuple[KnownCluster | None, str]:
     """Return the stored cluster and its description. The cluster is None if it is missing or unreadable."""
     try:
-        known = store.recall()
+        known = store.load()
     except HomelabError as error:
         return None, str(error)
     if known is None:
@@ -104,7 +104,9 @@ def _find_responding_cluster(k3s: K3sManager) -> tuple[KnownCluster | None, str]
     return cluster, f"the k3s cluster with the CA {cluster.ca_hash}, at {address}"
 
 
-def _may_be_forgotten(survivors: Survivors, known: KnownCluster | None, report: Report, *, is_confirmed: bool) -> bool:
+def _may_be_forgotten(
+    survivors: LiveServers, known: KnownCluster | None, report: Report, *, is_confirmed: bool
+) -> bool:
     """Return True if the user confirms, or passed --yes.
 
     Raise NodeFailed if the cluster is still running, or if it may be running and the user is not prompted.
@@ -115,23 +117,23 @@ def _may_be_forgotten(survivors: Survivors, known: KnownCluster | None, report: 
             f"to go on with it, set K3S_EXISTING_NODE_IP={','.join(survivors.living)}; only if it is to go for good: "
             "sudo systemctl disable --now k3s on each of these, then this command again",
         )
-    questions = Questions(report)
+    questions = Prompter(report)
     if survivors.unclear:
-        if is_confirmed or not questions.can_be_asked:
+        if is_confirmed or not questions.can_prompt:
             raise _may_be_running_error(survivors)
         expected = known.ca_hash if known else "forget"
-        lines = [*(f"It may still be there: {error}" for error in survivors.unclear.values()), NEXT]
+        lines = [*(f"It may still be there: {error}" for error in survivors.unclear.values()), NEXT_RUN_NOTICE]
         for line in lines:
             report.note(line)
         return questions.answer(f"If these machines are no servers of it any more, type {expected}") == expected
     if is_confirmed:
         return True
-    if not questions.can_be_asked:
+    if not questions.can_prompt:
         raise _not_forgotten_error("nobody can be asked here", "add --yes to go on without a question")
-    return questions.agreed([NEXT], "Forget the cluster?")
+    return questions.agreed([NEXT_RUN_NOTICE], "Forget the cluster?")
 
 
-def _may_be_running_error(survivors: Survivors) -> NodeFailed:
+def _may_be_running_error(survivors: LiveServers) -> NodeFailed:
     untrusted = [
         address for address, error in survivors.unclear.items() if isinstance(error, UnknownHostKey | ChangedIdentity)
     ]
@@ -148,16 +150,16 @@ def _remove_marks(context: Context, stored_ca_hash: str) -> None:
     pve = context.pve
     for row in MembershipReader(pve, context.config.nodes).rows():
         config = pve.vm_config(row.node, row.vmid)
-        if values := without_marks(config, stored_ca_hash):
+        if values := plan_mark_removal(config, stored_ca_hash):
             pve.set_vm(row.node, row.vmid, values, digest=config.digest)
 
 
-def without_marks(config: VmConfig, stored_ca_hash: str) -> dict[str, str]:
+def plan_mark_removal(config: VmConfig, stored_ca_hash: str) -> dict[str, str]:
     """Return the config changes that remove the marks. `stored_ca_hash` is used if the VM's notes have no CA hash."""
     record = vm_notes.read(config)._replace(tags=config.tags - MEMBER_TAGS)
     if ca_hash := record.cluster or stored_ca_hash:
         record = record._replace(cluster="", forgotten_cluster=ca_hash)
-    return vm_notes.changes(record)
+    return vm_notes.changed_settings(record)
 
 
 def _not_forgotten_error(why: str, cure: str) -> NodeFailed:

@@ -14,25 +14,25 @@ from homelab.cli.command_table import KUBECONFIG
 from homelab.cli.common import App
 from homelab.cli.options import STDOUT, TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients import kubeconfig
-from homelab.config.files import as_typed, file_path, identity
+from homelab.config.files import file_identity, file_path, format_for_shell
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, NodeFailed
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.cluster.admin_kubeconfig import admin_access
+from homelab.k3s_manager.cluster.admin_kubeconfig import fetch_admin_access
 from homelab.model.settings import Config, Via
 from homelab.report import Report
-from homelab.report.plan_messages import way_to_cluster
+from homelab.report.plan_messages import configure_cluster_cure
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 
-FILE = "~/kubeconfig"
+DEFAULT_OUTPUT = "~/kubeconfig"
 """The default for --output. Other runs read it too, unless KUBECONFIG names another file."""
 KUBECTL_FILE = "~/.kube/config"
 """What kubectl reads, unless KUBECONFIG names other files."""
-KUBECTL_PAGE = "https://kubernetes.io/docs/tasks/tools/"
+KUBECTL_INSTALL_URL = "https://kubernetes.io/docs/tasks/tools/"
 
 
-class Fetched(NamedTuple):
+class FetchedKubeconfig(NamedTuple):
     """A kubeconfig file that was written."""
 
     path: Path
@@ -62,11 +62,11 @@ def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, ou
     """Write the kubeconfig, print a command that uses it, and return the exit code."""
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         if not config.k3s.is_join_wanted:
-            cure = way_to_cluster(K3sManager(opened).observe())
+            cure = configure_cluster_cure(K3sManager(opened).observe())
             raise NodeFailed("there is no k3s cluster to ask", "K3S_EXISTING_NODE_IP is not set", cure)
         if output == STDOUT:
-            text, url = admin_access(opened, K3sManager(opened).servers)
-            report.say_secret(kubeconfig.with_cluster_alone(text.reveal(), url).rstrip())
+            text, url = fetch_admin_access(opened, K3sManager(opened).servers)
+            report.say_secret(kubeconfig.render_standalone(text.reveal(), url).rstrip())
             return ExitCode.OK
         fetched = fetch(opened, output)
     if report.is_json:
@@ -76,28 +76,28 @@ def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, ou
     return ExitCode.OK
 
 
-def fetch(context: Context, output: Path | None = None) -> Fetched:
+def fetch(context: Context, output: Path | None = None) -> FetchedKubeconfig:
     """Add the cluster to a kubeconfig file. Without `output`, also try to make plain `kubectl` use the cluster."""
     config = context.config
     report = context.report
-    path = output or file_path(FILE)
-    secret, url = admin_access(context, K3sManager(context).servers)
+    path = output or file_path(DEFAULT_OUTPUT)
+    secret, url = fetch_admin_access(context, K3sManager(context).servers)
     text = secret.reveal()
     added = kubeconfig.add_context(path, text, url, config.k3s.kubeconfigs)
     report.progress(f"{path} leads to the k3s cluster at {url}, as the context {added.name}")
     option = "" if added.is_current else f" --context {added.name}"
-    explicit_command = f"kubectl --kubeconfig {as_typed(path)}{option} get nodes"
+    explicit_command = f"kubectl --kubeconfig {format_for_shell(path)}{option} get nodes"
     if output:
         next_line = explicit_command
     elif _configure_kubectl(context, text, url):
         next_line = "kubectl get nodes"
     else:
         use_context = "" if added.is_current else f" && kubectl config use-context {added.name}"
-        next_line = f"export KUBECONFIG={as_typed(path)}{use_context} && kubectl get nodes"
+        next_line = f"export KUBECONFIG={format_for_shell(path)}{use_context} && kubectl get nodes"
     if not shutil.which("kubectl"):
         install = "brew install kubectl" if sys.platform == "darwin" else "sudo snap install kubectl --classic"
-        report.note(f"kubectl is not installed here: {install}; or see {KUBECTL_PAGE}")
-    return Fetched(path, explicit_command, next_line)
+        report.note(f"kubectl is not installed here: {install}; or see {KUBECTL_INSTALL_URL}")
+    return FetchedKubeconfig(path, explicit_command, next_line)
 
 
 def fetch_or_warn(context: Context) -> str:
@@ -109,17 +109,17 @@ def fetch_or_warn(context: Context) -> str:
         return command(KUBECONFIG)
 
 
-def default_file(config: Config) -> kubeconfig.DefaultFile:
-    return kubeconfig.DefaultFile(file_path(KUBECTL_FILE), identity(config.file))
+def locate_default_file(config: Config) -> kubeconfig.DefaultKubeconfig:
+    return kubeconfig.DefaultKubeconfig(file_path(KUBECTL_FILE), file_identity(config.file))
 
 
 def _configure_kubectl(context: Context, text: str, url: str) -> bool:
     """Write ~/.kube/config if that overwrites nothing of the user's. Return True if plain kubectl uses the cluster."""
-    default = default_file(context.config)
+    default = locate_default_file(context.config)
     report = context.report
     env_paths = [Path(name) for name in os.environ.get("KUBECONFIG", "").split(os.pathsep) if name]
     try:
-        if default.write(kubeconfig.with_cluster_alone(text, url), may_create=not env_paths):
+        if default.write(kubeconfig.render_standalone(text, url), may_create=not env_paths):
             report.progress(f"{KUBECTL_FILE} leads there too")
     except HomelabError as error:
         report.problem(error.problem, "warning")

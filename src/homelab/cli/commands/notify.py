@@ -6,19 +6,19 @@ import argparse
 
 from homelab import config
 from homelab.cli.common import App
-from homelab.cli.options import CommandParser, path
+from homelab.cli.options import CommandParser, parse_path
 from homelab.errors import CannotBegin, ExitCode
-from homelab.model.settings import MessageConfig, Via
+from homelab.model.settings import NotificationConfig, Via
 from homelab.report import Report, notifications
 
-TEST = "This is a test: notifications of unattended runs arrive here."
+TEST_MESSAGE = "This is a test: notifications of unattended runs arrive here."
 
 
 def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = "Show who is notified of runs with --cron: PING_URL and NOTIFY_URL in .env."
     parser.add_argument("--test", action="store_true", help="send each of them a message now")
-    parser.add_argument("--env", type=path, metavar="FILE", help="read this file instead of .env")
+    parser.add_argument("--env", type=parse_path, metavar="FILE", help="read this file instead of .env")
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -26,7 +26,7 @@ def run(args: argparse.Namespace, app: App) -> int:
     return _show_or_test(app.report, config.load(args.env, Via.SSH).messages, is_test=args.test)
 
 
-def _show_or_test(report: Report, targets: MessageConfig, *, is_test: bool) -> int:
+def _show_or_test(report: Report, targets: NotificationConfig, *, is_test: bool) -> int:
     """Print the notification targets, or send a test message to each. Return the exit code."""
     settings = {"PING_URL": targets.ping_url, "NOTIFY_URL": targets.notify_url}
     urls = {key: url for key, url in settings.items() if url}
@@ -34,14 +34,18 @@ def _show_or_test(report: Report, targets: MessageConfig, *, is_test: bool) -> i
         cure = "set PING_URL (healthchecks.io, Uptime Kuma) or NOTIFY_URL (ntfy, a webhook) in .env"
         raise CannotBegin("nobody is notified", "neither PING_URL nor NOTIFY_URL is set", cure)
     if not is_test:
-        for line in notifications.described(targets):
+        for line in notifications.describe_targets(targets):
             report.say(line)
         return ExitCode.OK
     code = ExitCode.OK
     for key, url in urls.items():
-        failure = notifications.ping(url, 0, TEST) if key == "PING_URL" else notifications.notify(url, "a test", TEST)
+        failure = (
+            notifications.ping(url, 0, TEST_MESSAGE)
+            if key == "PING_URL"
+            else notifications.notify(url, "a test", TEST_MESSAGE)
+        )
         if failure:
-            report.problem(notifications.not_delivered(key, url, failure))
+            report.problem(notifications.delivery_problem(key, url, failure))
             code = ExitCode.FAILED
         else:
             report.say(f"{notifications.host_of(url)} got a test message ({key})")

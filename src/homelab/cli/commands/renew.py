@@ -8,34 +8,34 @@ from functools import cache, partial
 
 from homelab.cli import backup_status
 from homelab.cli.common import App
-from homelab.cli.options import SKIP_SETUP_SCRIPT, VM_NAME, CommandParser, add_usual_options
-from homelab.clients.proxmox.vm_locks import has_backup
+from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, VM_NAME_HELP, CommandParser, add_connection_options
+from homelab.clients.proxmox.vm_locks import is_backup_running
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut
 from homelab.guest.user_data import os_scan
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
-from homelab.k3s_manager.cluster.rolling import Turn, take_turns
+from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.main import Managers, make_plan, reconcile
-from homelab.model import Outcome, Plan, Status, without_name
+from homelab.model import Outcome, Plan, Status, strip_name_prefix
 from homelab.model.settings import Operation, RequestByName, VmRequest
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.renew import (
-    Step,
-    Work,
-    in_order,
+    RenewalKind,
+    RenewalStep,
     is_due,
-    step_for,
+    plan_renewal,
+    sort_steps,
     with_customizations,
-    without_fresh_system,
+    without_rebuild,
 )
 from homelab.runtime.clock import minute_of_day
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.rebuild import os_changes
-from homelab.vm_manager.rebuild.add_data_disk import check_room_with_new_system
+from homelab.vm_manager.rebuild.add_data_disk import check_space_for_rebuild
 from homelab.vm_manager.rebuild.user_data import fetch_command
-from homelab.vm_manager.recovery import settle_earlier_runs
+from homelab.vm_manager.recovery import recover_earlier_runs
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -45,10 +45,10 @@ def add_arguments(parser: CommandParser) -> None:
         "goes on as it was. A VM with packages, cron jobs or files of yours on its system disk gets updates instead, "
         "unless you name it. If it is broken off, the same command goes on."
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{VM_NAME}; default: all")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"{VM_NAME_HELP}; default: all")
     parser.add_argument("--dry-run", action="store_true", help="show what each VM would get, and change nothing")
-    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
-    add_usual_options(parser)
+    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT_HELP)
+    add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -63,16 +63,16 @@ def _renew(context: Context, names: Sequence[str]) -> int:
     report = context.report
     k3s = K3sManager(context)
     report.resumed_by = command("renew", *names)
-    settle_earlier_runs(context)
+    recover_earlier_runs(context)
     plan, steps = _plan_steps(context, k3s)
     if plan.k3s.problem and not any(step.is_begun for step in steps):  # that VM may be the only server
         raise HomelabError(*plan.k3s.problem)
-    with report.at_work(text="scanning the OS disks"), Workers() as pool:
+    with report.at_work(text="scanning the OS disks"), ThreadPool() as pool:
         steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
         steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
     for step in steps:
         report.say(step.description)
-    pending_steps = [step for step in steps if step.work is not Work.NOTHING]
+    pending_steps = [step for step in steps if step.work is not RenewalKind.NOTHING]
     if pending_steps:
         report.resumed_by = command("renew", *(step.name for step in pending_steps if step.is_named))
         _announce_downtime(context, pending_steps)
@@ -82,25 +82,25 @@ def _renew(context: Context, names: Sequence[str]) -> int:
     for step in steps:
         if step.node.facts.vm and step.node.facts.vm.is_running:
             context.result.running[step.node.config.number] = step.node.facts.vm.vmid
-        if step.work is Work.NOTHING:
+        if step.work is RenewalKind.NOTHING:
             status = _status_when_not_renewed(step)
             report.add([Outcome(step.node.name, status, f"{step.name} is not renewed", step.why, step.cure)])
-    context.journal.interruption.run_to_its_end(lambda: _run_steps(context, k3s, pending_steps), report.on_interrupt)
+    context.journal.interruption.run_to_completion(lambda: _run_steps(context, k3s, pending_steps), report.on_interrupt)
     return report.finish()
 
 
-def _status_when_not_renewed(step: Step) -> Status:
+def _status_when_not_renewed(step: RenewalStep) -> Status:
     if step.is_named:
         return Status.FAILED
     return Status.SKIPPED if step.cure else Status.OK
 
 
-def _announce_downtime(context: Context, steps: Sequence[Step]) -> None:
+def _announce_downtime(context: Context, steps: Sequence[RenewalStep]) -> None:
     rollbacks = {
-        Work.FRESH: f"to the old system with {command('undo NAME')}",
-        Work.UPDATES: "after updates only a backup",
+        RenewalKind.FRESH: f"to the old system with {command('undo NAME')}",
+        RenewalKind.UPDATES: "after updates only a backup",
     }
-    backup_status.announce(
+    backup_status.announce_downtime(
         context,
         [step.node.facts.found for step in steps],
         "Apps that cannot move to another VM are away for up to about 8 minutes, one VM after the other",
@@ -108,12 +108,12 @@ def _announce_downtime(context: Context, steps: Sequence[Step]) -> None:
     )
 
 
-def renew_one_that_is_due(context: Context) -> None:
+def renew_next_due_vm(context: Context) -> None:
     """Renew the next VM that is due under RENEW_AFTER_DAYS, if this unattended run found everything healthy."""
     policy = context.config.policy
     now = context.clock.now()
     is_in_window = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
-    if not (policy.renew_after_days and is_in_window and context.result.is_all_well):
+    if not (policy.renew_after_days and is_in_window and context.result.is_clean):
         return
     k3s = K3sManager(context)
     try:
@@ -126,9 +126,9 @@ def renew_one_that_is_due(context: Context) -> None:
     if plan.k3s.problem:
         return
     for step in steps:
-        if step.work is Work.NOTHING or not is_due(step.node, now, policy.renew_after_days):
+        if step.work is RenewalKind.NOTHING or not is_due(step.node, now, policy.renew_after_days):
             continue
-        if step.work is Work.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
+        if step.work is RenewalKind.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
             continue  # only a manual run copies its k3s data
         if budgets := "; ".join(disruption.budgets_to_wait_for(k3s.servers, step.name)):
             cure = "find out why these pods are not ready: kubectl get pods -A"
@@ -137,7 +137,7 @@ def renew_one_that_is_due(context: Context) -> None:
             )
             continue
         scanned = _with_scan(context, k3s, step)
-        if scanned.work is not Work.NOTHING:
+        if scanned.work is not RenewalKind.NOTHING:
             _run_steps(context, k3s, [scanned])
             return
         context.report.note(f"{step.name} is not renewed: {scanned.why}")
@@ -146,7 +146,7 @@ def renew_one_that_is_due(context: Context) -> None:
 # --- planning ---------------------------------------------------------------------------------------------------------
 
 
-def _plan_steps(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
+def _plan_steps(context: Context, k3s: K3sManager) -> tuple[Plan, list[RenewalStep]]:
     """Return the plan and the ordered steps for the named VMs, or for all VMs if none is named."""
     named = frozenset(context.config.request.vms)
     renew_context = _context_for_renewal(
@@ -155,7 +155,7 @@ def _plan_steps(context: Context, k3s: K3sManager) -> tuple[Plan, list[Step]]:
     managers = Managers.create(renew_context, k3s)
     plan = make_plan(renew_context, managers)
     newest = managers.images.newest()
-    return plan, in_order([step_for(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
+    return plan, sort_steps([plan_renewal(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
 
 
 def _context_for_renewal(context: Context, numbers: frozenset[int]) -> Context:
@@ -164,9 +164,9 @@ def _context_for_renewal(context: Context, numbers: frozenset[int]) -> Context:
     return context.asking({number: named.get(number, VmRequest(Operation.RENEW)) for number in numbers})
 
 
-def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
+def _with_scan(context: Context, k3s: K3sManager, step: RenewalStep) -> RenewalStep:
     """Add what a rebuild would not keep. A customized OS gets updates instead, unless its VM was named."""
-    if step.work is not Work.FRESH or step.is_begun:
+    if step.work is not RenewalKind.FRESH or step.is_begun:
         return step
     try:
         with context.report.at_work(step.node.name):
@@ -175,7 +175,7 @@ def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
         raise
     except HomelabError as error:
         why = f"the changes on its OS disk are unknown: {error}"
-        return step._replace(work=Work.FRESH if step.is_named else Work.NOTHING, why=why)
+        return step._replace(work=RenewalKind.FRESH if step.is_named else RenewalKind.NOTHING, why=why)
     if scan.is_customized and not step.is_named:
         return with_customizations(step, os_scan.describe(scan))
     if scan.is_empty:
@@ -184,35 +184,37 @@ def _with_scan(context: Context, k3s: K3sManager, step: Step) -> Step:
     return step._replace(why=f"not kept: {os_scan.describe(scan)}", cure=cure)
 
 
-def _with_room_for_data(context: Context, k3s: K3sManager, step: Step) -> Step:
+def _with_room_for_data(context: Context, k3s: K3sManager, step: RenewalStep) -> RenewalStep:
     """Cancel the rebuild of a single-disk VM unless there is room for both a copy of its k3s data and the new OS."""
     if not step.moves_data:
         return step
     problem = step.node.problem
     try:
         with context.report.at_work(step.node.name):
-            check_room_with_new_system(context, k3s, step.node)
+            check_space_for_rebuild(context, k3s, step.node)
     except Interrupted:
         raise
     except HomelabError as error:
         problem = error.problem
-    return without_fresh_system(step, without_name(str(problem), step.node.name), problem.cure) if problem else step
+    return without_rebuild(step, strip_name_prefix(str(problem), step.node.name), problem.cure) if problem else step
 
 
 # --- execution --------------------------------------------------------------------------------------------------------
 
 
-def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None:
+def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[RenewalStep]) -> None:
     """Renew one VM at a time, until one fails or the cluster is unhealthy. Add all outcomes to the report."""
     report = context.report
     workloads_before = cache(partial(disruption.read_ready_pods, k3s.servers))
 
-    def reasons_to_wait(step: Step) -> tuple[str, ...]:
+    def reasons_to_wait(step: RenewalStep) -> tuple[str, ...]:
         vm = step.node.facts.found
         reasons = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
-        return (*reasons, f"a backup runs on {vm.node}") if has_backup(context.pve, vm.node, vm.vmid) else reasons
+        return (
+            (*reasons, f"a backup runs on {vm.node}") if is_backup_running(context.pve, vm.node, vm.vmid) else reasons
+        )
 
-    def renew(step: Step) -> bool:
+    def renew(step: RenewalStep) -> bool:
         _renew_vm(context, step)
         if context.result.has_failed(step.node.name):
             return False
@@ -221,10 +223,10 @@ def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None
         return True
 
     turns = [
-        Turn(step.node.name, partial(renew, step), None if step.is_begun else partial(reasons_to_wait, step))
+        RollingStep(step.node.name, partial(renew, step), None if step.is_begun else partial(reasons_to_wait, step))
         for step in steps
     ]
-    started_count, error = take_turns(context, turns)
+    started_count, error = run_rolling(context, turns)
     if started_count == len(steps) or isinstance(error, Interrupted):
         return
     if error is None:
@@ -250,7 +252,7 @@ def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[Step]) -> None
         report.add([Outcome.failed(turns[started_count].node, error.problem)])
 
 
-def _renew_vm(context: Context, step: Step) -> None:
+def _renew_vm(context: Context, step: RenewalStep) -> None:
     """Inspect the VM again and rebuild or update it. A rebuild that an earlier run started is resolved first."""
     number = step.node.config.number
     node_context = _context_for_renewal(context, frozenset({number}))
@@ -263,6 +265,6 @@ def _renew_vm(context: Context, step: Step) -> None:
             or result.has_failed(step.node.name)
         ):
             return
-    if step.work is Work.UPDATES:
+    if step.work is RenewalKind.UPDATES:
         node_context = context.asking({number: VmRequest(Operation.UPDATE_OS)})
     reconcile(node_context)

@@ -8,14 +8,14 @@ import sys
 from homelab import context
 from homelab.cli.command_table import RUN, SSH
 from homelab.cli.common import App
-from homelab.cli.options import VM_NAME, CommandParser, add_usual_options
-from homelab.cli.vm_names import named_vm
+from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
+from homelab.cli.vm_names import find_named_vm
 from homelab.clients.ssh import interactive
-from homelab.clients.ssh.connect import Machine
+from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import HostKey
 from homelab.config.files import home
 from homelab.errors import ExitCode, Misunderstood, NodeFailed
-from homelab.guest.login import HOST_KEY, Guests
+from homelab.guest.login import HOST_KEY_FILE, GuestAccess
 from homelab.runtime.invocation import command
 
 
@@ -27,10 +27,10 @@ def add_arguments(parser: CommandParser) -> None:
         "your known_hosts is not changed."
     )
     parser.epilog = "exit codes: that of COMMAND; 1 the VM is not reached, 2 wrong usage or .env, 255 ssh failed"
-    parser.add_argument("name", metavar="NAME", help=VM_NAME)
+    parser.add_argument("name", metavar="NAME", help=VM_NAME_HELP)
     command_line = parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="as for ssh")
     command_line.required = False  # else argparse names it as missing beside NAME
-    add_usual_options(parser)
+    add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -45,9 +45,9 @@ def run(args: argparse.Namespace, app: App) -> int:
             return ExitCode.INTERRUPTED
 
 
-def _find_endpoint(opened: context.Context, name: str) -> tuple[Machine, HostKey]:
+def _find_endpoint(opened: context.Context, name: str) -> tuple[SshTarget, HostKey]:
     """Log in with the same checks as a run, and return the VM's endpoint and host key. May raise HomelabError."""
-    facts = named_vm(opened, SSH, name)
+    facts = find_named_vm(opened, SSH, name)
     node = facts.config
     vm = facts.vm
     if vm is None:
@@ -56,10 +56,10 @@ def _find_endpoint(opened: context.Context, name: str) -> tuple[Machine, HostKey
         cure = f"{command('plan', node.name)} shows what a run would do about it"
         raise NodeFailed(f"{vm.title} does not run", f"it is {vm.status.qmpstatus}", cure)
     with opened.report.at_work(node.name):
-        shell = Guests(opened).connect(node, vm)
-        result = shell.run(["cat", HOST_KEY])
+        shell = GuestAccess(opened).connect(node, vm)
+        result = shell.run(["cat", HOST_KEY_FILE])
     try:
         return shell.machine, HostKey.parse(result.stdout)
     except ValueError as error:
-        why = result.stderr.strip() or f"{HOST_KEY} holds no key"
+        why = result.stderr.strip() or f"{HOST_KEY_FILE} holds no key"
         raise Misunderstood(f"{vm.title}: its SSH host key cannot be read", why, shell.login) from error

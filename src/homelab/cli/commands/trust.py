@@ -13,15 +13,15 @@ from homelab.cli.common import App
 from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox import tls
 from homelab.clients.proxmox.discovery import configured_hosts, find_member, read_cluster_status
-from homelab.clients.proxmox.ssh_transport import Ssh
+from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.proxmox.tls import is_node_certificate
 from homelab.clients.ssh.host_keys import RevokedHostKey
-from homelab.clients.ssh.shell import CheckedKey, Shell, Shells
-from homelab.clients.tcp_probe import Probes
+from homelab.clients.ssh.shell import CheckedKey, Shell, SshPool
+from homelab.clients.tcp_probe import TcpProber
 from homelab.context import lifecycle
-from homelab.context.trust import KEEP, Identities, Questions, certificate_lines, host_key_lines
+from homelab.context.trust import TRUST_QUESTION, Prompter, TrustManager, describe_certificate, describe_host_key
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, Problem, Unreachable
-from homelab.model import Member
+from homelab.model import ProxmoxHost
 from homelab.model.settings import Config, NodeConfig, Via
 from homelab.report import Report
 from homelab.report.report import problem_to_json
@@ -31,10 +31,10 @@ from homelab.state.trust_store import TrustStore
 # --- certificates and host keys ---------------------------------------------------------------------------------------
 
 
-KNOWN = "known from before"
+PREVIOUSLY_TRUSTED = "known from before"
 
 
-class Standing(Enum):
+class TrustStatus(Enum):
     """Whether a certificate or host key is trusted."""
 
     TRUSTED = "trusted"
@@ -45,14 +45,14 @@ class Standing(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class PresentedIdentity:
     """A certificate or host key presented at one endpoint."""
 
     where: str
     fingerprint: str
     value: str
     """The fingerprint or public key that identifies it."""
-    standing: Standing
+    standing: TrustStatus
     by: str
     """Why it is or is not trusted."""
     lines: tuple[str, ...]
@@ -68,7 +68,7 @@ class IdentityChecks:
     config: Config
     store: TrustStore
 
-    def certificate(self, host: str, port: int, node: NodeConfig | None) -> Shown:
+    def certificate(self, host: str, port: int, node: NodeConfig | None) -> PresentedIdentity:
         """Fetch and assess an API certificate. `node` is None for an address in PVE_IPS. May raise Unreachable."""
         try:
             fingerprint = tls.fetch_fingerprint(host, port)
@@ -76,70 +76,70 @@ class IdentityChecks:
         except OSError as error:
             why = (error.strerror or str(error)).lower()
             raise Unreachable(f"API at {host} port {port}", why, "on the node: systemctl status pveproxy") from error
-        return Shown(
+        return PresentedIdentity(
             f"API {host}:{port}",
             f"SHA-256 {fingerprint}",
             fingerprint,
             status,
             reason,
-            certificate_lines(host, port, fingerprint, previous),
-            lambda: self.store.keep_certificate(host, port, fingerprint),
+            describe_certificate(host, port, fingerprint, previous),
+            lambda: self.store.save_certificate(host, port, fingerprint),
         )
 
     def _assess_certificate(
         self, host: str, port: int, node: NodeConfig | None, fingerprint: str
-    ) -> tuple[Standing, str, str]:
+    ) -> tuple[TrustStatus, str, str]:
         """Return the trust status, its reason, and the previously trusted fingerprint if it should be shown."""
         for candidate in self.config.nodes:
             if candidate.fingerprint == fingerprint and node in (None, candidate):
-                return Standing.TRUSTED, candidate.key("PROXMOX_FINGERPRINT"), fingerprint
+                return TrustStatus.TRUSTED, candidate.key("PROXMOX_FINGERPRINT"), fingerprint
         if node and node.fingerprint:
-            return Standing.REFUSED, f"it is not the one of {node.key('PROXMOX_FINGERPRINT')}", node.fingerprint
+            return TrustStatus.REFUSED, f"it is not the one of {node.key('PROXMOX_FINGERPRINT')}", node.fingerprint
         ca_bundle = self.config.api.ca_bundle
-        ca_error = tls.ca_error(host, port, ca_bundle)
+        ca_error = tls.find_ca_error(host, port, ca_bundle)
         if not ca_error:
-            return Standing.TRUSTED, "PROXMOX_CA_BUNDLE" if ca_bundle else "a public CA", ""
+            return TrustStatus.TRUSTED, "PROXMOX_CA_BUNDLE" if ca_bundle else "a public CA", ""
         previous = self.store.certificate(host, port, is_confirmed=ca_bundle is not None)
         if previous is None:
-            return Standing.NEW, ca_error, ""
+            return TrustStatus.NEW, ca_error, ""
         if previous == fingerprint:
-            return Standing.TRUSTED, KNOWN, ""
-        return Standing.CHANGED, f"before: {previous}", previous
+            return TrustStatus.TRUSTED, PREVIOUSLY_TRUSTED, ""
+        return TrustStatus.CHANGED, f"before: {previous}", previous
 
-    def host_key(self, shell: Shell) -> Shown:
+    def host_key(self, shell: Shell) -> PresentedIdentity:
         """Fetch and assess the host key of a machine. May raise Unreachable."""
         checked = shell.host_key()
         presented = checked.shown
         status, reason, previous = _assess_host_key(checked)
-        return Shown(
+        return PresentedIdentity(
             f"SSH {shell.where}",
             f"{presented.key.kind} {presented.key.fingerprint}",
             str(presented.key),
             status,
             reason,
-            host_key_lines(presented, previous),
+            describe_host_key(presented, previous),
             lambda: self.store.keep_host_key(presented.name, str(presented.key)),
         )
 
 
-def _assess_host_key(checked: CheckedKey) -> tuple[Standing, str, str]:
+def _assess_host_key(checked: CheckedKey) -> tuple[TrustStatus, str, str]:
     """Return the trust status, its reason, and the previously known keys."""
     if checked.trouble is None:
-        return Standing.TRUSTED, "known_hosts", ""
+        return TrustStatus.TRUSTED, "known_hosts", ""
     if isinstance(checked.trouble, RevokedHostKey):
-        return Standing.REFUSED, checked.trouble.why, ""
+        return TrustStatus.REFUSED, checked.trouble.why, ""
     previous = ", ".join(
         f"{key.kind} {key.fingerprint}" for key in checked.shown.known if key.kind == checked.shown.key.kind
     )
     if previous:
-        return Standing.CHANGED, f"before: {previous}", previous
-    return Standing.NEW, "not in known_hosts", ""
+        return TrustStatus.CHANGED, f"before: {previous}", previous
+    return TrustStatus.NEW, "not in known_hosts", ""
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
 
 
-class Place(NamedTuple):
+class TrustEndpoint(NamedTuple):
     """An address to check. A port of 0 is skipped."""
 
     host: str
@@ -169,18 +169,18 @@ def _review_all(config: Config, via: Via, report: Report) -> int:
 
     Return 0 if everything is trusted and every node was reached, and 1 otherwise.
     """
-    report.secrets = lifecycle.secrets_in(config, report)
-    store = lifecycle.trust_store(report)
-    with report.details(), lifecycle.shells_for(config, Identities(store)) as shells:
-        review = Review(config, via, report, shells, store)
-        review.check(review.configured_places())
-        review.check(review.places_in_cluster())
+    report.secrets = lifecycle.collect_secrets(config, report)
+    store = lifecycle.open_trust_store(report)
+    with report.details(), lifecycle.create_ssh_pool(config, TrustManager(store)) as shells:
+        review = TrustReview(config, via, report, shells, store)
+        review.check(review.list_configured_endpoints())
+        review.check(review.discover_cluster_endpoints())
         for address in config.k3s.existing_servers:
             review.check_host_key(shells.server(address, config.ssh.guest_port, config.guest.user))
     return review.finish()
 
 
-class Row(NamedTuple):
+class TrustRow(NamedTuple):
     """One certificate or host key in the output."""
 
     where: str
@@ -198,25 +198,25 @@ class Row(NamedTuple):
 
 
 @dataclass(slots=True)
-class Review:
+class TrustReview:
     """Checks certificates and host keys one at a time, prompts the user if necessary, and collects the output."""
 
     config: Config
     via: Via
     report: Report
-    shells: Shells
+    shells: SshPool
     store: TrustStore
-    _responding: list[Place] = field(default_factory=list)
-    _rows: list[Row] = field(default_factory=list)
+    _responding: list[TrustEndpoint] = field(default_factory=list)
+    _rows: list[TrustRow] = field(default_factory=list)
     _problems: list[Problem] = field(default_factory=list)
     _trusted: dict[str, str] = field(default_factory=dict)
     _has_unconfirmed: bool = False
 
     @property
-    def _questions(self) -> Questions:
-        return Questions(self.report)
+    def _questions(self) -> Prompter:
+        return Prompter(self.report)
 
-    def configured_places(self) -> list[Place]:
+    def list_configured_endpoints(self) -> list[TrustEndpoint]:
         """Return the endpoints in `.env`: those of each node, then those in PVE_IPS."""
         config = self.config
         node_endpoints = [
@@ -228,7 +228,7 @@ class Review:
         others = [self._endpoint(host) for host in config.fallback_addresses if host not in taken]
         return node_endpoints + others
 
-    def places_in_cluster(self) -> list[Place]:
+    def discover_cluster_endpoints(self) -> list[TrustEndpoint]:
         """Return the endpoints that the Proxmox cluster lists for the nodes that have not responded yet."""
         missing = self._unreached_nodes()
         tried = {"", *(endpoint.host for endpoint in self._responding)}
@@ -236,28 +236,28 @@ class Review:
         candidates = [(host.address, node) for node in missing if (host := find_member(node, hosts))]
         return [self._endpoint(address, node) for address, node in candidates if address not in tried]
 
-    def _endpoint(self, host: str, node: NodeConfig | None = None) -> Place:
+    def _endpoint(self, host: str, node: NodeConfig | None = None) -> TrustEndpoint:
         ports = node or self.config
-        return Place(host, 0 if self.via is Via.SSH else ports.api_port, ports.ssh_port, node)
+        return TrustEndpoint(host, 0 if self.via is Via.SSH else ports.api_port, ports.ssh_port, node)
 
     def _unreached_nodes(self) -> list[NodeConfig]:
         """Return the selected nodes that have not responded at any address."""
         reached = {endpoint.node.number for endpoint in self._responding if endpoint.node}
         return [node for node in self.config.nodes_in_run if node.number not in reached]
 
-    def _read_cluster_hosts(self) -> Sequence[Member]:
+    def _read_cluster_hosts(self) -> Sequence[ProxmoxHost]:
         """Return the hosts of the Proxmox cluster, from the first node that reports them over SSH."""
         for endpoint in self._responding:
             with suppress(HomelabError):
                 return read_cluster_status(self._ssh(endpoint)).members
         return ()
 
-    def _ssh(self, endpoint: Place) -> Ssh:
-        return Ssh("", self.shells.node(endpoint.host, endpoint.ssh_port), self.config.ssh.user)
+    def _ssh(self, endpoint: TrustEndpoint) -> SshTransport:
+        return SshTransport("", self.shells.node(endpoint.host, endpoint.ssh_port), self.config.ssh.user)
 
-    def check(self, endpoints: Sequence[Place]) -> None:
+    def check(self, endpoints: Sequence[TrustEndpoint]) -> None:
         """Review the host key and the certificate of each endpoint that responds."""
-        probes = Probes()
+        probes = TcpProber()
         probes.start(
             (endpoint.host, port) for endpoint in endpoints for port in (endpoint.api_port, endpoint.ssh_port) if port
         )
@@ -278,7 +278,7 @@ class Review:
         except Unreachable as error:
             self._problems.append(error.problem)
 
-    def _check_certificate(self, endpoint: Place) -> None:
+    def _check_certificate(self, endpoint: TrustEndpoint) -> None:
         try:
             presented = IdentityChecks(self.config, self.store).certificate(
                 endpoint.host, endpoint.api_port, endpoint.node
@@ -288,46 +288,46 @@ class Review:
         else:
             self._review(self._compare_with_node(endpoint, presented))
 
-    def _review(self, presented: Shown) -> None:
+    def _review(self, presented: PresentedIdentity) -> None:
         reason = self._reason_to_trust(presented)
         if reason:
             self._trusted.setdefault(presented.value, presented.where)
-        self._has_unconfirmed |= not reason and presented.standing is not Standing.REFUSED
+        self._has_unconfirmed |= not reason and presented.standing is not TrustStatus.REFUSED
         status = f"trusted: {reason}" if reason else f"NOT TRUSTED: {presented.by}"
-        self._rows.append(Row(presented.where, presented.fingerprint, status, bool(reason)))
+        self._rows.append(TrustRow(presented.where, presented.fingerprint, status, bool(reason)))
 
-    def _reason_to_trust(self, presented: Shown) -> str:
+    def _reason_to_trust(self, presented: PresentedIdentity) -> str:
         """Return why it is trusted, or an empty string if it is not. May prompt the user and store the answer."""
-        if presented.standing is Standing.TRUSTED:
+        if presented.standing is TrustStatus.TRUSTED:
             return presented.by
-        if presented.standing is Standing.REFUSED or not self._questions.can_be_asked:
+        if presented.standing is TrustStatus.REFUSED or not self._questions.can_prompt:
             return ""
-        is_trusted_elsewhere = presented.standing is Standing.NEW and presented.value in self._trusted
-        if not is_trusted_elsewhere and not self._questions.agreed(presented.lines, KEEP):
+        is_trusted_elsewhere = presented.standing is TrustStatus.NEW and presented.value in self._trusted
+        if not is_trusted_elsewhere and not self._questions.agreed(presented.lines, TRUST_QUESTION):
             return ""
         presented.keep()
         return f"the same as {self._trusted[presented.value]}" if is_trusted_elsewhere else "by your answer"
 
-    def _compare_with_node(self, endpoint: Place, presented: Shown) -> Shown:
+    def _compare_with_node(self, endpoint: TrustEndpoint, presented: PresentedIdentity) -> PresentedIdentity:
         """Compare an untrusted certificate with those installed on the node, if SSH works. Store it if it matches."""
         can_compare = self.via is Via.AUTO and self.config.api.ca_bundle is None
-        if presented.standing not in (Standing.NEW, Standing.CHANGED) or not can_compare:
+        if presented.standing not in (TrustStatus.NEW, TrustStatus.CHANGED) or not can_compare:
             return presented
         try:
             is_installed = is_node_certificate(presented.value, self._ssh(endpoint))
         except ChangedIdentity as changed:
-            return replace(presented, standing=Standing.REFUSED, by=changed.why)
+            return replace(presented, standing=TrustStatus.REFUSED, by=changed.why)
         if is_installed is None:
             return presented
         if not is_installed:
-            return replace(presented, standing=Standing.REFUSED, by="it is not the node's own")
-        self.store.keep_certificate(endpoint.host, endpoint.api_port, presented.value, is_confirmed=False)
-        return replace(presented, standing=Standing.TRUSTED, by="the node's own, as it says over SSH")
+            return replace(presented, standing=TrustStatus.REFUSED, by="it is not the node's own")
+        self.store.save_certificate(endpoint.host, endpoint.api_port, presented.value, is_confirmed=False)
+        return replace(presented, standing=TrustStatus.TRUSTED, by="the node's own, as it says over SSH")
 
     def finish(self) -> int:
         """Print the result and return the exit code."""
-        is_worked_on = self.config.request.is_worked_on
-        dropped = (node for node in self.config.dropped if is_worked_on(node.number))
+        includes_vm = self.config.request.includes_vm
+        dropped = (node for node in self.config.dropped if includes_vm(node.number))
         self._problems += [problem for node in dropped for problem in node.problems]
         # A responding address from PVE_IPS may belong to any node, so then no node is known to be missing.
         if all(endpoint.node for endpoint in self._responding):
@@ -352,7 +352,7 @@ class Review:
     def _cure(self) -> str:
         if not self._has_unconfirmed:
             return "correct .env or known_hosts where they are wrong, or find out what answers in the machine's place"
-        if self._questions.can_be_asked:
+        if self._questions.can_prompt:
             return f"answer y to those that you have compared: {command('trust')}"
         return f"nobody can be asked here: run {command('trust')} on a terminal, without --json and --quiet"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from itertools import chain, count
 
-from homelab.clients.proxmox.parsers import rows, table, text
-from homelab.clients.proxmox.ssh_transport import output
-from homelab.clients.ssh.files import Root
+from homelab.clients.proxmox.parsers import expect_list, expect_object, get_text
+from homelab.clients.proxmox.ssh_transport import run_checked
+from homelab.clients.ssh.files import RootRunner
 from homelab.errors import Misunderstood
 from homelab.model.settings import ApiToken, Secret
 from homelab.runtime import safe_json
@@ -17,34 +17,34 @@ NAME = "homelab"
 AS_JSON = ("--output-format", "json")
 
 
-def names(root: Root) -> set[str]:
+def list_token_names(root: RootRunner) -> set[str]:
     """Return the names of the API tokens of root@pam."""
-    tokens = _parse_json(output(root, ["pveum", "user", "token", "list", USER, *AS_JSON]), "list of API tokens")
-    return {text(row, "tokenid") for row in rows(tokens, "list of API tokens")}
+    tokens = _parse_json(run_checked(root, ["pveum", "user", "token", "list", USER, *AS_JSON]), "list of API tokens")
+    return {get_text(row, "tokenid") for row in expect_list(tokens, "list of API tokens")}
 
 
-def free_name(root: Root) -> str:
+def find_unused_name(root: RootRunner) -> str:
     """Return the first unused token name: `homelab`, `homelab-2` and so on."""
-    taken = names(root)
+    taken = list_token_names(root)
     numbered = (f"{NAME}-{number}" for number in count(2))
     return next(name for name in chain([NAME], numbered) if name not in taken)
 
 
-def is_of_init(name: str) -> bool:
+def is_generated_name(name: str) -> bool:
     """Return whether a token name has the form that find_unused_name generates."""
     return re.fullmatch(rf"{NAME}(?:-\d+)?", name) is not None
 
 
-def add(root: Root, name: str) -> ApiToken:
+def create_token(root: RootRunner, name: str) -> ApiToken:
     """Create a token with all of root's privileges. Errors never contain its secret."""
-    stdout = output(root, ["pveum", "user", "token", "add", USER, name, "--privsep", "0", *AS_JSON])
-    secret = text(table(_parse_json(stdout, "new API token"), "new API token"), "value")
+    stdout = run_checked(root, ["pveum", "user", "token", "add", USER, name, "--privsep", "0", *AS_JSON])
+    secret = get_text(expect_object(_parse_json(stdout, "new API token"), "new API token"), "value")
     if not secret:
         raise Misunderstood("the new API token", "Proxmox' answer has no secret")
     return ApiToken(USER, name, Secret(secret))
 
 
-def removal(name: str) -> tuple[str, ...]:
+def build_remove_command(name: str) -> tuple[str, ...]:
     """Return the command that deletes the token."""
     return ("pveum", "user", "token", "remove", USER, name)
 

@@ -20,16 +20,16 @@ from urllib3.exceptions import (
 )
 
 from homelab.clients.proxmox import api_token, tasks
-from homelab.clients.proxmox.errors import cure_for_refused_token, refusal
-from homelab.clients.proxmox.parsers import misunderstood, plain_text
-from homelab.clients.proxmox.tls import Connections, HandshakeFailed, TlsTrust, Verifier
-from homelab.clients.proxmox.transport import Busy, ChangedCertificate, Params, TargetUnreachable, Upload, node_of
+from homelab.clients.proxmox.errors import build_refusal, cure_for_refused_token
+from homelab.clients.proxmox.parsers import expect_text, invalid_response
+from homelab.clients.proxmox.tls import CertificateVerifier, HandshakeFailed, TlsConnectionPool, TlsTrust
+from homelab.clients.proxmox.transport import ApiBusy, ChangedCertificate, Params, TargetUnreachable, Upload, parse_node
 from homelab.errors import HomelabError, Refused, Undecided, Unreachable
 from homelab.model.settings import ApiToken
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
-from homelab.runtime.urls import with_port
+from homelab.runtime.urls import join_host_port
 
 # --- the session ------------------------------------------------------------------------------------------------------
 
@@ -45,11 +45,11 @@ class UnknownCertificate(Unreachable):
         self.shown = shown
 
 
-class NoConnection(Unreachable):
+class ConnectTimedOut(Unreachable):
     """The connection was neither accepted nor refused in time."""
 
 
-class NotPinned(Unreachable):
+class PinMismatch(Unreachable):
     """The certificate is not the one pinned for the expected node. It may belong to another node."""
 
 
@@ -63,20 +63,20 @@ class ApiAddress(NamedTuple):
     """The n of NODE_n, or None while it is unknown which node responds here."""
 
     def __str__(self) -> str:
-        return f"https://{with_port(self.host, self.port)}"
+        return f"https://{join_host_port(self.host, self.port)}"
 
 
-class Session:
+class ApiSession:
     """HTTPS requests with the API token over reused connections. Thread-safe; ignores proxy environment variables."""
 
-    def __init__(self, address: ApiAddress, token: ApiToken, verifier: Verifier | None = None) -> None:
+    def __init__(self, address: ApiAddress, token: ApiToken, verifier: CertificateVerifier | None = None) -> None:
         """Create a session. `verifier` decides whether to trust unknown certificates; without it they are rejected."""
         self.address = address
         self._authorization = f"PVEAPIToken={token.user}!{token.token_id}={token.secret.reveal()}"
         self._verifier = verifier
         self._verify_lock = threading.Lock()
         self._is_unresponsive = False
-        self._connections = Connections(address.host, address.port, address.trust)
+        self._connections = TlsConnectionPool(address.host, address.port, address.trust)
 
     def request(
         self,
@@ -97,12 +97,12 @@ class Session:
         def send() -> BaseHTTPResponse:
             try:
                 response = send_once()
-            except NoConnection:
+            except ConnectTimedOut:
                 if self._is_unresponsive:
                     raise
                 try:
                     response = send_once()
-                except NoConnection:
+                except ConnectTimedOut:
                     self._is_unresponsive = True
                     raise
             self._is_unresponsive = False
@@ -143,7 +143,7 @@ class Session:
             if not is_trusted:
                 raise self._changed_certificate_error(presented, stored) if stored else unknown
             self.address = address._replace(trust=address.trust._replace(known=presented))
-            self._connections = Connections(address.host, address.port, self.address.trust)
+            self._connections = TlsConnectionPool(address.host, address.port, self.address.trust)
 
     def _convert_error(self, error: HTTPError, send_timeout_s: float) -> HomelabError:
         """Convert a urllib3 error: Unreachable if the request was certainly not executed, otherwise Undecided."""
@@ -158,7 +158,7 @@ class Session:
             why = (getattr(error.__cause__, "strerror", "") or str(error.__cause__)).lower()
             return Unreachable(what, why, "on the node: systemctl status pveproxy; or set NODE_HOST_n, PROXMOX_PORT")
         if isinstance(error, ConnectTimeoutError):
-            return NoConnection(what, f"no answer within {send_timeout_s:g} s", "is the node switched on?")
+            return ConnectTimedOut(what, f"no answer within {send_timeout_s:g} s", "is the node switched on?")
         if isinstance(error, ReadTimeoutError):
             cure = "`uptime` on the node shows whether it is busy; if it is not: systemctl restart pveproxy"
             return Undecided(what, "connected, but no answer in time", cure)
@@ -176,7 +176,7 @@ class Session:
         what = f"API {self.address}"
         why = f"SSL routines::{why}"
         if pinned:
-            return NotPinned(what, why, self._tls_cure())
+            return PinMismatch(what, why, self._tls_cure())
         return UnknownCertificate(what, why, self._tls_cure(), shown=presented)
 
     def _changed_certificate_error(self, presented: str, trusted: str) -> Unreachable:
@@ -216,19 +216,21 @@ MIN_UPLOAD_BYTES_PER_S = 500_000
 TARGET_NOT_REACHED = 595
 PROXY_ERRORS = (502, 503, 504, 596, 597, 598, 599)
 """Proxmox uses 595-599 for errors while it forwards a request to another node."""
-ROOT = "/api2/json"
+API_ROOT = "/api2/json"
 MAX_CLOCK_SKEW_S = 60
 FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
-class Api:
+class ApiTransport:
     """The API transport of one node. Thread-safe."""
 
-    def __init__(self, address: ApiAddress, token: ApiToken, clock: Clock, verifier: Verifier | None = None) -> None:
+    def __init__(
+        self, address: ApiAddress, token: ApiToken, clock: Clock, verifier: CertificateVerifier | None = None
+    ) -> None:
         """Create the transport. See ApiSession for `verifier`."""
         self._token = token
         self._clock = clock
-        self._session = Session(address, token, verifier)
+        self._session = ApiSession(address, token, verifier)
 
     def identify(self, number: int) -> None:
         """Record that this address belongs to NODE_n, so that messages name that node's settings."""
@@ -248,7 +250,7 @@ class Api:
             return self._send(method, path, params, timeout_s)
         except Undecided as error:
             if isinstance(error.__cause__, ReadTimeoutError):
-                error_class = Busy if node_of(path) else Unreachable
+                error_class = ApiBusy if parse_node(path) else Unreachable
                 raise error_class(error.what, error.why, error.cure) from error
         try:
             return self._send(method, path, params, timeout_s)
@@ -277,20 +279,20 @@ class Api:
             body = MultipartEncoderMonitor(encoder, lambda sent: upload.on_progress(min(sent.bytes_read, size), size))
             response = self._session.request(
                 "POST",
-                ROOT + path,
+                API_ROOT + path,
                 CONNECT_TIMEOUT_S + 60 + size / MIN_UPLOAD_BYTES_PER_S,
                 body=body,
                 headers={"Content-Type": body.content_type, "Content-Length": str(encoder.len)},
                 send_timeout_s=SEND_TIMEOUT_S,
             )
-        upid = plain_text(self.data("POST", path, response), f"POST {path}")
-        tasks.wait(self, upid, clock=self._clock, timeout_s=60 + size / MIN_UPLOAD_BYTES_PER_S)
+        upid = expect_text(self.data("POST", path, response), f"POST {path}")
+        tasks.wait_for_task(self, upid, clock=self._clock, timeout_s=60 + size / MIN_UPLOAD_BYTES_PER_S)
         return upload.place.volume
 
     def _send(self, method: str, path: str, params: Params | None, timeout_s: float) -> Any:
         values = {key: int(value) if isinstance(value, bool) else value for key, value in (params or {}).items()}
         exchange = _Exchange(self, self._session, path, min(timeout_s, MAX_READ_S))
-        resource = ProxmoxResource(base_url=ROOT, session=exchange, serializer=exchange)
+        resource = ProxmoxResource(base_url=API_ROOT, session=exchange, serializer=exchange)
         return getattr(resource(path), method.lower())(**values)
 
     def data(self, method: str, path: str, response: BaseHTTPResponse) -> Any:
@@ -299,7 +301,7 @@ class Api:
         status = response.status
         body = _parse_json(response)
         if status == TARGET_NOT_REACHED or (method == "GET" and status in PROXY_ERRORS):
-            error_class = TargetUnreachable if status == TARGET_NOT_REACHED else Busy
+            error_class = TargetUnreachable if status == TARGET_NOT_REACHED else ApiBusy
             why = f"the node at {self._session.address} did not reach it: {status} {response.reason}"
             raise error_class(what, why, "is the node that was meant switched on?")
         if status in PROXY_ERRORS:
@@ -308,7 +310,7 @@ class Api:
             raise self._refusal_error(what, response, body if isinstance(body, Mapping) else {})
         if status >= 300 or not isinstance(body, Mapping) or "data" not in body:
             content_type = response.headers.get("Content-Type", "nothing").partition(";")[0]
-            raise misunderstood(
+            raise invalid_response(
                 what, f"{self._session.address} answered {status} with {content_type} instead of Proxmox' JSON"
             )
         return body["data"]
@@ -318,12 +320,12 @@ class Api:
         token = f"{self._token.user}!{self._token.token_id}"
         if response.status == 401:
             cure = cure_for_refused_token(self._token, is_known_node=self._session.address.number is not None)
-            if self._token.user == api_token.USER and api_token.is_of_init(self._token.token_id):
+            if self._token.user == api_token.USER and api_token.is_generated_name(self._token.token_id):
                 cure = f"if destroy has deleted it, {command('init')} makes it again; else {cure}"
             why = f"401 {text}{self._clock_skew(response)}"
             return Refused(f"Proxmox does not accept the API token {token}", why, cure, status=401)
         errors = body.get("errors")
-        return refusal(
+        return build_refusal(
             what,
             text.replace(self._token.secret.reveal(), "***"),
             response.status,
@@ -350,7 +352,7 @@ class _Exchange:
     status_code = 200  # error responses raise before proxmoxer sees them
     content = b""
 
-    def __init__(self, api: Api, session: Session, path: str, timeout_s: float) -> None:
+    def __init__(self, api: ApiTransport, session: ApiSession, path: str, timeout_s: float) -> None:
         self._api = api
         self._session = session
         self._path = path

@@ -7,7 +7,7 @@ from math import inf
 from typing import NamedTuple
 
 from homelab.clients.proxmox.parsers import BackupJob
-from homelab.clients.proxmox.queries import Reads
+from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import HomelabError, Interrupted
 from homelab.model import StorageState, VmFacts
 
@@ -31,7 +31,7 @@ class LastBackup(NamedTuple):
         return self.volume.partition(":")[0]
 
 
-def last_backup(pve: Reads, vm: VmFacts, before: float = inf) -> LastBackup:
+def find_last_backup(pve: ProxmoxQueries, vm: VmFacts, before: float = inf) -> LastBackup:
     """Return the VM's newest backup across all storages of its node.
 
     Backups that are older than the VM belong to an earlier VM with the same VMID and are ignored. `before` is the time,
@@ -59,7 +59,7 @@ def last_backup(pve: Reads, vm: VmFacts, before: float = inf) -> LastBackup:
     return LastBackup(volume, saved_at, "; ".join(doubts), tuple(storages))
 
 
-def _list_backups(pve: Reads, vm: VmFacts, storage: StorageState) -> list[tuple[int, str]] | None:
+def _list_backups(pve: ProxmoxQueries, vm: VmFacts, storage: StorageState) -> list[tuple[int, str]] | None:
     """Return the time and volume ID of each backup of the VM, or None if the storage is unavailable."""
     if not storage.is_active:
         return None
@@ -72,7 +72,7 @@ def _list_backups(pve: Reads, vm: VmFacts, storage: StorageState) -> list[tuple[
     return [(row.changed_at, row.volume) for row in rows if row.changed_at and row.vmid == vm.vmid]
 
 
-def _can_see_all_backups(pve: Reads, vm: VmFacts) -> bool:
+def _can_see_all_backups(pve: ProxmoxQueries, vm: VmFacts) -> bool:
     """Return whether the token can see all backups of the VM.
 
     Proxmox silently omits the storages and backups that a token may not use. Source: PVE::Storage::check_volume_access.
@@ -85,7 +85,7 @@ def _can_see_all_backups(pve: Reads, vm: VmFacts) -> bool:
     return "Datastore.Allocate" in on_all_storages or "VM.Backup" in pve.granted(f"/vms/{vm.vmid}", node=vm.node)
 
 
-def jobs_of(pve: Reads, vms: Sequence[VmFacts]) -> dict[int, tuple[str, ...]] | None:
+def find_backup_jobs(pve: ProxmoxQueries, vms: Sequence[VmFacts]) -> dict[int, tuple[str, ...]] | None:
     """Return the IDs of the jobs that back up each VM, by VMID. Return None if the jobs cannot be read."""
     try:
         jobs = pve.backup_jobs()
@@ -95,11 +95,12 @@ def jobs_of(pve: Reads, vms: Sequence[VmFacts]) -> dict[int, tuple[str, ...]] | 
     except HomelabError:
         return None
     return {
-        vm.vmid: tuple(job.id for job in jobs if saves(job, vm.node, vm.vmid, pools.get(vm.vmid, ""))) for vm in vms
+        vm.vmid: tuple(job.id for job in jobs if job_covers_vm(job, vm.node, vm.vmid, pools.get(vm.vmid, "")))
+        for vm in vms
     }
 
 
-def saves(job: BackupJob, node: str, vmid: int, pool: str) -> bool:
+def job_covers_vm(job: BackupJob, node: str, vmid: int, pool: str) -> bool:
     """Return whether the job backs up this VM. Source: PVE::VZDump::get_included_guests."""
     if not job.is_enabled or job.node not in ("", node):
         return False
@@ -107,4 +108,4 @@ def saves(job: BackupJob, node: str, vmid: int, pool: str) -> bool:
         return job.pool == pool
     if job.vmids:
         return str(vmid) in job.vmids
-    return job.is_of_all and str(vmid) not in job.excluded
+    return job.covers_all and str(vmid) not in job.excluded

@@ -7,23 +7,30 @@ from contextlib import suppress
 from typing import TypeVar
 
 from homelab.clients.proxmox import tasks, vm_locks
-from homelab.clients.proxmox.connection import Link, Record, unrecorded, vmid_of
-from homelab.clients.proxmox.errors import LOOK_THERE, is_denied, is_impatient, is_lock_timeout, is_locked, is_stale
-from homelab.clients.proxmox.parsers import rows, text
-from homelab.clients.proxmox.queries import Reads
-from homelab.clients.proxmox.ssh_transport import Ssh, output, remove_key_file
-from homelab.clients.proxmox.transport import Params, Place, Upload, node_of
-from homelab.clients.ssh.files import remove_parts, sha256_of
+from homelab.clients.proxmox.connection import NodeConnection, WriteRecorder, parse_vmid, record_nothing
+from homelab.clients.proxmox.errors import (
+    CHECK_NODE_LOG,
+    is_lock_timeout,
+    is_locked,
+    is_permission_denied,
+    is_proxmox_timeout,
+    is_stale_digest,
+)
+from homelab.clients.proxmox.parsers import expect_list, get_text
+from homelab.clients.proxmox.queries import ProxmoxQueries
+from homelab.clients.proxmox.ssh_transport import SshTransport, remove_key_file, run_checked
+from homelab.clients.proxmox.transport import Params, StorageLocation, Upload, parse_node
+from homelab.clients.ssh.files import hash_remote_file, remove_parts
 from homelab.errors import HomelabError, Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
-from homelab.model import DRIVE_KEY, MIB, VmConfig, VmStatus, property_string
+from homelab.model import DRIVE_KEY, MIB, VmConfig, VmStatus, parse_property_string
 from homelab.model.proxmox import has_setting
 from homelab.model.settings import Secret
-from homelab.model.sizes import parse_size, show_size
+from homelab.model.sizes import format_size, parse_size
 from homelab.runtime.clock import Clock, Wait, wait_for
 
 State = TypeVar("State")
 
-SETTLE_S = 120
+TASKS_TIMEOUT_S = 120
 SERVER_ERROR = 500
 LOCK_TRIES = 6
 LOCK_PAUSE_S = 5
@@ -38,7 +45,7 @@ CONFIG_TIMEOUT_S = 120
 RESIZE_TIMEOUT_S = 300
 RESIZE_TRIES = 5
 RESIZE_PAUSE_S = 10
-PATIENT_START_S = 600
+LONG_START_TIMEOUT_S = 600
 """The start timeout that Proxmox is told to allow kvm. The caller may stop waiting earlier."""
 GRACE_S = 30
 """How long a change may take to become visible, and how long a command may run past its own timeout."""
@@ -49,7 +56,7 @@ Stop and delete are excluded, because the reason for them may no longer apply by
 """
 
 
-class Proxmox(Reads):
+class Proxmox(ProxmoxQueries):
     """The complete client. Reads may go through any node, but writes go to the node that they affect.
 
     Writes raise the same errors over API and SSH. Refused means that Proxmox rejected the request, and Unreachable that
@@ -59,13 +66,13 @@ class Proxmox(Reads):
 
     def __init__(
         self,
-        links: Mapping[str, Link],
+        links: Mapping[str, NodeConnection],
         clock: Clock,
-        record: Record = unrecorded,
-        patience: vm_locks.Patience | None = None,
+        record: WriteRecorder = record_nothing,
+        patience: vm_locks.LockWait | None = None,
     ) -> None:
         super().__init__(links, clock, record)
-        self._patience = patience or vm_locks.Patience(clock)
+        self._patience = patience or vm_locks.LockWait(clock)
 
     def create_vm(
         self, node: str, params: Mapping[str, str], *, import_path: str | None = None, timeout_s: float = 900
@@ -131,7 +138,7 @@ class Proxmox(Reads):
             lambda config: "cipassword" in config.values,
         )
 
-    def put_disk(
+    def replace_disk(
         self,
         node: str,
         vmid: int,
@@ -139,7 +146,7 @@ class Proxmox(Reads):
         disk: str,
         *,
         import_path: str | None = None,
-        is_old_lost: bool = False,
+        is_old_disk_missing: bool = False,
         timeout_s: float = 900,
     ) -> VmConfig:
         """Replace the disk in a slot of a stopped VM, and return the new config.
@@ -152,14 +159,14 @@ class Proxmox(Reads):
         """
         old_config = self.vm_config(node, vmid, is_current=True)
         old_volume = old_config.volume(drive)
-        desired_volume = property_string(disk).get("", "")
+        desired_volume = parse_property_string(disk).get("", "")
         disk_spec = disk if import_path is None else f"{disk},import-from={import_path}"
         params = {drive: disk_spec, **_digest_param(old_config)}
         path = f"/nodes/{node}/qemu/{vmid}/config"
 
         def is_attached(config: VmConfig) -> bool:
             volume = config.volume(drive)
-            if is_old_lost and volume == old_volume:
+            if is_old_disk_missing and volume == old_volume:
                 return not self.missing_disks(node, vmid, (volume,))
             return volume == desired_volume or (desired_volume.endswith(":0") and volume not in ("", old_volume))
 
@@ -205,7 +212,7 @@ class Proxmox(Reads):
             config = self.vm_config(node, vmid)
             if is_large_enough(config):
                 return config
-            params = {"disk": disk, "size": show_size(target_bytes), **_digest_param(config)}
+            params = {"disk": disk, "size": format_size(target_bytes), **_digest_param(config)}
             path = f"/nodes/{node}/qemu/{vmid}/resize"
 
             def send() -> None:
@@ -221,14 +228,14 @@ class Proxmox(Reads):
             try:
                 return grow(size_bytes + attempt * MIB)
             except TaskFailed as error:
-                if not is_impatient(error) or is_lock_timeout(error):
+                if not is_proxmox_timeout(error) or is_lock_timeout(error):
                     raise
             self._clock.sleep(RESIZE_PAUSE_S)
         return grow(size_bytes + (RESIZE_TRIES - 1) * MIB)
 
     def start_vm(self, node: str, vmid: int, *, timeout_s: float = 120, is_patient: bool = True) -> VmStatus:
         """Start a VM unless it is already running. Without `is_patient`, Proxmox gives up after about 30 s."""
-        params = {"timeout": PATIENT_START_S} if is_patient else None
+        params = {"timeout": LONG_START_TIMEOUT_S} if is_patient else None
         return self._run_power_action(node, vmid, "start", lambda status: status.status == "running", timeout_s, params)
 
     def resume_vm(self, node: str, vmid: int, *, timeout_s: float = 60) -> VmStatus:
@@ -277,7 +284,7 @@ class Proxmox(Reads):
         """Remove a VM's lock, if any. Needs root over SSH, since the API cannot do it."""
         root = self.root(node)
         with self._record(f"unlocking VM {vmid}", node, vmid):
-            output(root, ["qm", "unlock", str(vmid)])
+            run_checked(root, ["qm", "unlock", str(vmid)])
 
     def wait_while(self, is_busy: Callable[[], bool], what: str, timeout_s: float) -> None:
         """Wait until `is_busy` returns False. Raises TimedOut."""
@@ -293,7 +300,7 @@ class Proxmox(Reads):
         try:
             self.set_vm(node, vmid, {"name": config.name}, digest=config.digest)
         except (Refused, TaskFailed) as error:
-            if not (is_lock_timeout(error) or is_stale(error)):
+            if not (is_lock_timeout(error) or is_stale_digest(error)):
                 raise
             return is_lock_timeout(error)
         return False
@@ -302,9 +309,9 @@ class Proxmox(Reads):
         """Wait until no running backup includes the VM. See vm_locks.wait_for_backup."""
         vm_locks.wait_for_backup(self, node, vmid, self._patience)
 
-    def status_when_free(self, node: str, vmid: int) -> VmStatus:
+    def status_when_unlocked(self, node: str, vmid: int) -> VmStatus:
         """Return the VM's status once no backup or snapshot locks it. See vm_locks.status_when_unlocked."""
-        return vm_locks.status_when_free(self, node, vmid, self._patience)
+        return vm_locks.status_when_unlocked(self, node, vmid, self._patience)
 
     def _configure(self, node: str, vmid: int, params: Mapping[str, str]) -> None:
         self._write(node, "PUT", f"/nodes/{node}/qemu/{vmid}/config", params, CONFIG_TIMEOUT_S)
@@ -328,7 +335,7 @@ class Proxmox(Reads):
                 if not is_done(self.vm_status(node, vmid)):
                     raise
 
-        return self._write_and_verify(action, node, vmid, send, self.status_when_free, is_done, GRACE_S)
+        return self._write_and_verify(action, node, vmid, send, self.status_when_unlocked, is_done, GRACE_S)
 
     def _check_not_moved(self, node: str, vmid: int) -> None:
         current_node = next((row.node for row in self.cluster_vms() if row.vmid == vmid), node)
@@ -349,7 +356,7 @@ class Proxmox(Reads):
 
     def upload(self, upload: Upload, *, as_root: bool = False) -> str:
         """Upload a file to a storage, verify its sha256, and return the volume ID; with `as_root` always over SSH."""
-        transport: Link | Ssh = self.root(upload.node) if as_root else self.link(upload.node)
+        transport: NodeConnection | SshTransport = self.root(upload.node) if as_root else self.link(upload.node)
         size = upload.source.stat().st_size
         try:
             with self._record(f"upload of {upload.place.volume}", upload.node, 0):
@@ -365,7 +372,7 @@ class Proxmox(Reads):
             )
         return volume
 
-    def reaches(self, node: str, url: str) -> bool:
+    def can_reach_url(self, node: str, url: str) -> bool:
         """Return whether the node can reach the URL. Check this before a download, which could block for hours."""
         try:
             self.check_url(node, url)
@@ -382,7 +389,7 @@ class Proxmox(Reads):
         transport = self.root(node) if self.has_root(node) else self.link(node)
         transport.call("GET", f"/nodes/{node}/query-url-metadata", {"url": url}, timeout_s=URL_CHECK_TIMEOUT_S)
 
-    def download_url(self, node: str, location: Place, url: str, sha256: str) -> str:
+    def download_url(self, node: str, location: StorageLocation, url: str, sha256: str) -> str:
         """Make the node download a file and verify its sha256, and return the volume ID. The file may already exist."""
         params: Params = {
             "url": url,
@@ -402,7 +409,7 @@ class Proxmox(Reads):
             raise TaskFailed(f"download of {url} by {node}", f"{location.volume} is not there", "run again")
         return location.volume
 
-    def free_volume(self, node: str, volume: str, timeout_s: float = 120, *, as_root: bool = False) -> None:
+    def delete_volume(self, node: str, volume: str, timeout_s: float = 120, *, as_root: bool = False) -> None:
         """Delete a volume. A volume that does not exist is not an error."""
         storage = volume.partition(":")[0]
         self._write(
@@ -418,7 +425,7 @@ class Proxmox(Reads):
         storage_name = volume.partition(":")[0]
         is_local = any(storage.name == storage_name and not storage.is_shared for storage in self.storages(node))
         config_dir = f"{NODES_DIR}/{node}/" if is_local else NODES_DIR
-        config_files = configs_with(volume, _grep_configs(self.root(node), volume))
+        config_files = find_configs_using(volume, _grep_configs(self.root(node), volume))
         return any(file.startswith(config_dir) and not file.endswith(f"/{except_vmid}.conf") for file in config_files)
 
     def remove_parts(self, node: str, volume: str) -> None:
@@ -436,7 +443,7 @@ class Proxmox(Reads):
 
     def file_sha256(self, node: str, path: str) -> str:
         """Return the SHA-256 of a file on the node, which reads the whole file. Needs root over SSH."""
-        return sha256_of(self.root(node), path, 600)
+        return hash_remote_file(self.root(node), path, 600)
 
     def _volume_size(self, node: str, volume: str) -> int | None:
         """Return the volume's file size in bytes, or None if the storage does not list it."""
@@ -448,8 +455,8 @@ class Proxmox(Reads):
 
     def pool_comment(self, pool: str) -> str | None:
         """Return the pool's comment, or None if the pool does not exist or the token may not see it."""
-        pools = rows(self._read("", "/pools"), "/pools")
-        return next((text(row, "comment") for row in pools if text(row, "poolid") == pool), None)
+        pools = expect_list(self._read("", "/pools"), "/pools")
+        return next((get_text(row, "comment") for row in pools if get_text(row, "poolid") == pool), None)
 
     def create_pool(self, pool: str, comment: str) -> None:
         """Create a resource pool. Raises Refused if it already exists or the token lacks the privilege."""
@@ -484,15 +491,15 @@ class Proxmox(Reads):
         try:
             self._send(transport, method, path, params, timeout_s)
         except (Refused, TaskFailed) as error:
-            needs_root = isinstance(error, TaskFailed) and is_denied(error) and path.endswith("/config")
+            needs_root = isinstance(error, TaskFailed) and is_permission_denied(error) and path.endswith("/config")
             if needs_root and self.link(node).switch_to_ssh(error.problem):
                 self._send(transport, method, path, params, timeout_s)
                 return
             # Setting a lock changes the config's digest, so a stale digest may also be caused by a lock.
-            may_wait = path.endswith(RETRIED_AFTER_UNLOCK) and (is_locked(error) or is_stale(error))
+            may_wait = path.endswith(RETRIED_AFTER_UNLOCK) and (is_locked(error) or is_stale_digest(error))
             if not may_wait:
                 raise
-            retry_params = self._params_after_unlock(node, vmid_of(path, params), params or {})
+            retry_params = self._params_after_unlock(node, parse_vmid(path, params), params or {})
             if retry_params is None:
                 raise
             self._send(transport, method, path, retry_params, timeout_s)
@@ -503,7 +510,7 @@ class Proxmox(Reads):
         Return None if the lock remains, or if the write has a digest and anything but the lock has changed.
         """
         locked = self.vm_config(node, vmid)
-        if self.status_when_free(node, vmid).lock:
+        if self.status_when_unlocked(node, vmid).lock:
             return None
         if "digest" not in params:
             return params
@@ -512,7 +519,9 @@ class Proxmox(Reads):
         is_unchanged = params["digest"] == unlocked.digest or (params["digest"] == locked.digest and only_lock_changed)
         return {**params, "digest": unlocked.digest} if is_unchanged else None
 
-    def _send(self, transport: Link | Ssh, method: str, path: str, params: Params | None, timeout_s: float) -> None:
+    def _send(
+        self, transport: NodeConnection | SshTransport, method: str, path: str, params: Params | None, timeout_s: float
+    ) -> None:
         """Send a write and wait for its task. Retries while another task holds the VM's lock."""
         for _ in range(LOCK_TRIES - 1):
             try:
@@ -524,17 +533,17 @@ class Proxmox(Reads):
         return self._send_once(transport, method, path, params, timeout_s)
 
     def _send_once(
-        self, transport: Link | Ssh, method: str, path: str, params: Params | None, timeout_s: float
+        self, transport: NodeConnection | SshTransport, method: str, path: str, params: Params | None, timeout_s: float
     ) -> None:
-        with self._record(f"{method} {path}", node_of(path), vmid_of(path, params)) as record_task:
+        with self._record(f"{method} {path}", parse_node(path), parse_vmid(path, params)) as record_task:
             try:
                 response = transport.call(method, path, params, timeout_s=timeout_s)
             except Refused as refused:
                 raise _as_task_failure(refused, method, path) from refused
             if response is not None or _returns_task(transport, method, path):
-                tasks.check(response, f"{method} {path}")
+                tasks.check_upid(response, f"{method} {path}")
                 record_task(response)
-                tasks.wait(transport, response, clock=self._clock, timeout_s=timeout_s)
+                tasks.wait_for_task(transport, response, clock=self._clock, timeout_s=timeout_s)
 
     def _write_and_verify(
         self,
@@ -575,16 +584,16 @@ class Proxmox(Reads):
             wait_for(
                 lambda: self.tasks(node, vmid=vmid, is_active=True),
                 lambda running: not running,
-                Wait(f"tasks of VM {vmid} on {node}", SETTLE_S, self._clock),
+                Wait(f"tasks of VM {vmid} on {node}", TASKS_TIMEOUT_S, self._clock),
             )
         except HomelabError as error:
             raise write_error from error
 
 
-def _returns_task(transport: Link | Ssh, method: str, path: str) -> bool:
+def _returns_task(transport: NodeConnection | SshTransport, method: str, path: str) -> bool:
     """Return whether the response must be a UPID. Commands over SSH wait for the task instead of returning one."""
     starts_task = path.startswith("/nodes/") and (method == "POST" or (method == "DELETE" and "/qemu/" in path))
-    return starts_task and isinstance(transport, Link) and not transport.uses_ssh
+    return starts_task and isinstance(transport, NodeConnection) and not transport.uses_ssh
 
 
 def _as_task_failure(refused: Refused, method: str, path: str) -> HomelabError:
@@ -593,27 +602,27 @@ def _as_task_failure(refused: Refused, method: str, path: str) -> HomelabError:
     is_about_vmid = "already exists" in refused.why or isinstance(refused, NotThere)
     if not is_task or is_about_vmid or refused.status != SERVER_ERROR:
         return refused
-    see_log = f"see its log on {node_of(path)}: pvenode task list --errors 1; pvenode task log UPID"
-    return TaskFailed(refused.what, refused.why, see_log if refused.cure == LOOK_THERE else refused.cure)
+    see_log = f"see its log on {parse_node(path)}: pvenode task list --errors 1; pvenode task log UPID"
+    return TaskFailed(refused.what, refused.why, see_log if refused.cure == CHECK_NODE_LOG else refused.cure)
 
 
-def grep_command(volume: str) -> list[str]:
+def build_grep_command(volume: str) -> list[str]:
     """Return a command that prints all section headers of guest configs, and the lines that mention the volume."""
     return ["grep", "-rF", "--include=*.conf", "-e", "[", "-e", volume, NODES_DIR]
 
 
-def _grep_configs(root: Ssh, volume: str) -> str:
+def _grep_configs(root: SshTransport, volume: str) -> str:
     """Return the output of build_grep_command.
 
     Errors are retried, because grep fails if a config is deleted meanwhile.
     """
     for _ in range(GREP_TRIES - 1):
         with suppress(Refused):
-            return output(root, grep_command(volume), good=(0, 1))
-    return output(root, grep_command(volume), good=(0, 1))
+            return run_checked(root, build_grep_command(volume), good=(0, 1))
+    return run_checked(root, build_grep_command(volume), good=(0, 1))
 
 
-def configs_with(volume: str, grep_output: str) -> Iterator[str]:
+def find_configs_using(volume: str, grep_output: str) -> Iterator[str]:
     """Yield the paths of the VM configs that refer to the volume, given the output of build_grep_command."""
     section = ""
     for line in grep_output.splitlines():

@@ -8,18 +8,18 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from homelab.clients.proxmox.transport import (
-    Busy,
+    ApiBusy,
     Params,
     TargetUnreachable,
     Upload,
-    node_of,
+    parse_node,
 )
 from homelab.errors import FORBIDDEN, ChangedIdentity, Problem, Refused, Unreachable
 from homelab.model.settings import Via
 
 if TYPE_CHECKING:
-    from homelab.clients.proxmox.api_transport import Api
-    from homelab.clients.proxmox.ssh_transport import Ssh
+    from homelab.clients.proxmox.api_transport import ApiTransport
+    from homelab.clients.proxmox.ssh_transport import SshTransport
 
 # --- one node ---------------------------------------------------------------------------------------------------------
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 Response = TypeVar("Response")
 
 
-OnFallback = Callable[[str, str], None]
+FallbackCallback = Callable[[str, str], None]
 """Called once when a node is switched to SSH, with the node and the reason."""
 
 
-class Link:
+class NodeConnection:
     """The API and SSH transports to one node. Switches to SSH permanently if the API is unreachable.
 
     Both transports have the same methods and raise the same errors: Unreachable if the request was certainly not
@@ -42,7 +42,9 @@ class Link:
     abandoned only on the second occurrence. After a certificate or host key has changed, neither transport is used.
     """
 
-    def __init__(self, node: str, api: Api | None, ssh: Ssh | None, via: Via, on_fallback: OnFallback) -> None:
+    def __init__(
+        self, node: str, api: ApiTransport | None, ssh: SshTransport | None, via: Via, on_fallback: FallbackCallback
+    ) -> None:
         self.node = node
         self._api = api if via is not Via.SSH else None
         self._ssh = ssh
@@ -52,14 +54,14 @@ class Link:
         """Whether the next request goes over SSH."""
         self.trouble: Unreachable | None = None
         """Why SSH is used instead of the API; None if there was no fallback."""
-        self.may_use_root_instead = False
+        self.may_fall_back_to_root = False
         """Whether root over SSH may be used for requests that the API token may not make. See find_nodes."""
         self._was_busy = False
         self._identity_error: ChangedIdentity | None = None
         self._lock = threading.Lock()
 
     @property
-    def root(self) -> Ssh:
+    def root(self) -> SshTransport:
         """Return a root SSH connection, even while requests use the API. Raises Unreachable."""
         with self._blocked_after_changed_identity():
             return self._connected_ssh()
@@ -76,20 +78,20 @@ class Link:
         returns None.
         """
 
-        def request(transport: Api | Ssh) -> Any:
+        def request(transport: ApiTransport | SshTransport) -> Any:
             return transport.call(method, path, params, timeout_s=timeout_s)
 
         try:
-            return self._send(request, node_of(path))
+            return self._send(request, parse_node(path))
         except Refused as refused:
             is_vm_write = method != "GET" and "/qemu" in path
             if refused.status == FORBIDDEN and is_vm_write and self.switch_to_ssh(refused.problem):
-                return self._send(request, node_of(path))
+                return self._send(request, parse_node(path))
             raise
 
     def switch_to_ssh(self, missing_privilege: Problem) -> bool:
         """Switch to SSH if root may replace a token that lacks privileges. Return whether SSH is now in use."""
-        if self.may_use_root_instead:
+        if self.may_fall_back_to_root:
             with suppress(Unreachable):
                 self._fall_back(Unreachable(*missing_privilege))
         return self.uses_ssh
@@ -98,7 +100,7 @@ class Link:
         """Upload a file, verify its checksum, and return its volume ID."""
         return self._send(lambda transport: transport.put_file(upload), upload.node)
 
-    def _send(self, request: Callable[[Api | Ssh], Response], target: str) -> Response:
+    def _send(self, request: Callable[[ApiTransport | SshTransport], Response], target: str) -> Response:
         """Run a request over the current transport.
 
         `target` is the node that it refers to, or empty if cluster-wide.
@@ -144,17 +146,17 @@ class Link:
                 self._ssh.connect()
             except Unreachable as ssh_error:
                 why = f"API: {failure.why}; SSH: {ssh_error.why}"
-                raise ssh_error.reworded(
+                raise ssh_error.with_message(
                     f"node {self.node}", why, f"{failure.cure}; or {ssh_error.cure}"
                 ) from ssh_error
-            if isinstance(failure, Busy) and not self._was_busy:
+            if isinstance(failure, ApiBusy) and not self._was_busy:
                 self._was_busy = True
                 return
             self.uses_ssh = True
             self.trouble = failure
         self._on_fallback(self.node, str(failure))
 
-    def _connected_ssh(self) -> Ssh:
+    def _connected_ssh(self) -> SshTransport:
         if self._ssh is None:
             cure = f"on {self.node}: systemctl status ssh; or set NODE_HOST_n or SSH_PORT_n"
             raise Unreachable(f"SSH to node {self.node}", "no SSH address of it answers", cure)
@@ -165,16 +167,16 @@ class Link:
 # --- the record of writes ---------------------------------------------------------------------------------------------
 
 
-Record = Callable[[str, str, int], AbstractContextManager[Callable[[str], None]]]
+WriteRecorder = Callable[[str, str, int], AbstractContextManager[Callable[[str], None]]]
 """Records a write (description, node, VMID) before the block that sends it, and its result after. See Journal.write."""
 
 
-def unrecorded(_what: str, _node: str, _vmid: int) -> AbstractContextManager[Callable[[str], None]]:
+def record_nothing(_what: str, _node: str, _vmid: int) -> AbstractContextManager[Callable[[str], None]]:
     """Record nothing. Used by read-only clients and for the cluster lock."""
     return nullcontext(lambda _upid: None)
 
 
-def vmid_of(path: str, params: Params | None) -> int:
+def parse_vmid(path: str, params: Params | None) -> int:
     """Return the VMID from an API path or from the parameters of a create request, or 0 if there is none."""
     parts = path.split("/")
     is_vm_path = len(parts) > 4 and parts[3] == "qemu"

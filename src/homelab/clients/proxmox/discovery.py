@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from homelab.clients.proxmox import parsers
-from homelab.clients.proxmox.api_transport import Api, ApiAddress, NotPinned
-from homelab.clients.proxmox.connection import Link, OnFallback
-from homelab.clients.proxmox.ssh_transport import Ssh
-from homelab.clients.proxmox.tls import KnownCertificates, TlsTrust, Verifier
-from homelab.clients.ssh.host_keys import cures_of
-from homelab.clients.ssh.shell import Shells
-from homelab.clients.tcp_probe import Endpoint, Probes
+from homelab.clients.proxmox.api_transport import ApiAddress, ApiTransport, PinMismatch
+from homelab.clients.proxmox.connection import FallbackCallback, NodeConnection
+from homelab.clients.proxmox.ssh_transport import SshTransport
+from homelab.clients.proxmox.tls import CertificateVerifier, KnownCertificates, TlsTrust
+from homelab.clients.ssh.host_keys import collect_cures
+from homelab.clients.ssh.shell import SshPool
+from homelab.clients.tcp_probe import Endpoint, TcpProber
 from homelab.errors import (
     FORBIDDEN,
     ChangedIdentity,
@@ -29,7 +29,7 @@ from homelab.errors import (
     Silent,
     Unreachable,
 )
-from homelab.model import ClusterStatus, Member
+from homelab.model import ClusterStatus, ProxmoxHost
 from homelab.model.settings import Config, NodeConfig, Via, is_address
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import is_on_macos
@@ -37,7 +37,7 @@ from homelab.runtime.invocation import is_on_macos
 # --- configured nodes and cluster members -----------------------------------------------------------------------------
 
 
-def find_member(node: NodeConfig, members: Iterable[Member]) -> Member | None:
+def find_member(node: NodeConfig, members: Iterable[ProxmoxHost]) -> ProxmoxHost | None:
     """Return the Proxmox cluster member that a configured node refers to, by short host name or by address."""
     all_members = list(members)
     name = short_name(node).lower()
@@ -46,17 +46,17 @@ def find_member(node: NodeConfig, members: Iterable[Member]) -> Member | None:
     return next(iter(by_name + by_address), None)
 
 
-def name_of(node: NodeConfig, member: Member | None) -> str:
+def resolve_node_name(node: NodeConfig, member: ProxmoxHost | None) -> str:
     """Return the node's Proxmox name if it is known, otherwise the configured one."""
     return member.name if member else short_name(node)
 
 
-def env_entry(node: NodeConfig) -> str:
+def format_env_entry(node: NodeConfig) -> str:
     """Return the node's line in `.env`, such as `NODE_1=pve1`."""
     return f"{node.key('NODE')}={node.name}"
 
 
-def is_in(status: ClusterStatus, member: Member | None) -> bool:
+def is_cluster_member(status: ClusterStatus, member: ProxmoxHost | None) -> bool:
     """Return whether the member belongs to this cluster.
 
     Addresses are compared too, because two clusters may use the same names. Proxmox reports no address for members that
@@ -67,29 +67,29 @@ def is_in(status: ClusterStatus, member: Member | None) -> bool:
     return any(listed.name == member.name and listed.address in ("", member.address) for listed in status.members)
 
 
-def not_in_cluster(node: NodeConfig, member: Member | None, status: ClusterStatus | None) -> Problem | None:
+def check_same_cluster(node: NodeConfig, member: ProxmoxHost | None, status: ClusterStatus | None) -> Problem | None:
     """Return a problem if a reachable node belongs to a different cluster than the one that this run manages."""
-    if status is None or is_in(status, member):
+    if status is None or is_cluster_member(status, member):
         return None
     return Problem(
-        f"node {env_entry(node)} is not in the cluster",
+        f"node {format_env_entry(node)} is not in the cluster",
         f"its members are {_join_member_names(status)}; one run serves one cluster",
         f"give it an .env of its own (--env FILE), or correct {node.key('NODE')} and {node.key('NODE_HOST')}",
     )
 
 
-def not_a_member(node: NodeConfig, member: Member | None, status: ClusterStatus | None) -> Problem | None:
+def check_member_name(node: NodeConfig, member: ProxmoxHost | None, status: ClusterStatus | None) -> Problem | None:
     """Return a problem if the cluster has no node with an unreachable node's name, unless that name is an address."""
     if status is None or member or is_address(node.name):
         return None
     return Problem(
-        f"node {env_entry(node)} is not in the cluster",
+        f"node {format_env_entry(node)} is not in the cluster",
         f"there is no node of that name in the cluster: these are its nodes: {_join_member_names(status)}",
         f"correct {node.key('NODE')}; a host that is no member needs an .env of its own (--env FILE)",
     )
 
 
-def with_node_keys(node: NodeConfig, cure: str) -> str:
+def substitute_node_keys(node: NodeConfig, cure: str) -> str:
     """Replace the placeholder keys in a message with the node's own keys, so that KEY_n becomes KEY_1."""
     return re.sub(r"\b([A-Z_]+)_n\b", lambda key: node.key(key[1]), cure)
 
@@ -98,13 +98,13 @@ def _join_member_names(status: ClusterStatus) -> str:
     return ", ".join(sorted(member.name for member in status.members))
 
 
-def configured_twice(node: NodeConfig, name: str, earlier: NodeConfig | None) -> Problem | None:
+def check_duplicate(node: NodeConfig, name: str, earlier: NodeConfig | None) -> Problem | None:
     """Return a problem if an `earlier` entry refers to the same node, which would otherwise get two VMs."""
     if earlier is None:
         return None
     return Problem(
         f"node {name} is configured twice",
-        f"{env_entry(node)} is the node of {earlier.key('NODE')}",
+        f"{format_env_entry(node)} is the node of {earlier.key('NODE')}",
         f"remove {node.key('NODE')} from .env, or correct it",
     )
 
@@ -138,12 +138,12 @@ LOCAL_NETWORK = "or allow your terminal in System Settings > Privacy & Security 
 """macOS reports NO_ROUTE to programs that lack this permission."""
 
 
-class FoundNodes(NamedTuple):
+class DiscoveredNodes(NamedTuple):
     """The result of node discovery."""
 
     config: Config
     """The configuration with the nodes' Proxmox names, which are the keys of `links` and `problems`."""
-    links: Mapping[str, Link]
+    links: Mapping[str, NodeConnection]
     """The connections, all within the cluster of `status`, so that its VM list covers every one of them.
 
     Members that are cut off from the cluster come last, because cluster-wide requests go to the first connection.
@@ -159,7 +159,7 @@ class FoundNodes(NamedTuple):
 class MembersHidden(Refused):
     """The API token may not list the cluster's members. `link` can be used to check its other privileges."""
 
-    def __init__(self, refusal: Refused, link: Link) -> None:
+    def __init__(self, refusal: Refused, link: NodeConnection) -> None:
         super().__init__(refusal.what, refusal.why, refusal.cure, status=refusal.status)
         self.link = link
 
@@ -168,11 +168,11 @@ def find_nodes(
     config: Config,
     *,
     via: Via,
-    shells: Shells,
-    on_fallback: OnFallback,
+    shells: SshPool,
+    on_fallback: FallbackCallback,
     clock: Clock,
     certificates: KnownCertificates | None = None,
-) -> FoundNodes:
+) -> DiscoveredNodes:
     """Connect to every configured node, and return a connection or a problem for each.
 
     Addresses are tried in this order: NODE_HOST_n; NODE_n if it is an address or contains a dot; NODE_n.NODE_DOMAIN;
@@ -189,7 +189,7 @@ def find_nodes(
     try:
         discovered = _Discovery(config, via, shells, on_fallback, clock, certificates).run()
         for link in discovered.links.values():
-            link.may_use_root_instead = may_use_ssh_instead
+            link.may_fall_back_to_root = may_use_ssh_instead
         return discovered
     except Refused as refused:
         if not may_use_ssh_instead:
@@ -211,18 +211,18 @@ class _Discovery:
 
     config: Config
     via: Via
-    shells: Shells
-    on_fallback: OnFallback
+    shells: SshPool
+    on_fallback: FallbackCallback
     clock: Clock
     certificates: KnownCertificates | None
-    probes: Probes = field(default_factory=Probes)
+    probes: TcpProber = field(default_factory=TcpProber)
     statuses: dict[Endpoints, ClusterStatus] = field(default_factory=dict)
     status_errors: dict[Endpoints, HomelabError] = field(default_factory=dict)
     api_errors: dict[Endpoint, Unreachable | Misunderstood] = field(default_factory=dict)
-    answering_apis: dict[tuple[Endpoint, str | None], Api] = field(default_factory=dict)
+    answering_apis: dict[tuple[Endpoint, str | None], ApiTransport] = field(default_factory=dict)
     """The APIs that returned a status, by endpoint and pinned fingerprint. Their connections are reused."""
 
-    def run(self) -> FoundNodes:
+    def run(self) -> DiscoveredNodes:
         nodes = self.config.nodes
         self.probes.start(endpoint for endpoints in self._status_sources() for endpoint in endpoints)
         self._read_first_status()
@@ -232,44 +232,48 @@ class _Discovery:
         members = {node.number: self._identify(node) for node in nodes}
         for node in nodes:
             if not self._has_open_port(node, hosts[node.number]):
-                hosts[node.number] += self._other_addresses(node, name_of(node, members[node.number]))
+                hosts[node.number] += self._other_addresses(node, resolve_node_name(node, members[node.number]))
         self.probes.wait_until(lambda: all(self._is_found_or_failed(node, hosts[node.number]) for node in nodes))
         self.probes.try_again([api for node in nodes for api in self._unresponsive_apis(node, hosts[node.number])])
         return self._build_result(members, hosts)
 
-    def _build_result(self, members: Mapping[int, Member | None], hosts: Mapping[int, Sequence[str]]) -> FoundNodes:
+    def _build_result(
+        self, members: Mapping[int, ProxmoxHost | None], hosts: Mapping[int, Sequence[str]]
+    ) -> DiscoveredNodes:
         """Build the connections and problems.
 
         Duplicates and nodes of another cluster are keyed by their `.env` entry.
         """
         status = self._choose_cluster(members.values())
-        links: dict[str, Link] = {}
+        links: dict[str, NodeConnection] = {}
         problems: dict[str, Problem] = {}
         silent = set()
         renamed: dict[str, NodeConfig] = {}
         for node in self.config.nodes:
             member = members[node.number]
-            name = name_of(node, member)
+            name = resolve_node_name(node, member)
             earlier = renamed.get(name)
             try:
                 link = self._build_connection(node, name, hosts[node.number])
             except Unreachable as error:
-                problem = configured_twice(node, name, earlier) or not_a_member(node, member, status) or error.problem
-                name = env_entry(node) if earlier else name
+                problem = (
+                    check_duplicate(node, name, earlier) or check_member_name(node, member, status) or error.problem
+                )
+                name = format_env_entry(node) if earlier else name
                 problems[name] = problem
                 if isinstance(error, Silent) and problem == error.problem:
                     silent.add(name)
             else:
-                conflict = not_in_cluster(node, member, status) or configured_twice(node, name, earlier)
+                conflict = check_same_cluster(node, member, status) or check_duplicate(node, name, earlier)
                 if conflict:
-                    name = env_entry(node)
+                    name = format_env_entry(node)
                     problems[name] = conflict
                 else:
                     links[name] = link
             renamed[name] = node._replace(name=name)
         offline = {member.name for member in status.members if not member.is_online} if status else set()
         online_first = dict(sorted(links.items(), key=lambda item: item[0] in offline))
-        return FoundNodes(
+        return DiscoveredNodes(
             replace(self.config, nodes=tuple(renamed.values())), online_first, status, problems, frozenset(silent)
         )
 
@@ -368,7 +372,7 @@ class _Discovery:
         if self.via is not Via.SSH and self.probes.is_open((host, node.api_port)):
             try:
                 return self._read_status_over_api(node, (host, node.api_port))
-            except NotPinned as error:
+            except PinMismatch as error:
                 failure = error
             except (Unreachable, Misunderstood) as error:
                 self.api_errors[host, node.api_port] = error
@@ -393,7 +397,9 @@ class _Discovery:
             except Refused as refusal:
                 if refusal.status != FORBIDDEN:
                     raise
-                raise MembersHidden(refusal, Link(node.name, api, ssh, self.via, self.on_fallback)) from refusal
+                raise MembersHidden(
+                    refusal, NodeConnection(node.name, api, ssh, self.via, self.on_fallback)
+                ) from refusal
             self.answering_apis[endpoint, pin] = api
             return status
 
@@ -405,11 +411,11 @@ class _Discovery:
                     return read(pin)
             raise failure
 
-    def _ssh(self, name: str, endpoint: Endpoint) -> Ssh:
+    def _ssh(self, name: str, endpoint: Endpoint) -> SshTransport:
         """Return the SSH transport to an endpoint. `name` is the expected node name, or empty if it is unknown."""
-        return Ssh(name, self.shells.node(*endpoint), self.config.ssh.user)
+        return SshTransport(name, self.shells.node(*endpoint), self.config.ssh.user)
 
-    def _choose_cluster(self, members: Collection[Member | None]) -> ClusterStatus | None:
+    def _choose_cluster(self, members: Collection[ProxmoxHost | None]) -> ClusterStatus | None:
         """Return the status of the cluster that this run manages, preferring a response with quorum.
 
         That is the cluster with the most configured nodes. In a tie, the one with the lowest NODE_n wins. A standalone
@@ -425,14 +431,14 @@ class _Discovery:
 
         return max(self.statuses.values(), key=rank, default=None)
 
-    def _members(self) -> list[Member]:
+    def _members(self) -> list[ProxmoxHost]:
         """Return the members of all clusters that responded, with those from responses with quorum first."""
         statuses = sorted(self.statuses.values(), key=lambda status: not status.is_quorate)
         return [member for status in statuses for member in status.members]
 
     # --- names and addresses -----------------------------------------------------------------------------------------
 
-    def _identify(self, node: NodeConfig) -> Member | None:
+    def _identify(self, node: NodeConfig) -> ProxmoxHost | None:
         """Return the cluster member that a node refers to, or None if it is unknown.
 
         A host in another cluster may have the same name as a member. A host that responds at a different address than
@@ -449,7 +455,7 @@ class _Discovery:
     def _is_at(self, node: NodeConfig, host: str, address: str) -> bool:
         return any(self.probes.address(endpoint) == address for endpoint in self._endpoints(node, host))
 
-    def _local_member(self, node: NodeConfig, host: str) -> Member | None:
+    def _local_member(self, node: NodeConfig, host: str) -> ProxmoxHost | None:
         """Return the member that responds at this host, or None if the host is closed or does not identify itself."""
         if not any(self.probes.is_open(endpoint) for endpoint in self._endpoints(node, host)):
             return None
@@ -474,25 +480,25 @@ class _Discovery:
 
     # --- links ---------------------------------------------------------------------------------------------------
 
-    def _build_connection(self, node: NodeConfig, name: str, hosts: Sequence[str]) -> Link:
+    def _build_connection(self, node: NodeConfig, name: str, hosts: Sequence[str]) -> NodeConnection:
         """Return a connection with the transports that work. Raises Unreachable if none that --via allows works."""
         endpoint = self._ssh_endpoint(node, hosts)
         ssh = self._ssh(name, endpoint) if endpoint else None
         if self.via is not Via.SSH:
             try:
-                return Link(name, self._usable_api(node, name, hosts, ssh), ssh, self.via, self.on_fallback)
+                return NodeConnection(name, self._usable_api(node, name, hosts, ssh), ssh, self.via, self.on_fallback)
             except ChangedIdentity:
                 raise
             except Unreachable as api_error:
                 if ssh is None or self.via is Via.API:
                     raise self._unreachable_error(node, name, hosts) from api_error
                 self.on_fallback(name, str(api_error))
-                link = Link(name, None, ssh, self.via, self.on_fallback)
+                link = NodeConnection(name, None, ssh, self.via, self.on_fallback)
                 link.trouble = api_error
                 return link
         if ssh is None:
             raise self._unreachable_error(node, name, hosts)
-        return Link(name, None, ssh, self.via, self.on_fallback)
+        return NodeConnection(name, None, ssh, self.via, self.on_fallback)
 
     def _ssh_endpoint(self, node: NodeConfig, hosts: Sequence[str]) -> Endpoint | None:
         """Return an open SSH endpoint, or otherwise one that is still being probed on a host whose API is open."""
@@ -505,7 +511,7 @@ class _Discovery:
         answering = [host for host in hosts if probes.is_open((host, node.ssh_port))]
         return next(((host, node.ssh_port) for host in (*answering, *pending)), None)
 
-    def _usable_api(self, node: NodeConfig, name: str, hosts: Sequence[str], ssh: Ssh | None) -> Api:
+    def _usable_api(self, node: NodeConfig, name: str, hosts: Sequence[str], ssh: SshTransport | None) -> ApiTransport:
         """Return the node's API transport. Raises Unreachable if its port is closed or an earlier request failed."""
         api_endpoints = [(host, node.api_port) for host in hosts]
         endpoint = next(filter(self.probes.is_open, api_endpoints), None)
@@ -517,13 +523,15 @@ class _Discovery:
         if isinstance(earlier_error, ChangedIdentity):
             raise earlier_error
         if earlier_error is not None:
-            raise Unreachable(f"API of {name}", earlier_error.why, with_node_keys(node, earlier_error.cure))
+            raise Unreachable(f"API of {name}", earlier_error.why, substitute_node_keys(node, earlier_error.cure))
         if api := self.answering_apis.get((endpoint, node.fingerprint)):
             api.identify(node.number)
             return api
         return self._build_api(endpoint, node.fingerprint, node.number, ssh)
 
-    def _build_api(self, endpoint: Endpoint, pin: str | None, number: int | None, ssh: Ssh | None) -> Api:
+    def _build_api(
+        self, endpoint: Endpoint, pin: str | None, number: int | None, ssh: SshTransport | None
+    ) -> ApiTransport:
         """Build the API transport. `number` is None while the node is unknown, and `ssh` verifies certificates.
 
         With PROXMOX_CA_BUNDLE, only that CA and certificates confirmed by the user are trusted.
@@ -537,8 +545,8 @@ class _Discovery:
         if self.certificates:
             stored_fingerprint = self.certificates.certificate(*endpoint, is_confirmed=ca_bundle is not None)
         if self.certificates and not ca_bundle:
-            verifier = Verifier(self.certificates, ssh if self.via is Via.AUTO else None)
-        return Api(
+            verifier = CertificateVerifier(self.certificates, ssh if self.via is Via.AUTO else None)
+        return ApiTransport(
             ApiAddress(*endpoint, TlsTrust(ca_bundle, pin, stored_fingerprint), number), token, self.clock, verifier
         )
 
@@ -567,13 +575,13 @@ class _Discovery:
         name: str,
         hosts: Sequence[str],
         errors: Mapping[str, HomelabError],
-        member: Member | None,
+        member: ProxmoxHost | None,
     ) -> list[str]:
         """Return the cures to suggest for an unreachable node. `errors` are the failed status requests, by host."""
         services = "ssh" if self.via is Via.SSH else "pveproxy ssh"
         api_port = "" if self.via is Via.SSH else ", PROXMOX_PORT"
         ports = f"{node.key('NODE_HOST')}{api_port} or {node.key('SSH_PORT')}"
-        cures = [with_node_keys(node, cure) for cure in cures_of(list(errors.values()))]
+        cures = [substitute_node_keys(node, cure) for cure in collect_cures(list(errors.values()))]
         if any(host in errors for host in hosts):
             return [*cures, f"or correct {ports}"]
         if cures:
@@ -600,5 +608,5 @@ class _Discovery:
         return {host: self.status_errors[key] for host, key in endpoints.items() if key in self.status_errors}
 
 
-def read_cluster_status(transport: Api | Ssh) -> ClusterStatus:
-    return parsers.cluster_status(transport.call("GET", "/cluster/status"))
+def read_cluster_status(transport: ApiTransport | SshTransport) -> ClusterStatus:
+    return parsers.parse_cluster_status(transport.call("GET", "/cluster/status"))

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from homelab.errors import HomelabError, NotThere, Refused
 from homelab.model.settings import ApiToken
 
-NOT_THERE = re.compile(
+NOT_FOUND_MESSAGE = re.compile(
     r"Configuration file '[^']*' does not exist"
     r"|unable to find configuration file for VM \d+"
     r"|^no such task$"
@@ -19,7 +19,7 @@ SECRET = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 """The format of the API token secrets that Proxmox generates."""
 EXAMPLE_SECRET = "01234567-89ab-cdef-0123-456789abcdef"
 
-RECIPE = "A token with few rights"
+TOKEN_RUNBOOK_SECTION = "A token with few rights"
 """The section of RUNBOOK.md on creating a token with only the necessary privileges."""
 STALE = r"checksum mismatch \(file change by other user\?\)"
 LOCKED = r"VM is locked \(([\w-]+)\)"
@@ -89,7 +89,7 @@ CURES: tuple[tuple[str, str], ...] = (
 
 
 TIMED_OUT = r"got timeout|timeout waiting on systemd|no zvol device link"
-OUTSIDE_VM = (
+EXTERNAL_CAUSES = (
     r"storage '[^']+' (?:does not exist|is (?:not online|not available|disabled))|expected to be a mount point",
     r"volume '[^']+' does not exist|no such (?:logical )?volume|No such file or directory|Input/output error",
     r"No space left|not enough (?:free )?space|out of space|[Rr]ead-only file system",
@@ -106,10 +106,10 @@ A storage, bridge or service of its host is unavailable, memory is short, or som
 """
 
 
-LOOK_THERE = "the node's own log may say more: journalctl -n 50 on the node"
+CHECK_NODE_LOG = "the node's own log may say more: journalctl -n 50 on the node"
 
 
-def cure_for(text: str, token: str = "") -> str:
+def find_cure(text: str, token: str = "") -> str:
     """Return the cure for a Proxmox error message, or an empty string. `token` is the USER!ID that made the request."""
     if denied := PERMISSION.search(text):
         return _cure_for_missing_privilege(denied, token)
@@ -120,18 +120,18 @@ def cure_for(text: str, token: str = "") -> str:
     return ""
 
 
-def reason(failure: str, log_lines: Sequence[str]) -> str:
+def extract_failure_reason(failure: str, log_lines: Sequence[str]) -> str:
     """Return why a task failed: QEMU's messages if Proxmox only reports QEMU's exit code, otherwise `failure`."""
     qemu_messages = [line.strip() for line in log_lines if QEMU_MESSAGE.match(line)]
     return "; ".join(qemu_messages) if qemu_messages and QEMU_FAILED in failure else failure
 
 
-def is_stale(error: HomelabError) -> bool:
+def is_stale_digest(error: HomelabError) -> bool:
     """Return whether a write was refused because the VM's config changed after it was read (digest mismatch)."""
     return re.search(STALE, error.why) is not None
 
 
-def is_denied(error: HomelabError) -> bool:
+def is_permission_denied(error: HomelabError) -> bool:
     """Return whether the token lacked a privilege. Proxmox checks disk privileges only inside the task."""
     return PERMISSION.search(error.why) is not None
 
@@ -154,14 +154,14 @@ def is_unknown_storage(error: HomelabError) -> bool:
     return re.search(UNKNOWN_STORAGE, error.why) is not None
 
 
-def is_impatient(error: HomelabError) -> bool:
+def is_proxmox_timeout(error: HomelabError) -> bool:
     """Return whether Proxmox timed out waiting for kvm, qemu-img or a ZFS disk, which may be slow on a busy host."""
     return re.search(TIMED_OUT, error.why) is not None
 
 
-def is_outside_vm(failure: str) -> bool:
+def has_external_cause(failure: str) -> bool:
     """Return whether a start failure may have a cause outside the VM, so that the VM itself may be healthy."""
-    return re.search("|".join((TIMED_OUT, *OUTSIDE_VM)), failure) is not None
+    return re.search("|".join((TIMED_OUT, *EXTERNAL_CAUSES)), failure) is not None
 
 
 def lacks_cluster_files(error: HomelabError) -> bool:
@@ -169,19 +169,21 @@ def lacks_cluster_files(error: HomelabError) -> bool:
     return re.search(NO_CLUSTER_FILES, error.why) is not None
 
 
-def refusal(what: str, text: str, status: int, *, errors: Mapping[str, str] | None = None, token: str = "") -> Refused:
+def build_refusal(
+    what: str, text: str, status: int, *, errors: Mapping[str, str] | None = None, token: str = ""
+) -> Refused:
     """Build the error for a request that Proxmox refused. `status` is the HTTP status, and `token` is USER!ID."""
     by_name = {name: message.strip() for name, message in (errors or {}).items()}
     details = "; ".join(f"{name}: {message}" for name, message in by_name.items())
     why = f"{text.strip()} {details}".strip()
-    if any(NOT_THERE.search(message) for message in (text.strip(), *by_name.values())):
+    if any(NOT_FOUND_MESSAGE.search(message) for message in (text.strip(), *by_name.values())):
         return NotThere(what, why, "look where it is now: qm list on each node", status=status)
-    return Refused(what, why, cure_for(why, token) or LOOK_THERE, status=status)
+    return Refused(what, why, find_cure(why, token) or CHECK_NODE_LOG, status=status)
 
 
-def cure_for_token(user: str, token_id: str) -> str:
+def cure_for_missing_privileges(user: str, token_id: str) -> str:
     """Return how to grant a token its missing privileges. A root@pam token only needs Privilege Separation disabled."""
-    recipe = f'see RUNBOOK.md, "{RECIPE}"'
+    recipe = f'see RUNBOOK.md, "{TOKEN_RUNBOOK_SECTION}"'
     is_root_token = user == "root@pam"
     return f"on a node: pveum user token modify {user} {token_id} --privsep 0; or {recipe}" if is_root_token else recipe
 
@@ -217,4 +219,4 @@ def _cure_for_missing_privilege(denied: re.Match[str], token: str) -> str:
     path = denied["path"] or "/vms"
     privileges = denied["privileges"] or "VM.Allocate"
     user, _, token_id = token.partition("!")
-    return f"the token lacks {privileges} on {path}: {cure_for_token(user, token_id)}"
+    return f"the token lacks {privileges} on {path}: {cure_for_missing_privileges(user, token_id)}"

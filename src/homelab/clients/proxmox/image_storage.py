@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.transport import Place
+from homelab.clients.proxmox.transport import StorageLocation
 from homelab.errors import NodeFailed
 from homelab.model import MIB, StorageState
 from homelab.model.settings import NodeConfig
@@ -15,43 +15,47 @@ from homelab.runtime.invocation import command
 
 EXTENSION = {"import": ".qcow2", "iso": ".img"}
 RAW = ".raw"
-SHOWN_DIGITS = 12
+CHECKSUM_DIGITS = 12
 
 
-def choose(pve: Proxmox, node: NodeConfig, node_storages: Sequence[StorageState], name: str, sha256: str) -> Place:
+def choose_location(
+    pve: Proxmox, node: NodeConfig, node_storages: Sequence[StorageState], name: str, sha256: str
+) -> StorageLocation:
     """Return the location for the image.
 
     Raises NodeFailed if no storage accepts it. Only root can import from `iso` content, so choosing that type raises
     Unreachable if SSH does not work.
     """
     preferred_contents = ("iso", "import") if pve.uses_ssh(node.name) else ("import", "iso")
-    choice = best(node, node_storages, preferred_contents)
+    choice = find_best_storage(node, node_storages, preferred_contents)
     if choice is None:
         cure = f"{command('doctor')} names the storage and the command"
         raise NodeFailed(f"{node.name}: no storage takes the image", "none has content import or iso", cure)
     storage, content = choice
     stem = re.sub(r"[^\w.-]", "_", PurePosixPath(name).stem, flags=re.ASCII)  # as Proxmox names an upload
-    filename = f"{stem}-{sha256[:SHOWN_DIGITS]}{_extension(name, content)}"
+    filename = f"{stem}-{sha256[:CHECKSUM_DIGITS]}{_extension(name, content)}"
     if content == "iso":
         pve.root(node.name)
-    return Place(storage.name, content, filename, storage.is_shared)
+    return StorageLocation(storage.name, content, filename, storage.is_shared)
 
 
-def best(
+def find_best_storage(
     node: NodeConfig, node_storages: Sequence[StorageState], contents: Sequence[str]
 ) -> tuple[StorageState, str] | None:
     """Return the best storage and content type for the image. `contents` lists the types in order of preference."""
-    storages = [storage for storage in _candidates(node, node_storages) if can_take_files(storage)]
+    storages = [storage for storage in _candidates(node, node_storages) if can_store_files(storage)]
     suitable = ((storage, content) for content in contents for storage in storages if content in storage.content)
     return next(suitable, None)
 
 
-def can_take_files(storage: StorageState) -> bool:
+def can_store_files(storage: StorageState) -> bool:
     """Return whether the storage is available and is not an ESXi import source, which also has `import` content."""
     return storage.is_active and storage.is_enabled and storage.kind != "esxi"
 
 
-def check_room(node: NodeConfig, node_storages: Sequence[StorageState], location: Place, size_bytes: int) -> None:
+def check_free_space(
+    node: NodeConfig, node_storages: Sequence[StorageState], location: StorageLocation, size_bytes: int
+) -> None:
     """Raise NodeFailed if the chosen storage has less than `size_bytes` free."""
     free_bytes = next(storage.free_bytes for storage in node_storages if storage.name == location.storage)
     if free_bytes >= size_bytes:
@@ -63,10 +67,10 @@ def check_room(node: NodeConfig, node_storages: Sequence[StorageState], location
     )
 
 
-def checksum_in(volume: str, location: Place) -> str:
+def parse_version_checksum(volume: str, location: StorageLocation) -> str:
     """Return the checksum digits in the name of `volume` if it is another version of the image, or an empty string."""
     stem, extension = location.volume.rsplit(".", 1)
-    match = re.fullmatch(rf"{re.escape(stem[:-SHOWN_DIGITS])}([0-9a-f]{{{SHOWN_DIGITS}}})\.{extension}", volume)
+    match = re.fullmatch(rf"{re.escape(stem[:-CHECKSUM_DIGITS])}([0-9a-f]{{{CHECKSUM_DIGITS}}})\.{extension}", volume)
     return match[1] if match and volume != location.volume else ""
 
 

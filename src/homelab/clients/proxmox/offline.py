@@ -26,13 +26,13 @@ def stays_offline(config: Config, clock: Clock) -> bool:
     hosts = [host for node in config.nodes for host in configured_hosts(node, config.node_domain)]
     hosts += config.fallback_addresses
     try:
-        wait_for(lambda: _has_network(hosts), bool, Wait(error().what, WAIT_S, clock))
+        wait_for(lambda: _has_network(hosts), bool, Wait(no_network_error().what, WAIT_S, clock))
     except TimedOut:
         return True
     return False
 
 
-def error() -> Unreachable:
+def no_network_error() -> Unreachable:
     return Unreachable("this machine has no network", f"none came within {WAIT_S} s", "connect it, and run again")
 
 

@@ -12,7 +12,7 @@ from homelab.model import (
     BridgeState,
     ClusterStatus,
     HostStatus,
-    Member,
+    ProxmoxHost,
     StorageState,
     TaskRow,
     VmConfig,
@@ -50,71 +50,71 @@ class AgentFileSystem(NamedTuple):
     """The size without the blocks reserved for root, or 0 if the agent does not report it."""
 
 
-def misunderstood(what: str, why: str) -> Misunderstood:
+def invalid_response(what: str, why: str) -> Misunderstood:
     return Misunderstood(what, why, NOT_PROXMOX)
 
 
-def table(data: Any, what: str) -> Row:
+def expect_object(data: Any, what: str) -> Row:
     if not isinstance(data, Mapping):
-        raise misunderstood(what, f"expected fields, got {type(data).__name__}")
+        raise invalid_response(what, f"expected fields, got {type(data).__name__}")
     return data
 
 
-def rows(data: Any, what: str) -> Sequence[Row]:
+def expect_list(data: Any, what: str) -> Sequence[Row]:
     if not isinstance(data, list):
-        raise misunderstood(what, f"expected a list, got {type(data).__name__}")
-    return [table(row, what) for row in data]
+        raise invalid_response(what, f"expected a list, got {type(data).__name__}")
+    return [expect_object(row, what) for row in data]
 
 
-def text(row: Row, key: str, default: str = "") -> str:
+def get_text(row: Row, key: str, default: str = "") -> str:
     """Return a field as text. Proxmox returns some fields as either a number or a string."""
     value = row.get(key)
     if isinstance(value, list | Mapping):
-        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is no text")
+        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is no text")
     return default if value is None else str(value)
 
 
-def number(row: Row, key: str, default: int | None = None) -> int:
+def get_int(row: Row, key: str, default: int | None = None) -> int:
     """Return an integer field, which may be a number or a string. The field is required if there is no default."""
     value: Any = row.get(key, default)
     try:
         parsed = int(value)
     except (TypeError, ValueError) as error:
-        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is not a number") from error
+        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is not a number") from error
     if abs(parsed) > MAX_INTEGER:
-        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is too large a number")
+        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is too large a number")
     return parsed
 
 
-def vmid(row: Row, key: str = "vmid") -> int:
+def get_vmid(row: Row, key: str = "vmid") -> int:
     """Return a field that must contain a valid VMID."""
-    value = number(row, key)
+    value = get_int(row, key)
     if value not in VMIDS:
-        raise misunderstood(f"the field {key!r}", f"{value} is no VMID")
+        raise invalid_response(f"the field {key!r}", f"{value} is no VMID")
     return value
 
 
-def flag(row: Row, key: str) -> bool:
+def get_bool(row: Row, key: str) -> bool:
     """Return a boolean field, or False if it is missing or empty."""
-    value = text(row, key)
+    value = get_text(row, key)
     if value not in FLAGS:
-        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is neither 0 nor 1")
+        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is neither 0 nor 1")
     return FLAGS[value]
 
 
 _ADDRESS = re.compile(r"[0-9A-Fa-f.:]+(%[\w.-]+)?", re.ASCII)
 
 
-def address(row: Row, key: str) -> str:
+def get_address(row: Row, key: str) -> str:
     """Return an IP address field, or an empty string if it is missing."""
-    value = text(row, key)
+    value = get_text(row, key)
     try:
         if value and not _ADDRESS.fullmatch(value):  # ipaddress accepts any text after a %
             raise ValueError(value)
         if value:
             ipaddress.ip_address(value)
     except ValueError as error:
-        raise misunderstood(f"the field {key!r}", f"{_excerpt(value)} is no address") from error
+        raise invalid_response(f"the field {key!r}", f"{_excerpt(value)} is no address") from error
     return value
 
 
@@ -124,17 +124,17 @@ def _is_one_of(row: Row, kinds: Sequence[str], marker_field: str) -> bool:
     Unknown types from newer releases are skipped. If such a row has `marker_field`, which only the given types have, it
     is invalid instead.
     """
-    row_type = text(row, "type")
+    row_type = get_text(row, "type")
     if row_type in kinds:
         return True
     if not row_type or marker_field in row:
-        raise misunderstood("the field 'type'", f"{_excerpt(row_type)} is none of {', '.join(kinds)}")
+        raise invalid_response("the field 'type'", f"{_excerpt(row_type)} is none of {', '.join(kinds)}")
     return False
 
 
 def _vm_name(row: Row) -> str:
     """Return a VM's name, or an empty string if it is not valid, as happens shortly after the VM is created."""
-    name = text(row, "name")
+    name = get_text(row, "name")
     return name if DNS_NAME.fullmatch(name) else ""
 
 
@@ -143,65 +143,66 @@ def _excerpt(value: object) -> str:
     return quoted if len(quoted) <= MAX_EXCERPT_CHARS else f"{quoted[:MAX_EXCERPT_CHARS]}..."
 
 
-def plain_text(data: Any, what: str) -> str:
+def expect_text(data: Any, what: str) -> str:
     """Return a response that must be a single string, such as a UPID."""
     if not isinstance(data, str):
-        raise misunderstood(what, f"expected text, got {type(data).__name__}")
+        raise invalid_response(what, f"expected text, got {type(data).__name__}")
     return data
 
 
-def cluster_status(data: Any) -> ClusterStatus:
-    entries = rows(data, "GET /cluster/status")
+def parse_cluster_status(data: Any) -> ClusterStatus:
+    entries = expect_list(data, "GET /cluster/status")
     nodes = [row for row in entries if _is_one_of(row, ("node",), "online")]
     members = tuple(
-        Member(text(row, "name"), address(row, "ip"), flag(row, "online"), flag(row, "local")) for row in nodes
+        ProxmoxHost(get_text(row, "name"), get_address(row, "ip"), get_bool(row, "online"), get_bool(row, "local"))
+        for row in nodes
     )
     clusters = [row for row in entries if _is_one_of(row, ("cluster",), "quorate")]
     if not members:
-        raise misunderstood("GET /cluster/status", "it names no node")
-    return ClusterStatus(members, all(flag(row, "quorate") for row in clusters))
+        raise invalid_response("GET /cluster/status", "it names no node")
+    return ClusterStatus(members, all(get_bool(row, "quorate") for row in clusters))
 
 
-def cluster_vms(data: Any) -> tuple[VmRow, ...]:
-    guests = [row for row in rows(data, "GET /cluster/resources") if _is_one_of(row, GUEST_TYPES, "vmid")]
+def parse_cluster_vms(data: Any) -> tuple[VmRow, ...]:
+    guests = [row for row in expect_list(data, "GET /cluster/resources") if _is_one_of(row, GUEST_TYPES, "vmid")]
     return tuple(
         VmRow(
-            vmid(row),
-            text(row, "node"),
+            get_vmid(row),
+            get_text(row, "node"),
             _vm_name(row),
             is_container=row["type"] == "lxc",
-            pool=text(row, "pool"),
-            memory_bytes=number(row, "maxmem", 0),
-            is_running=text(row, "status") == "running",
+            pool=get_text(row, "pool"),
+            memory_bytes=get_int(row, "maxmem", 0),
+            is_running=get_text(row, "status") == "running",
         )
         for row in guests
     )
 
 
-def pools(data: Any) -> frozenset[str]:
-    pool_rows = [row for row in rows(data, "GET /cluster/resources") if row.get("type") == "pool"]
-    return frozenset(text(row, "pool") for row in pool_rows)
+def parse_pools(data: Any) -> frozenset[str]:
+    pool_rows = [row for row in expect_list(data, "GET /cluster/resources") if row.get("type") == "pool"]
+    return frozenset(get_text(row, "pool") for row in pool_rows)
 
 
-def node_vms(data: Any, node: str) -> tuple[VmRow, ...]:
-    vm_rows = rows(data, f"GET /nodes/{node}/qemu")
-    return tuple(VmRow(vmid(row), node, _vm_name(row)) for row in vm_rows)
+def parse_node_vms(data: Any, node: str) -> tuple[VmRow, ...]:
+    vm_rows = expect_list(data, f"GET /nodes/{node}/qemu")
+    return tuple(VmRow(get_vmid(row), node, _vm_name(row)) for row in vm_rows)
 
 
-def host_status(data: Any) -> HostStatus:
-    row = table(data, "node status")
-    memory = table(row.get("memory"), "node status, memory")
-    processors = table(row.get("cpuinfo"), "node status, cpuinfo")
-    root = table(row.get("rootfs", {}), "node status, rootfs")
-    total_bytes = number(memory, "total")
-    free_bytes = number(memory, "available") if "available" in memory else total_bytes - number(memory, "used")
+def parse_host_status(data: Any) -> HostStatus:
+    row = expect_object(data, "node status")
+    memory = expect_object(row.get("memory"), "node status, memory")
+    processors = expect_object(row.get("cpuinfo"), "node status, cpuinfo")
+    root = expect_object(row.get("rootfs", {}), "node status, rootfs")
+    total_bytes = get_int(memory, "total")
+    free_bytes = get_int(memory, "available") if "available" in memory else total_bytes - get_int(memory, "used")
     return HostStatus(
-        uptime_s=number(row, "uptime"),
-        threads=number(processors, "cpus"),
+        uptime_s=get_int(row, "uptime"),
+        threads=get_int(processors, "cpus"),
         memory_total_bytes=total_bytes,
         memory_free_bytes=free_bytes,  # not "free", which counts the page cache as used
-        version=_pve_version(text(row, "pveversion")),
-        root_free_bytes=number(root, "avail") if "avail" in root else None,
+        version=_pve_version(get_text(row, "pveversion")),
+        root_free_bytes=get_int(root, "avail") if "avail" in root else None,
     )
 
 
@@ -210,53 +211,53 @@ def _pve_version(manager: str) -> str:
     return manager.split("/")[1] if manager.count("/") else manager
 
 
-def vm_status(data: Any) -> VmStatus:
-    row = table(data, "VM status")
-    status = text(row, "status")
+def parse_vm_status(data: Any) -> VmStatus:
+    row = expect_object(data, "VM status")
+    status = get_text(row, "status")
     if not status:
-        raise misunderstood("VM status", "it has no field 'status'")
+        raise invalid_response("VM status", "it has no field 'status'")
     return VmStatus(
         status=status,
-        qmpstatus=text(row, "qmpstatus", status),
-        lock=text(row, "lock"),
-        uptime_s=number(row, "uptime", 0),
-        is_ha_managed=flag(table(row.get("ha", {}), "VM status, ha"), "managed"),
-        memory_bytes=number(row, "memhost" if "memhost" in row else "mem", 0),
+        qmpstatus=get_text(row, "qmpstatus", status),
+        lock=get_text(row, "lock"),
+        uptime_s=get_int(row, "uptime", 0),
+        is_ha_managed=get_bool(expect_object(row.get("ha", {}), "VM status, ha"), "managed"),
+        memory_bytes=get_int(row, "memhost" if "memhost" in row else "mem", 0),
     )
 
 
-def vm_config(data: Any) -> VmConfig:
-    row = table(data, "VM config")
-    return VmConfig({key: text(row, key) for key in row if key != "digest"}, text(row, "digest"))
+def parse_vm_config(data: Any) -> VmConfig:
+    row = expect_object(data, "VM config")
+    return VmConfig({key: get_text(row, key) for key in row if key != "digest"}, get_text(row, "digest"))
 
 
-def storages(data: Any, node: str) -> tuple[StorageState, ...]:
+def parse_storages(data: Any, node: str) -> tuple[StorageState, ...]:
     return tuple(
         StorageState(
-            name=text(row, "storage"),
-            kind=text(row, "type"),
-            content=frozenset(text(row, "content").split(",")) - {""},
-            is_active=flag(row, "active"),
-            is_enabled=flag(row, "enabled"),
-            is_shared=flag(row, "shared"),
-            free_bytes=number(row, "avail", 0),
-            total_bytes=number(row, "total", 0),
+            name=get_text(row, "storage"),
+            kind=get_text(row, "type"),
+            content=frozenset(get_text(row, "content").split(",")) - {""},
+            is_active=get_bool(row, "active"),
+            is_enabled=get_bool(row, "enabled"),
+            is_shared=get_bool(row, "shared"),
+            free_bytes=get_int(row, "avail", 0),
+            total_bytes=get_int(row, "total", 0),
         )
-        for row in rows(data, f"GET /nodes/{node}/storage")
+        for row in expect_list(data, f"GET /nodes/{node}/storage")
     )
 
 
-def volumes(data: Any, storage: str) -> tuple[VolumeRow, ...]:
+def parse_volumes(data: Any, storage: str) -> tuple[VolumeRow, ...]:
     return tuple(
         VolumeRow(
-            volume=text(row, "volid"),
-            content=text(row, "content"),
-            size_bytes=number(row, "size", 0),
-            vmid=vmid(row) if row.get("vmid") is not None else None,
-            used_bytes=number(row, "used", 0),
-            changed_at=number(row, "ctime") if row.get("ctime") else None,
+            volume=get_text(row, "volid"),
+            content=get_text(row, "content"),
+            size_bytes=get_int(row, "size", 0),
+            vmid=get_vmid(row) if row.get("vmid") is not None else None,
+            used_bytes=get_int(row, "used", 0),
+            changed_at=get_int(row, "ctime") if row.get("ctime") else None,
         )
-        for row in rows(data, f"content of storage {storage}")
+        for row in expect_list(data, f"content of storage {storage}")
     )
 
 
@@ -272,75 +273,76 @@ class BackupJob(NamedTuple):
     node: str
     pool: str
     vmids: tuple[str, ...]
-    is_of_all: bool
+    covers_all: bool
     excluded: tuple[str, ...]
 
 
-def backup_jobs(data: Any) -> tuple[BackupJob, ...]:
+def parse_backup_jobs(data: Any) -> tuple[BackupJob, ...]:
     return tuple(
         BackupJob(
-            id=text(row, "id"),
-            is_enabled="enabled" not in row or flag(row, "enabled"),
-            node=text(row, "node"),
-            pool=text(row, "pool"),
-            vmids=tuple(re.findall(r"\d+", text(row, "vmid"))),
-            is_of_all=flag(row, "all"),
-            excluded=tuple(re.findall(r"\d+", text(row, "exclude"))),
+            id=get_text(row, "id"),
+            is_enabled="enabled" not in row or get_bool(row, "enabled"),
+            node=get_text(row, "node"),
+            pool=get_text(row, "pool"),
+            vmids=tuple(re.findall(r"\d+", get_text(row, "vmid"))),
+            covers_all=get_bool(row, "all"),
+            excluded=tuple(re.findall(r"\d+", get_text(row, "exclude"))),
         )
-        for row in rows(data, "GET /cluster/backup")
+        for row in expect_list(data, "GET /cluster/backup")
     )
 
 
-def bridges(data: Any, node: str) -> tuple[BridgeState, ...]:
-    interfaces = rows(data, f"GET /nodes/{node}/network")
+def parse_bridges(data: Any, node: str) -> tuple[BridgeState, ...]:
+    interfaces = expect_list(data, f"GET /nodes/{node}/network")
     return tuple(
         BridgeState(
-            name=text(row, "iface"),
-            is_active=flag(row, "active"),
-            is_vnet=text(row, "type") == "vnet",
-            cidr=text(row, "cidr"),
-            gateway=text(row, "gateway"),
+            name=get_text(row, "iface"),
+            is_active=get_bool(row, "active"),
+            is_vnet=get_text(row, "type") == "vnet",
+            cidr=get_text(row, "cidr"),
+            gateway=get_text(row, "gateway"),
         )
         for row in interfaces
     )
 
 
-def tasks(data: Any, node: str) -> tuple[TaskRow, ...]:
+def parse_tasks(data: Any, node: str) -> tuple[TaskRow, ...]:
     """Parse a task list, and return it with the newest task first."""
     task_rows = (
         TaskRow(
-            upid=text(row, "upid"),
-            kind=text(row, "type"),
-            vmid=text(row, "id"),
-            user=text(row, "user"),
-            start_time=number(row, "starttime"),
-            end_time=number(row, "endtime") if row.get("endtime") is not None else None,
-            exit_status=text(row, "status") if row.get("endtime") is not None else "",
-            token_id=text(row, "tokenid"),
+            upid=get_text(row, "upid"),
+            kind=get_text(row, "type"),
+            vmid=get_text(row, "id"),
+            user=get_text(row, "user"),
+            start_time=get_int(row, "starttime"),
+            end_time=get_int(row, "endtime") if row.get("endtime") is not None else None,
+            exit_status=get_text(row, "status") if row.get("endtime") is not None else "",
+            token_id=get_text(row, "tokenid"),
         )
-        for row in rows(data, f"GET /nodes/{node}/tasks")
+        for row in expect_list(data, f"GET /nodes/{node}/tasks")
     )
     return tuple(sorted(task_rows, key=lambda task: task.start_time, reverse=True))
 
 
-def agent_interfaces(data: Any) -> tuple[AgentInterface, ...]:
-    interfaces = rows(table(data, "guest agent").get("result"), "guest agent, interfaces")
+def parse_agent_interfaces(data: Any) -> tuple[AgentInterface, ...]:
+    interfaces = expect_list(expect_object(data, "guest agent").get("result"), "guest agent, interfaces")
     return tuple(
         AgentInterface(
-            name=text(row, "name"),
-            mac=text(row, "hardware-address").upper(),
+            name=get_text(row, "name"),
+            mac=get_text(row, "hardware-address").upper(),
             addresses=tuple(
-                address(entry, "ip-address") for entry in rows(row.get("ip-addresses", []), "guest agent, addresses")
+                get_address(entry, "ip-address")
+                for entry in expect_list(row.get("ip-addresses", []), "guest agent, addresses")
             ),
         )
         for row in interfaces
     )
 
 
-def agent_file_systems(data: Any) -> tuple[AgentFileSystem, ...]:
+def parse_agent_file_systems(data: Any) -> tuple[AgentFileSystem, ...]:
     """Parse the guest agent's file system list. Source: QEMU, qga/qapi-schema.json, GuestFilesystemInfo."""
-    file_systems = rows(table(data, "guest agent").get("result"), "guest agent, file systems")
+    file_systems = expect_list(expect_object(data, "guest agent").get("result"), "guest agent, file systems")
     return tuple(
-        AgentFileSystem(text(row, "mountpoint"), number(row, "used-bytes", 0), number(row, "total-bytes", 0))
+        AgentFileSystem(get_text(row, "mountpoint"), get_int(row, "used-bytes", 0), get_int(row, "total-bytes", 0))
         for row in file_systems
     )

@@ -9,13 +9,21 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from homelab.clients.proxmox import parsers
-from homelab.clients.proxmox.connection import Link, Record, unrecorded
+from homelab.clients.proxmox.connection import NodeConnection, WriteRecorder, record_nothing
 from homelab.clients.proxmox.errors import is_unknown_storage, lacks_cluster_files
-from homelab.clients.proxmox.parsers import AgentFileSystem, AgentInterface, flag, number, rows, table, text
-from homelab.clients.proxmox.ssh_transport import Ssh, output
-from homelab.clients.proxmox.tls import fingerprints_in
-from homelab.clients.proxmox.transport import Params, TargetUnreachable, node_of
-from homelab.clients.ssh.shell import Result, Shell
+from homelab.clients.proxmox.parsers import (
+    AgentFileSystem,
+    AgentInterface,
+    expect_list,
+    expect_object,
+    get_bool,
+    get_int,
+    get_text,
+)
+from homelab.clients.proxmox.ssh_transport import SshTransport, run_checked
+from homelab.clients.proxmox.tls import parse_fingerprints
+from homelab.clients.proxmox.transport import Params, TargetUnreachable, parse_node
+from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import (
     ChangedIdentity,
     HomelabError,
@@ -31,7 +39,7 @@ from homelab.model import (
     CREATE_TASKS,
     BridgeState,
     HostStatus,
-    Member,
+    ProxmoxHost,
     Resources,
     StorageState,
     TagRules,
@@ -44,7 +52,7 @@ from homelab.model import (
 )
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock, Wait, wait_for
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 
 NOT_IMPLEMENTED = 501
 ROOT_CA = "pve-root-ca.pem"
@@ -59,17 +67,19 @@ STORAGES_TIMEOUT_S = 120
 """Proxmox tries each NFS and CIFS share in turn, for up to 10 s each."""
 
 
-class Reads:
+class ProxmoxQueries:
     """The read-only client. Requests go to the node itself or, if it is unreachable, through any other node."""
 
-    def __init__(self, links: Mapping[str, Link], clock: Clock, record: Record = unrecorded) -> None:
+    def __init__(
+        self, links: Mapping[str, NodeConnection], clock: Clock, record: WriteRecorder = record_nothing
+    ) -> None:
         """Create a client from `links`, keyed by Proxmox node name. `record` logs writes for a later run to resume."""
         self.links = links
         self._clock = clock
         self._record = record
         self._cache: dict[tuple[str, ...], tuple[float, Any]] = {}
 
-    def link(self, node: str) -> Link:
+    def link(self, node: str) -> NodeConnection:
         """Return the connection to a node. Raises Unreachable if there is none."""
         if node not in self.links:
             raise Unreachable(f"node {node}", "it is not reached from here", f"add {node} as NODE_n to .env")
@@ -79,14 +89,14 @@ class Reads:
         """Return whether the next request to the node goes over SSH instead of the API."""
         return self.link(node).uses_ssh
 
-    def is_slow(self) -> bool:
+    def uses_ssh_anywhere(self) -> bool:
         """Return whether any node uses SSH.
 
         A `pvesh` command takes seconds, while an API request takes milliseconds.
         """
         return any(link.uses_ssh for link in self.links.values())
 
-    def root(self, node: str) -> Ssh:
+    def root(self, node: str) -> SshTransport:
         """Return a root SSH connection to the node. Raises Unreachable."""
         return self.link(node).root
 
@@ -106,14 +116,14 @@ class Reads:
         """Return the fingerprint of the cluster's own CA (pve-root-ca.pem), or an empty string if there is none."""
         node = next(iter(self.links), "")
         if node and self.uses_ssh(node):
-            pem = output(self.root(node), ["cat", f"/etc/pve/{ROOT_CA}"], good=(0, 1))
-            return next(iter(fingerprints_in(pem)), "")
-        certificates = rows(self._read(node, f"/nodes/{node}/certificates/info"), "certificates")
-        return next((text(row, "fingerprint") for row in certificates if text(row, "filename") == ROOT_CA), "")
+            pem = run_checked(self.root(node), ["cat", f"/etc/pve/{ROOT_CA}"], good=(0, 1))
+            return next(iter(parse_fingerprints(pem)), "")
+        certificates = expect_list(self._read(node, f"/nodes/{node}/certificates/info"), "certificates")
+        return next((get_text(row, "fingerprint") for row in certificates if get_text(row, "filename") == ROOT_CA), "")
 
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[ProxmoxHost, ...]:
         """Return all nodes of the cluster, including those that are offline."""
-        return parsers.cluster_status(self._read("", "/cluster/status")).members
+        return parsers.parse_cluster_status(self._read("", "/cluster/status")).members
 
     def member_names(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members())
@@ -121,48 +131,48 @@ class Reads:
     def resources(self) -> Resources:
         """Return the VMs, containers and pools, using a single request."""
         data = self._read("", "/cluster/resources")
-        return Resources(parsers.cluster_vms(data), parsers.pools(data))
+        return Resources(parsers.parse_cluster_vms(data), parsers.parse_pools(data))
 
     def cluster_vms(self) -> tuple[VmRow, ...]:
         """Return the VMs and containers that the token may see. A newly created VM may not have a name here yet."""
-        return parsers.cluster_vms(self._read("", "/cluster/resources", {"type": "vm"}))
+        return parsers.parse_cluster_vms(self._read("", "/cluster/resources", {"type": "vm"}))
 
     def offline_vms(self, node: str) -> tuple[VmRow, ...]:
         """Return the VMs of an offline node with their names and UUIDs, read from /etc/pve on another node over SSH."""
         config_dir = f"/etc/pve/nodes/{node}/qemu-server"
         root = self._any_root()
-        file_names = output(root, ["ls", config_dir]).split()
+        file_names = run_checked(root, ["ls", config_dir]).split()
         files = [posixpath.join(config_dir, name) for name in file_names if name.endswith(".conf")]
         if not files:
             return ()
-        vmids = {file: parsers.vmid({"vmid": posixpath.basename(file).removesuffix(".conf")}) for file in files}
+        vmids = {file: parsers.get_vmid({"vmid": posixpath.basename(file).removesuffix(".conf")}) for file in files}
         values: dict[str, dict[str, str]] = {file: {} for file in files}
         # with /dev/null as a second file, grep prints file names even if there is only one config
         command = ["grep", "-a", "-e", "^name:", "-e", "^smbios1:", "-e", "^template:", *files, "/dev/null"]
-        for line in output(root, command, good=(0, 1)).splitlines():
+        for line in run_checked(root, command, good=(0, 1)).splitlines():
             file, key, value = line.split(":", 2)
             values[file].setdefault(key, value.strip())  # the current settings come before those of snapshots
         configs = {vmid: VmConfig(values[file], "") for file, vmid in vmids.items()}
         return tuple(VmRow(vmid, node, config.name, uuid=config.uuid) for vmid, config in configs.items())
 
     def host(self, node: str) -> HostStatus:
-        return parsers.host_status(self._read(node, f"/nodes/{node}/status"))
+        return parsers.parse_host_status(self._read(node, f"/nodes/{node}/status"))
 
     def host_time(self, node: str) -> int:
         """Return the node's current time in Unix seconds."""
-        return number(table(self._read(node, f"/nodes/{node}/time"), "node time"), "time")
+        return get_int(expect_object(self._read(node, f"/nodes/{node}/time"), "node time"), "time")
 
     def name_servers(self, node: str) -> tuple[str, ...]:
         """Return the node's DNS servers, which new VMs also use unless CLOUD_NAMESERVER is set."""
-        dns = table(self._read(node, f"/nodes/{node}/dns"), "node DNS")
-        return tuple(filter(None, (text(dns, f"dns{number}") for number in (1, 2, 3))))
+        dns = expect_object(self._read(node, f"/nodes/{node}/dns"), "node DNS")
+        return tuple(filter(None, (get_text(dns, f"dns{number}") for number in (1, 2, 3))))
 
     def vms(self, node: str) -> tuple[VmRow, ...]:
-        return parsers.node_vms(self._read(node, f"/nodes/{node}/qemu"), node)
+        return parsers.parse_node_vms(self._read(node, f"/nodes/{node}/qemu"), node)
 
     def vm_status(self, node: str, vmid: int) -> VmStatus:
         """Return the VM's current status. Raises NotThere if the node has no such VM."""
-        return parsers.vm_status(self._read(node, f"/nodes/{node}/qemu/{vmid}/status/current"))
+        return parsers.parse_vm_status(self._read(node, f"/nodes/{node}/qemu/{vmid}/status/current"))
 
     def vm_config(self, node: str, vmid: int, *, is_current: bool = False) -> VmConfig:
         """Return the VM's config, including pending changes unless `is_current`.
@@ -170,13 +180,13 @@ class Reads:
         Raises NotThere if there is no such VM.
         """
         params: Params | None = {"current": 1} if is_current else None
-        return parsers.vm_config(self._read(node, f"/nodes/{node}/qemu/{vmid}/config", params))
+        return parsers.parse_vm_config(self._read(node, f"/nodes/{node}/qemu/{vmid}/config", params))
 
     def vm(self, node: str, vmid: int) -> VmFacts:
         """Return the VM's current status and config. Raises NotThere if the node has no such VM."""
         return VmFacts(node, vmid, self.vm_status(node, vmid), self.vm_config(node, vmid))
 
-    def memory_from_boot(self, row: VmRow) -> int:
+    def autostart_memory_bytes(self, row: VmRow) -> int:
         """Return the memory in bytes of a guest that starts when its host boots, or 0 for any other guest.
 
         A template never starts, although it keeps onboot=1 from the VM that it was created from. Raises NotThere if the
@@ -185,84 +195,86 @@ class Reads:
         if not row.is_container:
             config = self.vm_config(row.node, row.vmid)
             return config.memory_bytes if config.starts_on_boot and not config.is_template else 0
-        container = table(self._read(row.node, f"/nodes/{row.node}/lxc/{row.vmid}/config"), "container")
-        return row.memory_bytes if flag(container, "onboot") and not flag(container, "template") else 0
+        container = expect_object(self._read(row.node, f"/nodes/{row.node}/lxc/{row.vmid}/config"), "container")
+        return row.memory_bytes if get_bool(container, "onboot") and not get_bool(container, "template") else 0
 
     def network_settings(self, row: VmRow) -> Mapping[str, str]:
         """Return the name, template flag and network settings of a guest. Raises NotThere if there is no such guest."""
         kind = "lxc" if row.is_container else "qemu"
-        config = table(self._read(row.node, f"/nodes/{row.node}/{kind}/{row.vmid}/config"), "config")
+        config = expect_object(self._read(row.node, f"/nodes/{row.node}/{kind}/{row.vmid}/config"), "config")
         return {
-            key: text(config, key) for key in config if re.fullmatch(r"(net|ipconfig)\d+|name|hostname|template", key)
+            key: get_text(config, key)
+            for key in config
+            if re.fullmatch(r"(net|ipconfig)\d+|name|hostname|template", key)
         }
 
     def has_snapshots(self, node: str, vmid: int) -> bool:
-        snapshots = rows(self._read(node, f"/nodes/{node}/qemu/{vmid}/snapshot"), "snapshots")
-        return any(text(row, "name") != "current" for row in snapshots)
+        snapshots = expect_list(self._read(node, f"/nodes/{node}/qemu/{vmid}/snapshot"), "snapshots")
+        return any(get_text(row, "name") != "current" for row in snapshots)
 
-    def own_firewall(self, node: str, vmid: int) -> tuple[str, ...]:
+    def firewall_settings(self, node: str, vmid: int) -> tuple[str, ...]:
         """Return what the VM's firewall has configured: `rules`, `aliases`, `IP sets`, and the names of options."""
         if self._lacks_firewall_file(node, vmid):
             return ()
         path = f"/nodes/{node}/qemu/{vmid}/firewall"
-        with Workers() as pool:
+        with ThreadPool() as pool:
             requests = {
                 label: pool.submit(self._read_optional, node, f"{path}/{name}")
                 for label, name in FIREWALL_LISTS.items()
             }
-            options = table(self._read(node, f"{path}/options"), "firewall options")
+            options = expect_object(self._read(node, f"{path}/options"), "firewall options")
         lists = [label for label, request in requests.items() if request.result()]
-        option_names = sorted(key for key in options if key != "digest" and (key != "enable" or flag(options, key)))
+        option_names = sorted(key for key in options if key != "digest" and (key != "enable" or get_bool(options, key)))
         return (*lists, *option_names)
 
     def _lacks_firewall_file(self, node: str, vmid: int) -> bool:
         """Return True if the VM is known to have no firewall file. Over SSH, one `ls` saves four `pvesh` commands."""
         with suppress(HomelabError):
-            return self.uses_ssh(node) and f"{vmid}.fw" not in output(self.root(node), LIST_FIREWALL_FILES).split()
+            return self.uses_ssh(node) and f"{vmid}.fw" not in run_checked(self.root(node), LIST_FIREWALL_FILES).split()
         return False
 
     def replication_jobs(self, node: str, vmid: int) -> tuple[str, ...]:
         """Return the IDs of the VM's replication jobs, such as `100-0`."""
         jobs = self._read_optional(node, "/cluster/replication")
-        return tuple(text(job, "id") for job in jobs if text(job, "guest") == str(vmid))
+        return tuple(get_text(job, "id") for job in jobs if get_text(job, "guest") == str(vmid))
 
     def backup_jobs(self) -> tuple[parsers.BackupJob, ...]:
-        return parsers.backup_jobs(self._read("", "/cluster/backup"))
+        return parsers.parse_backup_jobs(self._read("", "/cluster/backup"))
 
     def vm_acl_paths(self, vmid: int) -> tuple[str, ...]:
         """Return `/vms/VMID` once for each ACL entry on exactly that path."""
         entries = self._read_optional("", "/access/acl")
-        return tuple(text(entry, "path") for entry in entries if text(entry, "path") == f"/vms/{vmid}")
+        return tuple(get_text(entry, "path") for entry in entries if get_text(entry, "path") == f"/vms/{vmid}")
 
     def storages(self, node: str) -> tuple[StorageState, ...]:
-        return parsers.storages(self._read(node, f"/nodes/{node}/storage", timeout_s=STORAGES_TIMEOUT_S), node)
+        return parsers.parse_storages(self._read(node, f"/nodes/{node}/storage", timeout_s=STORAGES_TIMEOUT_S), node)
 
     def is_sparse(self, node: str, storage: str) -> bool:
         """Return whether a ZFS pool is thin-provisioned. Queries `node` itself, so that no other node can delay it."""
-        pools = rows(self._read(node, "/storage", {"type": "zfspool"}), "GET /storage")
-        return any(flag(row, "sparse") for row in pools if text(row, "storage") == storage)
+        pools = expect_list(self._read(node, "/storage", {"type": "zfspool"}), "GET /storage")
+        return any(get_bool(row, "sparse") for row in pools if get_text(row, "storage") == storage)
 
     def all_storages(self, node: str) -> tuple[StorageState, ...]:
         """Return the node's storages, including those hidden from the API token. Reads as root over SSH on any node."""
-        return parsers.storages(self._any_root().call("GET", f"/nodes/{node}/storage"), node)
+        return parsers.parse_storages(self._any_root().call("GET", f"/nodes/{node}/storage"), node)
 
     def storage_content(
         self, node: str, storage: str, *, content: str = "", vmid: int | None = None
     ) -> tuple[VolumeRow, ...]:
         """Return the storage's volumes, optionally filtered by content type (`import`, `iso`, `images`) or by VM."""
         params: Params = {key: value for key, value in (("content", content), ("vmid", vmid)) if value}
-        return parsers.volumes(self._read(node, f"/nodes/{node}/storage/{storage}/content", params), storage)
+        return parsers.parse_volumes(self._read(node, f"/nodes/{node}/storage/{storage}/content", params), storage)
 
     def disk_bytes(self, node: str, volume: str) -> int:
         """Return the virtual disk size of an image, or 0 if Proxmox reports only the file size."""
         storage = volume.partition(":")[0]
         path = f"/nodes/{node}/storage/{storage}/content/{volume}"
-        attributes = table(self._read(node, path), "volume")
-        is_disk = ":import/" in volume or text(attributes, "format") == "qcow2"
-        return number(attributes, "size", 0) if is_disk else 0
+        attributes = expect_object(self._read(node, path), "volume")
+        is_disk = ":import/" in volume or get_text(attributes, "format") == "qcow2"
+        return get_int(attributes, "size", 0) if is_disk else 0
 
     def bridges(self, node: str) -> tuple[BridgeState, ...]:
-        return parsers.bridges(self._read(node, f"/nodes/{node}/network", {"type": "any_bridge"}), node)
+        return parsers.parse_bridges(self._read(node, f"/nodes/{node}/network", {"type": "any_bridge"}), node)
 
     def tasks(
         self, node: str, *, vmid: int | None = None, kind: str = "", limit: int = 50, is_active: bool = False
@@ -275,7 +287,7 @@ class Reads:
             params["typefilter"] = kind
         if is_active:
             params["source"] = "active"
-        listed_tasks = parsers.tasks(self._read(node, f"/nodes/{node}/tasks", params), node)
+        listed_tasks = parsers.parse_tasks(self._read(node, f"/nodes/{node}/tasks", params), node)
         return tuple(
             task for task in listed_tasks if not is_active or (task.end_time is None and task.kind not in CONSOLE_TASKS)
         )
@@ -283,19 +295,19 @@ class Reads:
     def is_running(self, node: str, upid: str) -> bool:
         """Return whether the task is still running. A task that Proxmox no longer knows counts as finished."""
         try:
-            task_status = table(self._read(node, f"/nodes/{node}/tasks/{upid}/status"), "task status")
+            task_status = expect_object(self._read(node, f"/nodes/{node}/tasks/{upid}/status"), "task status")
         except Refused:
             return False
-        return text(task_status, "status") == "running"
+        return get_text(task_status, "status") == "running"
 
     def task_log(self, node: str, upid: str) -> tuple[str, ...]:
         """Return the first 500 lines of a task's log."""
-        lines = rows(self._read(node, f"/nodes/{node}/tasks/{upid}/log", {"limit": 500}), "task log")
-        return tuple(text(row, "t") for row in lines)
+        lines = expect_list(self._read(node, f"/nodes/{node}/tasks/{upid}/log", {"limit": 500}), "task log")
+        return tuple(get_text(row, "t") for row in lines)
 
     def next_vmid(self) -> int:
         """Return the lowest free VMID, without reserving it."""
-        return parsers.vmid({"nextid": self._read("", "/cluster/nextid")}, "nextid")
+        return parsers.get_vmid({"nextid": self._read("", "/cluster/nextid")}, "nextid")
 
     def _read(self, node: str, path: str, params: Params | None = None, timeout_s: float = 30) -> Any:
         """Send a GET to the node itself, falling back to the other nodes. An empty `node` means any node."""
@@ -303,7 +315,7 @@ class Reads:
         return self._read_through(links, path, params, timeout_s)
 
     def _read_through(
-        self, links: Sequence[Link], path: str, params: Params | None = None, timeout_s: float = 30
+        self, links: Sequence[NodeConnection], path: str, params: Params | None = None, timeout_s: float = 30
     ) -> Any:
         """Send a GET through the first connection that works, and return the response data.
 
@@ -318,7 +330,7 @@ class Reads:
                 if not lacks_cluster_files(error):
                     raise
                 failure = Refused(error.what, error.why, f"on {link.node}: {error.cure}", status=error.status)
-                if node_of(path) == link.node:
+                if parse_node(path) == link.node:
                     raise failure from error
             except TargetUnreachable as error:
                 raise error from failure
@@ -333,13 +345,13 @@ class Reads:
     def _read_optional(self, node: str, path: str) -> list[parsers.Row]:
         """Return the list from an endpoint, or an empty list on Proxmox versions that lack the endpoint."""
         try:
-            return list(rows(self._read(node, path), f"GET {path}"))
+            return list(expect_list(self._read(node, path), f"GET {path}"))
         except Refused as error:
             if error.status == NOT_IMPLEMENTED:
                 return []
             raise
 
-    def _any_root(self) -> Ssh:
+    def _any_root(self) -> SshTransport:
         """Return a root SSH connection to the first node that accepts one."""
         failure: Unreachable = NoNodeReached("SSH to a node")
         for link in self.links.values():
@@ -353,7 +365,9 @@ class Reads:
 
     def release(self, node: str) -> str:
         """Return the Proxmox VE release, such as `8.4`. Needs no privileges."""
-        return self._cached(lambda: text(table(self._read(node, "/version"), "version"), "release"), "release", node)
+        return self._cached(
+            lambda: get_text(expect_object(self._read(node, "/version"), "version"), "release"), "release", node
+        )
 
     def sees_all_vms(self) -> bool:
         """Return whether VM lists are complete, which needs VM.Audit on /vms or root over SSH on all connections.
@@ -364,7 +378,7 @@ class Reads:
         is_root = bool(self.links) and not self._token_links()
         return is_root or self._read_permissions("/vms").get("VM.Audit") == 1
 
-    def disks_of_vm(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...] | None:
+    def list_vm_disks(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...] | None:
         """Return the disks with this VMID on a storage, even if the VM was deleted. Return None if they may be hidden.
 
         Proxmox hides the disks from a token that lacks Datastore.Audit on the storage or VM.Config.Disk on the VM. In
@@ -378,7 +392,9 @@ class Reads:
             needed = {f"/storage/{storage}": "Datastore.Audit", f"/vms/{vmid}": "VM.Config.Disk"}
             if all(privilege in self.granted(acl_path, node=node) for acl_path, privilege in needed.items()):
                 return disks
-            return _filter_disks(parsers.volumes(self.root(node).call("GET", path, {"vmid": vmid}), storage), vmid)
+            return _filter_disks(
+                parsers.parse_volumes(self.root(node).call("GET", path, {"vmid": vmid}), storage), vmid
+            )
         except HomelabError:
             return None
 
@@ -392,7 +408,7 @@ class Reads:
         listings = []
         for location in locations:
             try:
-                listings.append(self.disks_of_vm(node, *location))
+                listings.append(self.list_vm_disks(node, *location))
             except Refused as error:
                 if not is_unknown_storage(error):  # a storage that was removed lists nothing
                     raise
@@ -409,19 +425,19 @@ class Reads:
         return self._cached(lambda: self._read_permissions(path, node), "permissions", path)
 
     def _read_permissions(self, path: str, node: str = "") -> Mapping[str, int]:
-        data = table(self._read_with_token("/access/permissions", {"path": path}, node), "permissions")
-        privileges = table(data.get(path, {}), "permissions")
-        return {name: number(privileges, name) for name in privileges}
+        data = expect_object(self._read_with_token("/access/permissions", {"path": path}, node), "permissions")
+        privileges = expect_object(data.get(path, {}), "permissions")
+        return {name: get_int(privileges, name) for name in privileges}
 
     def tag_rules(self) -> TagRules:
         """Return the rules for setting tags. Without Sys.Audit on /, Proxmox returns only the list of allowed tags."""
         return self._cached(self._read_tag_rules, "tag rules")
 
     def _read_tag_rules(self) -> TagRules:
-        data = table(self._read_with_token("/cluster/options"), "cluster options")
-        access = table(data.get("user-tag-access") or {}, "user-tag-access")
+        data = expect_object(self._read_with_token("/cluster/options"), "cluster options")
+        access = expect_object(data.get("user-tag-access") or {}, "user-tag-access")
         return TagRules(
-            text(access, "user-allow") or "free",
+            get_text(access, "user-allow") or "free",
             _parse_tags(data, "allowed-tags"),
             _parse_tags(data, "registered-tags"),
         )
@@ -435,7 +451,7 @@ class Reads:
             self._cache[key] = now, value
         return cast(Value, value)
 
-    def _token_links(self) -> list[Link]:
+    def _token_links(self) -> list[NodeConnection]:
         return [link for link in self.links.values() if not link.uses_ssh]
 
     def _read_with_token(self, path: str, params: Params | None = None, node: str = "") -> Any:
@@ -446,18 +462,18 @@ class Reads:
     def agent_interfaces(self, node: str, vmid: int) -> tuple[AgentInterface, ...]:
         """Return all network interfaces of the guest, including `lo`."""
         path = f"/nodes/{node}/qemu/{vmid}/agent/network-get-interfaces"
-        return parsers.agent_interfaces(self._read(node, path))
+        return parsers.parse_agent_interfaces(self._read(node, path))
 
     def agent_file_systems(self, node: str, vmid: int) -> tuple[AgentFileSystem, ...]:
         """Return the guest's disk-backed file systems."""
-        return parsers.agent_file_systems(self._read(node, f"/nodes/{node}/qemu/{vmid}/agent/get-fsinfo"))
+        return parsers.parse_agent_file_systems(self._read(node, f"/nodes/{node}/qemu/{vmid}/agent/get-fsinfo"))
 
     def agent_file_read(self, node: str, vmid: int, path: str) -> str:
         """Return the content of a text file in the guest, truncated at 16 MiB."""
         data = self._read(node, f"/nodes/{node}/qemu/{vmid}/agent/file-read", {"file": path})
-        return text(table(data, "guest agent, file-read"), "content")
+        return get_text(expect_object(data, "guest agent, file-read"), "content")
 
-    def agent_exec(self, node: str, vmid: int, command: Sequence[str], *, timeout_s: float = 30) -> Result:
+    def agent_exec(self, node: str, vmid: int, command: Sequence[str], *, timeout_s: float = 30) -> CommandResult:
         """Run a program in the guest as root and return its result. A non-zero exit code does not raise.
 
         The call is not recorded in the journal, so a caller that changes something must verify the result itself.
@@ -465,17 +481,19 @@ class Reads:
         """
         what = f"the guest agent of VM {vmid} on {node}, running {command[0]}"
         path = f"/nodes/{node}/qemu/{vmid}/agent/exec"
-        pid = number(table(self.link(node).call("POST", path, {"command": list(command)}), what), "pid")
+        pid = get_int(expect_object(self.link(node).call("POST", path, {"command": list(command)}), what), "pid")
         exit_status = wait_for(
-            lambda: table(self._read(node, f"{path}-status", {"pid": pid}), what),
-            lambda status: flag(status, "exited"),
+            lambda: expect_object(self._read(node, f"{path}-status", {"pid": pid}), what),
+            lambda status: get_bool(status, "exited"),
             Wait(what, timeout_s, self._clock, f"on {node}: qm guest exec-status {vmid} {pid}"),
             describe=lambda _: "it still runs",
         )
-        if flag(exit_status, "out-truncated"):
+        if get_bool(exit_status, "out-truncated"):
             raise Misunderstood(what, "its output is longer than the guest agent keeps")
-        stdout = text(exit_status, "out-data")
-        return Result(number(exit_status, "exitcode", -1), stdout, text(exit_status, "err-data"), stdout.encode())
+        stdout = get_text(exit_status, "out-data")
+        return CommandResult(
+            get_int(exit_status, "exitcode", -1), stdout, get_text(exit_status, "err-data"), stdout.encode()
+        )
 
     def jump_host(self, node: str, bridge: str) -> Shell:
         """Return the SSH connection to a node, for use as a jump host to the guests on `bridge`.
@@ -483,13 +501,13 @@ class Reads:
         Raises HomelabError if SSH fails, sshd forbids forwarding, or the bridge has no IPv6 link-local address.
         """
         root = self.root(node)
-        interfaces = interfaces_in(output(root, LIST_INTERFACES))
+        interfaces = parse_interfaces(run_checked(root, LIST_INTERFACES))
         # A bridge without ports has no address until its first guest starts, so the sysctl is checked too.
         setting = f"/proc/sys/net/ipv6/conf/{bridge}/disable_ipv6"
         has_link_local = any(
             interface.name == bridge and any(map(is_link_local, interface.addresses)) for interface in interfaces
         )
-        if not has_link_local and output(root, ["cat", setting], good=(0, 1)).strip() != "0":
+        if not has_link_local and run_checked(root, ["cat", setting], good=(0, 1)).strip() != "0":
             cure = f"on {node}: sysctl -w net.ipv6.conf.{bridge}.disable_ipv6=0"
             raise NodeFailed(f"{node} has no IPv6 on {bridge}", "which it needs to reach guests there", cure)
         return root.jump()
@@ -500,7 +518,7 @@ OfflineVms = dict[str, tuple[VmRow, ...] | HomelabError]
 """The VMs of each offline node, or the error that occurred while reading them."""
 
 
-def identified(pve: Reads, row: VmRow, offline: OfflineVms) -> VmRow | None:
+def identify_vm(pve: ProxmoxQueries, row: VmRow, offline: OfflineVms) -> VmRow | None:
     """Return the row with the VM's name and SMBIOS UUID, even if its node is offline. Return None if the VM is gone.
 
     What is read about offline nodes is cached in `offline` for the next call.
@@ -522,18 +540,18 @@ def identified(pve: Reads, row: VmRow, offline: OfflineVms) -> VmRow | None:
     return next((vm for vm in vms if vm.vmid == row.vmid), None)
 
 
-def with_name(pve: Reads, row: VmRow, offline: OfflineVms) -> VmRow:
+def fill_in_name(pve: ProxmoxQueries, row: VmRow, offline: OfflineVms) -> VmRow:
     """Return the row with the VM's name, which the cluster's list omits for new VMs and VMs on offline nodes.
 
     The name stays empty while the VM is being created, and is GONE if the VM no longer exists.
     """
     if row.name or row.is_container:
         return row
-    vm = identified(pve, row, offline)
+    vm = identify_vm(pve, row, offline)
     return row._replace(name=vm.name if vm else GONE)
 
 
-def creation_task(pve: Reads, node: str, guests: Iterable[VmRow] = ()) -> tuple[str, TaskRow] | None:
+def find_creation_task(pve: ProxmoxQueries, node: str, guests: Iterable[VmRow] = ()) -> tuple[str, TaskRow] | None:
     """Return the node and task of a VM creation that is in progress, or None.
 
     Checks `node`, and every node on which one of the `guests` has no name yet. Until the task ends, the new VM could be
@@ -566,7 +584,7 @@ def _owner_vmid(volume: str) -> int:
 
 def _parse_tags(row: Mapping[str, Any], key: str) -> frozenset[str]:
     value = row.get(key) or []
-    return frozenset(map(str, value)) if isinstance(value, list) else frozenset(text(row, key).split(";"))
+    return frozenset(map(str, value)) if isinstance(value, list) else frozenset(get_text(row, key).split(";"))
 
 
 def is_link_local(address: str) -> bool:
@@ -574,7 +592,7 @@ def is_link_local(address: str) -> bool:
     return address.lower().startswith(("fe8", "fe9", "fea", "feb"))
 
 
-def interfaces_in(stdout: str) -> tuple[AgentInterface, ...]:
+def parse_interfaces(stdout: str) -> tuple[AgentInterface, ...]:
     """Parse the output of LIST_INTERFACES, as documented in ip-address(8). Return nothing if it is invalid."""
     try:
         rows: Any = safe_json.read(stdout)

@@ -9,11 +9,11 @@ from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from homelab.clients.proxmox.errors import LOOK_THERE, cure_for, reason, refusal
-from homelab.clients.proxmox.parsers import misunderstood
+from homelab.clients.proxmox.errors import CHECK_NODE_LOG, build_refusal, extract_failure_reason, find_cure
+from homelab.clients.proxmox.parsers import invalid_response
 from homelab.clients.proxmox.transport import Params, Upload
-from homelab.clients.ssh.files import Root, Target, discard, put_file, put_private_file, remove_parts
-from homelab.clients.ssh.shell import Readable, Result, Shell, undecided
+from homelab.clients.ssh.files import FileTarget, RootRunner, discard_file, put_file, put_private_file, remove_parts
+from homelab.clients.ssh.shell import CommandResult, Readable, Shell, outcome_unknown_error
 from homelab.errors import HomelabError, Refused, TimedOut, Undecided, Unreachable
 from homelab.runtime import safe_json
 
@@ -21,7 +21,7 @@ from homelab.runtime import safe_json
 
 
 MIN_UPLOAD_BYTES_PER_S = 500_000
-KEYS = "/run/homelab-sshkeys"
+TEMPORARY_KEY_FILE = "/run/homelab-sshkeys"
 """If this file is left behind, the next VM creation on the node or a reboot removes it. Only root can write to /run."""
 
 
@@ -42,30 +42,30 @@ class _ProgressReader:
 
 
 @contextmanager
-def temporary_key_file(root: Root, content: bytes) -> Iterator[str]:
+def temporary_key_file(root: RootRunner, content: bytes) -> Iterator[str]:
     """Write a file that only root can read, and delete it after the block.
 
     Raises Undecided if the deletion fails, so that the caller checks the result of its write and a later run cleans up.
     """
     try:
-        put_private_file(root, KEYS, content)
-        yield KEYS
+        put_private_file(root, TEMPORARY_KEY_FILE, content)
+        yield TEMPORARY_KEY_FILE
     except HomelabError:
-        discard(root, KEYS)
+        discard_file(root, TEMPORARY_KEY_FILE)
         raise
     try:
-        output(root, ["rm", "-f", KEYS])
+        run_checked(root, ["rm", "-f", TEMPORARY_KEY_FILE])
     except HomelabError as error:
-        raise Undecided(f"removal of {KEYS}", str(error), error.cure) from error
+        raise Undecided(f"removal of {TEMPORARY_KEY_FILE}", str(error), error.cure) from error
 
 
-def remove_key_file(root: Root) -> None:
+def remove_key_file(root: RootRunner) -> None:
     """Delete the temporary key file that an interrupted run may have left."""
-    remove_parts(root, KEYS)
-    output(root, ["rm", "-f", KEYS])
+    remove_parts(root, TEMPORARY_KEY_FILE)
+    run_checked(root, ["rm", "-f", TEMPORARY_KEY_FILE])
 
 
-def output(root: Root, argv: Sequence[str], *, good: tuple[int, ...] = (0,)) -> str:
+def run_checked(root: RootRunner, argv: Sequence[str], *, good: tuple[int, ...] = (0,)) -> str:
     """Run a command and return its standard output.
 
     Raises Refused for an exit code not in `good`, or Undecided if the command was killed or failed without a message.
@@ -75,8 +75,8 @@ def output(root: Root, argv: Sequence[str], *, good: tuple[int, ...] = (0,)) -> 
         what = " ".join(argv[:3])
         why = result.stderr.strip()
         if result.is_inconclusive:
-            raise undecided(what, result)
-        raise Refused(what, why, cure_for(why) or LOOK_THERE, status=result.exit_code)
+            raise outcome_unknown_error(what, result)
+        raise Refused(what, why, find_cure(why) or CHECK_NODE_LOG, status=result.exit_code)
     return result.stdout
 
 
@@ -85,7 +85,7 @@ def output(root: Root, argv: Sequence[str], *, good: tuple[int, ...] = (0,)) -> 
 
 Values = Mapping[str, Any]
 
-TABLE = {
+COMMAND_TEMPLATES = {
     "POST /nodes/{node}/qemu": "qm create {vmid}",
     "PUT /nodes/{node}/qemu/{vmid}/config": "qm set {vmid}",
     "POST /nodes/{node}/qemu/{vmid}/config": "qm set {vmid}",
@@ -105,7 +105,7 @@ TABLE = {
 """API calls and their commands. Remaining parameters are appended as `--name value`, or `command` after a ` --`."""
 
 
-class Command(NamedTuple):
+class NodeCommand(NamedTuple):
     """A command to run on `node`, or on any node if that is empty. With `prints_json`, its output is the response."""
 
     argv: tuple[str, ...]
@@ -118,11 +118,11 @@ class Command(NamedTuple):
         return self.argv[:2] == ("qm", "resize")
 
 
-def command_for(method: str, path: str, params: Values) -> Command:
+def translate_request(method: str, path: str, params: Values) -> NodeCommand:
     """Return the command for an API call. Raises Refused if COMMAND_TEMPLATES has none."""
     if method == "GET":
-        return Command(("pvesh", "get", path, *_options(params), "--output-format", "json"), prints_json=True)
-    for call, template in TABLE.items():
+        return NodeCommand(("pvesh", "get", path, *_options(params), "--output-format", "json"), prints_json=True)
+    for call, template in COMMAND_TEMPLATES.items():
         known_method, pattern = call.split()
         match = re.fullmatch(_path_regex(pattern), path)
         if known_method == method and match:
@@ -135,17 +135,17 @@ def _path_regex(pattern: str) -> str:
     return re.sub(r"\{(\w+)\}", lambda name: f"(?P<{name[1]}>{'.+' if name[1] == 'volume' else '[^/]+'})", pattern)
 
 
-def _build_command(template: str, path_params: Mapping[str, str], path: str, params: Values) -> Command:
+def _build_command(template: str, path_params: Mapping[str, str], path: str, params: Values) -> NodeCommand:
     """Build a command from a template in COMMAND_TEMPLATES, appending the parameters that the template does not use."""
     values = {**params, **path_params, "path": path}
     argv = [word.format_map(values) for word in template.split()]
     used = set(re.findall(r"\{(\w+)\}", template))
     if template.endswith(" --"):
-        return Command((*argv, *params["command"]), path_params["node"], prints_json=True)
+        return NodeCommand((*argv, *params["command"]), path_params["node"], prints_json=True)
     remaining = {key: value for key, value in params.items() if key not in used}
     is_pvesh = template.startswith("pvesh")
     json_options = ("--output-format", "json") if is_pvesh else ()
-    return Command((*argv, *_options(remaining), *json_options), path_params.get("node", ""), prints_json=is_pvesh)
+    return NodeCommand((*argv, *_options(remaining), *json_options), path_params.get("node", ""), prints_json=is_pvesh)
 
 
 def _options(params: Values) -> list[str]:
@@ -161,14 +161,14 @@ def _format_value(value: Any) -> str:
 
 NOT_FOUND = 127
 ABSOLUTE_PATH = re.compile(r"/[\x20-\x7e]+")
-READS_AT_ONCE = 3
+MAX_PARALLEL_READS = 3
 """Starting `pvesh` takes a second of CPU time and 150 MB.
 
 More parallel reads starve a small node's VMs and time out.
 """
 
 
-class Ssh:
+class SshTransport:
     """The SSH transport of one node. If `user` is not root, commands run with `sudo -n`. Thread-safe."""
 
     def __init__(self, node: str, shell: Shell, user: str) -> None:
@@ -177,7 +177,7 @@ class Ssh:
         self._shell = shell
         self._user = user
         self._is_verified = False
-        self._read_slots = threading.BoundedSemaphore(READS_AT_ONCE)
+        self._read_slots = threading.BoundedSemaphore(MAX_PARALLEL_READS)
 
     @property
     def where(self) -> str:
@@ -194,7 +194,9 @@ class Ssh:
         if self._user != "root":
             self._verify_host()
 
-    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+    def run(
+        self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> CommandResult:
         """Run one command as root and return its result. Arguments need no quoting.
 
         Raises the same errors as Shell.run, and Unreachable if sudo does not work or the machine has a different host
@@ -249,7 +251,7 @@ class Ssh:
         what = f"{method} {path} at {self._shell.where}"
         if method == "GET":
             with self._read_slots:
-                return self._read(what, command_for(method, path, values), timeout_s)
+                return self._read(what, translate_request(method, path, values), timeout_s)
         password = values.pop("cipassword", None)
         is_password_only = password is not None and not values.keys() - {"digest"}
         response = None if is_password_only else self._write_with_keys(what, method, path, values, timeout_s)
@@ -259,7 +261,7 @@ class Ssh:
             password_input = f"{password}\n{password}\n".encode()
             self._write(
                 what,
-                Command(("qm", "set", vmid, *digest_option, "--cipassword"), self._node),
+                NodeCommand(("qm", "set", vmid, *digest_option, "--cipassword"), self._node),
                 password_input,
                 timeout_s,
             )
@@ -269,12 +271,12 @@ class Ssh:
         """Stream a file to the storage's directory under a temporary name, verify its sha256, then rename it."""
         size = upload.source.stat().st_size
         timeout_s = 60 + size / MIN_UPLOAD_BYTES_PER_S
-        target = Target(self.path_of(upload.place.volume), upload.sha256, "0644", timeout_s)
+        target = FileTarget(self.path_of(upload.place.volume), upload.sha256, "0644", timeout_s)
         with upload.source.open("rb") as file:
             try:
                 put_file(self, target, _ProgressReader(file, size, upload.on_progress))
             except Refused as error:
-                raise Refused(error.what, error.why, cure_for(error.why) or error.cure, status=error.status) from error
+                raise Refused(error.what, error.why, find_cure(error.why) or error.cure, status=error.status) from error
         return upload.place.volume
 
     def path_of(self, volume: str) -> str:
@@ -283,10 +285,12 @@ class Ssh:
             raise _refusal_error(f"pvesm path {volume} at {self._shell.where}", result)
         path = result.stdout.strip()
         if not ABSOLUTE_PATH.fullmatch(path):
-            raise misunderstood(f"pvesm path {volume} at {self._shell.where}", f"it printed no path but {path[:80]!r}")
+            raise invalid_response(
+                f"pvesm path {volume} at {self._shell.where}", f"it printed no path but {path[:80]!r}"
+            )
         return path
 
-    def _read(self, what: str, command: Command, timeout_s: float) -> Any:
+    def _read(self, what: str, command: NodeCommand, timeout_s: float) -> Any:
         """Run a read command and parse its JSON.
 
         The host name is not checked, because any cluster member can respond.
@@ -310,11 +314,11 @@ class Ssh:
         The API takes the URL-encoded keys, but the command takes a file name.
         """
         if "sshkeys" not in values:
-            return self._write(what, command_for(method, path, values), None, timeout_s)
+            return self._write(what, translate_request(method, path, values), None, timeout_s)
         with temporary_key_file(self, unquote(str(values["sshkeys"])).encode()) as file:
-            return self._write(what, command_for(method, path, {**values, "sshkeys": file}), None, timeout_s)
+            return self._write(what, translate_request(method, path, {**values, "sshkeys": file}), None, timeout_s)
 
-    def _write(self, what: str, command: Command, stdin: bytes | None, timeout_s: float) -> Any:
+    def _write(self, what: str, command: NodeCommand, stdin: bytes | None, timeout_s: float) -> Any:
         """Run a command that changes something. Raises Undecided if its result is unknown."""
         if command.node not in ("", self._node):
             why = f"only {command.node} itself can do that, and it is not reached"
@@ -324,7 +328,7 @@ class Ssh:
         except TimedOut as error:
             raise Undecided(what, error.why, error.cure) from error
         if result.exit_code != 0 and (result.is_inconclusive or not _error_lines(result)):
-            raise undecided(what, result)
+            raise outcome_unknown_error(what, result)
         if result.exit_code != 0 or (command.fails_silently and not result.stdout.strip() and _error_lines(result)):
             raise _refusal_error(what, result)
         return _parse_json(what, result.raw_stdout) if command.prints_json else None
@@ -338,7 +342,7 @@ def _parse_json(what: str, stdout: bytes) -> Any:
     for candidate in (stdout, last_line):
         with suppress(ValueError):
             return safe_json.read(candidate)
-    raise misunderstood(what, f"it printed no JSON but {last_line[:80].decode(errors='replace')!r}")
+    raise invalid_response(what, f"it printed no JSON but {last_line[:80].decode(errors='replace')!r}")
 
 
 USAGE = re.compile(r"^(?:qm|pvesh|pvesm) [a-z]")
@@ -346,13 +350,13 @@ PERL_LOCALE = re.compile(r"^(?:perl: warning: |\t|    )")
 STATUS = re.compile(r"^(?P<status>4\d\d|5\d\d) (?P<text>.*)")
 
 
-def _error_lines(result: Result) -> list[str]:
+def _error_lines(result: CommandResult) -> list[str]:
     """Return the lines of standard error, without Perl's locale warnings and the usage text."""
     lines = [line for line in result.stderr.splitlines() if line.strip() and not PERL_LOCALE.match(line)]
     return [line for line in dict.fromkeys(lines) if not USAGE.match(line)]
 
 
-def _refusal_error(what: str, result: Result) -> Refused:
+def _refusal_error(what: str, result: CommandResult) -> Refused:
     """Build the error for a failed command, with the same status and text as the API would return."""
     messages = _error_lines(result)
     if result.exit_code == NOT_FOUND or not messages:
@@ -361,7 +365,9 @@ def _refusal_error(what: str, result: Result) -> Refused:
     status_line = next((match for match in map(STATUS.match, messages) if match), None)
     if status_line is None:
         is_unknown = any("handler defined for" in line for line in messages)
-        return refusal(what, reason("; ".join(messages), result.stdout.splitlines()), 501 if is_unknown else 500)
+        return build_refusal(
+            what, extract_failure_reason("; ".join(messages), result.stdout.splitlines()), 501 if is_unknown else 500
+        )
     fields = (line.partition(": ") for line in messages if not STATUS.match(line))
     errors = {name: text for name, colon, text in fields if colon}
-    return refusal(what, status_line["text"], int(status_line["status"]), errors=errors)
+    return build_refusal(what, status_line["text"], int(status_line["status"]), errors=errors)

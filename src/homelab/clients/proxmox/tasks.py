@@ -6,8 +6,8 @@ import logging
 import re
 from typing import Any, NamedTuple
 
-from homelab.clients.proxmox.errors import NOT_THERE, cure_for, reason
-from homelab.clients.proxmox.parsers import rows, table, text
+from homelab.clients.proxmox.errors import NOT_FOUND_MESSAGE, extract_failure_reason, find_cure
+from homelab.clients.proxmox.parsers import expect_list, expect_object, get_text
 from homelab.clients.proxmox.transport import Transport
 from homelab.errors import Misunderstood, NotThere, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.runtime.clock import Clock, Wait, wait_for
@@ -31,7 +31,7 @@ class TaskState(NamedTuple):
         return self.read_error or self.status
 
 
-def wait(transport: Transport, upid: str, *, clock: Clock, timeout_s: float) -> str:
+def wait_for_task(transport: Transport, upid: str, *, clock: Clock, timeout_s: float) -> str:
     """Wait until a task has succeeded, and return its exit status (`OK` or `WARNINGS: n`).
 
     Raises TaskFailed with the last log lines. Raises TimedOut if the task is still running after `timeout_s`, or if its
@@ -63,13 +63,13 @@ def wait(transport: Transport, upid: str, *, clock: Clock, timeout_s: float) -> 
     if state.exit_status.startswith("WARNINGS"):
         logger.warning("%s ended with %s: %s", what, state.exit_status, "; ".join(log))
         return state.exit_status
-    if NOT_THERE.search(state.exit_status):
+    if NOT_FOUND_MESSAGE.search(state.exit_status):
         raise NotThere(what, state.exit_status, "look where the VM is: GET /cluster/resources", status=500)
-    failure_cure = cure_for("\n".join([state.exit_status, *log]), token=upid.split(":")[7]) or _show_log_cure(path)
+    failure_cure = find_cure("\n".join([state.exit_status, *log]), token=upid.split(":")[7]) or _show_log_cure(path)
     raise TaskFailed(f"{what} failed", _describe_failure(state.exit_status, log), failure_cure)
 
 
-def check(answer: Any, what: str) -> None:
+def check_upid(answer: Any, what: str) -> None:
     """Raise Misunderstood if a response is not a task's UPID."""
     if not isinstance(answer, str) or not UPID.fullmatch(answer):
         excerpt = repr(answer)[:80]
@@ -78,7 +78,7 @@ def check(answer: Any, what: str) -> None:
 
 def _parse_upid(upid: str) -> tuple[str, str, str]:
     """Return the node, type and subject (for messages) from `UPID:node:pid:pstart:starttime:type:id:user:`."""
-    check(upid, "a task of Proxmox'")
+    check_upid(upid, "a task of Proxmox'")
     parts = upid.split(":")
     subject = f"VM {parts[6]}" if parts[6].isdigit() else parts[6]
     return parts[1], parts[5], f"of {subject} " if subject else ""
@@ -87,24 +87,24 @@ def _parse_upid(upid: str) -> tuple[str, str, str]:
 def _read_state(transport: Transport, path: str, what: str) -> TaskState:
     """Read the task's state. Connection errors are returned as a state, so that the caller keeps waiting."""
     try:
-        response = table(transport.call("GET", f"{path}/status"), what)
+        response = expect_object(transport.call("GET", f"{path}/status"), what)
     except (Unreachable, Undecided, Misunderstood) as error:
         return TaskState(read_error=str(error))
-    return TaskState(text(response, "status"), text(response, "exitstatus"))
+    return TaskState(get_text(response, "status"), get_text(response, "exitstatus"))
 
 
 def _read_log_tail(transport: Transport, path: str) -> list[str]:
     """Return the last lines of the task's log, or the error message if the log cannot be read."""
     try:
-        lines = rows(transport.call("GET", f"{path}/log", {"limit": 500}), path)
+        lines = expect_list(transport.call("GET", f"{path}/log", {"limit": 500}), path)
     except (Unreachable, Undecided, Misunderstood) as error:
         return [str(error)]
-    return [text(line, "t") for line in lines][-LOG_LINES:]
+    return [get_text(line, "t") for line in lines][-LOG_LINES:]
 
 
 def _describe_failure(exit_status: str, log: list[str]) -> str:
     """Return QEMU's own messages if there are any, otherwise the exit status and the last log lines."""
-    if (qemu_reason := reason(exit_status, log)) != exit_status:
+    if (qemu_reason := extract_failure_reason(exit_status, log)) != exit_status:
         return qemu_reason
     details = [line for line in log if line.strip() and exit_status not in line]
     return "; ".join([exit_status, *details])

@@ -14,7 +14,7 @@ from urllib3.connection import HTTPSConnection
 from urllib3.connectionpool import HTTPSConnectionPool
 from urllib3.exceptions import SSLError
 
-from homelab.clients.ssh.files import Root
+from homelab.clients.ssh.files import RootRunner
 from homelab.errors import ChangedIdentity, HomelabError, Misunderstood
 
 # --- certificates without a known CA ----------------------------------------------------------------------------------
@@ -25,10 +25,10 @@ NODE_CERTIFICATES = ("/etc/pve/local/pveproxy-ssl.pem", "/etc/pve/local/pve-ssl.
 """pveproxy uses the first if it exists (a custom or Let's Encrypt certificate), otherwise the cluster's."""
 
 
-def is_node_certificate(fingerprint: str, root: Root) -> bool | None:
+def is_node_certificate(fingerprint: str, root: RootRunner) -> bool | None:
     """Return whether the node's API uses this certificate, or None if SSH cannot tell. Raises ChangedIdentity."""
     try:
-        installed = fingerprints_in(root.run(["cat", *NODE_CERTIFICATES]).stdout)
+        installed = parse_fingerprints(root.run(["cat", *NODE_CERTIFICATES]).stdout)
     except ChangedIdentity:
         raise
     except HomelabError:
@@ -36,15 +36,15 @@ def is_node_certificate(fingerprint: str, root: Root) -> bool | None:
     return fingerprint in installed if installed else None
 
 
-def fingerprint_of(certificate: bytes) -> str:
+def compute_fingerprint(certificate: bytes) -> str:
     """Return the SHA-256 of a DER certificate in the Proxmox format: upper-case hex pairs separated by colons."""
     return hashlib.sha256(certificate).digest().hex(":").upper()
 
 
-def fingerprints_in(pem: str) -> frozenset[str]:
+def parse_fingerprints(pem: str) -> frozenset[str]:
     """Return the fingerprints of all certificates in a PEM text. Raises Misunderstood if one is damaged."""
     try:
-        return frozenset(fingerprint_of(ssl.PEM_cert_to_DER_cert(block)) for block in PEM_CERTIFICATE.findall(pem))
+        return frozenset(compute_fingerprint(ssl.PEM_cert_to_DER_cert(block)) for block in PEM_CERTIFICATE.findall(pem))
     except ValueError as error:
         raise Misunderstood("a certificate of the node", f"it is damaged: {error}", "pvecm updatecerts -f") from error
 
@@ -54,16 +54,16 @@ class KnownCertificates(Protocol):
 
     def certificate(self, host: str, port: int, *, is_confirmed: bool = False) -> str | None: ...
 
-    def learn_certificate(self, host: str, port: int, fingerprint: str) -> None: ...
+    def store_certificate(self, host: str, port: int, fingerprint: str) -> None: ...
 
     def confirm_certificate(self, host: str, port: int, fingerprint: str) -> bool: ...
 
 
-class Verifier(NamedTuple):
+class CertificateVerifier(NamedTuple):
     """Verifies an unknown certificate over SSH on the node itself or, if that fails, by prompting the user."""
 
     known: KnownCertificates
-    root: Root | None
+    root: RootRunner | None
 
     def is_trusted(self, host: str, port: int, fingerprint: str, *, is_changed: bool) -> bool | None:
         """Return whether to trust the presented certificate, or None if that cannot be decided.
@@ -73,7 +73,7 @@ class Verifier(NamedTuple):
         """
         is_installed = is_node_certificate(fingerprint, self.root) if self.root else None
         if is_installed:
-            self.known.learn_certificate(host, port, fingerprint)
+            self.known.store_certificate(host, port, fingerprint)
         if is_installed is None and not is_changed:
             return self.known.confirm_certificate(host, port, fingerprint) or None
         return is_installed
@@ -203,10 +203,10 @@ class _Connection(HTTPSConnection):
         """Connect without verification and return the certificate's fingerprint; the connection stays open."""
         self._connect_with(_unverified_context())
         certificate = cast(ssl.SSLSocket, self.sock).getpeercert(binary_form=True)
-        return fingerprint_of(certificate or b"")  # a TLS server always has one
+        return compute_fingerprint(certificate or b"")  # a TLS server always has one
 
 
-class Connections(HTTPSConnectionPool):
+class TlsConnectionPool(HTTPSConnectionPool):
     """Reused connections to one address, each verified by TlsTrust. Thread-safe; sends every request only once."""
 
     ConnectionCls = _Connection
@@ -218,10 +218,10 @@ class Connections(HTTPSConnectionPool):
 def fetch_fingerprint(host: str, port: int) -> str:
     """Return the fingerprint of the certificate presented at an address. Sends no request. Raises OSError."""
     certificate = ssl.get_server_certificate((host, port), timeout=HANDSHAKE_TIMEOUT_S)
-    return fingerprint_of(ssl.PEM_cert_to_DER_cert(certificate))
+    return compute_fingerprint(ssl.PEM_cert_to_DER_cert(certificate))
 
 
-def ca_error(host: str, port: int, ca_bundle: Path | None) -> str:
+def find_ca_error(host: str, port: int, ca_bundle: Path | None) -> str:
     """Return why the certificate at an address fails CA verification, or an empty string. Raises OSError."""
     try:
         with (

@@ -19,11 +19,11 @@ class TargetUnreachable(Unreachable):
     """The node that got the request could not forward it to the target node (HTTP 595)."""
 
 
-class Busy(TargetUnreachable):
+class ApiBusy(TargetUnreachable):
     """The API accepted a read request about a node, but did not respond in time."""
 
 
-class Place(NamedTuple):
+class StorageLocation(NamedTuple):
     """The location of a file on a Proxmox storage."""
 
     storage: str
@@ -42,7 +42,7 @@ class Upload(NamedTuple):
 
     source: Path
     node: str
-    place: Place
+    place: StorageLocation
     sha256: str
     on_progress: Callable[[int, int], None] = lambda _sent, _total: None
     """Called with the bytes sent so far and the total size."""
@@ -56,7 +56,7 @@ class Transport(Protocol):
         ...
 
 
-def node_of(path: str) -> str:
+def parse_node(path: str) -> str:
     """Return the node in an API path, or an empty string for cluster-wide paths."""
     parts = path.split("/")
     return parts[2] if parts[1] == "nodes" else ""

@@ -42,7 +42,7 @@ def open_agent(path: str, allowed_keys: Container[str | None] | None = None) -> 
         return None
 
 
-def public_keys_in(path: str) -> frozenset[str]:
+def list_agent_keys(path: str) -> frozenset[str]:
     """Return the public keys (base64) in the agent at this socket. The set is empty if it is locked or unresponsive."""
     agent = open_agent(path)
     if agent is None:

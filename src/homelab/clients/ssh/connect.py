@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from homelab.clients.ssh.agent import open_agent
-from homelab.clients.ssh.host_keys import SSH_PORT, HostKey, KeyRefused, LoginRefused, Trust
+from homelab.clients.ssh.host_keys import SSH_PORT, HostKey, HostKeyVerifier, KeyRefused, LoginRefused
 from homelab.clients.ssh.options import HostOptions
-from homelab.clients.ssh.private_keys import PUBLIC, public_key_of, public_keys_of
+from homelab.clients.ssh.private_keys import PUBLIC_SUFFIX, read_public_key, read_public_keys
 from homelab.clients.ssh.proxy import ProxyCommand
 from homelab.errors import Unreachable
 
@@ -35,7 +35,7 @@ NODE_KEYS = EnvKeys("SSH_USER", "SSH_PORT or SSH_PORT_n")
 GUEST_KEYS = EnvKeys("CLOUD_USER", "VM_SSH_PORT")
 
 
-class Machine(NamedTuple):
+class SshTarget(NamedTuple):
     """The address of a machine and how to log in to it."""
 
     host: str
@@ -43,7 +43,7 @@ class Machine(NamedTuple):
     user: str | None = None
     """The login user. If it is None, ssh_config decides."""
     keys: EnvKeys = NODE_KEYS
-    jump: Machine | None = None
+    jump: SshTarget | None = None
     """The jump host, if one is needed."""
     key_path: Path | None = None
     """SSH_KEY_PATH."""
@@ -78,7 +78,7 @@ CIPHERS = ("aes256-gcm@openssh.com", "aes128-gcm@openssh.com", "aes256-ctr", "ae
 """GCM first: uploads need half the CPU time that they need with paramiko's default. OpenSSH supports it since 6.2."""
 NO_ANSWER_CURE = "is the machine on, the address right, and is there a way to its network from here?"
 KEYGEN_COMMAND = "ssh-keygen -t ed25519"
-LOOK_AT_SSHD = "on that machine: journalctl -u ssh -n 20"
+CHECK_SSHD_LOG = "on that machine: journalctl -u ssh -n 20"
 
 
 class NoAnswer(Unreachable):
@@ -86,7 +86,7 @@ class NoAnswer(Unreachable):
 
 
 def log_in(
-    options: HostOptions, machine: Machine, trust: Trust | None, tunnel: paramiko.Channel | None = None
+    options: HostOptions, machine: SshTarget, trust: HostKeyVerifier | None, tunnel: paramiko.Channel | None = None
 ) -> tuple[paramiko.SSHClient, paramiko.Transport]:
     """Log in, through `tunnel` if it is given. Raises Unreachable or a subclass of it."""
     import paramiko
@@ -97,7 +97,7 @@ def log_in(
     connection = tunnel or (proxy.socket if proxy else _open_socket(options, machine))
     client = paramiko.SSHClient()
     client.set_missing_host_key_policy(_host_key_policy(verifier, options))
-    allowed_agent_keys = None if options.asks_agent else public_keys_of(options.key_files)
+    allowed_agent_keys = None if options.uses_all_agent_keys else read_public_keys(options.key_files)
     agent = open_agent(options.agent, allowed_agent_keys)
     agent_keys = agent.get_keys() if agent else None
     client._agent = agent  # type: ignore[attr-defined] # there is no other way to choose the agent
@@ -106,7 +106,7 @@ def log_in(
             options.host,
             options.port,
             options.user,
-            key_filename=[str(path) for path in options.key_files if path.suffix != PUBLIC],  # type: ignore[arg-type] # a list is documented
+            key_filename=[str(path) for path in options.key_files if path.suffix != PUBLIC_SUFFIX],  # type: ignore[arg-type] # a list is documented
             allow_agent=agent is not None,
             look_for_keys=False,
             sock=connection,
@@ -114,7 +114,7 @@ def log_in(
             banner_timeout=HANDSHAKE_TIMEOUT_S,
             auth_timeout=HANDSHAKE_TIMEOUT_S,
             channel_timeout=HANDSHAKE_TIMEOUT_S,
-            transport_factory=_transport_factory(verifier.key_kinds(options.host, options.port)),
+            transport_factory=_transport_factory(verifier.preferred_key_types(options.host, options.port)),
         )
     except Unreachable:
         client.close()
@@ -135,7 +135,7 @@ def log_in(
     return client, transport
 
 
-def _open_socket(options: HostOptions, machine: Machine) -> socket.socket:
+def _open_socket(options: HostOptions, machine: SshTarget) -> socket.socket:
     """Open the TCP connection ourselves, because paramiko does not set TCP_NODELAY, which costs 40 ms per command."""
     where = machine.where
     try:
@@ -157,7 +157,7 @@ def _open_socket(options: HostOptions, machine: Machine) -> socket.socket:
     return connection
 
 
-def _host_key_policy(verifier: Trust, options: HostOptions) -> paramiko.MissingHostKeyPolicy:
+def _host_key_policy(verifier: HostKeyVerifier, options: HostOptions) -> paramiko.MissingHostKeyPolicy:
     """Return a policy that lets `verifier` check every host key. paramiko loads none, so each counts as missing."""
     import paramiko
 
@@ -185,7 +185,7 @@ def _transport_factory(kinds: Sequence[str]) -> Callable[..., paramiko.Transport
 
 
 def _login_error(
-    error: Exception, options: HostOptions, machine: Machine, agent_keys: Sequence[object] | None, *, is_waiting: bool
+    error: Exception, options: HostOptions, machine: SshTarget, agent_keys: Sequence[object] | None, *, is_waiting: bool
 ) -> Unreachable:
     """Build the error for a login that failed after the TCP connection was established.
 
@@ -209,7 +209,7 @@ def _login_error(
         why = f"the private key {error.filename} cannot be read ({error.strerror})"
         return LoginRefused(f"SSH to {where}", why, cure)
     is_refused = isinstance(error, paramiko.AuthenticationException) or "authentication" in str(error).lower()
-    if is_refused or (is_waiting and any(map(public_key_of, options.key_files))):
+    if is_refused or (is_waiting and any(map(read_public_key, options.key_files))):
         return _key_refused_error(options, machine, agent_keys)
     if is_waiting and options.key_files:
         key = _quote_first(options.key_files)
@@ -223,9 +223,9 @@ def _describe_error(error: Exception) -> str:
     return str(error) or "it was closed before the login"
 
 
-def _key_refused_error(options: HostOptions, machine: Machine, agent_keys: Sequence[object] | None) -> KeyRefused:
+def _key_refused_error(options: HostOptions, machine: SshTarget, agent_keys: Sequence[object] | None) -> KeyRefused:
     """Build the error for a machine that accepts none of the offered keys, or for having no key to offer."""
-    offered = [str(path) for path in options.key_files if path.suffix != PUBLIC]
+    offered = [str(path) for path in options.key_files if path.suffix != PUBLIC_SUFFIX]
     offered += ["the SSH agent's keys"] if agent_keys else []
     key_option = f"-i {_quote_first(options.key_files)} " if options.key_files else ""
     copy_command = f"ssh-copy-id {key_option}-p {options.port} {options.user}@{machine.host}"
@@ -248,8 +248,8 @@ def _key_refused_error(options: HostOptions, machine: Machine, agent_keys: Seque
     return KeyRefused(f"SSH to {machine.where}", why, cure, user=options.user, public_key=public_key, commands=commands)
 
 
-def _sshd_or_port_cure(machine: Machine) -> str:
-    return f"{LOOK_AT_SSHD}; or set {machine.keys.port}, if SSH listens elsewhere there"
+def _sshd_or_port_cure(machine: SshTarget) -> str:
+    return f"{CHECK_SSHD_LOG}; or set {machine.keys.port}, if SSH listens elsewhere there"
 
 
 def _quote_first(paths: Sequence[Path]) -> str:
@@ -260,4 +260,4 @@ def _public_key_path(key_files: Sequence[Path]) -> str:
     """Return the path of the first key file's public key, quoted for a shell. It is empty if there is no key file."""
     if not key_files:
         return ""
-    return shlex.quote(f"{str(key_files[0]).removesuffix(PUBLIC)}{PUBLIC}")
+    return shlex.quote(f"{str(key_files[0]).removesuffix(PUBLIC_SUFFIX)}{PUBLIC_SUFFIX}")

@@ -12,18 +12,18 @@ from collections.abc import Mapping, Sequence
 from glob import escape
 from typing import NamedTuple, Protocol
 
-from homelab.clients.ssh.shell import Readable, Result, Shell, undecided
+from homelab.clients.ssh.shell import CommandResult, Readable, Shell, outcome_unknown_error
 from homelab.errors import HomelabError, Misunderstood, Refused, TimedOut, Undecided
 
 logger = logging.getLogger(__name__)
 
 SHA256 = re.compile(r"\\?([0-9a-f]{64})\s")
 """The output of sha256sum. It starts with a backslash if the file name contains one."""
-PRIVATE = "0600"
+PRIVATE_MODE = "0600"
 """The mode with which mktemp creates files."""
 
 
-class Root(Protocol):
+class RootRunner(Protocol):
     """Runs commands as root on a machine, such as SudoRunner or the Proxmox SSH transport."""
 
     @property
@@ -33,10 +33,10 @@ class Root(Protocol):
 
     def run(
         self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
-    ) -> Result: ...
+    ) -> CommandResult: ...
 
 
-class Sudo(NamedTuple):
+class SudoRunner(NamedTuple):
     """Runs commands as root through sudo, which must not need a password."""
 
     shell: Shell
@@ -45,11 +45,13 @@ class Sudo(NamedTuple):
     def where(self) -> str:
         return self.shell.where
 
-    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+    def run(
+        self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> CommandResult:
         return self.shell.run(["sudo", "-n", *command], stdin=stdin, timeout_s=timeout_s)
 
 
-class Login(Protocol):
+class SudoLogin(Protocol):
     """A machine on which the user may run commands with sudo, such as a Shell."""
 
     @property
@@ -62,10 +64,10 @@ class Login(Protocol):
         """Return the command for logging in manually."""
         ...
 
-    def run(self, command: Sequence[str]) -> Result: ...
+    def run(self, command: Sequence[str]) -> CommandResult: ...
 
 
-class Target(NamedTuple):
+class FileTarget(NamedTuple):
     """The destination of a file, with its expected sha256 and its octal mode."""
 
     path: str
@@ -74,7 +76,7 @@ class Target(NamedTuple):
     timeout_s: float
 
 
-def get_text(machine: Login, path: str) -> str | None:
+def get_text(machine: SudoLogin, path: str) -> str | None:
     """Return the text of a file, or None if it does not exist. Raises Refused if it cannot be read."""
     result = machine.run(["sudo", "-n", "cat", path])
     if result.exit_code == 0:
@@ -86,36 +88,36 @@ def get_text(machine: Login, path: str) -> str | None:
     raise Refused(f"{machine.where}: {path} cannot be read", why, cure, status=result.exit_code)
 
 
-def put_private_file(root: Root, path: str, content: bytes) -> None:
+def put_private_file(root: RootRunner, path: str, content: bytes) -> None:
     """Write a short file that only root can read. Raises the same errors as put_file."""
-    put_file(root, Target(path, hashlib.sha256(content).hexdigest(), PRIVATE, 60), content)
+    put_file(root, FileTarget(path, hashlib.sha256(content).hexdigest(), PRIVATE_MODE, 60), content)
 
 
-def put_file(root: Root, target: Target, content: bytes | Readable) -> None:
+def put_file(root: RootRunner, target: FileTarget, content: bytes | Readable) -> None:
     """Write a file atomically: write a temporary file in the same directory, verify it, then rename it.
 
     Raises Refused if the file cannot be written or its checksum is wrong, Undecided or Misunderstood if the outcome is
     unknown, and whatever `root.run` raises. Also deletes the temporary files of earlier, interrupted attempts.
     """
     what = f"{root.where}: {target.path} cannot be written"
-    _output(root, mkdir(target), what)
+    _output(root, mkdir_command(target), what)
     remove_parts(root, target.path)
     temporary_path = _create_temporary_file(root, target.path, what)
     try:
-        _output(root, dd(temporary_path), what, stdin=content, timeout_s=target.timeout_s)
-        actual_sha256 = sha256_of(root, temporary_path, target.timeout_s)
+        _output(root, dd_command(temporary_path), what, stdin=content, timeout_s=target.timeout_s)
+        actual_sha256 = hash_remote_file(root, temporary_path, target.timeout_s)
         if actual_sha256 != target.sha256:
             why = f"it did not arrive whole: sha256 {actual_sha256}, wanted {target.sha256}"
             raise Refused(what, why, "run again", status=1)
-        if target.mode != PRIVATE:
+        if target.mode != PRIVATE_MODE:
             _output(root, ["chmod", target.mode, temporary_path], what)
         _output(root, ["mv", "-f", temporary_path, target.path], what)
     except HomelabError:
-        discard(root, temporary_path)
+        discard_file(root, temporary_path)
         raise
 
 
-def put_short_files(root: Root, files: Mapping[str, str]) -> None:
+def put_short_files(root: RootRunner, files: Mapping[str, str]) -> None:
     """Write world-readable text files, keyed by path, with one command. put_file runs seven for each file.
 
     Do not use this for files that must be complete after a power failure. Raises the same errors as put_file.
@@ -134,16 +136,16 @@ def put_short_files(root: Root, files: Mapping[str, str]) -> None:
     _output(root, ["tar", "-xPf", "-"], what, stdin=archive.getvalue())
 
 
-def remove_parts(root: Root, path: str) -> None:
+def remove_parts(root: RootRunner, path: str) -> None:
     """Delete the temporary files left by interrupted calls of put_file. Raises the same errors as put_file."""
     try:
-        _output(root, find_and_delete_parts(path), f"{root.where}: parts of {path} cannot be removed")
+        _output(root, remove_parts_command(path), f"{root.where}: parts of {path} cannot be removed")
     except Refused as error:
         if "No such file" not in error.why:
             raise
 
 
-def sha256_of(root: Root, path: str, timeout_s: float) -> str:
+def hash_remote_file(root: RootRunner, path: str, timeout_s: float) -> str:
     """Return the checksum of a file on the machine. Raises the same errors as put_file."""
     what = f"{root.where}: {path} cannot be checked"
     stdout = _output(root, ["sha256sum", path], what, timeout_s=timeout_s)
@@ -153,7 +155,7 @@ def sha256_of(root: Root, path: str, timeout_s: float) -> str:
     return match[1]
 
 
-def discard(root: Root, path: str) -> None:
+def discard_file(root: RootRunner, path: str) -> None:
     """Delete a file after an error. If that fails too, only a warning is logged."""
     try:
         root.run(["rm", "-f", path])
@@ -161,9 +163,9 @@ def discard(root: Root, path: str) -> None:
         logger.warning("%s: %s may be left: %s", root.where, path, error)
 
 
-def _create_temporary_file(root: Root, path: str, what: str) -> str:
+def _create_temporary_file(root: RootRunner, path: str, what: str) -> str:
     """Create an empty temporary file next to `path`, readable only by root, and return its path."""
-    command = mktemp(path)
+    command = mktemp_command(path)
     temporary_path = _output(root, command, what).rstrip("\n")
     if not re.fullmatch(re.escape(command[-1]).replace("X" * 8, r"\w{8}"), temporary_path):
         raise Misunderstood(
@@ -173,7 +175,7 @@ def _create_temporary_file(root: Root, path: str, what: str) -> str:
 
 
 def _output(
-    root: Root, command: Sequence[str], what: str, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    root: RootRunner, command: Sequence[str], what: str, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
 ) -> str:
     """Run a command and return its standard output.
 
@@ -184,7 +186,7 @@ def _output(
     except TimedOut as error:
         raise Undecided(what, error.why, error.cure) from error
     if result.is_inconclusive:
-        raise undecided(what, result)
+        raise outcome_unknown_error(what, result)
     if result.exit_code:
         cure = "check that the disk is not full, and that the login may use sudo without a password; then run again"
         raise Refused(what, result.stderr.strip()[-300:], cure, status=result.exit_code)
@@ -194,27 +196,27 @@ def _output(
 # --- the commands -----------------------------------------------------------------------------------------------------
 
 
-def mkdir(target: Target) -> list[str]:
+def mkdir_command(target: FileTarget) -> list[str]:
     """Return the command that creates the target's directory, with mode 0700 for a private file.
 
     The mode of an existing directory is not changed.
     """
-    mode = ["-m", "0700"] if target.mode == PRIVATE else []
+    mode = ["-m", "0700"] if target.mode == PRIVATE_MODE else []
     return ["mkdir", "-p", *mode, posixpath.dirname(target.path)]
 
 
-def mktemp(path: str) -> list[str]:
+def mktemp_command(path: str) -> list[str]:
     """Return the command that creates the temporary file and prints its path."""
     directory, name = posixpath.split(path)
     return ["mktemp", posixpath.join(directory, f".{name}.{'X' * 8}.part")]
 
 
-def dd(path: str) -> list[str]:
+def dd_command(path: str) -> list[str]:
     """Return the command that writes stdin to a file. Without fsync, the file could be empty after a power failure."""
     return ["dd", f"of={path}", "bs=1M", "conv=fsync", "status=none"]
 
 
-def find_and_delete_parts(path: str) -> list[str]:
+def remove_parts_command(path: str) -> list[str]:
     """Return the command that deletes the temporary files for `path`.
 
     The name pattern must never change, so that the files left by any killed run are found.

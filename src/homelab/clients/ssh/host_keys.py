@@ -23,7 +23,7 @@ from homelab.runtime.invocation import command
 class UnknownHostKey(Unreachable):
     """The host key is not known yet. `shown` is set if the user may be prompted to trust it."""
 
-    def __init__(self, what: str, why: str = "", cure: str = "", *, shown: ShownKey | None = None) -> None:
+    def __init__(self, what: str, why: str = "", cure: str = "", *, shown: PresentedKey | None = None) -> None:
         super().__init__(what, why, cure)
         self.shown = shown
 
@@ -90,7 +90,7 @@ class HostKey(NamedTuple):
         return f"{self.kind} {self.text}"
 
 
-class ShownKey(NamedTuple):
+class PresentedKey(NamedTuple):
     """A host key presented by a machine, with the machine's `name` in known_hosts and its `known` keys there."""
 
     host: str
@@ -100,10 +100,10 @@ class ShownKey(NamedTuple):
     known: tuple[HostKey, ...] = ()
 
 
-class Trust(Protocol):
+class HostKeyVerifier(Protocol):
     """Verifies host keys."""
 
-    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
+    def preferred_key_types(self, host: str, port: int) -> tuple[str, ...]:
         """Return the types of the machine's known keys. Preferring them makes it present a key that can be compared."""
         ...
 
@@ -117,7 +117,7 @@ class PinnedKey(NamedTuple):
 
     keys: tuple[HostKey, ...]
 
-    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:  # noqa: ARG002 - the same keys for every address
+    def preferred_key_types(self, host: str, port: int) -> tuple[str, ...]:  # noqa: ARG002 - the same keys for every address
         return tuple(key.kind for key in self.keys)
 
     def check(self, host: str, port: int, key: HostKey) -> None:
@@ -131,12 +131,12 @@ class PinnedKey(NamedTuple):
 
 
 @dataclass(slots=True)
-class LearnOnce:
+class TrustOnFirstUse:
     """Trust on first use: accepts the first key, stores it in `learned`, and from then on accepts only that one."""
 
     learned: HostKey | None = None
 
-    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:  # noqa: ARG002 - the same key for every address
+    def preferred_key_types(self, host: str, port: int) -> tuple[str, ...]:  # noqa: ARG002 - the same key for every address
         return (self.learned.kind,) if self.learned else ()
 
     def check(self, host: str, port: int, key: HostKey) -> None:
@@ -153,7 +153,7 @@ logger = logging.getLogger(__name__)
 SSH_PORT = 22
 
 
-class Entry(NamedTuple):
+class KnownHostsEntry(NamedTuple):
     """One line of a known_hosts file."""
 
     patterns: tuple[str, ...]
@@ -188,7 +188,7 @@ def _is_hash_of(pattern: str, name: str) -> bool:
         return False
 
 
-def read_entries(path: Path) -> Iterator[Entry]:
+def read_entries(path: Path) -> Iterator[KnownHostsEntry]:
     """Yield the host keys in a known_hosts file, or nothing if it cannot be read. Skips @cert-authority lines."""
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
@@ -198,10 +198,10 @@ def read_entries(path: Path) -> Iterator[Entry]:
         fields = line.split()
         marker = fields.pop(0) if fields and fields[0].startswith("@") else ""
         if len(fields) >= 3 and not fields[0].startswith("#") and marker in ("", "@revoked"):
-            yield Entry(tuple(fields[0].split(",")), HostKey(fields[1], fields[2]), marker == "@revoked")
+            yield KnownHostsEntry(tuple(fields[0].split(",")), HostKey(fields[1], fields[2]), marker == "@revoked")
 
 
-def host_name(host: str, port: int) -> str:
+def known_hosts_name(host: str, port: int) -> str:
     """Return the machine's name in known_hosts: `host`, or `[host]:port` if the port is not 22."""
     return host.lower() if port == SSH_PORT else f"[{host.lower()}]:{port}"
 
@@ -219,15 +219,15 @@ class KnownHosts:
     accepts_new: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock, compare=False, repr=False)
 
-    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
+    def preferred_key_types(self, host: str, port: int) -> tuple[str, ...]:
         return tuple(dict.fromkeys(entry.key.kind for entry in self._entries(host, port) if not entry.is_revoked))
 
     def known(self, host: str, port: int) -> tuple[HostKey, ...]:
         """Return the machine's known keys, except revoked ones."""
         return tuple(dict.fromkeys(entry.key for entry in self._entries(host, port) if not entry.is_revoked))
 
-    def shown(self, host: str, port: int, key: HostKey) -> ShownKey:
-        return ShownKey(host, port, self._lookup_names(host, port)[0], key, self.known(host, port))
+    def shown(self, host: str, port: int, key: HostKey) -> PresentedKey:
+        return PresentedKey(host, port, self._lookup_names(host, port)[0], key, self.known(host, port))
 
     def check(self, host: str, port: int, key: HostKey) -> None:
         entries = self._entries(host, port)
@@ -252,9 +252,9 @@ class KnownHosts:
         """Return the names to look up in order, as OpenSSH does: only the alias, or `[host]:port` and then `host`."""
         if self.alias:
             return (self.alias.lower(),)
-        return tuple(dict.fromkeys((host_name(host, port), host.lower())))
+        return tuple(dict.fromkeys((known_hosts_name(host, port), host.lower())))
 
-    def _entries(self, host: str, port: int) -> list[Entry]:
+    def _entries(self, host: str, port: int) -> list[KnownHostsEntry]:
         all_entries = [entry for path in self.files for entry in read_entries(path)]
         for name in self._lookup_names(host, port):
             matching = [entry for entry in all_entries if entry.is_for(name)]
@@ -304,7 +304,7 @@ def _keyscan_command(host: str, port: int) -> str:
     return f"ssh-keyscan -p {port} {host}"
 
 
-def cures_of(errors: Sequence[HomelabError]) -> list[str]:
+def collect_cures(errors: Sequence[HomelabError]) -> list[str]:
     """Return the errors' cures without duplicates. Several unknown host keys share one cure."""
     unknown = [error for error in errors if isinstance(error, UnknownHostKey)]
     if len(unknown) > 1:

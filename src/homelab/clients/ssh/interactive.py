@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from homelab.clients.ssh.connect import Machine
+from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import SSH_PORT, HostKey
 from homelab.clients.ssh.openssh import config_options
 from homelab.errors import Unreachable
@@ -20,7 +20,7 @@ ALIAS = "homelab-vm"
 KILLED_BY_SIGNAL = 128
 
 
-def run(machine: Machine, key: HostKey, command: Sequence[str], home: Path) -> int:
+def run(machine: SshTarget, key: HostKey, command: Sequence[str], home: Path) -> int:
     """Run the command, or a shell if it is empty, on a machine with this host key. Return the exit code of ssh.
 
     `home` is the directory that contains .ssh. Raises Unreachable if ssh cannot be started.
@@ -54,7 +54,7 @@ def _leave_ctrl_c_to_ssh() -> Iterator[None]:
         signal.signal(signal.SIGINT, previous_handler)
 
 
-def _options(machine: Machine, known_hosts: str, *, is_terminal: bool) -> list[str]:
+def _options(machine: SshTarget, known_hosts: str, *, is_terminal: bool) -> list[str]:
     """Return the ssh options. On a terminal, the remote command gets one too, because `top` and `less` need it."""
     settings = [
         f"HostKeyAlias={ALIAS}",

@@ -48,7 +48,7 @@ def _passwd_home() -> Path:
     return Path(pwd.getpwuid(os.getuid()).pw_dir)
 
 
-def ssh_options(host: str, port: int, user: str | None, home: Path) -> Mapping[str, str]:
+def query_ssh_config(host: str, port: int, user: str | None, home: Path) -> Mapping[str, str]:
     """Return the output of `ssh -G` for a machine, keyed by lower-case option name.
 
     `identityfile` has one path per line. `home` is the directory that contains .ssh. The result is empty if ssh cannot

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from homelab.clients.ssh.host_keys import KnownHosts
-from homelab.clients.ssh.openssh import NO_KEY, ssh_options
+from homelab.clients.ssh.openssh import NO_KEY, query_ssh_config
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,7 +26,7 @@ class HostOptions(NamedTuple):
     port: int
     user: str
     key_files: tuple[Path, ...]
-    asks_agent: bool
+    uses_all_agent_keys: bool
     """Whether any key in the agent may be used. If False, only those that match `key_files` are."""
     agent: str
     """The socket of the SSH agent, or empty."""
@@ -49,12 +49,12 @@ class SshSettings(NamedTuple):
     """The known_hosts file that the `trust` command writes."""
 
 
-def host_options(host: str, port: int, settings: SshSettings) -> HostOptions:
+def resolve_host_options(host: str, port: int, settings: SshSettings) -> HostOptions:
     """Combine ssh_config with our own settings, which take precedence.
 
     Raises Unreachable if ssh_config is invalid.
     """
-    ssh_config = ssh_options(host, port, settings.user, settings.home)
+    ssh_config = query_ssh_config(host, port, settings.user, settings.home)
     files = _known_hosts_files(ssh_config, settings)
     real_host = ssh_config.get("hostname", host)
     real_port = int(ssh_config.get("port", port))
@@ -69,7 +69,7 @@ def host_options(host: str, port: int, settings: SshSettings) -> HostOptions:
         port=real_port,
         user=user,
         key_files=tuple(key for key in keys if key not in unreadable),
-        asks_agent=not has_key_path and ssh_config.get("identitiesonly") != "yes",
+        uses_all_agent_keys=not has_key_path and ssh_config.get("identitiesonly") != "yes",
         agent=_agent_socket(ssh_config.get("identityagent", "")),
         proxy=_proxy_command(ssh_config, tokens),
         known_hosts=KnownHosts(

@@ -7,14 +7,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.clients.ssh.agent import public_keys_in
+from homelab.clients.ssh.agent import list_agent_keys
 from homelab.clients.ssh.host_keys import SSH_PORT
 from homelab.clients.ssh.openssh import has_config
-from homelab.clients.ssh.options import SshSettings, host_options
+from homelab.clients.ssh.options import SshSettings, resolve_host_options
 
 _OPENSSH = "-----BEGIN OPENSSH PRIVATE KEY-----"
 _MAGIC = b"openssh-key-v1\0"
-PUBLIC = ".pub"
+PUBLIC_SUFFIX = ".pub"
 ANY_ADDRESS = "192.0.2.1"
 """An address reserved for documentation, which no machine has."""
 
@@ -34,7 +34,7 @@ class LoginKeys(NamedTuple):
     """
 
 
-def login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKeys:
+def find_login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKeys:
     """Return the keys for a machine, whose address is None if not yet known.
 
     Raises Unreachable like resolve_host_options.
@@ -44,18 +44,18 @@ def login_keys(user: str, address: str | None, key_path: Path | None) -> LoginKe
     except RuntimeError:
         home = Path("/")
     settings = SshSettings(user, key_path, None, home)
-    options = host_options(address or ANY_ADDRESS, SSH_PORT, settings)
-    private_files = [path for path in options.key_files if path.suffix != PUBLIC]  # the agent has the rest
-    in_files = [public_key_of(path) for path in private_files]
-    in_agent = public_keys_in(options.agent)
-    offered = in_agent if options.asks_agent else in_agent & public_keys_of(options.key_files)
-    needs_agent = len(private_files) < len(options.key_files) or (options.asks_agent and options.agent != "")
+    options = resolve_host_options(address or ANY_ADDRESS, SSH_PORT, settings)
+    private_files = [path for path in options.key_files if path.suffix != PUBLIC_SUFFIX]  # the agent has the rest
+    in_files = [read_public_key(path) for path in private_files]
+    in_agent = list_agent_keys(options.agent)
+    offered = in_agent if options.uses_all_agent_keys else in_agent & read_public_keys(options.key_files)
+    needs_agent = len(private_files) < len(options.key_files) or (options.uses_all_agent_keys and options.agent != "")
     may_depend_on_address = address is None and key_path is None and has_config(home)
     is_complete = None not in in_files and (bool(in_agent) or not needs_agent) and not may_depend_on_address
     return LoginKeys(frozenset(filter(None, in_files)) | offered, options.key_files, is_complete)
 
 
-def public_key_of(path: Path) -> str | None:
+def read_public_key(path: Path) -> str | None:
     """Return the public key of a key file in base64, or None if it cannot be read.
 
     The OpenSSH private key format contains the public key unencrypted, even if the key has a passphrase.
@@ -64,7 +64,7 @@ def public_key_of(path: Path) -> str | None:
 
     try:
         text = path.read_text(encoding="utf-8").strip()
-        if path.suffix == PUBLIC:
+        if path.suffix == PUBLIC_SUFFIX:
             return text.split()[1]
         if not text.startswith(_OPENSSH):
             return str(paramiko.PKey.from_path(path).get_base64())
@@ -88,9 +88,9 @@ def opens_without_passphrase(path: Path) -> bool:
     return True
 
 
-def public_keys_of(files: Iterable[Path]) -> frozenset[str | None]:
+def read_public_keys(files: Iterable[Path]) -> frozenset[str | None]:
     """Return the public keys of these files and of the .pub file next to each.
 
     The .pub file is needed for old-format private keys with a passphrase, which do not reveal their public key.
     """
-    return frozenset(public_key_of(file) for path in files for file in (path, Path(f"{path}{PUBLIC}")))
+    return frozenset(read_public_key(file) for path in files for file in (path, Path(f"{path}{PUBLIC_SUFFIX}")))

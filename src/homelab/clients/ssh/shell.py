@@ -14,17 +14,24 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from homelab.clients.ssh.connect import (
+    CHECK_SSHD_LOG,
     CONNECT_TIMEOUT_S,
     GUEST_KEYS,
     HANDSHAKE_TIMEOUT_S,
-    LOOK_AT_SSHD,
-    Machine,
+    SshTarget,
     log_in,
 )
-from homelab.clients.ssh.host_keys import ForwardingRefused, HostKey, KnownHosts, ShownKey, Trust, UnknownHostKey
-from homelab.clients.ssh.options import HostOptions, SshSettings, host_options
+from homelab.clients.ssh.host_keys import (
+    ForwardingRefused,
+    HostKey,
+    HostKeyVerifier,
+    KnownHosts,
+    PresentedKey,
+    UnknownHostKey,
+)
+from homelab.clients.ssh.options import HostOptions, SshSettings, resolve_host_options
 from homelab.errors import TimedOut, Undecided, Unreachable
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     import paramiko
@@ -36,7 +43,7 @@ if TYPE_CHECKING:
 class CheckedKey(NamedTuple):
     """The host key that a machine presents, and the result of verifying it."""
 
-    shown: ShownKey
+    shown: PresentedKey
     trouble: Unreachable | None
     """Why the key is not trusted, or None if it is."""
 
@@ -47,8 +54,8 @@ class _KeyCollector(NamedTuple):
     known_hosts: KnownHosts
     collected: list[CheckedKey]
 
-    def key_kinds(self, host: str, port: int) -> tuple[str, ...]:
-        return self.known_hosts.key_kinds(host, port)
+    def preferred_key_types(self, host: str, port: int) -> tuple[str, ...]:
+        return self.known_hosts.preferred_key_types(host, port)
 
     def check(self, host: str, port: int, key: HostKey) -> None:
         self.collected.append(
@@ -69,14 +76,14 @@ class _KeyCollector(NamedTuple):
 
 logger = logging.getLogger(__name__)
 
-SESSIONS_AT_ONCE = 8
+MAX_SESSIONS = 8
 """OpenSSH allows 10 sessions per connection by default (MaxSessions)."""
 CHUNK_BYTES = 1 << 18
 PROHIBITED = 1
 """SSH_OPEN_ADMINISTRATIVELY_PROHIBITED of RFC 4254: the server forbids port forwarding."""
 KILLED = range(129, 193)
 """Exit codes of commands that were killed by a signal: 128 plus its number."""
-IN_ENGLISH = "LANG=C.UTF-8 LC_MESSAGES=C"
+ENGLISH_LOCALE = "LANG=C.UTF-8 LC_MESSAGES=C"
 """Precedes every command, because some messages are recognized by their English wording. sudo preserves both.
 
 The Rust coreutils read only LANG, and sshd lets /etc/default/locale override a LANG that is sent with the session.
@@ -89,7 +96,7 @@ class Readable(Protocol):
     def read(self, size: int, /) -> bytes: ...
 
 
-class Result(NamedTuple):
+class CommandResult(NamedTuple):
     """The result of a command. `stdout` and `stderr` are decoded as UTF-8 with replacements; `raw_stdout` is not."""
 
     exit_code: int
@@ -103,14 +110,14 @@ class Result(NamedTuple):
         return self.exit_code in KILLED or (self.exit_code != 0 and not self.stderr.strip())
 
 
-def undecided(what: str, result: Result) -> Undecided:
+def outcome_unknown_error(what: str, result: CommandResult) -> Undecided:
     why = f"it ended with exit code {result.exit_code}: {result.stderr.strip() or 'no message'}"
     return Undecided(what, why, "check whether it was done before doing it again")
 
 
-Sink = Callable[[bytes], object]
+OutputSink = Callable[[bytes], object]
 """Receives output in chunks."""
-ConfirmKey = Callable[[ShownKey], bool]
+ConfirmKey = Callable[[PresentedKey], bool]
 """Prompts the user to decide whether to trust an unknown host key from now on."""
 
 
@@ -120,8 +127,8 @@ class Shell:
     def __init__(
         self,
         options: Callable[[], HostOptions],
-        machine: Machine,
-        trust: Trust | None = None,
+        machine: SshTarget,
+        trust: HostKeyVerifier | None = None,
         confirm_key: ConfirmKey = lambda _: False,
         jump: Shell | None = None,
     ) -> None:
@@ -135,16 +142,18 @@ class Shell:
         self._trust = trust
         self._confirm_key = confirm_key
         self._jump = jump
-        self._unknown_key: ShownKey | None = None
+        self._unknown_key: PresentedKey | None = None
         self._connection: tuple[paramiko.SSHClient, paramiko.Transport] | None = None
         self._lock = threading.Lock()
-        self._sessions = threading.BoundedSemaphore(SESSIONS_AT_ONCE)
+        self._sessions = threading.BoundedSemaphore(MAX_SESSIONS)
 
     @property
     def login(self) -> str:
         return self.machine.login
 
-    def run(self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30) -> Result:
+    def run(
+        self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30
+    ) -> CommandResult:
         """Run a program; arguments need no quoting. A non-zero exit code does not raise.
 
         Raises Unreachable if the program was certainly not started, Undecided if the connection was lost before its
@@ -155,8 +164,13 @@ class Shell:
         return result._replace(stdout=stdout.decode(errors="replace"), raw_stdout=bytes(stdout))
 
     def stream(
-        self, command: Sequence[str], on_stdout: Sink, *, stdin: bytes | Readable | None = None, timeout_s: float = 30
-    ) -> Result:
+        self,
+        command: Sequence[str],
+        on_stdout: OutputSink,
+        *,
+        stdin: bytes | Readable | None = None,
+        timeout_s: float = 30,
+    ) -> CommandResult:
         """Run a program like `run`, but pass standard output to `on_stdout` as it arrives instead of returning it."""
         line = shlex.join(command)
         logger.debug("%s: %s", self.where, line)
@@ -192,7 +206,7 @@ class Shell:
             raise Unreachable(what, f"no connection: {error.text}", "is the machine on?") from error
         except (paramiko.SSHException, EOFError, OSError) as error:
             why = str(error) or f"no answer within {CONNECT_TIMEOUT_S:.0f} s"
-            raise Unreachable(what, why, LOOK_AT_SSHD) from error
+            raise Unreachable(what, why, CHECK_SSHD_LOG) from error
 
     def check_forwarding(self) -> None:
         """Raise ForwardingRefused if sshd forbids forwarding, so that `tunnel` cannot work."""
@@ -225,7 +239,7 @@ class Shell:
             if is_reused and not isinstance(error, paramiko.ChannelException):
                 transport.close()
                 return self._open_session()
-            raise Unreachable(f"SSH to {self.where}", f"no session could be opened: {error}", LOOK_AT_SSHD) from error
+            raise Unreachable(f"SSH to {self.where}", f"no session could be opened: {error}", CHECK_SSHD_LOG) from error
 
     def _transport(self) -> tuple[paramiko.Transport, bool]:
         """Return the connection, opening it if necessary, and whether it already existed."""
@@ -284,12 +298,12 @@ def close(channel: paramiko.Channel) -> None:
 class Runner(Protocol):
     """A machine that runs commands, such as a Shell."""
 
-    def run(self, command: Sequence[str]) -> Result: ...
+    def run(self, command: Sequence[str]) -> CommandResult: ...
 
 
-def run_all(machine: Runner, commands: Sequence[Sequence[str]]) -> list[Result]:
+def run_all(machine: Runner, commands: Sequence[Sequence[str]]) -> list[CommandResult]:
     """Run independent commands in parallel, and return their results in the same order."""
-    with Workers(SESSIONS_AT_ONCE) as pool:
+    with ThreadPool(MAX_SESSIONS) as pool:
         return list(pool.map(machine.run, commands))
 
 
@@ -329,14 +343,14 @@ class _Input:
 class _Execution:
     """Runs one command on a channel."""
 
-    def __init__(self, channel: paramiko.Channel, where: str, deadline: float, on_stdout: Sink) -> None:
+    def __init__(self, channel: paramiko.Channel, where: str, deadline: float, on_stdout: OutputSink) -> None:
         self._channel = channel
         self._on_stdout = on_stdout
         self._where = where
         self._deadline = deadline
         self._stderr = bytearray()
 
-    def execute(self, line: str, stdin: bytes | Readable | None) -> Result:
+    def execute(self, line: str, stdin: bytes | Readable | None) -> CommandResult:
         import paramiko
 
         source = None if stdin is None else _Input(stdin)
@@ -361,7 +375,7 @@ class _Execution:
     def _start(self, line: str) -> None:
         """Start the command. paramiko would wait forever for the server to confirm it, so its event gets a deadline."""
         self._channel.event = _DeadlineEvent(self._deadline)
-        self._channel.exec_command(f"{IN_ENGLISH} {line}")
+        self._channel.exec_command(f"{ENGLISH_LOCALE} {line}")
 
     def _end_input(self) -> None:
         """Send end-of-file for standard input.
@@ -375,16 +389,16 @@ class _Execution:
             if message is not None:
                 channel.transport._send_user_message(message)
 
-    def _wait_for_exit(self) -> Result:
+    def _wait_for_exit(self) -> CommandResult:
         if not self._channel.status_event.wait(self._remaining_s()):
             raise TimeoutError
         code = self._channel.exit_status
         if code < 0:
             raise self._connection_lost_error("it ended without an exit code")
-        return Result(code, "", self._stderr.decode(errors="replace"))
+        return CommandResult(code, "", self._stderr.decode(errors="replace"))
 
     def _connection_lost_error(self, why: str) -> Undecided:
-        return Undecided(f"SSH to {self._where}", f"the connection ended before the command did: {why}", LOOK_AT_SSHD)
+        return Undecided(f"SSH to {self._where}", f"the connection ended before the command did: {why}", CHECK_SSHD_LOG)
 
     def _remaining_s(self) -> float:
         remaining_s = self._deadline - time.monotonic()
@@ -426,7 +440,7 @@ class _Execution:
 # --- all connections of a run -----------------------------------------------------------------------------------------
 
 
-class Shells:
+class SshPool:
     """All SSH connections of a run.
 
     Each Proxmox node and existing k3s server has one shared connection, while each call for a guest creates a new one.
@@ -436,25 +450,25 @@ class Shells:
     def __init__(self, settings: SshSettings, confirm_key: ConfirmKey = lambda _: False) -> None:
         self._settings = settings
         self._confirm_key = confirm_key
-        self._shells: dict[Machine, Shell] = {}
+        self._shells: dict[SshTarget, Shell] = {}
         self._guests: list[Shell] = []
         self._lock = threading.Lock()
 
     def node(self, host: str, port: int) -> Shell:
         """Return the connection to a Proxmox node, as SSH_USER. Its host key is verified by known_hosts."""
-        return self._shared_shell(Machine(host, port, self._settings.user, key_path=self._settings.key_path))
+        return self._shared_shell(SshTarget(host, port, self._settings.user, key_path=self._settings.key_path))
 
     def server(self, host: str, port: int, user: str) -> Shell:
         """Return the connection to an existing k3s server. Its host key is verified by known_hosts."""
-        return self._shared_shell(Machine(host, port, user, GUEST_KEYS, key_path=self._settings.key_path))
+        return self._shared_shell(SshTarget(host, port, user, GUEST_KEYS, key_path=self._settings.key_path))
 
-    def guest(self, host: str, port: int, user: str, trust: Trust, jump: Shell | None = None) -> Shell:
+    def guest(self, host: str, port: int, user: str, trust: HostKeyVerifier, jump: Shell | None = None) -> Shell:
         """Return a new connection to a managed VM, verified by `trust`.
 
         `jump` is its node, if only that can reach it.
         """
         jump_machine = jump.machine if jump else None
-        machine = Machine(host, port, user, GUEST_KEYS, jump_machine, self._settings.key_path)
+        machine = SshTarget(host, port, user, GUEST_KEYS, jump_machine, self._settings.key_path)
         guest = self._create_shell(machine, trust, jump)
         with self._lock:
             self._guests.append(guest)
@@ -468,19 +482,21 @@ class Shells:
         for shell in shells:
             shell.close()
 
-    def __enter__(self) -> Shells:
+    def __enter__(self) -> SshPool:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.close()
 
-    def _shared_shell(self, machine: Machine) -> Shell:
+    def _shared_shell(self, machine: SshTarget) -> Shell:
         with self._lock:
             if machine not in self._shells:
                 self._shells[machine] = self._create_shell(machine)
             return self._shells[machine]
 
-    def _create_shell(self, machine: Machine, trust: Trust | None = None, jump: Shell | None = None) -> Shell:
+    def _create_shell(
+        self, machine: SshTarget, trust: HostKeyVerifier | None = None, jump: Shell | None = None
+    ) -> Shell:
         settings = self._settings._replace(user=machine.user)
-        options = partial(host_options, machine.host, machine.port, settings)
+        options = partial(resolve_host_options, machine.host, machine.port, settings)
         return Shell(options, machine, trust, self._confirm_key, jump)

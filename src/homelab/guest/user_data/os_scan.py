@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from homelab.clients.ssh.files import Sudo
+from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Misunderstood, Refused
 from homelab.guest.files import read_file
@@ -63,7 +63,7 @@ def _options(root: str, image: KnownImage | None, preserved: Collection[str], no
 def _run_program(shell: Shell, name: str, *arguments: str) -> str:
     """Send a program to the VM's Python, so that it need not be installed, and return its output."""
     command = ["timeout", str(TIMEOUT_S), "python3", "-I", "-", *arguments]
-    result = Sudo(shell).run(command, stdin=read_file(name).encode(), timeout_s=TIMEOUT_S + 30)
+    result = SudoRunner(shell).run(command, stdin=read_file(name).encode(), timeout_s=TIMEOUT_S + 30)
     if result.exit_code:
         last_line = result.stderr.strip().rpartition("\n")[2][-300:]
         why = last_line or f"it was stopped or took more than {TIMEOUT_S} s (exit code {result.exit_code})"

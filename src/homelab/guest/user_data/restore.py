@@ -6,42 +6,42 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
 from homelab.guest.fstab import (
-    DATA,
     DATA_ID,
+    DATA_MOUNT,
     FSTAB,
-    LONGHORN,
-    folders_in,
-    host_paths_in,
+    LONGHORN_DIR,
+    list_data_directories,
+    list_host_paths,
     misplaced_host_paths,
     with_host_paths,
 )
 from homelab.guest.login import InstallPackage
-from homelab.guest.mounts import mounted_devices, restrict_fstab, warn_of_removed_mount, write_fstab
+from homelab.guest.mounts import read_mounts, restrict_fstab, warn_of_removed_mount, write_fstab
 from homelab.guest.paths import is_below
 from homelab.guest.user_data import os_scan
-from homelab.guest.user_data.mounts import checked, missing_lines, owners_lines, with_mounts
-from homelab.guest.user_data.save import COPY, SAVE_TIMEOUT_S, read_scan
+from homelab.guest.user_data.mounts import check_mounts, find_missing_entries, list_user_entries, with_mounts
+from homelab.guest.user_data.save import SAVE_TIMEOUT_S, USER_DATA_DIR, read_scan
 from homelab.model.os_changes import OsScan
-from homelab.planning.data_disk import FOLDERS
+from homelab.planning.data_disk import MOUNTED_DIRS
 from homelab.runtime import safe_json
-from homelab.state.vm_notes import stamp
+from homelab.state.vm_notes import format_time
 
 RESULT_FILE = "/var/lib/homelab/belongings.json"
 """Stores the result of the restore, because a later run may be the one that reports it."""
-KEPT_ARCHIVES = f"{DATA}/os-changes"
+KEPT_ARCHIVES = f"{DATA_MOUNT}/os-changes"
 MOUNT_TIMEOUT_S = 100
 """Longer than the 90 s that systemd waits for an unresponsive share."""
 UNREADABLE = "/home/"
 """In the list of omitted paths, this means that some files could not be copied."""
-ROOM_TO_SPARE = 2
+FREE_SPACE_FACTOR = 2
 """The OS disk needs this multiple of the copy's size as free space."""
 
 
-class Restored(NamedTuple):
+class RestoredUserData(NamedTuple):
     """What an OS has received from the previous one."""
 
     saved_at: float | None = None
@@ -72,26 +72,28 @@ class Restored(NamedTuple):
         return self.is_scan_final and self.scan is not None and not (self.scan.changes or self.left_out)
 
 
-def restore_belongings(shell: Shell, install: InstallPackage) -> None:
+def restore_user_data(shell: Shell, install: InstallPackage) -> None:
     """Restore what the data disk has from the previous OS. This can be repeated until the OS takes over the disk.
 
     What cannot be restored is only recorded. Raises HomelabError if the VM does not answer or its disk is full.
     """
-    root = Sudo(shell)
-    result = Restored()
-    saved_at = (get_text(shell, f"{COPY}/saved-at") or "").strip()
+    root = SudoRunner(shell)
+    result = RestoredUserData()
+    saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
     if saved_at.isdigit():
-        is_final = root.run(["cmp", "-s", f"{COPY}/final", DATA_ID]).exit_code == 0
-        result = _restore_home(shell, Restored(float(saved_at), is_final))  # first: it may have a share's credentials
+        is_final = root.run(["cmp", "-s", f"{USER_DATA_DIR}/final", DATA_ID]).exit_code == 0
+        result = _restore_home(
+            shell, RestoredUserData(float(saved_at), is_final)
+        )  # first: it may have a share's credentials
     result = _restore_mounts(shell, install, result)
     scan = read_scan(shell)
     result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
     put_short_files(root, {RESULT_FILE: json.dumps(_to_json(result))})
 
 
-def _keep_archive(root: Sudo, scan: OsScan) -> str:
+def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
     """Copy the scan's archive to where this OS will not overwrite it. Return its path, or "" if there is none."""
-    path = f"{KEPT_ARCHIVES}/{stamp(scan.scanned_at).replace(':', '')}.tar.gz"
+    path = f"{KEPT_ARCHIVES}/{format_time(scan.scanned_at).replace(':', '')}.tar.gz"
     commands = (["mkdir", "-p", KEPT_ARCHIVES], ["cp", "-p", ARCHIVE_FILE, path])
     return path if scan.archived_files and all(root.run(command).exit_code == 0 for command in commands) else ""
 
@@ -99,20 +101,20 @@ def _keep_archive(root: Sudo, scan: OsScan) -> str:
 # --- /home ------------------------------------------------------------------------------------------------------------
 
 
-def _restore_home(shell: Shell, result: Restored) -> Restored:
+def _restore_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     """Copy the files that this OS lacks. After `undo`, also copy newer files, and keep the replaced ones as backups."""
-    root = Sudo(shell)
-    saved = f"{COPY}/home"
-    suffix = f".homelab-{stamp(result.saved_at or 0).replace(':', '')}"
-    result = result._replace(left_out=tuple(root.run(["cat", f"{COPY}/left-out"]).stdout.splitlines()))
+    root = SudoRunner(shell)
+    saved = f"{USER_DATA_DIR}/home"
+    suffix = f".homelab-{format_time(result.saved_at or 0).replace(':', '')}"
+    result = result._replace(left_out=tuple(root.run(["cat", f"{USER_DATA_DIR}/left-out"]).stdout.splitlines()))
     if not _has_free_space(root, saved):
         return result._replace(left_out=("/home",))
     # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
     dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
-    differing = [path for path in dotfiles if root.run(["cmp", "-s", f"{COPY}{path}", path]).exit_code == 1]
+    differing = [path for path in dotfiles if root.run(["cmp", "-s", f"{USER_DATA_DIR}{path}", path]).exit_code == 1]
     commands = [
         ["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"],
-        *(["cp", "-p", f"{COPY}{path}", f"{path}{suffix}"] for path in differing),
+        *(["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing),
         [
             *("rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"),
             *(f"--exclude={path.removeprefix('/home')}" for path in differing),
@@ -126,14 +128,14 @@ def _restore_home(shell: Shell, result: Restored) -> Restored:
     return result._replace(came=("/home",) if has_files else (), beside=renamed)
 
 
-def _has_free_space(root: Sudo, saved: str) -> bool:
+def _has_free_space(root: SudoRunner, saved: str) -> bool:
     """Check whether /home has enough free space for the saved copy. Return False if the copy does not exist."""
     size = root.run(["du", "-sxB1", saved], timeout_s=SAVE_TIMEOUT_S).stdout.partition("\t")[0]
     free = root.run(["df", "-B1", "--output=avail", "/home"]).stdout.strip().rpartition("\n")[2].strip()
-    return size.isdigit() and free.isdigit() and int(size) * ROOM_TO_SPARE < int(free)
+    return size.isdigit() and free.isdigit() and int(size) * FREE_SPACE_FACTOR < int(free)
 
 
-def _find(root: Sudo, directory: str, *tests: str, last: str = "") -> list[str]:
+def _find(root: SudoRunner, directory: str, *tests: str, last: str = "") -> list[str]:
     result = root.run(["find", directory, "-xdev", *tests, "-print0", *filter(None, [last])], timeout_s=SAVE_TIMEOUT_S)
     return result.stdout.split("\0")[:-1]
 
@@ -141,35 +143,35 @@ def _find(root: Sudo, directory: str, *tests: str, last: str = "") -> list[str]:
 # --- mounts -----------------------------------------------------------------------------------------------------------
 
 
-def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> Restored:
-    root = Sudo(shell)
-    saved = get_text(shell, f"{COPY}/fstab") or ""
+def _restore_mounts(shell: Shell, install: InstallPackage, result: RestoredUserData) -> RestoredUserData:
+    root = SudoRunner(shell)
+    saved = get_text(shell, f"{USER_DATA_DIR}/fstab") or ""
     if saved:  # before any line with a password is written
-        restrict_fstab(shell, like=f"{COPY}/fstab")
+        restrict_fstab(shell, like=f"{USER_DATA_DIR}/fstab")
     for path in misplaced_host_paths(saved):
         warn_of_removed_mount(shell, path)
-    if host_paths := host_paths_in(saved):  # they are mounted together with the directories of k3s
+    if host_paths := list_host_paths(saved):  # they are mounted together with the directories of k3s
         write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
         result = result._replace(came=(*host_paths, *result.came))
-    saved_mount_points = {line.place for line in owners_lines(saved)}
+    saved_mount_points = {line.place for line in list_user_entries(saved)}
     if not saved_mount_points:
         return result
-    rows = (row.split() for row in root.run(["cat", f"{COPY}/uuids"]).stdout.splitlines())
+    rows = (row.split() for row in root.run(["cat", f"{USER_DATA_DIR}/uuids"]).stdout.splitlines())
     fstab = get_text(shell, FSTAB) or ""
-    lines = missing_lines(saved, fstab, {row[0]: row[1] for row in rows if len(row) == 2})
-    mounts = list(checked(root, lines, install))
+    lines = find_missing_entries(saved, fstab, {row[0]: row[1] for row in rows if len(row) == 2})
+    mounts = list(check_mounts(root, lines, install))
     if mounts:
         fstab = with_mounts(fstab, mounts)
         write_fstab(shell, fstab)
-    devices = mounted_devices(shell)
-    if LONGHORN not in folders_in(fstab) and devices.get(LONGHORN) == devices.get(DATA):
-        root.run(["umount", LONGHORN])  # an OS from before the rebuild mounted it at boot
-    automatic = (line for line in owners_lines(fstab) if line.kind != "swap" and not line.has("noauto"))
+    devices = read_mounts(shell)
+    if LONGHORN_DIR not in list_data_directories(fstab) and devices.get(LONGHORN_DIR) == devices.get(DATA_MOUNT):
+        root.run(["umount", LONGHORN_DIR])  # an OS from before the rebuild mounted it at boot
+    automatic = (line for line in list_user_entries(fstab) if line.kind != "swap" and not line.has("noauto"))
     mount_points = [line.place for line in automatic if line.place in saved_mount_points]
     root.run(["systemctl", "daemon-reload"], timeout_s=MOUNT_TIMEOUT_S)
     if mount_points:
         root.run(["timeout", str(MOUNT_TIMEOUT_S), "systemctl", "start", *mount_points], timeout_s=MOUNT_TIMEOUT_S + 30)
-    devices = mounted_devices(shell)
+    devices = read_mounts(shell)
     disabled = {mount.line.place: f"{mount.obstacle}, so its line is a comment" for mount in mounts if mount.obstacle}
     failed = {path: "the mount has failed" for path in mount_points if path not in devices}
     mounted = tuple(path for path in mount_points if path in devices)
@@ -179,7 +181,7 @@ def _restore_mounts(shell: Shell, install: InstallPackage, result: Restored) -> 
 # --- the report -------------------------------------------------------------------------------------------------------
 
 
-def restored_in(shell: Shell) -> Restored:
+def read_restore_result(shell: Shell) -> RestoredUserData:
     """Read the result of the restore. Raises HomelabError.
 
     It is empty if the OS has no data disk, if it is the first OS to use that disk, or if the file is damaged.
@@ -187,10 +189,10 @@ def restored_in(shell: Shell) -> Restored:
     try:
         return _from_json(safe_json.read(get_text(shell, RESULT_FILE) or ""))
     except (ValueError, TypeError, KeyError):
-        return Restored()
+        return RestoredUserData()
 
 
-def _to_json(result: Restored) -> dict[str, object]:
+def _to_json(result: RestoredUserData) -> dict[str, object]:
     return {
         "saved_at": result.saved_at,
         "is_final": result.is_final,
@@ -203,8 +205,8 @@ def _to_json(result: Restored) -> dict[str, object]:
     }
 
 
-def _from_json(document: Any) -> Restored:
-    return Restored(
+def _from_json(document: Any) -> RestoredUserData:
+    return RestoredUserData(
         saved_at=document["saved_at"],
         is_final=bool(document["is_final"]),
         came=tuple(document["came"]),
@@ -216,14 +218,14 @@ def _from_json(document: Any) -> Restored:
     )
 
 
-def missing_mounts(shell: Shell, directories: Collection[str]) -> dict[str, str]:
+def find_missing_mounts(shell: Shell, directories: Collection[str]) -> dict[str, str]:
     """Return the reason for each mount that was not restored and overlaps one of these directories."""
 
     def is_needed(path: str) -> bool:
         return is_below(path, directories) or any(is_below(directory, [path]) for directory in directories)
 
-    on_data_disk = set(FOLDERS) - {LONGHORN}
-    not_mounted = restored_in(shell).not_mounted
+    on_data_disk = set(MOUNTED_DIRS) - {LONGHORN_DIR}
+    not_mounted = read_restore_result(shell).not_mounted
     needed = [path for path in not_mounted if path not in on_data_disk and is_needed(path)]
-    devices = mounted_devices(shell) if needed else {}  # the user may have mounted it since
-    return {path: not_mounted[path] for path in needed if devices.get(path) in (None, devices.get(DATA))}
+    devices = read_mounts(shell) if needed else {}  # the user may have mounted it since
+    return {path: not_mounted[path] for path in needed if devices.get(path) in (None, devices.get(DATA_MOUNT))}

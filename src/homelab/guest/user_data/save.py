@@ -5,17 +5,17 @@ The VM runs the job on its own, every hour and at shutdown, because homelab cann
 
 from __future__ import annotations
 
-from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Refused
 from homelab.guest.files import read_file
 from homelab.guest.files.scan_os_disk import IMAGE_TIME_FILE, RESULT_FILE
-from homelab.guest.fstab import DATA
+from homelab.guest.fstab import DATA_MOUNT
 from homelab.guest.user_data import os_scan, system_files
 from homelab.model import KnownImage
 from homelab.model.os_changes import OsScan
 
-COPY = f"{DATA}/belongings"
+USER_DATA_DIR = f"{DATA_MOUNT}/belongings"
 RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=.ssh/authorized_keys*", "--from0")
 SCRIPT_FILE = "/var/lib/homelab/save-belongings.sh"
 SAVE = ("flock", "/run/homelab-belongings.lock", "sh", SCRIPT_FILE)
@@ -37,7 +37,7 @@ def save(shell: Shell, image: KnownImage | None = None) -> None:
 
     `image` is the one that the OS was made from. Its date matters only to an OS that has no provisioning marker.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     files = {path: read_file(name) for path, name in SOURCES.items()} | system_files.SCRIPTS
     if image and image.published_at:
         files[IMAGE_TIME_FILE] = f"{image.published_at:.0f}\n"

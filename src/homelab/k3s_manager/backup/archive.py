@@ -49,15 +49,15 @@ SNAPSHOT = "etcd.snapshot"
 STATE_DB = "state.db"
 SETUP_SCRIPTS = "setup-scripts"
 UNIT = re.compile(r"servers/([^/]+)/unit")
-LARGEST_DATABASE_BYTES = 8 * GIB
+MAX_DATABASE_BYTES = 8 * GIB
 """The maximum size of an etcd database."""
-LARGEST_REST_BYTES = 64 * MIB
+MAX_OTHER_BYTES = 64 * MIB
 """The limit for all other members combined, which are held in memory."""
-MOST_MEMBERS = 2000
+MAX_MEMBERS = 2000
 GZIP = b"\x1f\x8b"
 SQLITE = b"SQLite format 3\x00"
 HASH_BYTES = 32
-OLDER_ONE = "copy it again from where it came, or take an older backup"
+DAMAGED_BACKUP_CURE = "copy it again from where it came, or take an older backup"
 
 
 class BadBackup(CannotBegin):
@@ -88,7 +88,7 @@ def write(path: Path, backup: Backup, database: IO[bytes]) -> None:
     parts = {MANIFEST: (_json({"format": FORMAT, **manifest_to_json(manifest), "sha256": hashes}), 0o600), **parts}
     part = path.with_name(f"{path.name}.part")
     with (
-        private_files.replacing(path, part, check=read) as out,
+        private_files.open_atomically(path, part, check=read) as out,
         tarfile.open(None, "w:gz", out, compresslevel=6) as tar,
     ):
         for name, (content, mode) in parts.items():
@@ -120,10 +120,10 @@ def read(path: Path) -> Backup:
     scans: dict[str, _Scan] = {}
     files: dict[str, CopiedFile] = {}
     with _open_members(path) as members:
-        remaining_bytes = LARGEST_REST_BYTES
+        remaining_bytes = MAX_OTHER_BYTES
         for entry, content in members:
             is_database = entry.name in (SNAPSHOT, STATE_DB)
-            if entry.size > (LARGEST_DATABASE_BYTES if is_database else remaining_bytes):
+            if entry.size > (MAX_DATABASE_BYTES if is_database else remaining_bytes):
                 raise _not_a_backup_error(path, f"{entry.name!r} in it is larger than a backup may have it")
             if not is_database:
                 remaining_bytes -= entry.size
@@ -157,8 +157,8 @@ def _open_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, IO[byt
 
     def members(tar: tarfile.TarFile, unpacked: gzip.GzipFile) -> Iterator[tuple[tarfile.TarInfo, IO[bytes]]]:
         for count, entry in enumerate(tar):
-            if count == MOST_MEMBERS:
-                raise _not_a_backup_error(path, f"it has more than {MOST_MEMBERS} members")
+            if count == MAX_MEMBERS:
+                raise _not_a_backup_error(path, f"it has more than {MAX_MEMBERS} members")
             if entry.isfile() and (content := tar.extractfile(entry)):
                 entry.name = entry.name.removeprefix("./")
                 yield entry, content
@@ -172,7 +172,7 @@ def _open_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, IO[byt
             with gzip.GzipFile(fileobj=_rewound(file)) as unpacked, tarfile.open(None, "r|", unpacked) as tar:
                 yield members(tar, unpacked)
     except EOFError as error:
-        raise BadBackup(f"{path} is cut off", "its end is missing", OLDER_ONE) from error
+        raise BadBackup(f"{path} is cut off", "its end is missing", DAMAGED_BACKUP_CURE) from error
     except (gzip.BadGzipFile, zlib.error, tarfile.TarError) as error:
         raise _damaged_error(path, f"it cannot be unpacked ({error})") from error
     except OSError as error:
@@ -225,7 +225,7 @@ def _parse_server_files(name: str, files: Mapping[str, CopiedFile]) -> ServerFil
 
 
 def _damaged_error(path: Path, why: str) -> BadBackup:
-    return BadBackup(f"{path} is damaged", why, OLDER_ONE)
+    return BadBackup(f"{path} is damaged", why, DAMAGED_BACKUP_CURE)
 
 
 def _not_a_backup_error(path: Path, why: str) -> BadBackup:

@@ -7,22 +7,22 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from homelab.clients.ssh.files import Sudo
+from homelab.clients.ssh.files import SudoRunner
 from homelab.clients.ssh.shell import Shell
 from homelab.config.setup_scripts import UnusableScript, read_script
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
-from homelab.guest.login import Guests
-from homelab.guest.path_inspection import Finding, inspect_paths
+from homelab.guest.login import GuestAccess
+from homelab.guest.path_inspection import PathKind, inspect_paths
 from homelab.k3s_manager.backup import archive, directory, retention
-from homelab.k3s_manager.backup.manifest import Backup, Manifest, Member, ServerFiles, Vm, Volume
-from homelab.k3s_manager.backup.volumes import volumes_in
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm, ServerFiles, VolumeRecord
+from homelab.k3s_manager.backup.volumes import list_volumes
 from homelab.k3s_manager.cluster import ca, datastore, k3s_config
-from homelab.k3s_manager.cluster.node_login import log_in_to_member
+from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.shared_config import read_setup
+from homelab.k3s_manager.cluster.shared_config import read_server_files
 from homelab.k3s_manager.cluster.tokens import read_tokens
-from homelab.k3s_manager.cluster.versions import etcd_in
+from homelab.k3s_manager.cluster.versions import etcd_version_of
 from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS
 from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
 from homelab.model.settings import Secret
@@ -30,7 +30,7 @@ from homelab.model.settings import Secret
 MEASURE_TIMEOUT_S = 60
 
 
-class Taking:
+class BackupWriter:
     """Creates one backup of the cluster in `facts`. `gaps` lists what could not be read and is therefore missing."""
 
     def __init__(self, context: Context, facts: Facts, cluster: KnownCluster) -> None:
@@ -39,7 +39,7 @@ class Taking:
         self._cluster = cluster
         self._series = retention.series_of(context, cluster)
         self._vms = {node.vm.config.uuid: node for node in facts.nodes if node.vm and node.vm.config.uuid}
-        self._guests = Guests(context)
+        self._guests = GuestAccess(context)
         self._shells: dict[str, Shell] = {}
         self.gaps: list[str] = []
 
@@ -61,12 +61,12 @@ class Taking:
             made_at=int(self._context.clock.now()),
             taken_on=node.name,
             k3s_release=node.version,
-            etcd_version=".".join(map(str, etcd_in(node.version))) if node.is_etcd else "",
+            etcd_version=".".join(map(str, etcd_version_of(node.version))) if node.is_etcd else "",
             authorities=self._cluster.authorities,
             cluster_uid=self._cluster.uid,
             members=self._describe_members(),
             volumes=self._with_disk_usage(
-                volumes_in(
+                list_volumes(
                     server.objects("pv"),
                     server.objects("pods", "-A"),
                     self._facts.k3s.nodes,
@@ -84,8 +84,11 @@ class Taking:
 
     def prune(self, made_at: float) -> list[Path]:
         """Delete the backups that expire now that there is a new one, and return them. Failures are only warnings."""
-        files = {*self._series.files(), retention.Kept(made_at, self._series.path_at(made_at))}  # a dry run has no file
-        expired = [file.path for file in retention.expired(list(files), made_at)]
+        files = {
+            *self._series.files(),
+            retention.BackupFile(made_at, self._series.path_at(made_at)),
+        }  # a dry run has no file
+        expired = [file.path for file in retention.find_expired(list(files), made_at)]
         if self._context.is_dry_run:
             return expired
         for path in list(expired):
@@ -96,17 +99,17 @@ class Taking:
                 self._context.report.warn(f"the old backup {path} cannot be deleted: {error.strerror}")
         return expired
 
-    def _write(self, path: Path, backup: Backup, shell: Shell, settings: k3s_config.Settings) -> None:
+    def _write(self, path: Path, backup: Backup, shell: Shell, settings: k3s_config.K3sSettings) -> None:
         self._context.report.progress(f"{backup.manifest.taken_on}: saving the cluster's database")
         try:
             with tempfile.TemporaryFile(dir=self._context.folder) as database:  # /tmp may be in memory
                 if backup.manifest.has_etcd:
-                    datastore.fetch_etcd(shell, settings, database.write, datastore.TEMPORARY)
+                    datastore.fetch_etcd(shell, settings, database.write, datastore.TEMPORARY_PREFIX)
                 else:
                     datastore.fetch_sqlite(shell, settings, database.write)
                 archive.write(path, backup, database)
         except OSError as error:
-            raise directory.unusable(path.parent, error) from error
+            raise directory.unusable_error(path.parent, error) from error
         except archive.BadBackup as error:
             cure = f"run again; if it stays so, check the disks that have {path.parent} and the data of k3s"
             raise NodeFailed("the new backup failed its check, and is not kept", error.why, cure) from error
@@ -128,7 +131,7 @@ class Taking:
             raise NodeFailed(f"{node.name} is not Ready", cure=f"see why: kubectl describe node {node.name}")
         if node.name not in self._shells:
             managed = self._vms.get(node.system_uuid)
-            self._shells[node.name] = log_in_to_member(self._context, self._guests.connect, node, managed)
+            self._shells[node.name] = log_in_to_node(self._context, self._guests.connect, node, managed)
         return self._shells[node.name]
 
     def _read_servers(self) -> list[tuple[K3sNode, Shell, ServerFiles]]:
@@ -144,7 +147,7 @@ class Taking:
                 shell = self._log_in(node)
                 server = K3sServer(shell, shell.machine.host)
                 unit = server.unit()
-                files, missing = read_setup(server, unit)
+                files, missing = read_server_files(server, unit)
             except Interrupted:
                 raise
             except HomelabError as error:
@@ -157,21 +160,21 @@ class Taking:
             raise errors[0] if errors else NodeFailed("no Node of the cluster is a server", cure="kubectl get nodes")
         return results
 
-    def _read_token(self, server: K3sServer, settings: k3s_config.Settings) -> Secret:
+    def _read_token(self, server: K3sServer, settings: k3s_config.K3sSettings) -> Secret:
         """Read the server token. Raise HomelabError unless both the server and the token belong to this cluster."""
         pem = server.authority_pem()
         if not self._cluster.is_same_as(KnownCluster(ca.cluster_ids(pem))):
             cure = "compare its address with those in: kubectl get nodes -o wide"
             raise NodeFailed(f"{server.where} is not saved", "it shows the CA of another cluster", cure)
-        return read_tokens(server, pem, self._context.report.hide, k3s_config.data_folder(settings)).server
+        return read_tokens(server, pem, self._context.report.hide, k3s_config.data_dir_of(settings)).server
 
     # --- members and volumes ---------------------------------------------------------------------------------
 
-    def _describe_members(self) -> tuple[Member, ...]:
+    def _describe_members(self) -> tuple[SavedNode, ...]:
         vms = self._vms_from_last_backup() | {uuid: _describe_vm(node) for uuid, node in self._vms.items()}
         unseen = {node.config.vm_name.lower() for node in self._unobserved_nodes()}
         members = tuple(
-            Member(
+            SavedNode(
                 node.name, node.is_server or node.is_etcd, node.addresses, node.system_uuid, vms.get(node.system_uuid)
             )
             for node in self._facts.k3s.nodes
@@ -183,7 +186,7 @@ class Taking:
     def _unobserved_nodes(self) -> list[NodeFacts]:
         return [node for node in self._facts.nodes if node.vm is None and node.verdict is not Verdict.ABSENT]
 
-    def _vms_from_last_backup(self) -> dict[str, Vm]:
+    def _vms_from_last_backup(self) -> dict[str, SavedVm]:
         """Return the VMs on Proxmox nodes that are down, as recorded in the last backup, by system UUID."""
         numbers = {node.config.number for node in self._unobserved_nodes()}
         with suppress(HomelabError):
@@ -194,14 +197,14 @@ class Taking:
                 }
         return {}
 
-    def _inspect(self, node: K3sNode, paths: Collection[str]) -> dict[str, Finding]:
+    def _inspect(self, node: K3sNode, paths: Collection[str]) -> dict[str, PathKind]:
         """Examine host paths in one of our VMs. Return nothing if that fails, so that all of them are listed."""
         if node.system_uuid in self._vms:
             with suppress(HomelabError):
                 return inspect_paths(self._log_in(node), paths)
         return {}
 
-    def _with_disk_usage(self, volumes: Sequence[Volume]) -> tuple[Volume, ...]:
+    def _with_disk_usage(self, volumes: Sequence[VolumeRecord]) -> tuple[VolumeRecord, ...]:
         """Add the disk usage of volumes in managed VMs. Unattended runs show no sizes, so they skip the disk scan."""
         used: dict[tuple[str, str], int] = {}
         nodes = () if self._context.config.request.is_unattended else self._facts.k3s.nodes
@@ -211,13 +214,15 @@ class Taking:
             )
             if paths and node.system_uuid in self._vms:
                 with suppress(HomelabError):
-                    output = Sudo(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
+                    output = (
+                        SudoRunner(self._log_in(node)).run(["du", "-sxB1", *paths], timeout_s=MEASURE_TIMEOUT_S).stdout
+                    )
                     rows = (line.partition("\t") for line in output.splitlines())
                     used |= {(node.name, path): int(size) for size, _, path in rows if size.isdecimal()}
         return tuple(volume._replace(used_bytes=used.get((volume.node, volume.path))) for volume in volumes)
 
 
-def _describe_vm(node: NodeFacts) -> Vm:
+def _describe_vm(node: NodeFacts) -> SavedVm:
     vm = node.found
     values = {key: text for key, text in vm.config.values.items() if key != "cipassword"}
-    return Vm(node.config.number, vm.node, vm.vmid, values, vm.pool)
+    return SavedVm(node.config.number, vm.node, vm.vmid, values, vm.pool)

@@ -7,22 +7,22 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from homelab.config.files import as_typed, home
+from homelab.config.files import format_for_shell, home
 from homelab.errors import HomelabError
 from homelab.model.settings import Config
 from homelab.runtime import private_files
 from homelab.runtime.clock import start_thread
 
-ANSWER_TIMEOUT_S = 60
+LIST_TIMEOUT_S = 60
 """Enough for the disks of a NAS to spin up."""
 FSTAB = Path("/etc/fstab")
 MOUNTS = Path("/proc/mounts")
-OF_A_NODE = Path("/etc/pve/local")
+PVE_LOCAL_LINK = Path("/etc/pve/local")
 """On a Proxmox node, a symlink to the directory that is named after the node."""
-ON_ANOTHER_MACHINE = re.compile(r"nfs4?|cifs|smb3|autofs|fuse\.(rclone|sshfs|s3fs)")
+NETWORK_FILESYSTEM = re.compile(r"nfs4?|cifs|smb3|autofs|fuse\.(rclone|sshfs|s3fs)")
 
 
-def of(config: Config) -> Path:
+def locate(config: Config) -> Path:
     """Return BACKUP_DIR, or $XDG_DATA_HOME/homelab/backups. The state directory is avoided: `destroy` deletes it."""
     if config.backup.folder:
         return config.backup.folder
@@ -32,7 +32,7 @@ def of(config: Config) -> Path:
     return data_home / "homelab/backups"
 
 
-def listed(backup_dir: Path) -> list[Path]:
+def list_entries(backup_dir: Path) -> list[Path]:
     """List the directory, which counts as empty if it does not exist. Raises HomelabError.
 
     The listing has a timeout, because NFS waits forever for a server that is down, and a hung run would lock out all
@@ -49,12 +49,12 @@ def listed(backup_dir: Path) -> list[Path]:
         except OSError as error:
             errors.append(error)
 
-    if not start_thread(read_entries, "backups").wait(ANSWER_TIMEOUT_S):
-        why = f"no answer within {ANSWER_TIMEOUT_S} s"
+    if not start_thread(read_entries, "backups").wait(LIST_TIMEOUT_S):
+        why = f"no answer within {LIST_TIMEOUT_S} s"
         cure = "start the machine that has this share"
         raise HomelabError(f"the folder for backups, {backup_dir}, cannot be used", why, cure)
     if errors:
-        raise unusable(backup_dir, errors[0])
+        raise unusable_error(backup_dir, errors[0])
     return entries
 
 
@@ -63,25 +63,27 @@ def prepare(config: Config, *, is_dry_run: bool) -> None:
 
     BACKUP_DIR is never created: under the mount point of an unmounted share, backups would fill the local disk.
     """
-    backup_dir = of(config)
-    listed(backup_dir)  # before anything that could hang
+    backup_dir = locate(config)
+    list_entries(backup_dir)  # before anything that could hang
     try:
         if config.backup.folder is None:
             if not is_dry_run:
-                private_files.make_folder(backup_dir)
+                private_files.create_directory(backup_dir)
         elif unmounted := [
             mount_point for mount_point in _mounts_above(backup_dir, FSTAB) if not os.path.ismount(mount_point)
         ]:
             why = f"{unmounted[0]} is not mounted"
-            raise HomelabError(f"BACKUP_DIR {backup_dir} is not there", why, f"sudo mount {as_typed(unmounted[0])}")
+            raise HomelabError(
+                f"BACKUP_DIR {backup_dir} is not there", why, f"sudo mount {format_for_shell(unmounted[0])}"
+            )
         elif not backup_dir.is_dir():
-            cure = f"mount the share or disk that has it; the first time: mkdir -p {as_typed(backup_dir)}"
+            cure = f"mount the share or disk that has it; the first time: mkdir -p {format_for_shell(backup_dir)}"
             raise HomelabError(f"BACKUP_DIR {backup_dir} is not there", "no such folder", cure)
     except OSError as error:
-        raise unusable(backup_dir, error) from error
+        raise unusable_error(backup_dir, error) from error
 
 
-def unusable(backup_dir: Path, error: OSError) -> HomelabError:
+def unusable_error(backup_dir: Path, error: OSError) -> HomelabError:
     cure = "make room there, or make it yours; or set BACKUP_DIR to another folder"
     return HomelabError(f"the folder for backups, {backup_dir}, cannot be used", error.strerror or str(error), cure)
 
@@ -89,13 +91,13 @@ def unusable(backup_dir: Path, error: OSError) -> HomelabError:
 def is_local(backup_dir: Path) -> bool:
     """Check whether the directory is on a local disk rather than a network share."""
     mounts = _mounts_above(backup_dir, MOUNTS)
-    return not (mounts and ON_ANOTHER_MACHINE.fullmatch(mounts[max(mounts)]))
+    return not (mounts and NETWORK_FILESYSTEM.fullmatch(mounts[max(mounts)]))
 
 
-def own_node() -> str:
+def local_proxmox_node() -> str:
     """Return this machine's name if it is a Proxmox node, otherwise ""."""
     with suppress(OSError):
-        return OF_A_NODE.readlink().name
+        return PVE_LOCAL_LINK.readlink().name
     return ""
 
 

@@ -7,16 +7,22 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from homelab.k3s_manager.cluster import k3s_config
-from homelab.k3s_manager.cluster.shared_config import MANIFESTS, PRIVATE, SKIP, CopiedFile, paths_named_by
+from homelab.k3s_manager.cluster.shared_config import (
+    MANIFESTS_DIR,
+    PRIVATE_MODE,
+    SKIP_SUFFIX,
+    CopiedFile,
+    find_referenced_paths,
+)
 from homelab.model import VmConfig
 from homelab.model.settings import Secret
 
-OF_POD = "hostPath of a pod"
+POD_HOST_PATH = "hostPath of a pod"
 
 Value = TypeVar("Value")
 
 
-class Vm(NamedTuple):
+class SavedVm(NamedTuple):
     """A managed VM."""
 
     number: int
@@ -34,18 +40,18 @@ class Vm(NamedTuple):
         return VmConfig(self.values)
 
 
-class Member(NamedTuple):
+class SavedNode(NamedTuple):
     """A Node of the cluster."""
 
     name: str
     is_server: bool
     addresses: tuple[str, ...]
     system_uuid: str
-    vm: Vm | None = None
+    vm: SavedVm | None = None
     """None if the machine is not a managed VM."""
 
 
-class Volume(NamedTuple):
+class VolumeRecord(NamedTuple):
     """A PersistentVolume or a pod's host path. Its data is not in the backup.
 
     `claim`, `node` and `path` are empty if they do not apply.
@@ -67,7 +73,7 @@ class Volume(NamedTuple):
 
     @property
     def title(self) -> str:
-        return f"{self.claim} ({self.path})" if self.kind == OF_POD else self.claim or self.name
+        return f"{self.claim} ({self.path})" if self.kind == POD_HOST_PATH else self.claim or self.name
 
 
 class Manifest(NamedTuple):
@@ -85,8 +91,8 @@ class Manifest(NamedTuple):
     """The CA hashes, as in KnownCluster."""
     cluster_uid: str
     """The UID, as in KnownCluster."""
-    members: tuple[Member, ...]
-    volumes: tuple[Volume, ...]
+    members: tuple[SavedNode, ...]
+    volumes: tuple[VolumeRecord, ...]
 
     @property
     def has_etcd(self) -> bool:
@@ -107,30 +113,34 @@ class ServerFiles(NamedTuple):
         matches = (file for file in self.files if file.path == posixpath.normpath(path))
         return next((file.content.decode(errors="replace") for file in matches), None)
 
-    def names_in(self, directory: str) -> list[str]:
+    def list_directory(self, directory: str) -> list[str]:
         directory = posixpath.normpath(directory)
         return [posixpath.basename(file.path) for file in self.files if posixpath.dirname(file.path) == directory]
 
-    def settings(self) -> k3s_config.Settings:
+    def settings(self) -> k3s_config.K3sSettings:
         """Return the settings that K3sServer.settings returned on that server. Raises Misunderstood."""
-        return k3s_config.read_settings(self.unit.reveal(), self.text, self.names_in, self.name)
+        return k3s_config.read_settings(self.unit.reveal(), self.text, self.list_directory, self.name)
 
-    def to_write(self, data_folder: str) -> tuple[CopiedFile, ...]:
+    def files_to_restore(self, data_folder: str) -> tuple[CopiedFile, ...]:
         """Return the referenced files and `.skip` files to restore on a server with this data directory.
 
         The files that the settings come from are left out, because they say which server this one joined. Raises
         Misunderstood.
         """
-        referenced = paths_named_by(self.settings(), self.text) - self._config_file_paths()
-        skips = (f"{data_folder}/{MANIFESTS}/{posixpath.basename(path)}" for path in self._skip_file_paths())
+        referenced = find_referenced_paths(self.settings(), self.text) - self._config_file_paths()
+        skips = (f"{data_folder}/{MANIFESTS_DIR}/{posixpath.basename(path)}" for path in self._skip_file_paths())
         return (
             *(file for file in self.files if file.path in referenced),
-            *(CopiedFile(path, PRIVATE, b"") for path in skips),
+            *(CopiedFile(path, PRIVATE_MODE, b"") for path in skips),
         )
 
     def unnamed(self) -> list[str]:
         """Return the paths of files that `backup` would not have included. Raises Misunderstood."""
-        known = {*paths_named_by(self.settings(), self.text), *self._config_file_paths(), *self._skip_file_paths()}
+        known = {
+            *find_referenced_paths(self.settings(), self.text),
+            *self._config_file_paths(),
+            *self._skip_file_paths(),
+        }
         return [file.path for file in self.files if file.path not in known]
 
     def _config_file_paths(self) -> set[str]:
@@ -140,12 +150,12 @@ class ServerFiles(NamedTuple):
             paths.add(posixpath.normpath(path))
             return self.text(path)
 
-        k3s_config.read_settings(self.unit.reveal(), text, self.names_in, self.name)
+        k3s_config.read_settings(self.unit.reveal(), text, self.list_directory, self.name)
         return paths
 
     def _skip_file_paths(self) -> list[str]:
-        manifests_dir = posixpath.normpath(f"{k3s_config.data_folder(self.settings())}/{MANIFESTS}")
-        return [f"{manifests_dir}/{name}" for name in self.names_in(manifests_dir) if name.endswith(SKIP)]
+        manifests_dir = posixpath.normpath(f"{k3s_config.data_dir_of(self.settings())}/{MANIFESTS_DIR}")
+        return [f"{manifests_dir}/{name}" for name in self.list_directory(manifests_dir) if name.endswith(SKIP_SUFFIX)]
 
 
 class Backup(NamedTuple):
@@ -191,7 +201,7 @@ def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
     )
 
 
-def _member_to_json(member: Member) -> dict[str, object]:
+def _member_to_json(member: SavedNode) -> dict[str, object]:
     return {
         "name": member.name,
         "is_server": member.is_server,
@@ -201,8 +211,8 @@ def _member_to_json(member: Member) -> dict[str, object]:
     }
 
 
-def _member_from_json(document: Mapping[str, Any]) -> Member:
-    return Member(
+def _member_from_json(document: Mapping[str, Any]) -> SavedNode:
+    return SavedNode(
         name=_value(document, "name", str),
         is_server=_value(document, "is_server", bool),
         addresses=_items(document, "addresses", str),
@@ -211,12 +221,12 @@ def _member_from_json(document: Mapping[str, Any]) -> Member:
     )
 
 
-def _vm_to_json(vm: Vm) -> dict[str, object]:
+def _vm_to_json(vm: SavedVm) -> dict[str, object]:
     return {"number": vm.number, "node": vm.node, "vmid": vm.vmid, "values": dict(vm.values), "pool": vm.pool}
 
 
-def _vm_from_json(document: Mapping[str, Any]) -> Vm:
-    return Vm(
+def _vm_from_json(document: Mapping[str, Any]) -> SavedVm:
+    return SavedVm(
         number=_value(document, "number", int),
         node=_value(document, "node", str),
         vmid=_value(document, "vmid", int),
@@ -225,7 +235,7 @@ def _vm_from_json(document: Mapping[str, Any]) -> Vm:
     )
 
 
-def volume_to_json(volume: Volume) -> dict[str, object]:
+def volume_to_json(volume: VolumeRecord) -> dict[str, object]:
     """Return the volume as both manifest.json and `backup --json` list it."""
     return {
         "name": volume.name,
@@ -239,8 +249,8 @@ def volume_to_json(volume: Volume) -> dict[str, object]:
     }
 
 
-def _volume_from_json(document: Mapping[str, Any]) -> Volume:
-    return Volume(
+def _volume_from_json(document: Mapping[str, Any]) -> VolumeRecord:
+    return VolumeRecord(
         name=_value(document, "name", str),
         claim=_value(document, "claim", str),
         kind=_value(document, "kind", str),

@@ -8,17 +8,17 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from homelab.clients.ssh.files import PRIVATE, Sudo, Target, put_file, put_private_file
+from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_file, put_private_file
 from homelab.clients.ssh.shell import Readable, Shell
 from homelab.errors import Misunderstood, NodeFailed
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster import k3s_config
-from homelab.k3s_manager.cluster.server import PLACES, K3sServer, last_line
+from homelab.k3s_manager.cluster.server import K3S_PATH_ENV, K3sServer, last_line
 from homelab.k3s_manager.service import install
-from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, Releases
-from homelab.k3s_manager.service.install import JoinOrder
-from homelab.k3s_manager.service.stop import stopping
-from homelab.report.redact import without_tokens
+from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
+from homelab.k3s_manager.service.install import JoinConfig
+from homelab.k3s_manager.service.stop import stop_commands
+from homelab.report.redact import redact_tokens
 
 STEP_TIMEOUT_S = 120
 RESET_TIMEOUT_S = 900
@@ -48,30 +48,32 @@ class Database(NamedTuple):
     is_etcd: bool
 
 
-def own_settings(saved: Mapping[str, object], data_folder: str, *, is_etcd: bool) -> k3s_config.Settings:
+def standalone_settings(saved: Mapping[str, object], data_folder: str, *, is_etcd: bool) -> k3s_config.K3sSettings:
     """Return the settings for running the saved server alone with this data directory. Volume paths are unchanged."""
     kept = {name: value for name, value in saved.items() if not NOT_RESTORED.fullmatch(name)}
-    if data_folder != k3s_config.DATA_FOLDER:
+    if data_folder != k3s_config.DEFAULT_DATA_DIR:
         kept[k3s_config.DATA_DIR] = data_folder
-    if data_folder != k3s_config.data_folder(saved):
-        kept.setdefault(k3s_config.STORAGE_PATH, f"{k3s_config.data_folder(saved)}/storage")
+    if data_folder != k3s_config.data_dir_of(saved):
+        kept.setdefault(k3s_config.STORAGE_PATH, f"{k3s_config.data_dir_of(saved)}/storage")
     return {"cluster-init": True, **kept} if is_etcd else kept
 
 
-def data_folder_in(shell: MountedShell, name: str) -> str:
+def read_data_dir(shell: MountedShell, name: str) -> str:
     """Return the k3s data directory in this VM. In a new VM it is the default one, which is on the data disk."""
     server = K3sServer(shell, shell.machine.host)
-    unit = "".join(shell.run(["systemctl", "cat", unit_name]).stdout for unit_name in install.unit_states(shell, name))
-    return k3s_config.data_folder(k3s_config.read_settings(unit, server.file, server.names_in, name))
+    unit = "".join(
+        shell.run(["systemctl", "cat", unit_name]).stdout for unit_name in install.read_unit_states(shell, name)
+    )
+    return k3s_config.data_dir_of(k3s_config.read_settings(unit, server.file, server.list_directory, name))
 
 
 def stop_k3s(shell: MountedShell, name: str) -> None:
     """Stop k3s and its pods, and keep them from starting at boot. Raise NodeFailed if k3s keeps running."""
-    root = Sudo(shell)
-    units = install.unit_states(shell, name)
+    root = SudoRunner(shell)
+    units = install.read_unit_states(shell, name)
     for unit in units:
         _run_as_root(shell, name, ["systemctl", "disable", "--now", unit])
-    for argv in stopping(units):
+    for argv in stop_commands(units):
         root.run(argv, timeout_s=STEP_TIMEOUT_S)
     _run_as_root(shell, name, ["sync", "-f", "/etc"])
 
@@ -84,12 +86,12 @@ def stop_server(shell: Shell, name: str) -> None:
     _run_as_root(shell, name, ["systemctl", "stop", "k3s"])
 
 
-def set_database_aside(shell: MountedShell, name: str, stamp: str, data_folder: str) -> str:
+def move_database_aside(shell: MountedShell, name: str, stamp: str, data_folder: str) -> str:
     """Rename the directory with a server's database and snapshots. Return the new path, or "" if there was none.
 
     The token that decrypts them and config.yaml are copied into it first.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     db_dir = f"{data_folder}/server/db"
     if not _file_types(shell, name, [db_dir]):
         return ""
@@ -100,7 +102,7 @@ def set_database_aside(shell: MountedShell, name: str, stamp: str, data_folder: 
     return new_path
 
 
-def block_missing(shell: Shell, name: str, paths: Collection[str]) -> tuple[str, ...]:
+def block_missing_paths(shell: Shell, name: str, paths: Collection[str]) -> tuple[str, ...]:
     """Create an empty file in place of each missing directory, and return all paths that are blocked this way.
 
     The kubelet would otherwise create an empty directory and start the pod on it. With a file there, the pod waits. Of
@@ -118,24 +120,24 @@ def block_missing(shell: Shell, name: str, paths: Collection[str]) -> tuple[str,
 
 
 def load_database(
-    shell: MountedShell, join_config: JoinOrder, releases: Releases, database: Database, stamp: str
+    shell: MountedShell, join_config: JoinConfig, releases: ReleaseDownloader, database: Database, stamp: str
 ) -> None:
     """Install k3s as the only server of the saved cluster, without starting it. Idempotent. Raises HomelabError.
 
     Source: k3s' documentation, "Restoring Snapshots" and "Backup and Restore with SQLite".
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     name = join_config.name
-    data_folder = k3s_config.data_folder(join_config.shared_flags)
+    data_folder = k3s_config.data_dir_of(join_config.shared_flags)
     _run_as_root(shell, name, ["flock", LOCK, "true"], timeout_s=RESET_TIMEOUT_S + STEP_TIMEOUT_S)
-    for unit in install.unit_states(shell, name).keys() - {join_config.unit}:
+    for unit in install.read_unit_states(shell, name).keys() - {join_config.unit}:
         install.remove_service(shell, unit)
-    install.put_k3s(shell, join_config, releases)
+    install.install_without_starting(shell, join_config, releases)
     stop_k3s(shell, name)  # the install script has enabled it
-    set_database_aside(shell, name, stamp, data_folder)
+    move_database_aside(shell, name, stamp, data_folder)
     put_private_file(root, f"{data_folder}/server/token", f"{join_config.token.reveal()}\n".encode())
     path = f"{data_folder}/server/{'homelab-restore.snapshot' if database.is_etcd else 'db/state.db'}"
-    put_file(root, Target(path, database.sha256, PRIVATE, COPY_TIMEOUT_S), database.content)
+    put_file(root, FileTarget(path, database.sha256, PRIVATE_MODE, COPY_TIMEOUT_S), database.content)
     if database.is_etcd:
         releases.progress(f"{name}: k3s loads the snapshot")
         _run_as_root(shell, name, ["rm", "-f", f"{data_folder}/{SERVED_CERTIFICATE}"])
@@ -143,14 +145,14 @@ def load_database(
         root.run(["rm", "-f", path])
 
 
-def _reset_etcd(shell: MountedShell, join_config: JoinOrder, snapshot: str) -> None:
+def _reset_etcd(shell: MountedShell, join_config: JoinConfig, snapshot: str) -> None:
     """Reset etcd to a single member with the snapshot's data. S3 is disabled, or k3s would look for the file there."""
-    reset = [*PLACES.split(), "k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}"]
+    reset = [*K3S_PATH_ENV.split(), "k3s", "server", "--cluster-reset", f"--cluster-reset-restore-path={snapshot}"]
     if join_config.shared_flags.get("etcd-s3"):
         reset.append("--etcd-s3=false")
     argv = ["flock", LOCK, "timeout", str(RESET_TIMEOUT_S), *reset]
-    result = Sudo(shell).run(argv, timeout_s=RESET_TIMEOUT_S + STEP_TIMEOUT_S)
-    output = without_tokens(install.without_stacks(result.stdout + result.stderr))
+    result = SudoRunner(shell).run(argv, timeout_s=RESET_TIMEOUT_S + STEP_TIMEOUT_S)
+    output = redact_tokens(install.strip_stack_traces(result.stdout + result.stderr))
     if result.exit_code == 0 and RESET_DONE in output:
         return
     why = next(filter(FATAL.search, output.splitlines()), last_line(output))[-400:]
@@ -164,7 +166,7 @@ def _file_types(shell: Shell, name: str, paths: Collection[str]) -> dict[str, st
     """Return the `stat` file type of each path that exists. Raise Misunderstood if the result is unclear."""
     if not paths:
         return {}
-    result = Sudo(shell).run(["stat", "-c", "%F:%n", *paths])
+    result = SudoRunner(shell).run(["stat", "-c", "%F:%n", *paths])
     file_types = {path: kind for kind, _, path in (line.partition(":") for line in result.stdout.splitlines())}
     if sum(path not in file_types for path in paths) != len(re.findall("No such file|Not a directory", result.stderr)):
         raise Misunderstood(
@@ -176,7 +178,7 @@ def _file_types(shell: Shell, name: str, paths: Collection[str]) -> dict[str, st
 def _run_as_root(shell: Shell, name: str, *commands: Sequence[str], timeout_s: float = STEP_TIMEOUT_S) -> None:
     """Run commands as root, in order. Raise NodeFailed at the first failure."""
     for argv in commands:
-        result = Sudo(shell).run(argv, timeout_s=timeout_s)
+        result = SudoRunner(shell).run(argv, timeout_s=timeout_s)
         if result.exit_code:
             cure = f"look at it: {shell.login}; then the same command again"
             raise NodeFailed(f"{name}: {' '.join(argv[:2])} failed", last_line(result.stderr), cure)

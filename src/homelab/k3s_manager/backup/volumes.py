@@ -5,45 +5,45 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from homelab.guest.path_inspection import Finding
+from homelab.guest.path_inspection import PathKind
 from homelab.guest.paths import is_below
-from homelab.k3s_manager.backup.manifest import OF_POD, Volume
+from homelab.k3s_manager.backup.manifest import POD_HOST_PATH, VolumeRecord
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.local_data import (
-    STORES,
+    STORAGE_SYSTEM_DIRS,
     Labels,
     PlacedPod,
     may_hold_data,
     only_node_of,
-    path_of,
-    placed_pods,
+    place_pods,
+    volume_path,
 )
-from homelab.k3s_manager.cluster.parsers import Document, understanding
+from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
 from homelab.model import K3sNode
 
 SOURCES = ("hostPath", "local", "nfs", "csi", "iscsi")
-NOT_OF_PODS = ("/etc/rancher", "/var/lib/rancher", "/var/lib/homelab", *STORES)
+EXCLUDED_HOST_PATHS = ("/etc/rancher", "/var/lib/rancher", "/var/lib/homelab", *STORAGE_SYSTEM_DIRS)
 """Host paths that are not listed.
 
 Blocking one of them during a restore would break k3s, or a storage system whose volumes are listed separately.
 """
 
 
-def volumes_in(
-    documents: Sequence[Document],
-    pods: Sequence[Document],
+def list_volumes(
+    documents: Sequence[KubeObject],
+    pods: Sequence[KubeObject],
     nodes: Sequence[K3sNode],
-    workloads: Sequence[Document] = (),
-    inspect: Callable[[K3sNode, Collection[str]], Mapping[str, Finding]] | None = None,
-) -> list[Volume]:
+    workloads: Sequence[KubeObject] = (),
+    inspect: Callable[[K3sNode, Collection[str]], Mapping[str, PathKind]] | None = None,
+) -> list[VolumeRecord]:
     """List the data of all PersistentVolumes, pods and pod templates. Raises Misunderstood.
 
     `inspect` examines host paths on a node, and returns nothing if it cannot.
     """
     labels = {node.name: node.labels for node in nodes}
-    excluded = {*NOT_OF_PODS, *(k3s_config.data_folder(node.settings or {}) for node in nodes)}
-    with understanding("the list of volumes"):
-        placed = placed_pods(labels, pods, documents, workloads)
+    excluded = {*EXCLUDED_HOST_PATHS, *(k3s_config.data_dir_of(node.settings or {}) for node in nodes)}
+    with parse_errors_for("the list of volumes"):
+        placed = place_pods(labels, pods, documents, workloads)
         volumes = [_volume(document, labels, placed) for document in documents]
     for node in nodes:
         uses = [
@@ -55,22 +55,22 @@ def volumes_in(
         ]
         findings = inspect(node, {path for _, path in uses}) if inspect and uses else {}
         volumes += [
-            Volume(path, pod.name, OF_POD, pod.node, path, size="", may_move=not pod.is_pinned)
+            VolumeRecord(path, pod.name, POD_HOST_PATH, pod.node, path, size="", may_move=not pod.is_pinned)
             for pod, path in uses
             if may_hold_data(findings.get(path), is_presumed=bool(pod.template_of))
         ]
     return volumes
 
 
-def _volume(document: Document, labels: Mapping[str, Labels], pods: Sequence[PlacedPod]) -> Volume:
+def _volume(document: KubeObject, labels: Mapping[str, Labels], pods: Sequence[PlacedPod]) -> VolumeRecord:
     """Describe a PersistentVolume.
 
     A hostPath volume that is not tied to one Node is assumed to be where its pod runs.
     """
     spec = document["spec"]
-    path = path_of(document)
+    path = volume_path(document)
     claim = spec.get("claimRef")
-    volume = Volume(
+    volume = VolumeRecord(
         name=str(document["metadata"]["name"]),
         claim=f"{claim['namespace']}/{claim['name']}" if claim else "",
         kind=next((kind for kind in SOURCES if kind in spec), "other"),

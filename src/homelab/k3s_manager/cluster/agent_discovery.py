@@ -8,12 +8,12 @@ from typing import NamedTuple
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.host_keys import KeyRefused
 from homelab.errors import HomelabError
-from homelab.guest.address import address_of, net0_mac
-from homelab.guest.login import command_to_add_key
-from homelab.k3s_manager.cluster.server import GuestByAgent, K3sServer
+from homelab.guest.address import find_routable_address, net0_mac
+from homelab.guest.login import describe_adding_key
+from homelab.k3s_manager.cluster.server import GuestAgentShell, K3sServer
 from homelab.k3s_manager.cluster.vm_membership import PARALLEL_READS
 from homelab.model import VmConfig, VmRow
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 
 
 class _Guest(NamedTuple):
@@ -31,7 +31,7 @@ def _guest_with_address(address: str, guests: Sequence[_Guest]) -> _Guest | None
     return holders[0] if len(holders) == 1 else None
 
 
-class GuestServers(NamedTuple):
+class GuestAgentDiscovery(NamedTuple):
     """Finds k3s servers among the VMs by querying every guest agent for its addresses."""
 
     pve: Proxmox
@@ -54,17 +54,17 @@ class GuestServers(NamedTuple):
         guest = _guest_with_address(address, self._read_guests())
         if not guest:
             return ""
-        return command_to_add_key(self.pve, guest.row.node, guest.row.vmid, guest.config, refused)
+        return describe_adding_key(self.pve, guest.row.node, guest.row.vmid, guest.config, refused)
 
     def _server(self, guest: _Guest, address: str) -> K3sServer:
-        return K3sServer(GuestByAgent(self.pve, guest.row.node, guest.row.vmid), address)
+        return K3sServer(GuestAgentShell(self.pve, guest.row.node, guest.row.vmid), address)
 
     def _read_guests(self) -> list[_Guest]:
         try:
             rows = [row for row in self.pve.cluster_vms() if not row.is_container]
         except HomelabError:
             return []
-        with Workers(PARALLEL_READS) as pool:
+        with ThreadPool(PARALLEL_READS) as pool:
             return [guest for guest in pool.map(self._read_guest, rows) if guest]
 
     def _read_guest(self, row: VmRow) -> _Guest | None:
@@ -74,4 +74,4 @@ class GuestServers(NamedTuple):
         except HomelabError:
             return None
         addresses = frozenset(address for interface in interfaces for address in interface.addresses)
-        return _Guest(row, addresses, address_of(interfaces, net0_mac(config)), config)
+        return _Guest(row, addresses, find_routable_address(interfaces, net0_mac(config)), config)

@@ -6,12 +6,12 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from homelab.clients.kubeconfig import Access
-from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, url_at
+from homelab.clients.kubeconfig import Credentials
+from homelab.clients.kubernetes import KubernetesApi, UntrustedServer, build_api_url
 from homelab.errors import FORBIDDEN, HomelabError, Refused
 from homelab.k3s_manager.cluster.parsers import parse_nodes, parse_uid
-from homelab.k3s_manager.cluster.server import Answer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server import ServerState
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model.settings import K3sConfig
 from homelab.runtime.invocation import command
 
@@ -29,13 +29,13 @@ class ApiReader:
     """
 
     config: K3sConfig
-    access: Callable[[], Access | None]
+    access: Callable[[], Credentials | None]
     """Reads the kubeconfig."""
-    servers: Servers
+    servers: ServerPool
     progress: Callable[[str], None]
     _is_disabled: bool = field(default=False)
 
-    def look(self) -> tuple[str, Answer] | None:
+    def look(self) -> tuple[str, ServerState] | None:
         """Return the address that responded and the state it reported, or None if SSH must be used."""
         if self._is_disabled:
             return None
@@ -48,7 +48,7 @@ class ApiReader:
         self._is_disabled = response is None
         return response
 
-    def _query_endpoints(self, access: Access) -> tuple[str, Answer]:
+    def _query_endpoints(self, access: Credentials) -> tuple[str, ServerState]:
         """Query the first endpoint that responds.
 
         Raise at once if it is not in both our cluster and the kubeconfig's.
@@ -69,7 +69,7 @@ class ApiReader:
                     raise
                 failures[address] = error
                 continue
-            state = Answer("", ca_pem, nodes, uid)
+            state = ServerState("", ca_pem, nodes, uid)
             if wrong_cluster := self.servers.wrong_cluster_error(address, state):
                 self.servers.is_api_foreign = True
                 raise wrong_cluster
@@ -79,13 +79,13 @@ class ApiReader:
 
     def _endpoints(self) -> list[tuple[str, str]]:
         """Return the host and URL of each listed server, followed by those of K3S_SERVER_URL."""
-        endpoints = [(address, url_at(address)) for address in self.config.existing_servers]
+        endpoints = [(address, build_api_url(address)) for address in self.config.existing_servers]
         if url := self.config.server_url:
-            endpoints.append((host_in(url), url))
+            endpoints.append((host_of_url(url), url))
         return endpoints
 
 
-def _expiry_warning(access: Access) -> str:
+def _expiry_warning(access: Credentials) -> str:
     """Build the warning about a rejected kubeconfig. The run continues over SSH, but the user's kubectl fails too."""
     renew = command("kubeconfig", "--output", shlex.quote(str(access.source)))
     return f"k3s does not accept the kubeconfig {access.source}, whose certificate lasts a year; to renew it: {renew}"
@@ -101,6 +101,6 @@ def _read_uid(api: KubernetesApi, url: str) -> str:
         return ""
 
 
-def host_in(url: str) -> str:
+def host_of_url(url: str) -> str:
     """Return the host part of https://HOST:PORT."""
     return url.removeprefix("https://").rpartition(":")[0].strip("[]")

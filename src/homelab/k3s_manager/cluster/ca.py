@@ -11,7 +11,7 @@ import textwrap
 CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
 
 
-def hashes(pem: str) -> frozenset[str]:
+def token_hashes(pem: str) -> frozenset[str]:
     """Return the CA hashes that a join token (`K10<hash>::...`) may contain. Empty if `pem` has no certificate.
 
     For a single certificate, k3s hashes the PEM text as it is served. For a bundle, it hashes the root certificate,

@@ -5,20 +5,21 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 
-from homelab.clients.ssh.files import Sudo, sha256_of
-from homelab.clients.ssh.shell import Shell, Sink
+from homelab.clients.ssh.files import SudoRunner, hash_remote_file
+from homelab.clients.ssh.shell import OutputSink, Shell
 from homelab.errors import HomelabError, NodeFailed
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
 
 SAVE_TIMEOUT_S = 180
 COPY_TIMEOUT_S = 600
-KEPT = "homelab"
+KEPT_PREFIX = "homelab"
 """Name prefix of snapshots that stay on the server."""
-TEMPORARY = "backup-by-homelab"
+TEMPORARY_PREFIX = "backup-by-homelab"
 """Name prefix of snapshots that are deleted from the server after the download."""
-SAVE_BY_HAND = (
-    f"on that server: sudo k3s etcd-snapshot save --name {KEPT} (with --data-dir, if k3s has another one); is its disk "
+MANUAL_SNAPSHOT_CURE = (
+    f"on that server: sudo k3s etcd-snapshot save --name {KEPT_PREFIX} "
+    "(with --data-dir, if k3s has another one); is its disk "
     "full? then run again"
 )
 COPY_SQLITE = (
@@ -30,14 +31,14 @@ COPY_SQLITE = (
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
-def save_etcd(server: K3sServer, settings: k3s_config.Settings, name: str = KEPT) -> str:
+def save_etcd(server: K3sServer, settings: k3s_config.K3sSettings, name: str = KEPT_PREFIX) -> str:
     """Save a snapshot on the server's disk. Return the command's output if it failed, otherwise ""."""
     argv = [*K3S, "etcd-snapshot", "save", "--name", name, *_snapshot_flags(settings)]
     result = server.attempt(argv, timeout_s=SAVE_TIMEOUT_S)
     return "" if result.exit_code == 0 else result.stdout + result.stderr or "no message"
 
 
-def _snapshot_flags(settings: k3s_config.Settings) -> list[str]:
+def _snapshot_flags(settings: k3s_config.K3sSettings) -> list[str]:
     """Return the flags for `k3s etcd-snapshot`.
 
     The command reads config.yaml, but in earlier releases it ignores the unit's flags and environment. S3 is turned off
@@ -50,27 +51,27 @@ def _snapshot_flags(settings: k3s_config.Settings) -> list[str]:
     return directory_flags + [f"--{name}=false" for name in ("etcd-s3", "etcd-snapshot-compress") if settings.get(name)]
 
 
-def fetch_etcd(shell: Shell, settings: k3s_config.Settings, write: Sink, name: str) -> None:
+def fetch_etcd(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink, name: str) -> None:
     """Save a new snapshot and download it. `name` is KEPT or TEMPORARY. Raises HomelabError."""
     server = K3sServer(shell, shell.machine.host)
     what = "etcd cannot be saved"
     snapshot_dir = str(
-        settings.get(k3s_config.SNAPSHOT_DIR) or f"{k3s_config.data_folder(settings)}/server/db/snapshots"
+        settings.get(k3s_config.SNAPSHOT_DIR) or f"{k3s_config.data_dir_of(settings)}/server/db/snapshots"
     )
 
     def list_snapshots() -> list[str]:
-        return [file_name for file_name in server.names_in(snapshot_dir) if file_name.startswith(f"{name}-")]
+        return [file_name for file_name in server.list_directory(snapshot_dir) if file_name.startswith(f"{name}-")]
 
     existing = list_snapshots()
     try:
         if failure := save_etcd(server, settings, name):
-            raise NodeFailed(what, f"{server.where}: {last_line(failure)}", SAVE_BY_HAND)
+            raise NodeFailed(what, f"{server.where}: {last_line(failure)}", MANUAL_SNAPSHOT_CURE)
         if not (saved := [file_name for file_name in list_snapshots() if file_name not in existing]):
-            raise NodeFailed(what, f"{server.where}: no new snapshot in {snapshot_dir}", SAVE_BY_HAND)
+            raise NodeFailed(what, f"{server.where}: no new snapshot in {snapshot_dir}", MANUAL_SNAPSHOT_CURE)
         _download(shell, f"{snapshot_dir}/{saved[0]}", write)
     finally:
         with suppress(HomelabError):  # the next backup deletes what is left
-            if name == TEMPORARY and (leftovers := list_snapshots()):
+            if name == TEMPORARY_PREFIX and (leftovers := list_snapshots()):
                 server.attempt(
                     [*K3S, "etcd-snapshot", "delete", *_snapshot_flags(settings), *leftovers], timeout_s=SAVE_TIMEOUT_S
                 )
@@ -79,11 +80,11 @@ def fetch_etcd(shell: Shell, settings: k3s_config.Settings, write: Sink, name: s
 # --- SQLite -----------------------------------------------------------------------------------------------------------
 
 
-def fetch_sqlite(shell: Shell, settings: k3s_config.Settings, write: Sink) -> None:
+def fetch_sqlite(shell: Shell, settings: k3s_config.K3sSettings, write: OutputSink) -> None:
     """Download a copy of state.db while k3s is running. Raises HomelabError."""
     server = K3sServer(shell, shell.machine.host)
-    server_dir = f"{k3s_config.data_folder(settings)}/server"
-    copy = f"{server_dir}/{TEMPORARY}.db"
+    server_dir = f"{k3s_config.data_dir_of(settings)}/server"
+    copy = f"{server_dir}/{TEMPORARY_PREFIX}.db"
     remove_copy = ["sudo", "-n", "rm", "-f", *(f"{copy}{suffix}" for suffix in ("", "-wal", "-shm", "-journal"))]
     server.run(remove_copy)
     try:
@@ -104,7 +105,7 @@ def fetch_sqlite(shell: Shell, settings: k3s_config.Settings, write: Sink) -> No
 # --- copying ----------------------------------------------------------------------------------------------------------
 
 
-def _download(shell: Shell, path: str, write: Sink) -> None:
+def _download(shell: Shell, path: str, write: OutputSink) -> None:
     """Stream a file to `write` and verify its checksum. Raise NodeFailed if the download is incomplete."""
     what = f"{shell.where}: {path} cannot be copied to this machine"
     digest = hashlib.sha256()
@@ -117,5 +118,5 @@ def _download(shell: Shell, path: str, write: Sink) -> None:
             raise NodeFailed(what, str(error.strerror), "make room on this machine, then run again") from error
 
     shell.stream(["sudo", "-n", "cat", path], on_chunk, timeout_s=COPY_TIMEOUT_S)
-    if digest.hexdigest() != sha256_of(Sudo(shell), path, COPY_TIMEOUT_S):
+    if digest.hexdigest() != hash_remote_file(SudoRunner(shell), path, COPY_TIMEOUT_S):
         raise NodeFailed(what, "it did not arrive whole", "run again")

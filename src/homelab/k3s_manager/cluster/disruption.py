@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
 from homelab.errors import HomelabError, Interrupted
-from homelab.k3s_manager.cluster.budgets import blocking_budgets, may_recover
+from homelab.k3s_manager.cluster.budgets import describe_blocking_budgets, may_recover
 from homelab.k3s_manager.cluster.local_data import members_without_node
-from homelab.k3s_manager.cluster.parsers import Document, EtcdMember, understanding
+from homelab.k3s_manager.cluster.parsers import EtcdMember, KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.workloads import name_of
 from homelab.model import K3sNode
 
@@ -19,14 +19,14 @@ BUDGETS = "poddisruptionbudgets"
 LONGHORN = ("volumes.longhorn.io", "replicas.longhorn.io")
 MAX_VOLUMES_SHOWN = 3
 """Maximum number of volumes to name in a message."""
-NOTHING: Mapping[str, int] = MappingProxyType({})
+NO_PODS: Mapping[str, int] = MappingProxyType({})
 
 # --- Nodes and etcd ---------------------------------------------------------------------------------------------------
 
 
-def what_is_missing(nodes: Sequence[K3sNode], members: Sequence[EtcdMember], except_name: str = "") -> str:
+def describe_unhealthy(nodes: Sequence[K3sNode], members: Sequence[EtcdMember], except_name: str = "") -> str:
     """Describe the unhealthy Nodes and etcd members, ignoring the Node `except_name`. Return "" if all are healthy."""
-    unhealthy = [node.name for node in nodes if node.name != except_name and not is_well(node)]
+    unhealthy = [node.name for node in nodes if node.name != except_name and not is_node_healthy(node)]
     without_node = members_without_node(members, nodes)
     learners = [member.name for member in members if member.is_learner]
     names_by_problem = {
@@ -37,42 +37,42 @@ def what_is_missing(nodes: Sequence[K3sNode], members: Sequence[EtcdMember], exc
     return "; ".join(f"{problem}: {', '.join(names)}" for problem, names in names_by_problem.items() if names)
 
 
-def is_well(node: K3sNode) -> bool:
+def is_node_healthy(node: K3sNode) -> bool:
     """Check whether the Node is Ready and, if it is an etcd member, a healthy voter."""
     return node.is_ready and (not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy))
 
 
-def read_missing(servers: Servers, nodes: Sequence[K3sNode], except_name: str = "") -> str:
+def read_unhealthy(servers: ServerPool, nodes: Sequence[K3sNode], except_name: str = "") -> str:
     """Query etcd for its members, if the cluster has etcd, and describe what is unhealthy (see what_is_missing)."""
     has_etcd = any(node.is_etcd for node in nodes)
-    return what_is_missing(nodes, servers.ask(K3sServer.etcd_members) if has_etcd else (), except_name)
+    return describe_unhealthy(nodes, servers.ask(K3sServer.etcd_members) if has_etcd else (), except_name)
 
 
 # --- pods -------------------------------------------------------------------------------------------------------------
 
 
-def ready_pods(objects: Sequence[Document]) -> dict[str, int]:
+def count_ready_pods(objects: Sequence[KubeObject]) -> dict[str, int]:
     """Count the ready pods of each Deployment and StatefulSet, keyed by a name such as `deployment web/blog`."""
     return {
         _title(workload): int(workload.get("status", {}).get("readyReplicas") or 0) for workload in _workloads(objects)
     }
 
 
-def lost_pods(objects: Sequence[Document], before: Mapping[str, int]) -> tuple[str, ...]:
+def describe_lost_pods(objects: Sequence[KubeObject], before: Mapping[str, int]) -> tuple[str, ...]:
     """Describe the workloads that have fewer ready pods than `before`, unless they were scaled down."""
     desired = {_title(workload): int(workload["spec"].get("replicas", 1)) for workload in _workloads(objects)}
     expected = {title: min(before.get(title, 0), count) for title, count in desired.items()}
-    ready = ready_pods(objects)
+    ready = count_ready_pods(objects)
     return tuple(
         f"{title} has {ready[title]} of {count} pods" for title, count in expected.items() if ready[title] < count
     )
 
 
-def _workloads(objects: Sequence[Document]) -> Iterator[Document]:
+def _workloads(objects: Sequence[KubeObject]) -> Iterator[KubeObject]:
     return (item for item in objects if item["kind"] in ("Deployment", "StatefulSet"))
 
 
-def _title(workload: Document) -> str:
+def _title(workload: KubeObject) -> str:
     return f"{workload['kind'].lower()} {name_of(workload)}"
 
 
@@ -87,7 +87,7 @@ ROBUSTNESS = {
 """Message fragment for each value of a volume's status.robustness other than `healthy`."""
 
 
-def unsafe_volumes(objects: Sequence[Document], nodes: Collection[str]) -> tuple[str, ...]:
+def describe_unsafe_volumes(objects: Sequence[KubeObject], nodes: Collection[str]) -> tuple[str, ...]:
     """Describe the attached Longhorn volumes that are unhealthy, except those that will get no more replicas.
 
     `nodes` are the names of all Nodes. A single-node cluster has nothing to wait for, because no other Node has or will
@@ -109,7 +109,7 @@ def unsafe_volumes(objects: Sequence[Document], nodes: Collection[str]) -> tuple
     )
 
 
-def _will_gain_replicas(volume: Document, replicas: Sequence[Document], nodes: Collection[str]) -> bool:
+def _will_gain_replicas(volume: KubeObject, replicas: Sequence[KubeObject], nodes: Collection[str]) -> bool:
     """Check whether a degraded volume will gain healthy replicas.
 
     It will not if all scheduled replicas are healthy and no Node is left for the others, either because there are too
@@ -130,7 +130,7 @@ def _will_gain_replicas(volume: Document, replicas: Sequence[Document], nodes: C
     )
 
 
-def _display_name(volume: Document) -> str:
+def _display_name(volume: KubeObject) -> str:
     """Return the name that users know the volume by: its claim if it has one, otherwise its own name."""
     binding = volume["status"].get("kubernetesStatus") or {}
     return f"{binding['namespace']}/{binding['pvcName']}" if binding.get("pvcName") else str(volume["metadata"]["name"])
@@ -144,16 +144,16 @@ def _summarize_volumes(names: Sequence[str]) -> str:
 # --- reading from the cluster -----------------------------------------------------------------------------------------
 
 
-def read_ready_pods(servers: Servers) -> dict[str, int]:
+def read_ready_pods(servers: ServerPool) -> dict[str, int]:
     """Count each workload's ready pods, or return {} if no cluster is configured. Raises HomelabError."""
     if not servers.config.is_join_wanted:
         return {}
     objects = servers.ask(lambda server: server.objects(WORKLOADS, "-A"))
-    with understanding("an object of Kubernetes"):
-        return ready_pods(objects)
+    with parse_errors_for("an object of Kubernetes"):
+        return count_ready_pods(objects)
 
 
-def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOTHING) -> tuple[str, ...]:
+def reasons_to_wait(servers: ServerPool, name: str, before: Mapping[str, int] = NO_PODS) -> tuple[str, ...]:
     """Return the reasons why the Node `name` cannot be taken down now. An empty result means that it can.
 
     `before` is the result of read_ready_pods from before the first node went down. A failure to read the cluster also
@@ -164,12 +164,12 @@ def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOT
     reasons: list[str] = []
     try:
         nodes = servers.nodes()
-        reasons += filter(None, [read_missing(servers, nodes, except_name=name)])
+        reasons += filter(None, [read_unhealthy(servers, nodes, except_name=name)])
         objects = servers.ask(_read_objects)
-        with understanding("an object of Kubernetes"):
-            reasons += unsafe_volumes(objects, {node.name for node in nodes})
+        with parse_errors_for("an object of Kubernetes"):
+            reasons += describe_unsafe_volumes(objects, {node.name for node in nodes})
             reasons += _read_blocking_budgets(servers, name, nodes, objects)
-            reasons += lost_pods(objects, before)
+            reasons += describe_lost_pods(objects, before)
     except Interrupted:
         raise
     except HomelabError as error:
@@ -177,7 +177,7 @@ def reasons_to_wait(servers: Servers, name: str, before: Mapping[str, int] = NOT
     return tuple(reasons)
 
 
-def budgets_to_wait_for(servers: Servers, name: str) -> tuple[str, ...]:
+def budgets_to_wait_for(servers: ServerPool, name: str) -> tuple[str, ...]:
     """Return those of the reasons_to_wait that are disruption budgets, which block only this node.
 
     The result is also empty if the cluster cannot be read, so it never replaces a call of reasons_to_wait.
@@ -186,7 +186,7 @@ def budgets_to_wait_for(servers: Servers, name: str) -> tuple[str, ...]:
         return ()
     try:
         budgets = servers.ask(lambda server: server.objects(BUDGETS, "-A"))
-        with understanding("a disruption budget"):
+        with parse_errors_for("a disruption budget"):
             return _read_blocking_budgets(servers, name, servers.nodes(), budgets) if budgets else ()
     except Interrupted:
         raise
@@ -194,7 +194,7 @@ def budgets_to_wait_for(servers: Servers, name: str) -> tuple[str, ...]:
         return ()
 
 
-def _read_objects(server: K3sServer) -> list[Document]:
+def _read_objects(server: K3sServer) -> list[KubeObject]:
     """Read workloads, disruption budgets and, if Longhorn is installed, its volumes and replicas.
 
     They are read in one kubectl call, because each call takes half a second on a small machine. That call would fail on
@@ -208,7 +208,7 @@ def _read_objects(server: K3sServer) -> list[Document]:
 
 
 def _read_blocking_budgets(
-    servers: Servers, name: str, nodes: Sequence[K3sNode], objects: Sequence[Document]
+    servers: ServerPool, name: str, nodes: Sequence[K3sNode], objects: Sequence[KubeObject]
 ) -> tuple[str, ...]:
     """Describe the budgets that block a drain. Pods are read only in namespaces that have an exhausted budget."""
     if not any(node.name != name and node.is_ready and not node.is_cordoned for node in nodes):
@@ -216,7 +216,7 @@ def _read_blocking_budgets(
     budgets = [item for item in objects if item["kind"] == "PodDisruptionBudget"]
     namespaces = sorted({budget["metadata"]["namespace"] for budget in budgets if may_recover(budget)})
 
-    def read_pods(server: K3sServer) -> list[Document]:
+    def read_pods(server: K3sServer) -> list[KubeObject]:
         return [pod for namespace in namespaces for pod in server.objects("pods", "-n", namespace)]
 
-    return blocking_budgets(name, budgets, servers.ask(read_pods)) if namespaces else ()
+    return describe_blocking_budgets(name, budgets, servers.ask(read_pods)) if namespaces else ()

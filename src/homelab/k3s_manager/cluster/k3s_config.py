@@ -11,23 +11,25 @@ import yaml
 
 from homelab.errors import Misunderstood
 
-Settings = dict[str, object]
+K3sSettings = dict[str, object]
 """Values by flag name, without the leading dashes. A repeatable flag has a list."""
 
 CURE = "correct that file on the server"
 DATA_DIR = "data-dir"
-DATA_FOLDER = "/var/lib/rancher/k3s"
+DEFAULT_DATA_DIR = "/var/lib/rancher/k3s"
 """The default value of data-dir."""
 SNAPSHOT_DIR = "etcd-snapshot-dir"
 DATASTORE = "datastore-endpoint"
 STORAGE_PATH = "default-local-storage-path"
 CONFIG_FILE = "/etc/rancher/k3s/config.yaml"
-LISTS = frozenset({"airgap-extra-registry", "cluster-cidr", "cluster-dns", "disable", "service-cidr", "tls-san"})
+REPEATABLE_FLAGS = frozenset(
+    {"airgap-extra-registry", "cluster-cidr", "cluster-dns", "disable", "service-cidr", "tls-san"}
+)
 """The repeatable flags, in addition to those whose names end in -arg."""
 SHORT_NAMES: Mapping[str, str] = MappingProxyType(
     {"c": "config", "d": DATA_DIR, "i": "node-ip", "o": "write-kubeconfig", "s": "server", "t": "token"}
 )
-VARIABLES: Mapping[str, str] = MappingProxyType(
+FLAGS_BY_VARIABLE: Mapping[str, str] = MappingProxyType(
     {
         "AWS_ACCESS_KEY_ID": "etcd-s3-access-key",
         "AWS_SECRET_ACCESS_KEY": "etcd-s3-secret-key",
@@ -44,7 +46,7 @@ VARIABLES: Mapping[str, str] = MappingProxyType(
     }
 )
 """Maps environment variables to the flags that they set. Source: k3s, pkg/cli/cmds."""
-UNPACKED = re.compile(r"/data/[^/]+$")
+UNPACK_DIR = re.compile(r"/data/[^/]+$")
 """Matches the directory that k3s unpacks itself into. Earlier releases set K3S_DATA_DIR to it."""
 SECRETS = frozenset(
     {
@@ -60,27 +62,29 @@ SECRETS = frozenset(
 
 
 def read_settings(
-    unit: str, text_of: Callable[[str], str | None], names_in: Callable[[str], Iterable[str]], where: str
-) -> Settings:
+    unit: str, text_of: Callable[[str], str | None], list_directory: Callable[[str], Iterable[str]], where: str
+) -> K3sSettings:
     """Read all settings of the server `where`. `text_of` returns the text of a file, or None if it does not exist."""
-    variables = environment(unit, [text_of(path) or "" for path in environment_files(unit)])
-    config = config_file(unit, variables)
-    drop_ins = [name for name in names_in(f"{config}.d") if name.endswith((".yaml", ".yml"))]
+    variables = parse_environment(unit, [text_of(path) or "" for path in environment_files(unit)])
+    config = config_file_path(unit, variables)
+    drop_ins = [name for name in list_directory(f"{config}.d") if name.endswith((".yaml", ".yml"))]
     paths = [config, *(f"{config}.d/{name}" for name in sorted(drop_ins))]
     files = {f"{where}: {path}": text for path in paths if (text := text_of(path)) is not None}
-    return settings_of(files, unit, variables)
+    return merge_settings(files, unit, variables)
 
 
-def settings_of(files: Mapping[str, str], unit: str, variables: Mapping[str, str] = MappingProxyType({})) -> Settings:
+def merge_settings(
+    files: Mapping[str, str], unit: str, variables: Mapping[str, str] = MappingProxyType({})
+) -> K3sSettings:
     """Merge a server's config `files` (by path), its systemd `unit` with drop-ins, and its environment.
 
     The precedence is that of k3s. A later file replaces a key, or extends its list if the key is written `key+`. Flags
     in the unit override values from files, except that lists are concatenated. An environment variable applies only if
     neither a file nor a flag has the setting.
     """
-    settings: Settings = {flag: variables[name] for name, flag in VARIABLES.items() if variables.get(name)}
+    settings: K3sSettings = {flag: variables[name] for name, flag in FLAGS_BY_VARIABLE.items() if variables.get(name)}
     for path, text in files.items():
-        for key, value in document(path, text).items():
+        for key, value in parse_config_file(path, text).items():
             name = SHORT_NAMES.get(key.removesuffix("+"), key.removesuffix("+"))
             settings[name] = [*_as_list(settings.get(name)), *_as_list(value)] if key.endswith("+") else value
     for key, value in _parse_flags(_exec_start_argv(unit)).items():
@@ -90,20 +94,20 @@ def settings_of(files: Mapping[str, str], unit: str, variables: Mapping[str, str
     return settings
 
 
-def running_settings(arguments: Sequence[str], variables: Mapping[str, str]) -> Settings:
+def parse_running_settings(arguments: Sequence[str], variables: Mapping[str, str]) -> K3sSettings:
     """Return the settings from the arguments and variables in a Node's annotations, where k3s masks secrets."""
-    from_environment = {flag: variables[name] for name, flag in VARIABLES.items() if variables.get(name)}
-    if UNPACKED.search(from_environment.get(DATA_DIR, "")):
+    from_environment = {flag: variables[name] for name, flag in FLAGS_BY_VARIABLE.items() if variables.get(name)}
+    if UNPACK_DIR.search(from_environment.get(DATA_DIR, "")):
         del from_environment[DATA_DIR]
     return {**from_environment, **_parse_flags(arguments)}
 
 
-def data_folder(settings: Mapping[str, object]) -> str:
+def data_dir_of(settings: Mapping[str, object]) -> str:
     """Return the data directory of a server with these settings."""
-    return str(settings.get(DATA_DIR) or DATA_FOLDER).rstrip("/")
+    return str(settings.get(DATA_DIR) or DEFAULT_DATA_DIR).rstrip("/")
 
 
-def document(path: str, text: str) -> Settings:
+def parse_config_file(path: str, text: str) -> K3sSettings:
     """Parse a k3s config file. Errors name only the line number, since the file may hold tokens."""
     try:
         parsed = yaml.safe_load(text) or {}
@@ -116,7 +120,7 @@ def document(path: str, text: str) -> Settings:
     return {str(key): value for key, value in parsed.items()}
 
 
-def config_file(unit: str, variables: Mapping[str, str]) -> str:
+def config_file_path(unit: str, variables: Mapping[str, str]) -> str:
     """Return the path of the main config file. Its drop-ins are in the directory of that name plus `.d`."""
     return variables.get("K3S_CONFIG_FILE") or str(_parse_flags(_exec_start_argv(unit)).get("config", CONFIG_FILE))
 
@@ -127,7 +131,7 @@ def environment_files(unit: str) -> list[str]:
     return [value.removeprefix("-").replace("%N", "k3s").replace("%p", "k3s").strip('"') for value in values]
 
 
-def environment(unit: str, files: Iterable[str]) -> dict[str, str]:
+def parse_environment(unit: str, files: Iterable[str]) -> dict[str, str]:
     """Return the variables that a unit sets, overridden by those in the texts of its environment files."""
     variables: dict[str, str] = {}
     for text in (*_unit_values(unit, "Environment"), *files):
@@ -149,7 +153,7 @@ def _as_list(value: object) -> list[object]:
 
 
 def _is_list(name: str) -> bool:
-    return name in LISTS or name.endswith("-arg")
+    return name in REPEATABLE_FLAGS or name.endswith("-arg")
 
 
 def _unit_values(unit: str, key: str) -> list[str]:
@@ -168,9 +172,9 @@ def _exec_start_argv(unit: str) -> list[str]:
         ) from error
 
 
-def _parse_flags(argv: Sequence[str]) -> Settings:
+def _parse_flags(argv: Sequence[str]) -> K3sSettings:
     """Parse the settings in a command line, written as `--key value`, `--key=value` or `--switch`."""
-    settings: Settings = {}
+    settings: K3sSettings = {}
     remaining = list(argv)
     while remaining:
         argument = remaining.pop(0)
@@ -192,7 +196,7 @@ def _parse_flags(argv: Sequence[str]) -> Settings:
 # --- sharing ----------------------------------------------------------------------------------------------------------
 
 
-SHARED_BY_MEMBERS = frozenset({"flannel-cni-conf", "flannel-conf", "vpn-auth", "vpn-auth-file"})
+SHARED_BY_ALL_NODES = frozenset({"flannel-cni-conf", "flannel-conf", "vpn-auth", "vpn-auth-file"})
 """Pod network settings. Agents need them too in order to reach the other nodes."""
 NOT_SHARED = re.compile(
     # the node's identity, its role in the cluster, and hardware-specific settings
@@ -215,37 +219,37 @@ OWN_ADDRESS = re.compile(r"-*(advertise|bind|initial|listen)[\w-]*=.*?(?!0\.0\.0
 """Matches a component argument that contains the address of its own machine."""
 
 
-def shared_by_servers(settings: Mapping[str, object]) -> Settings:
+def shared_by_servers(settings: Mapping[str, object]) -> K3sSettings:
     """Return the settings that all servers must share, because k3s applies each server's values cluster-wide.
 
     By default, every node stores local-path volumes under the data directory of the server that started last. The
     storage path is therefore set explicitly if the data directory is not the default one.
     """
-    shared: Settings = {}
+    shared: K3sSettings = {}
     for name, value in settings.items():
-        if NOT_SHARED.fullmatch(name) or name in SHARED_BY_MEMBERS or value is None:
+        if NOT_SHARED.fullmatch(name) or name in SHARED_BY_ALL_NODES or value is None:
             continue
         kept = [item for item in value if not OWN_ADDRESS.match(str(item))] if isinstance(value, list) else value
         if kept != []:
             shared[name] = kept
-    if (data_dir := data_folder(settings)) != DATA_FOLDER:
+    if (data_dir := data_dir_of(settings)) != DEFAULT_DATA_DIR:
         shared.setdefault(STORAGE_PATH, f"{data_dir}/storage")
     return shared
 
 
-def shared_by_members(settings: Mapping[str, object]) -> Settings:
+def shared_by_all_nodes(settings: Mapping[str, object]) -> K3sSettings:
     """Return the settings that both agents and servers need."""
-    return {name: value for name, value in settings.items() if name in SHARED_BY_MEMBERS}
+    return {name: value for name, value in settings.items() if name in SHARED_BY_ALL_NODES}
 
 
-def differences(servers: Mapping[str, Mapping[str, object] | None]) -> dict[str, tuple[str, ...]]:
+def find_differences(servers: Mapping[str, Mapping[str, object] | None]) -> dict[str, tuple[str, ...]]:
     """Map each shared setting on which the servers disagree to the servers that differ from the first one.
 
     Servers with unknown settings are ignored, and so are secrets, which are masked. tls-san may differ, because each
     server adds its own names. A switch that is off counts as not set.
     """
     shared = {
-        name: {**shared_by_servers(settings), **shared_by_members(settings)}
+        name: {**shared_by_servers(settings), **shared_by_all_nodes(settings)}
         for name, settings in servers.items()
         if settings is not None
     }

@@ -6,12 +6,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import NamedTuple
 
 from homelab.errors import HomelabError
-from homelab.guest.host_path_rules import can_move, canonical
-from homelab.guest.path_inspection import Finding
+from homelab.guest.host_path_rules import can_move, canonicalize
+from homelab.guest.path_inspection import PathKind
 from homelab.guest.paths import is_below
-from homelab.k3s_manager.cluster.parsers import Document, EtcdMember, understanding
+from homelab.k3s_manager.cluster.parsers import EtcdMember, KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.cluster.workloads import (
     WORKLOAD_KINDS,
@@ -29,10 +29,10 @@ UNUSED_PHASES = frozenset({"Available", "Pending"})
 FINISHED_PHASES = frozenset({"Succeeded", "Failed"})
 RUN_ONCE_POLICIES = frozenset({"Never", "OnFailure"})
 PER_NODE_OWNERS = frozenset({"DaemonSet", "Node"})
-STORES = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
+STORAGE_SYSTEM_DIRS = ("/var/lib/longhorn", "/var/lib/rook", "/var/openebs")
 """Directories in which in-cluster storage systems keep their volumes."""
 Labels = Mapping[str, str]
-Inspect = Callable[[Collection[str]], Mapping[str, Finding]]
+PathInspector = Callable[[Collection[str]], Mapping[str, PathKind]]
 """Examines paths in a VM. A path is absent from the result if the VM cannot be queried."""
 
 # --- where pods run ---------------------------------------------------------------------------------------------------
@@ -59,11 +59,11 @@ class PlacedPod(NamedTuple):
     """
 
 
-def placed_pods(
+def place_pods(
     nodes: Mapping[str, Labels],
-    pods: Sequence[Document],
-    volumes: Sequence[Document] = (),
-    workloads: Sequence[Document] = (),
+    pods: Sequence[KubeObject],
+    volumes: Sequence[KubeObject] = (),
+    workloads: Sequence[KubeObject] = (),
 ) -> list[PlacedPod]:
     """Return the pods that are on a node or can run on only one, followed by the pod templates of `workloads`.
 
@@ -94,7 +94,7 @@ def placed_pods(
 
 
 def _placed_templates(
-    workload: Document, nodes: Mapping[str, Labels], by_claim: Mapping[str, Document], pods: Sequence[PlacedPod]
+    workload: KubeObject, nodes: Mapping[str, Labels], by_claim: Mapping[str, KubeObject], pods: Sequence[PlacedPod]
 ) -> Iterator[PlacedPod]:
     """Yield the template for each node on which the workload may have data that none of the `pods` shows."""
     spec = pod_spec_of(workload)
@@ -114,20 +114,20 @@ def _placed_templates(
             yield PlacedPod(name_of(workload), node, is_pinned, new_claims, new_paths, new_paths, kind)
 
 
-def _is_active(pod: Document) -> bool:
+def _is_active(pod: KubeObject) -> bool:
     """Check whether a pod is meant to keep running. Terminating pods and pods that use STORES count as active.
 
     A node shutdown also ends pods. They then have the reason Terminated or appear to have completed, although only a
     Job's pod can really complete.
     """
-    if any(is_below(path, STORES) for path in host_paths_of(pod["spec"])):
+    if any(is_below(path, STORAGE_SYSTEM_DIRS) for path in host_paths_of(pod["spec"])):
         return True
     status = pod.get("status", {})
     is_over = status.get("phase", "") in FINISHED_PHASES and status.get("reason") != "Terminated"
     return not (is_over and pod["spec"].get("restartPolicy") in RUN_ONCE_POLICIES)
 
 
-def _eligible_nodes(spec: Document, volumes: Sequence[Document], nodes: Mapping[str, Labels]) -> list[str]:
+def _eligible_nodes(spec: KubeObject, volumes: Sequence[KubeObject], nodes: Mapping[str, Labels]) -> list[str]:
     """Return the nodes that the pod's nodeSelector, its node affinity and the affinity of its volumes all allow."""
     affinity = spec.get("affinity", {}).get("nodeAffinity", {})
     pod_terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", [])
@@ -140,26 +140,28 @@ def _eligible_nodes(spec: Document, volumes: Sequence[Document], nodes: Mapping[
     ]
 
 
-def only_node_of(volume: Document, nodes: Mapping[str, Labels]) -> str:
+def only_node_of(volume: KubeObject, nodes: Mapping[str, Labels]) -> str:
     """Return the only Node that the volume's node affinity allows, or "" if there is not exactly one."""
     fitting = [name for name, labels in nodes.items() if _matches_terms(_terms_of(volume), labels, name)]
     return fitting[0] if len(fitting) == 1 else ""
 
 
-def _terms_of(volume: Document) -> list[Document]:
+def _terms_of(volume: KubeObject) -> list[KubeObject]:
     return list(volume["spec"].get("nodeAffinity", {}).get("required", {}).get("nodeSelectorTerms", []))
 
 
-def _matches_terms(terms: Sequence[Document], labels: Labels, name: str) -> bool:
+def _matches_terms(terms: Sequence[KubeObject], labels: Labels, name: str) -> bool:
     """Check whether the Node with these labels matches any of the node selector terms."""
     return any(
-        all(holds(requirement, labels) for requirement in term.get("matchExpressions", []))
-        and all(holds(requirement, {"metadata.name": name}) for requirement in term.get("matchFields", []))
+        all(matches_requirement(requirement, labels) for requirement in term.get("matchExpressions", []))
+        and all(
+            matches_requirement(requirement, {"metadata.name": name}) for requirement in term.get("matchFields", [])
+        )
         for term in terms
     )
 
 
-def holds(requirement: Document, labels: Labels) -> bool:
+def matches_requirement(requirement: KubeObject, labels: Labels) -> bool:
     """Check whether the labels satisfy one expression of a selector."""
     key = requirement["key"]
     values = requirement.get("values", [])
@@ -198,8 +200,8 @@ class LocalData(NamedTuple):
     """Only a pod template suggests that the data is on this node."""
 
 
-def local_data(
-    name: str, nodes: Mapping[str, Labels], volumes: Sequence[Document], pods: Sequence[PlacedPod]
+def find_local_data(
+    name: str, nodes: Mapping[str, Labels], volumes: Sequence[KubeObject], pods: Sequence[PlacedPod]
 ) -> list[LocalData]:
     """Return the volumes and host paths that exist only on the node `name`.
 
@@ -210,8 +212,8 @@ def local_data(
     for volume in volumes:
         if volume.get("status", {}).get("phase", "") in UNUSED_PHASES:
             continue
-        path = path_of(volume)
-        data = LocalData(path and canonical(path), _describe_volume(volume), is_volume=True)
+        path = volume_path(volume)
+        data = LocalData(path and canonicalize(path), _describe_volume(volume), is_volume=True)
         if only_node_of(volume, nodes) == name:
             node_data.append(data)
         elif "hostPath" in volume["spec"] and not _terms_of(volume):
@@ -228,7 +230,7 @@ def _used_by(pod: PlacedPod, data: LocalData) -> LocalData:
     return data._replace(unpinned_pod="" if pod.is_pinned else pod.name)
 
 
-def confirmed(data: Sequence[LocalData], findings: Mapping[str, Finding]) -> list[LocalData]:
+def filter_confirmed(data: Sequence[LocalData], findings: Mapping[str, PathKind]) -> list[LocalData]:
     """Drop the entries that inspection showed not to be local workload data. A path without a finding is kept."""
     return [
         item
@@ -238,14 +240,16 @@ def confirmed(data: Sequence[LocalData], findings: Mapping[str, Finding]) -> lis
     ]
 
 
-def may_hold_data(finding: Finding | None, *, is_presumed: bool) -> bool:
+def may_hold_data(finding: PathKind | None, *, is_presumed: bool) -> bool:
     """Check whether a host path counts as local data. A missing one does while a real pod can write to it."""
-    if finding is Finding.MISSING:
+    if finding is PathKind.MISSING:
         return not is_presumed
     return finding is None or finding.is_local_data
 
 
-def assess(data: Sequence[LocalData], kept: Sequence[str], *, may_move: bool, is_drained: bool) -> DeletionRisks:
+def assess_data_loss(
+    data: Sequence[LocalData], kept: Sequence[str], *, may_move: bool, is_drained: bool
+) -> DeletionRisks:
     """Return what is lost if only the `kept` directories survive, plus the movable ones if `may_move` is set.
 
     If the node is drained first (`is_drained`), an unpinned pod's directory cannot be moved, because the pod would
@@ -269,18 +273,18 @@ def assess(data: Sequence[LocalData], kept: Sequence[str], *, may_move: bool, is
     )
 
 
-def path_of(volume: Document) -> str:
+def volume_path(volume: KubeObject) -> str:
     """Return the volume's path on its Node, or "" if only a storage driver knows it."""
     spec = volume["spec"]
     return str((spec.get("local") or spec.get("hostPath") or {}).get("path", ""))
 
 
-def _claim_of(volume: Document) -> str:
+def _claim_of(volume: KubeObject) -> str:
     claim = volume["spec"].get("claimRef")
     return f"{claim['namespace']}/{claim['name']}" if claim else ""
 
 
-def _describe_volume(volume: Document) -> str:
+def _describe_volume(volume: KubeObject) -> str:
     name = volume["metadata"]["name"]
     claim = _claim_of(volume)
     kind = volume["spec"].get("storageClassName") or "no storage class"
@@ -290,7 +294,7 @@ def _describe_volume(volume: Document) -> str:
 # --- reading from the cluster -----------------------------------------------------------------------------------------
 
 
-class Survival(NamedTuple):
+class DataSurvival(NamedTuple):
     """What happens to a VM's data; the default is that the VM is deleted. The fields are the arguments of `assess`."""
 
     kept: Sequence[str] = ()
@@ -298,11 +302,15 @@ class Survival(NamedTuple):
     is_drained: bool = True
 
 
-DELETION = Survival()
+DELETION = DataSurvival()
 
 
 def read_deletion_risks(
-    servers: Servers, vm: VmFacts, k3s: K3sFacts, survival: Survival = DELETION, inspect: Inspect | None = None
+    servers: ServerPool,
+    vm: VmFacts,
+    k3s: K3sFacts,
+    survival: DataSurvival = DELETION,
+    inspect: PathInspector | None = None,
 ) -> DeletionRisks:
     """Return what the cluster would lose with the VM: nothing if no server answers or the VM never was a member.
 
@@ -328,7 +336,11 @@ def read_deletion_risks(
 
 
 def _read_data_risks(
-    servers: Servers, names: Sequence[str], nodes: Sequence[K3sNode], survival: Survival, inspect: Inspect | None
+    servers: ServerPool,
+    names: Sequence[str],
+    nodes: Sequence[K3sNode],
+    survival: DataSurvival,
+    inspect: PathInspector | None,
 ) -> DeletionRisks:
     # For a deleted Node, the host name is the only known label.
     labels = {name: {HOST_NAME_LABEL: name} for name in names} | {node.name: node.labels for node in nodes}
@@ -338,13 +350,13 @@ def _read_data_risks(
         selectors = (f"spec.nodeName={name}" for name in ("", *names))  # the empty name selects Pending pods
         pods = [pod for selector in selectors for pod in server.objects("pods", "-A", "--field-selector", selector)]
         workloads = server.objects(WORKLOAD_KINDS, "-A")
-        with understanding(f"{names[0] if names else 'the VM'}: what is bound to it"):
-            placed = [pod for pod in placed_pods(labels, pods, volumes, workloads) if pod.node in names]
-            data = [item for name in names for item in local_data(name, labels, volumes, placed)]
+        with parse_errors_for(f"{names[0] if names else 'the VM'}: what is bound to it"):
+            placed = [pod for pod in place_pods(labels, pods, volumes, workloads) if pod.node in names]
+            data = [item for name in names for item in find_local_data(name, labels, volumes, placed)]
         return data, {path for pod in placed for path in pod.mounted}
 
     def assessed(data: Sequence[LocalData]) -> DeletionRisks:
-        return assess(data, survival.kept, may_move=survival.may_move, is_drained=survival.is_drained)
+        return assess_data_loss(data, survival.kept, may_move=survival.may_move, is_drained=survival.is_drained)
 
     try:
         data, mounted = servers.ask(read)
@@ -353,11 +365,11 @@ def _read_data_risks(
     paths_to_inspect = {item.path for item in data if item.is_presumed or not item.is_volume}
     unconfirmed = assessed(data)
     if inspect and paths_to_inspect and (unconfirmed.data or unconfirmed.movable):
-        data = confirmed(data, inspect(paths_to_inspect))
+        data = filter_confirmed(data, inspect(paths_to_inspect))
     return assessed(data)._replace(mounted=tuple(sorted(mounted | {item.path for item in data if item.path})))
 
 
-def _read_members_without_node(servers: Servers, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:
+def _read_members_without_node(servers: ServerPool, nodes: Sequence[K3sNode]) -> tuple[str, ...] | None:
     try:
         return members_without_node(servers.ask(K3sServer.etcd_members), nodes)
     except HomelabError:

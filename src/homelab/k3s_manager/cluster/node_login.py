@@ -10,7 +10,7 @@ from homelab.model import K3sNode, NodeFacts, VmFacts
 from homelab.model.settings import NodeConfig, is_address
 
 
-def log_in_to_member(
+def log_in_to_node(
     context: Context, connect: Callable[[NodeConfig, VmFacts], Shell], node: K3sNode, managed: NodeFacts | None
 ) -> Shell:
     """Return a connected shell on the Node's machine. Raises HomelabError.

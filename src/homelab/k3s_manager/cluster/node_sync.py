@@ -7,33 +7,33 @@ from contextlib import suppress
 from homelab.errors import HomelabError
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, Status, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig, Role
-from homelab.planning.vm_spec import own_address
-from homelab.state.journal import TAKEN_OVER, UNCORDONED, Journal, former_node, is_cordoned_by_us
+from homelab.planning.vm_spec import configured_address
+from homelab.state.journal import NODE_SETTINGS_APPLIED, UNCORDONED, Journal, find_former_node, is_cordoned_by_us
 
 
-def is_member(node: K3sNode | None, vm: VmFacts) -> bool:
+def is_ready_member(node: K3sNode | None, vm: VmFacts) -> bool:
     """Check whether the Node belongs to this VM, is Ready and, if it is an etcd member, is a healthy voter."""
     if node is None or not node.is_ready or node.system_uuid != vm.config.uuid:
         return False
     return not node.is_etcd or (node.is_etcd_voter and node.is_etcd_healthy)
 
 
-def address_to_reserve(node: NodeConfig, config: VmConfig, address: str) -> str:
+def dhcp_reservation_advice(node: NodeConfig, config: VmConfig, address: str) -> str:
     """Return the advice to reserve a k3s server's DHCP address, or "" if the address is static or unknown."""
-    if own_address(node, config) or not address:
+    if configured_address(node, config) or not address:
         return ""
     name = config.name.lower()
     mac = config.macs.get("net0", "")
     return f"{name} has to keep its address, as a k3s server: reserve {address} for {mac} in your router"
 
 
-class Members:
+class NodeSync:
     """Reports on joined Nodes, cleans up after earlier runs, and applies changes made in `.env`."""
 
-    def __init__(self, servers: Servers, journal: Journal) -> None:
+    def __init__(self, servers: ServerPool, journal: Journal) -> None:
         self._servers = servers
         self._journal = journal
 
@@ -72,14 +72,14 @@ class Members:
 
     def take_over(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Copy the user-defined labels and taints of a VM's previous Node to its new Node. This is done only once."""
-        previous = former_node(self._journal, plan.config.vm_name, vm.config)
+        previous = find_former_node(self._journal, plan.config.vm_name, vm.config)
         if previous is None or not (previous.labels or previous.taints):
             return ()
         name = plan.config.vm_name
         configured = dict(plan.config.labels)
         labels = [label for label in previous.labels if label.partition("=")[0] not in configured]
         has_become_agent = previous.role == TAG_SERVER and plan.config.role is Role.AGENT
-        taints = [taint for taint in previous.taints if not (has_become_agent and roles.TAINT_OF_SERVERS.match(taint))]
+        taints = [taint for taint in previous.taints if not (has_become_agent and roles.SERVER_TAINT.match(taint))]
         values_by_verb = {"label": labels, "taint": taints}
         commands = [[verb, "node", name, *args, "--overwrite"] for verb, args in values_by_verb.items() if args]
         what = f"the labels and taints of its previous Node: {', '.join([*labels, *taints])}"
@@ -94,12 +94,12 @@ class Members:
         except HomelabError as error:
             cure = "; ".join(f"kubectl {' '.join(args)}" for args in commands)
             return (Outcome(plan.name, Status.SKIPPED, f"{name} lacks {what}", str(error), cure),)
-        self._journal.note(TAKEN_OVER, uuid=vm.config.uuid)
+        self._journal.note(NODE_SETTINGS_APPLIED, uuid=vm.config.uuid)
         return (Outcome(plan.name, Status.CHANGED, f"{name} has {what}"),) if commands else ()
 
-    def follow_settings(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
+    def apply_settings(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
         """Set labels that were added to `.env` since the VM joined. A changed role is only reported."""
-        role = Outcome.noted(plan.name, roles.unchanged_role(plan, roles.role_of(node)))
+        role = Outcome.noted(plan.name, roles.check_role_matches(plan, roles.role_of(node)))
         return (*role, *self.add_labels(plan, node))
 
     def add_labels(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:

@@ -11,9 +11,9 @@ from homelab.errors import Misunderstood
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.model import K3sNode
 from homelab.runtime import safe_json
-from homelab.state.vm_notes import read_stamp
+from homelab.state.vm_notes import parse_time
 
-LOOK = "on that machine: sudo k3s kubectl get nodes; is it a k3s server that works?"
+CHECK_SERVER_CURE = "on that machine: sudo k3s kubectl get nodes; is it a k3s server that works?"
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 ETCD = "node-role.kubernetes.io/etcd"
 NODE_ARGUMENTS = "k3s.io/node-args"
@@ -23,34 +23,36 @@ UNHEALTHY = "Unhealthy"
 """Reason of the condition EtcdIsVoter=False if a voter does not answer. Learners and non-members have other reasons."""
 VOTER_CONDITION_SINCE = {25: 16, 26: 11, 27: 8, 28: 4}
 """For each k3s minor version, the first patch release that sets EtcdIsVoter (November 2023). Later ones all do."""
-Document = Mapping[str, Any]
+KubeObject = Mapping[str, Any]
 """A Kubernetes object."""
 
 
 @contextmanager
-def understanding(what: str) -> Iterator[None]:
+def parse_errors_for(what: str) -> Iterator[None]:
     """Convert errors from missing or malformed fields of `what` into Misunderstood, so that nothing is overlooked."""
     try:
         yield
     except (KeyError, TypeError, AttributeError, ValueError) as error:
-        raise Misunderstood(f"{what} is not understood", f"{type(error).__name__}: {error}", LOOK) from error
+        raise Misunderstood(
+            f"{what} is not understood", f"{type(error).__name__}: {error}", CHECK_SERVER_CURE
+        ) from error
 
 
-def parse_items(text: str | bytes, where: str) -> list[Document]:
+def parse_items(text: str | bytes, where: str) -> list[KubeObject]:
     """Parse the output of `kubectl get ... -o json`."""
-    with understanding(f"{where}: the list of objects"):
+    with parse_errors_for(f"{where}: the list of objects"):
         return [dict(item) for item in safe_json.read(text)["items"]]
 
 
 def parse_nodes(text: str | bytes, where: str) -> tuple[K3sNode, ...]:
     """Parse the output of `kubectl get nodes -o json`."""
-    with understanding(f"{where}: the list of Nodes"):
+    with parse_errors_for(f"{where}: the list of Nodes"):
         return tuple(_parse_node(item) for item in safe_json.read(text)["items"])
 
 
 def parse_uid(text: str | bytes, where: str) -> str:
     """Return the metadata.uid of one object in JSON."""
-    with understanding(f"{where}: an object of Kubernetes"):
+    with parse_errors_for(f"{where}: an object of Kubernetes"):
         return _get_string(_as_mapping(safe_json.read(text)["metadata"]), "uid")
 
 
@@ -82,8 +84,8 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
         boot_id=_get_string({"bootID": "", **info}, "bootID"),
         is_cordoned=bool(_as_mapping(item.get("spec", {})).get("unschedulable")),
         is_etcd_healthy=not is_unhealthy,
-        voting_since=read_stamp(str(voter.get("lastTransitionTime"))) if is_voter else None,
-        not_ready_since=None if ready.get("status") == "True" else read_stamp(str(ready.get("lastTransitionTime"))),
+        voting_since=parse_time(str(voter.get("lastTransitionTime"))) if is_voter else None,
+        not_ready_since=None if ready.get("status") == "True" else parse_time(str(ready.get("lastTransitionTime"))),
         labels={key: _get_string(labels, key) for key in labels},
         taints=tuple(map(_format_taint, _as_mapping(item.get("spec", {})).get("taints") or ())),
         is_being_deleted="deletionTimestamp" in metadata,
@@ -108,7 +110,7 @@ def _parse_settings(annotations: Mapping[str, Any]) -> Mapping[str, object] | No
         variables = _as_mapping(
             safe_json.read(_get_string({"k3s.io/node-env": "{}", **annotations}, "k3s.io/node-env"))
         )
-        return k3s_config.running_settings(
+        return k3s_config.parse_running_settings(
             [str(argument) for argument in arguments], {key: str(variables[key]) for key in variables}
         )
     except (ValueError, KeyError, TypeError):
@@ -139,7 +141,7 @@ class EtcdMember(NamedTuple):
 
 def parse_members(text: str | bytes, where: str) -> tuple[EtcdMember, ...]:
     """Parse the response of /db/info. A cluster with SQLite lists no members."""
-    with understanding(f"{where}: the list of etcd members"):
+    with parse_errors_for(f"{where}: the list of etcd members"):
         return tuple(_parse_member(_as_mapping(member)) for member in safe_json.read(text)["members"])
 
 
@@ -150,7 +152,7 @@ def _parse_member(fields: Mapping[str, Any]) -> EtcdMember:
     return EtcdMember(name, is_learner, tuple(map(str, urls)), bool(fields.get("ID")))
 
 
-def without_role(nodes: Sequence[K3sNode]) -> set[str]:
+def find_unlabelled_nodes(nodes: Sequence[K3sNode]) -> set[str]:
     """Return the names of Nodes that may be unlabelled etcd members. k3s labels a server 30 s after it is Ready."""
     if not any(node.is_etcd for node in nodes):
         return set()
@@ -158,12 +160,12 @@ def without_role(nodes: Sequence[K3sNode]) -> set[str]:
     return {node.name for node in candidates if not (node.settings or {}).get("disable-etcd")}
 
 
-def with_roles(nodes: Sequence[K3sNode], members: Sequence[EtcdMember] | None) -> tuple[K3sNode, ...]:
+def apply_etcd_roles(nodes: Sequence[K3sNode], members: Sequence[EtcdMember] | None) -> tuple[K3sNode, ...]:
     """Return the Nodes, with unlabelled etcd members marked as servers that are not healthy yet.
 
     If `members` is None (unknown), every Node that may be an etcd member is treated as one.
     """
-    names = without_role(nodes)
+    names = find_unlabelled_nodes(nodes)
     servers = names if members is None else names & {member.node for member in members}
     voters = {member.node for member in members or () if not member.is_learner}
     return tuple(

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from homelab.errors import Problem
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.model import (
+    EMPTY_MAPPING,
     MEMBER_TAGS,
-    NOTHING,
     TAG_AGENT,
     TAG_SERVER,
     Action,
@@ -29,7 +29,7 @@ from homelab.runtime.invocation import command
 # --- labels -----------------------------------------------------------------------------------------------------------
 
 
-def zone(config: NodeConfig, node: str) -> tuple[str, ...]:
+def zone_labels(config: NodeConfig, node: str) -> tuple[str, ...]:
     """Return the zone label (key=value) that a Node registers with: its Proxmox node, unless K3S_LABELS_n sets one."""
     return () if ZONE_LABEL in dict(config.labels) else (f"{ZONE_LABEL}={node}",)
 
@@ -52,11 +52,11 @@ USER_LABEL = re.compile(
 )
 SYSTEM_TAINT = re.compile(r"node\.(?:cloudprovider\.)?(?:kubernetes|cilium)\.io/")
 """Software sets its labels and taints again on a new Node. USER_LABEL lists the exceptions under its prefixes."""
-TAINT_OF_SERVERS = re.compile(r"node-role\.kubernetes\.io/|CriticalAddonsOnly\b")
+SERVER_TAINT = re.compile(r"node-role\.kubernetes\.io/|CriticalAddonsOnly\b")
 """Taints that users set to keep other pods off the control plane."""
 
 
-def as_former(node: K3sNode) -> FormerNode:
+def to_former_node(node: K3sNode) -> FormerNode:
     """Return what to preserve for the VM's next Node: the role, and the labels and taints that users have set."""
     labels = (
         f"{key}={value}" for key, value in node.labels.items() if USER_LABEL.match(key) or not SYSTEM_LABEL.match(key)
@@ -68,11 +68,11 @@ def as_former(node: K3sNode) -> FormerNode:
 # --- choosing roles ---------------------------------------------------------------------------------------------------
 
 
-WANTED_VOTERS = 3
+DESIRED_VOTERS = 3
 
 
-def assign(
-    plans: Sequence[NodePlan], nodes: Sequence[K3sNode], replaced_tags: Mapping[str, str] = NOTHING
+def assign_roles(
+    plans: Sequence[NodePlan], nodes: Sequence[K3sNode], replaced_tags: Mapping[str, str] = EMPTY_MAPPING
 ) -> dict[str, Role]:
     """Return the role of each plan's VM, by Proxmox node name.
 
@@ -84,9 +84,9 @@ def assign(
     undecided = [name for name, role in known.items() if role is Role.AUTO]
     vm_names = {plan.config.vm_name for plan in plans}
     is_etcd = any(node.is_etcd for node in nodes)
-    servers_elsewhere = sum(node.is_etcd for node in nodes if node.name not in vm_names)
+    external_servers = sum(node.is_etcd for node in nodes if node.name not in vm_names)
     servers_here = sum(role is Role.SERVER for role in known.values())
-    missing = WANTED_VOTERS - servers_elsewhere - servers_here
+    missing = DESIRED_VOTERS - external_servers - servers_here
     chosen = undecided[:missing] if is_etcd and 0 < missing <= len(undecided) else []
     decided = {name: Role.SERVER if name in chosen else Role.AGENT for name in undecided}
     return known | decided
@@ -137,15 +137,15 @@ def check_roles(plan: Plan) -> Plan:
         return plan
     nodes = tuple(_check_node(node, plan.k3s.nodes) for node in plan.nodes)
     nodes = _without_second_server(nodes, plan.k3s)
-    roles = assign([node for node in nodes if node.ends_running], plan.k3s.nodes)
+    roles = assign_roles([node for node in nodes if node.ends_running], plan.k3s.nodes)
     voters = {node.name for node in plan.k3s.voters}
     new_voters = {node.config.vm_name for node in _new_servers(nodes, plan.k3s)}
     voter_count = len(voters | new_voters)
     warnings = plan.warnings
     configs = [*(node.config for node in plan.nodes), *(node.config for node in plan.others)]
-    agents = possible_servers(configs, plan.k3s, {name for name, role in roles.items() if role is Role.AGENT})
+    agents = find_server_candidates(configs, plan.k3s, {name for name, role in roles.items() if role is Role.AGENT})
     if voters and new_voters and voter_count % 2 == 0:
-        warnings += (f"the cluster will have {even_voters(voter_count, agents)}",)
+        warnings += (f"the cluster will have {even_voters_warning(voter_count, agents)}",)
     elif not new_voters:
         managed_vms = {node.config.vm_name for node in nodes if node.config.is_enabled}
         warnings += _single_server_warnings(plan.k3s, agents) or _quorum_warnings(plan.k3s, managed_vms, agents)
@@ -154,7 +154,7 @@ def check_roles(plan: Plan) -> Plan:
 
 def _new_servers(nodes: Sequence[NodePlan], k3s: K3sFacts) -> list[NodePlan]:
     """Return the plans whose VM would become a new voting server."""
-    roles = assign([node for node in nodes if node.ends_running], k3s.nodes)
+    roles = assign_roles([node for node in nodes if node.ends_running], k3s.nodes)
     return [
         node
         for node in nodes
@@ -178,7 +178,7 @@ def _without_second_server(nodes: tuple[NodePlan, ...], k3s: K3sFacts) -> tuple[
     return tuple(node.dropped(problem) if node is new_servers[0] else node for node in nodes)
 
 
-def possible_servers(
+def find_server_candidates(
     configs: Iterable[NodeConfig], k3s: K3sFacts, joining: Container[str] = ()
 ) -> tuple[NodeConfig, ...]:
     """Return the nodes whose VM is a Ready agent or is `joining` as one, and whose role K3S_ROLE_n does not fix."""
@@ -191,7 +191,7 @@ def possible_servers(
     return tuple(sorted(filter(is_agent, with_auto_role), key=lambda config: config.number))
 
 
-def making_servers(agents: Sequence[NodeConfig], count: int) -> str:
+def promotion_command(agents: Sequence[NodeConfig], count: int) -> str:
     """Return the command that rebuilds the first `count` agents as servers, or "" if there are too few."""
     chosen = agents[:count]
     if len(chosen) < count:
@@ -202,14 +202,14 @@ def making_servers(agents: Sequence[NodeConfig], count: int) -> str:
 
 def _single_server_warnings(k3s: K3sFacts, agents: Sequence[NodeConfig]) -> tuple[str, ...]:
     """Return a warning if the cluster depends on a single server, as happens when it has grown node by node."""
-    missing = WANTED_VOTERS - 1
-    remedy = making_servers(agents, missing)
+    missing = DESIRED_VOTERS - 1
+    remedy = promotion_command(agents, missing)
     if len(k3s.voters) != 1 or not remedy:
         return ()
     names = " and ".join(node.vm_name for node in agents[:missing])
     return (
         f"k3s has one server, {k3s.voters[0].name}, and stops working while that is down; to make {names} anew as "
-        f"servers too, {FILES_STAY}: {remedy}",
+        f"servers too, {OLD_DISK_NOTE}: {remedy}",
     )
 
 
@@ -220,7 +220,7 @@ def _quorum_warnings(k3s: K3sFacts, managed_vms: Container[str], agents: Sequenc
     """
     down = [voter.name for voter in k3s.voters if voter not in k3s.healthy_voters]
     if len(k3s.voters) == 2 and not down:
-        return (f"the cluster has {even_voters(2, agents)}",)
+        return (f"the cluster has {even_voters_warning(2, agents)}",)
     if not down or len(k3s.healthy_voters) > len(k3s.voters) // 2 + 1 or any(name in managed_vms for name in down):
         return ()
     names = f"{' and '.join(down)} {'is' if len(down) == 1 else 'are'} down"
@@ -230,21 +230,22 @@ def _quorum_warnings(k3s: K3sFacts, managed_vms: Container[str], agents: Sequenc
     )
 
 
-FILES_STAY = "while your files there stay on the old disk"
-TO_BECOME_SERVER = "K3S_ROLE_n=server, and --replace NAME if the VM is an agent already"
+OLD_DISK_NOTE = "while your files there stay on the old disk"
+PROMOTION_HINT = "K3S_ROLE_n=server, and --replace NAME if the VM is an agent already"
 
 
-def making_third(agents: Sequence[NodeConfig]) -> str:
+def third_server_advice(agents: Sequence[NodeConfig]) -> str:
     """Explain how to get a third server, and what happens to the files in its VM."""
-    remedy = making_servers(agents, 1)
-    return f"made anew, {FILES_STAY}: {remedy}" if remedy else TO_BECOME_SERVER
+    remedy = promotion_command(agents, 1)
+    return f"made anew, {OLD_DISK_NOTE}: {remedy}" if remedy else PROMOTION_HINT
 
 
-def even_voters(count: int, agents: Sequence[NodeConfig]) -> str:
+def even_voters_warning(count: int, agents: Sequence[NodeConfig]) -> str:
     """Build the warning about an even number of etcd voters. `agents` are the nodes that could become servers."""
     if count == 2:
         return (
-            f"2 voting servers: if either fails, it stops working; a third one makes it safe ({making_third(agents)}); "
+            "2 voting servers: if either fails, it stops working; "
+            f"a third one makes it safe ({third_server_advice(agents)}); "
             "without a third node, K3S_ROLE_n=agent for one of them, and --replace NAME if it is a server already"
         )
     return f"{count} voting servers: it stops working if {count // 2} of them fail, as with {count - 1}"
@@ -254,7 +255,7 @@ def _check_node(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
     """Add the missing labels for an existing VM. Drop a new VM that cannot join as the server it should be."""
     if not node.makes_vm:
         return _with_missing_labels(node, nodes)
-    problem = without_etcd(node, nodes) if node.config.role is Role.SERVER else None
+    problem = check_can_be_server(node, nodes) if node.config.role is Role.SERVER else None
     return node.dropped(problem) if problem else node
 
 
@@ -266,7 +267,7 @@ def _with_missing_labels(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
     return node._replace(labels=missing_labels(node.config, joined)) if joined else node
 
 
-def without_etcd(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
+def check_can_be_server(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
     """Return why the VM cannot become a server, or None if the cluster has etcd or an external datastore."""
     if not nodes or any(k3s_node.is_etcd or k3s_config.DATASTORE in (k3s_node.settings or ()) for k3s_node in nodes):
         return None
@@ -281,7 +282,7 @@ def without_etcd(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:
     )
 
 
-def unchanged_role(plan: NodePlan, current: Role) -> Problem | None:
+def check_role_matches(plan: NodePlan, current: Role) -> Problem | None:
     """Return the problem to report if K3S_ROLE_n differs from the role of a joined Node, which is not changed."""
     desired = plan.config.role
     key = plan.config.key("K3S_ROLE")
@@ -291,7 +292,7 @@ def unchanged_role(plan: NodePlan, current: Role) -> Problem | None:
     return Problem(
         f"{name} stays what it is in the cluster ({current.value})",
         f"{key}={desired.value}, and a member keeps the role that it has",
-        f"to make it anew as {desired.value}, {FILES_STAY}: {command(f'--replace {name}')}; otherwise set "
+        f"to make it anew as {desired.value}, {OLD_DISK_NOTE}: {command(f'--replace {name}')}; otherwise set "
         f"{key}={current.value}",
     )
 
@@ -334,7 +335,7 @@ class RoleAssignment:
         """Whether any server has started to join in this run."""
         return Role.SERVER in {self._roles.get(name) for name in self._started}
 
-    def note_role(self, uuid: str, tag: str) -> None:
+    def record_role(self, uuid: str, tag: str) -> None:
         """Record the role tag of a VM that is about to be replaced."""
         self._replaced_tags[uuid] = tag
 
@@ -347,7 +348,7 @@ class RoleAssignment:
         """Mark the node as joining and return its final role. `nodes` is called only the first time."""
         with self._lock:
             if not self._roles:
-                self._roles = assign(self._plan, nodes(), self._replaced_tags)
+                self._roles = assign_roles(self._plan, nodes(), self._replaced_tags)
             self._started.add(plan.name)
             return self._roles[plan.name]
 
@@ -369,7 +370,7 @@ class RoleAssignment:
             if planned is not role:
                 self._assign_next(planned, f"since {plan.config.vm_name} is {with_article(role)} already")
 
-    def settle_for_agent(self, plan: NodePlan) -> None:
+    def fall_back_to_agent(self, plan: NodePlan) -> None:
         """Record that the node cannot be a server.
 
         No other node is promoted, because it would have the same problem.

@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import HomelabError, TimedOut
-from homelab.runtime.clock import Pace, Wait, wait_for
+from homelab.runtime.clock import Backoff, Wait, wait_for
 
-PATIENCE_S = 1800
+HEALTH_TIMEOUT_S = 1800
 STEADY_S = 60
-PACE = Pace(first_s=5, longest_s=15)
+PACE = Backoff(first_s=5, longest_s=15)
 
 
-class Turn(NamedTuple):
+class RollingStep(NamedTuple):
     """One step of a rolling operation: the work on a single machine."""
 
     node: str
@@ -25,7 +25,7 @@ class Turn(NamedTuple):
     """Returns why the machine cannot be taken down now. None skips the check."""
 
 
-class End(NamedTuple):
+class RollingResult(NamedTuple):
     """The result of a rolling operation."""
 
     begun: int
@@ -38,9 +38,9 @@ class End(NamedTuple):
     """
 
 
-def take_turns(
-    context: Context, turns: Sequence[Turn], *, patience_s: float = PATIENCE_S, steady_s: float = STEADY_S
-) -> End:
+def run_rolling(
+    context: Context, turns: Sequence[RollingStep], *, patience_s: float = HEALTH_TIMEOUT_S, steady_s: float = STEADY_S
+) -> RollingResult:
     """Run each step once there is no reason to wait. Errors from a step's work propagate.
 
     After the first step, the cluster must be healthy in two checks `steady_s` apart. An unattended run checks the
@@ -53,13 +53,13 @@ def take_turns(
             context.journal.interruption.check()
             _wait_until_healthy(context, step, wait, steady_s if index else 0)
         except HomelabError as error:
-            return End(index, error)
+            return RollingResult(index, error)
         if not step.work():
-            return End(index + 1)
-    return End(len(turns))
+            return RollingResult(index + 1)
+    return RollingResult(len(turns))
 
 
-def _wait_until_healthy(context: Context, step: Turn, wait: Wait, steady_s: float) -> None:
+def _wait_until_healthy(context: Context, step: RollingStep, wait: Wait, steady_s: float) -> None:
     if (reasons_to_wait := step.reasons_to_wait) is None:
         return
     reasons = ""

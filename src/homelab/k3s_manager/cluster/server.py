@@ -10,31 +10,31 @@ from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.files import get_text
-from homelab.clients.ssh.shell import Result, Shell, run_all
+from homelab.clients.ssh.shell import CommandResult, Shell, run_all
 from homelab.errors import Misunderstood, NodeFailed, Refused
-from homelab.guest.fstab import DATA, FSTAB
+from homelab.guest.fstab import DATA_MOUNT, FSTAB
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.parsers import (
-    LOOK,
-    Document,
+    CHECK_SERVER_CURE,
     EtcdMember,
+    KubeObject,
+    apply_etcd_roles,
+    find_unlabelled_nodes,
     parse_items,
     parse_members,
     parse_nodes,
-    with_roles,
-    without_role,
 )
 from homelab.model import K3sNode
 from homelab.model.settings import Secret
-from homelab.report.redact import without_tokens
+from homelab.report.redact import redact_tokens
 from homelab.runtime.invocation import command
-from homelab.state.vm_notes import read_stamp
+from homelab.state.vm_notes import parse_time
 
 # --- running commands -------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class GuestByAgent:
+class GuestAgentShell:
     """Runs commands in a VM through its guest agent, as root and one at a time."""
 
     pve: Proxmox
@@ -50,7 +50,7 @@ class GuestByAgent:
     def login(self) -> str:
         return f"{self.pve.login(self.node)} qm guest exec {self.vmid} --"
 
-    def run(self, command: Sequence[str], *, timeout_s: float = 30) -> Result:
+    def run(self, command: Sequence[str], *, timeout_s: float = 30) -> CommandResult:
         """Run a command with HOME set, which kubectl needs and the guest agent's environment lacks."""
         with self._lock:
             return self.pve.agent_exec(self.node, self.vmid, ["env", "HOME=/root", *command], timeout_s=timeout_s)
@@ -62,8 +62,8 @@ class GuestByAgent:
 KUBECONFIG = "/etc/rancher/k3s/k3s.yaml"
 REGISTRIES = "/etc/rancher/k3s/registries.yaml"
 API = "https://127.0.0.1:6443"
-PLACES = "env PATH=/usr/local/bin:/opt/bin:/usr/bin:/bin:/run/current-system/sw/bin"
-K3S = ("sudo", "-n", *PLACES.split(), "k3s")
+K3S_PATH_ENV = "env PATH=/usr/local/bin:/opt/bin:/usr/bin:/bin:/run/current-system/sw/bin"
+K3S = ("sudo", "-n", *K3S_PATH_ENV.split(), "k3s")
 """The k3s command. It sets PATH because sudo on Red Hat and its derivatives does not search /usr/local/bin."""
 SUDO_PASSWORD = re.compile(r"sudo: (a password|a terminal|interactive authentication) is required")
 """The last alternative is the wording of sudo in Ubuntu 25.10 and later."""
@@ -81,22 +81,22 @@ NO_KUBECONFIG = "localhost:8080"
 LOGIN_EXPIRED = re.compile("must be logged in|asked for the client to provide credentials|certificate has expired")
 
 
-def curl(path: str) -> list[str]:
+def curl_command(path: str) -> list[str]:
     """Build the command that requests a path of the k3s API on the server itself."""
     return ["curl", "-sSfk", "--noproxy", "127.0.0.1", "--max-time", "10", f"{API}{path}"]
 
 
-def kubectl(*args: str) -> list[str]:
+def kubectl_command(*args: str) -> list[str]:
     """Build a kubectl command that runs as admin, with a timeout for each request."""
     return [*K3S, "kubectl", *args, "--request-timeout=10s"]
 
 
-CACERTS = curl("/cacerts")
-NODES = kubectl("get", "nodes", "-o", "json")
-UID = kubectl("get", "namespace", "kube-system", "-o", "jsonpath={.metadata.uid}")
+CACERTS = curl_command("/cacerts")
+NODES = kubectl_command("get", "nodes", "-o", "json")
+UID = kubectl_command("get", "namespace", "kube-system", "-o", "jsonpath={.metadata.uid}")
 
 
-class Answer(NamedTuple):
+class ServerState(NamedTuple):
     """The cluster state that a server reports."""
 
     host_name: str
@@ -109,14 +109,14 @@ class Answer(NamedTuple):
 class K3sServer(NamedTuple):
     """One server of the cluster. `address` is where other machines reach it."""
 
-    remote: Shell | GuestByAgent
+    remote: Shell | GuestAgentShell
     address: str
 
     @property
     def where(self) -> str:
         return self.remote.where
 
-    def look(self) -> Answer:
+    def look(self) -> ServerState:
         """Read the host name, CA, Nodes and cluster UID. Raise HomelabError if any of the last three is missing.
 
         Source: GET /cacerts, which needs no authentication; kubectl get nodes -o json.
@@ -127,9 +127,9 @@ class K3sServer(NamedTuple):
         nodes, uid = run_all(self.remote, [NODES, UID])
         parsed_nodes = self._parse_node_list(self._check_result(NODES, nodes))
         uid_text = self._check_result(UID, uid).stdout.strip()
-        return Answer(host_name.stdout.strip(), self._check_ca(cacerts.stdout), parsed_nodes, uid_text)
+        return ServerState(host_name.stdout.strip(), self._check_ca(cacerts.stdout), parsed_nodes, uid_text)
 
-    def objects(self, kind: str, *options: str) -> list[Document]:
+    def objects(self, kind: str, *options: str) -> list[KubeObject]:
         """List all objects of a kind, or of several comma-separated kinds. Raises HomelabError."""
         return parse_items(self.kubectl("get", kind, *options, "-o", "json").raw_stdout, self.where)
 
@@ -137,15 +137,15 @@ class K3sServer(NamedTuple):
         """List all Nodes. Source: kubectl get nodes -o json."""
         return self._parse_node_list(self.run(NODES))
 
-    def _parse_node_list(self, result: Result) -> tuple[K3sNode, ...]:
+    def _parse_node_list(self, result: CommandResult) -> tuple[K3sNode, ...]:
         """Parse the Nodes, and query etcd about those that are too new to have a role label."""
         nodes = parse_nodes(result.raw_stdout, self.where)
-        if not without_role(nodes):
+        if not find_unlabelled_nodes(nodes):
             return nodes
         try:
-            return with_roles(nodes, self.etcd_members())
+            return apply_etcd_roles(nodes, self.etcd_members())
         except (Refused, Misunderstood):
-            return with_roles(nodes, None)
+            return apply_etcd_roles(nodes, None)
 
     def version(self) -> str:
         """Return the installed k3s release. Source: `k3s version v1.33.5+k3s1 (...)`."""
@@ -172,14 +172,14 @@ class K3sServer(NamedTuple):
 
     def settings(self) -> dict[str, object]:
         """Read the server's settings from its config files, its unit's flags and its environment."""
-        return k3s_config.read_settings(self.unit(), self.file, self.names_in, self.where)
+        return k3s_config.read_settings(self.unit(), self.file, self.list_directory, self.where)
 
     def unit(self) -> str:
         """Return the systemd unit with its drop-ins, or "" if there is none."""
         unit = self.remote.run(["systemctl", "cat", "k3s"])
         return unit.stdout if unit.exit_code == 0 else ""
 
-    def names_in(self, directory: str) -> list[str]:
+    def list_directory(self, directory: str) -> list[str]:
         """List a directory, which counts as empty if it does not exist. Raise Refused if it cannot be read."""
         result = self.attempt(["sudo", "-n", "ls", directory])
         if result.exit_code and "No such file" not in result.stderr:
@@ -192,14 +192,14 @@ class K3sServer(NamedTuple):
         """Return the file's text, or None if it does not exist. Raise Refused if it cannot be read."""
         return get_text(self.remote, path)
 
-    def last_report(self, node: str) -> float | None:
+    def last_heartbeat(self, node: str) -> float | None:
         """Return the time of the Node's last heartbeat, in Unix seconds by its own clock, or None if unknown.
 
         Source: the Lease that its kubelet renews every 10 s, such as 2026-09-26T08:30:00.123456Z.
         """
         lease = ["lease", node, "-n", "kube-node-lease", "--ignore-not-found"]
         renewed = self.kubectl("get", *lease, "-o", "jsonpath={.spec.renewTime}").stdout
-        return read_stamp(f"{renewed[:19]}Z")
+        return parse_time(f"{renewed[:19]}Z")
 
     def etcd_members(self) -> tuple[EtcdMember, ...]:
         """List the etcd members. Source: GET /db/info on the server itself.
@@ -207,7 +207,7 @@ class K3sServer(NamedTuple):
         If etcd does not respond within 2 s, older k3s releases list only this server, without an ID. That raises
         Refused.
         """
-        result = self.run(["sudo", "-n", *curl("/db/info")])
+        result = self.run(["sudo", "-n", *curl_command("/db/info")])
         members = parse_members(result.raw_stdout, self.where)
         if len(members) == 1 and not members[0].has_id:
             raise Refused(f"{self.where}: the members of etcd cannot be listed", "etcd does not answer k3s", status=1)
@@ -221,7 +221,7 @@ class K3sServer(NamedTuple):
         """Delete the Node. For a server, k3s removes the etcd member first."""
         self.kubectl("delete", "node", name, "--ignore-not-found", f"--timeout={timeout_s}s", timeout_s=timeout_s + 15)
 
-    def delete_password(self, name: str) -> None:
+    def delete_node_password(self, name: str) -> None:
         """Delete the node-password secret, which would make k3s reject a new machine with this name."""
         self.kubectl("-n", "kube-system", "delete", "secret", f"{name}.node-password.k3s".lower(), "--ignore-not-found")
 
@@ -242,33 +242,33 @@ class K3sServer(NamedTuple):
             raise NodeFailed(
                 "the k3s server cannot be asked",
                 f"{self.where}: sudo wants a password",
-                f"allow it on the server K3S_EXISTING_NODE_IP: {allowing_sudo(self.where)}",
+                f"allow it on the server K3S_EXISTING_NODE_IP: {passwordless_sudo_command(self.where)}",
             )
 
     def label_node(self, name: str, labels: Sequence[str]) -> None:
         """Set labels (key=value) on a Node, replacing earlier values."""
         self.kubectl("label", "node", name, *labels, "--overwrite")
 
-    def kubectl(self, *args: str, timeout_s: float = 30) -> Result:
+    def kubectl(self, *args: str, timeout_s: float = 30) -> CommandResult:
         """Run kubectl. Raises Refused if it fails."""
-        return self.run(kubectl(*args), timeout_s=timeout_s)
+        return self.run(kubectl_command(*args), timeout_s=timeout_s)
 
-    def run(self, command: Sequence[str], timeout_s: float = 30) -> Result:
+    def run(self, command: Sequence[str], timeout_s: float = 30) -> CommandResult:
         """Run a command. Raise Refused with its error message if it fails."""
         return self._check_result(command, self.remote.run(command, timeout_s=timeout_s))
 
-    def attempt(self, command: Sequence[str], timeout_s: float = 30) -> Result:
+    def attempt(self, command: Sequence[str], timeout_s: float = 30) -> CommandResult:
         """Run a command that is allowed to fail. Raise NodeFailed only if sudo cannot run it."""
         result = self.remote.run(command, timeout_s=timeout_s)
         self._check_sudo(result.stderr)
         return result
 
-    def _check_result(self, argv: Sequence[str], result: Result) -> Result:
+    def _check_result(self, argv: Sequence[str], result: CommandResult) -> CommandResult:
         self._check_sudo(result.stderr)
         if result.exit_code:
             output = (result.stderr or result.stdout).strip()
             why = (
-                without_tokens(KUBECTL_ERROR_AFFIXES.sub("", last_line(output)))
+                redact_tokens(KUBECTL_ERROR_AFFIXES.sub("", last_line(output)))
                 if output
                 else f"exit code {result.exit_code}"
             )
@@ -280,7 +280,7 @@ class K3sServer(NamedTuple):
 
     def _check_data_disk(self) -> None:
         """Raise Refused if the VM keeps its k3s data on a data disk that is not mounted."""
-        mount_point = f" {DATA} "
+        mount_point = f" {DATA_MOUNT} "
         fstab, mounted = run_all(self.remote, [["sudo", "-n", "cat", FSTAB], ["cat", "/proc/mounts"]])
         if mount_point in fstab.stdout and mounted.exit_code == 0 and mount_point not in mounted.stdout:
             cure = f"this mounts it and starts k3s, or says what is wrong with the disk: {command()}"
@@ -326,9 +326,9 @@ def parse_version(text: str) -> tuple[int, ...]:
     try:
         return (*(int(part) for part in version.partition("-")[0].split(".")), int(build or 0))
     except ValueError as error:
-        raise Misunderstood("a k3s version is not understood", repr(text[:80]), LOOK) from error
+        raise Misunderstood("a k3s version is not understood", repr(text[:80]), CHECK_SERVER_CURE) from error
 
 
-def allowing_sudo(login: str) -> str:
+def passwordless_sudo_command(login: str) -> str:
     """Build the command that grants passwordless sudo to the user in `login` (USER@HOST)."""
     return f"echo '{login.partition('@')[0]} ALL=(ALL) NOPASSWD:ALL' | sudo tee /etc/sudoers.d/90-homelab"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import K3sNode, KnownServer
 from homelab.model.settings import Config, is_address
 from homelab.runtime.invocation import command
@@ -16,7 +16,7 @@ class ServerAddresses:
     `seen` holds the servers to remember: those of this run, including their earlier addresses that are still listed.
     """
 
-    def __init__(self, config: Config, servers: Servers) -> None:
+    def __init__(self, config: Config, servers: ServerPool) -> None:
         self._config = config
         self._servers = servers
         self.seen: tuple[KnownServer, ...] = ()

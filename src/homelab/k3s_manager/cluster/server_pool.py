@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import TypeVar
 
-from homelab.clients.proxmox.queries import LIST_INTERFACES, interfaces_in
-from homelab.clients.ssh.host_keys import ChangedHostKey, KeyRefused, UnknownHostKey, cures_of
+from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
+from homelab.clients.ssh.host_keys import ChangedHostKey, KeyRefused, UnknownHostKey, collect_cures
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, Refused, TimedOut, Undecided, Unreachable
 from homelab.k3s_manager.cluster import ca
-from homelab.k3s_manager.cluster.agent_discovery import GuestServers
-from homelab.k3s_manager.cluster.server import Answer, K3sServer
+from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
+from homelab.k3s_manager.cluster.server import K3sServer, ServerState
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, is_cluster_of_vms
 from homelab.model import K3sNode, KnownCluster, KnownServer
 from homelab.model.settings import K3sConfig
@@ -24,29 +24,29 @@ from homelab.runtime.invocation import command
 K3S_FAILURES = (Undecided, TimedOut, Refused)
 SERVER_FAILURES = (Unreachable, *K3S_FAILURES)
 """Errors that affect only one server, so that another one is worth trying."""
-SILENT_S = 20
+HEARTBEAT_TIMEOUT_S = 20
 """A Node counts as silent after this long without a heartbeat. The kubelet sends one every 10 s."""
-NOTICED_WITHIN_S = 90
+NOT_READY_DELAY_S = 90
 """How long a Node can still appear Ready after its machine went down, or after k3s came back.
 
 Kubernetes waits 50 s, and longer if that machine was the leader.
 """
-Result = TypeVar("Result")
+RequestResult = TypeVar("RequestResult")
 
 
 @dataclass(slots=True)
-class Servers:
+class ServerPool:
     """Runs commands on one server of the cluster, and fails over to another one. Thread-safe."""
 
     config: K3sConfig
     connect: Callable[[str], Shell]
     """Returns a shell for an address."""
-    guests: GuestServers
+    guests: GuestAgentDiscovery
     known: KnownCluster | None
     """The cluster remembered from earlier runs."""
     memberships: MembershipReader
     warn: Callable[[str], None]
-    memory_error: HomelabError | None = None
+    store_error: HomelabError | None = None
     """Why the remembered cluster could not be read. If this is set, no server is accepted."""
     cluster: KnownCluster | None = None
     """The cluster of this run, set as soon as a server has been accepted."""
@@ -63,7 +63,7 @@ class Servers:
         """The CA hash of this run's cluster. Empty until a server has been accepted."""
         return self.cluster.ca_hash if self.cluster else ""
 
-    def look(self) -> tuple[K3sServer, Answer]:
+    def look(self) -> tuple[K3sServer, ServerState]:
         """Return the current server and the state it reports, selecting a server first if necessary."""
         with self._lock:
             if self._server is None:
@@ -71,7 +71,7 @@ class Servers:
                 return self._server, state
         return self.ask(lambda server: (server, server.look()))
 
-    def ask(self, request: Callable[[K3sServer], Result]) -> Result:
+    def ask(self, request: Callable[[K3sServer], RequestResult]) -> RequestResult:
         """Run a request on the current server; if that server fails, repeat it once on another one."""
         server = self._current_server()
         try:
@@ -113,10 +113,10 @@ class Servers:
         Clocks may differ, so a Node whose heartbeat changed since the last call is never silent. Each call records the
         heartbeat for that comparison. Raises HomelabError or ValueError.
         """
-        reported_at, now = self.ask(lambda server: (server.last_report(node), server.time_s()))
+        reported_at, now = self.ask(lambda server: (server.last_heartbeat(node), server.time_s()))
         previous = self._last_heartbeats.get(node, reported_at)
         self._last_heartbeats[node] = reported_at
-        return reported_at is not None and reported_at == previous and now - reported_at > SILENT_S
+        return reported_at is not None and reported_at == previous and now - reported_at > HEARTBEAT_TIMEOUT_S
 
     def keep_away_from(self, name: str) -> None:
         """Stop using the server with this host name, which is about to go down. Raise if no other server responds."""
@@ -124,7 +124,7 @@ class Servers:
         if server.look().host_name == name:
             self._replace_server(server, leaving=name)
 
-    def check_agreement(self) -> None:
+    def check_single_cluster(self) -> None:
         """Raise NodeFailed if K3S_EXISTING_NODE_IP lists servers of different clusters.
 
         If earlier runs remember the right cluster, only warn about servers of another one.
@@ -149,7 +149,7 @@ class Servers:
             why = {address: "it shows the CA of another cluster"}
             self.warn_skipped(why, f"{state.host_name} is asked, at {server.address}")
 
-    def _has_other_data(self, address: str, state: Answer) -> bool:
+    def _has_other_data(self, address: str, state: ServerState) -> bool:
         """Check whether the server has the same CA but another cluster UID. Return False if it cannot be read."""
         with suppress(HomelabError):
             return state.uid not in ("", self._connect_by_ssh(address).uid())
@@ -182,17 +182,17 @@ class Servers:
             self._warnings.add(message)
             self.warn(message)
 
-    def wrong_cluster_error(self, address: str, answer: Answer) -> HomelabError | None:
+    def wrong_cluster_error(self, address: str, answer: ServerState) -> HomelabError | None:
         """Return why the server must not be used. If it is in our cluster, record that cluster and return None."""
-        if self.memory_error:
-            return self.memory_error
+        if self.store_error:
+            return self.store_error
         observed = KnownCluster(ca.cluster_ids(answer.authority_pem), uid=answer.uid)
         with self._lock:
             expected = self.cluster or self.known
             if expected and expected.is_same_as(observed):
-                if expected.has_other_data(observed):
+                if expected.is_recreated_with_same_ca(observed):
                     return _data_lost_error(address)
-                self.cluster = expected.seen_as(observed)
+                self.cluster = expected.updated_from(observed)
                 return None
             vms = () if self.cluster else self.memberships.read()
             if self.cluster is None and is_cluster_of_vms(observed, answer.nodes, self.known, vms):
@@ -238,9 +238,9 @@ class Servers:
 
     def _select_server(
         self, excluded: K3sServer | None = None, failure: HomelabError | None = None, leaving: str = ""
-    ) -> tuple[K3sServer, Answer]:
-        if self.memory_error:
-            raise self.memory_error
+    ) -> tuple[K3sServer, ServerState]:
+        if self.store_error:
+            raise self.store_error
         failures: dict[str, HomelabError] = {}
         unlisted = self._unlisted_servers()
         for server in chain(self._candidates(failures), self._remembered_candidates(failures)):
@@ -290,7 +290,7 @@ class Servers:
         if address not in self.config.existing_servers:  # found by its UUID, so this is its new address
             return False
         try:
-            interfaces = interfaces_in(self.connect(address).run(LIST_INTERFACES).stdout)
+            interfaces = parse_interfaces(self.connect(address).run(LIST_INTERFACES).stdout)
         except HomelabError:
             return True
         return not interfaces or any(
@@ -340,7 +340,7 @@ class Servers:
         except Unreachable as error:
             through_agent = self.guests.command_to_add_key(address, error) if isinstance(error, KeyRefused) else ""
             cure = through_agent or f"check K3S_EXISTING_NODE_IP; {error.cure}"
-            raise error.reworded(error.what, error.why, cure) from error
+            raise error.with_message(error.what, error.why, cure) from error
         return K3sServer(shell, address)
 
     def _unlisted_servers(self) -> dict[str, str]:
@@ -421,7 +421,7 @@ def _no_server_error(
     servers whose address has changed.
     """
     errors = list(failures.values())
-    cures = cures_of(errors)
+    cures = collect_cures(errors)
     if moved:
         current = ", ".join(moved)
         cures.append(
@@ -434,7 +434,7 @@ def _no_server_error(
     cure = "; ".join(cures)
     match errors:
         case [Unreachable() as error]:
-            return error.reworded(error.what, error.why, cure)
+            return error.with_message(error.what, error.why, cure)
         case [Undecided() | TimedOut() | Refused() as error]:
             return Unreachable(error.what, error.why, cure)
         case [error]:

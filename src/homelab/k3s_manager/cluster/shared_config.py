@@ -16,14 +16,14 @@ from homelab.k3s_manager.cluster.server import REGISTRIES, K3sServer, last_line
 from homelab.model import K3sNode
 from homelab.model.settings import Secret
 
-MANIFESTS = "server/manifests"
+MANIFESTS_DIR = "server/manifests"
 """The directory of the packaged components, relative to the k3s data directory."""
-SKIP = ".skip"
+SKIP_SUFFIX = ".skip"
 """k3s does not deploy NAME.yaml if NAME.yaml.skip exists next to it. The user then manages that component."""
-PRIVATE = "600"
+PRIVATE_MODE = "600"
 LOCAL_DATASTORE = re.compile(r"sqlite|.*(?:[@/(](?:localhost|127\.|\[::1)|\(/)")
 """Matches a datastore endpoint that, on another server, would point to that server itself."""
-LARGEST_BYTES = 1 << 20
+MAX_FILE_BYTES = 1 << 20
 NO_SECRET = Secret("")
 
 
@@ -36,39 +36,39 @@ class CopiedFile:
     content: bytes = field(repr=False)
 
 
-class Obstacle(NamedTuple):
+class ServerBlocker(NamedTuple):
     """The reason why a new server cannot get the same configuration as the others."""
 
     problem: Problem
-    can_be_removed: bool
+    is_fixable: bool
     """A new VM can become a server once the cure has been applied."""
 
 
 @dataclass(frozen=True, slots=True)
-class Inheritance:
+class SharedServerConfig:
     """The configuration that new nodes copy from an existing server."""
 
-    for_servers: k3s_config.Settings = field(default_factory=dict, repr=False)
+    for_servers: k3s_config.K3sSettings = field(default_factory=dict, repr=False)
     """Settings for servers only."""
-    for_members: k3s_config.Settings = field(default_factory=dict, repr=False)
+    for_all_nodes: k3s_config.K3sSettings = field(default_factory=dict, repr=False)
     """Settings for both agents and servers."""
     server_files: tuple[CopiedFile, ...] = ()
     """Files for servers only."""
-    member_files: tuple[CopiedFile, ...] = ()
+    node_files: tuple[CopiedFile, ...] = ()
     """Files for both agents and servers."""
     skipped: tuple[str, ...] = ()
     """The names of the server's `.skip` files."""
     registries: Secret = NO_SECRET
     """The contents of its registries.yaml."""
-    obstacle: Obstacle | None = None
+    obstacle: ServerBlocker | None = None
     """If this is set, a new VM becomes an agent."""
-    not_yet_running: Problem | None = None
+    pending_restart: Problem | None = None
     """Reports settings that the server applies only after a restart, but that a new server would apply at once."""
 
     @property
     def secrets(self) -> tuple[Secret, ...]:
         """Values that must not appear in any output."""
-        settings = {**self.for_servers, **self.for_members}
+        settings = {**self.for_servers, **self.for_all_nodes}
         return tuple(Secret(str(settings[name])) for name in k3s_config.SECRETS if settings.get(name))
 
     @property
@@ -78,24 +78,26 @@ class Inheritance:
 
     @property
     def has_vpn(self) -> bool:
-        return any(name.startswith("vpn-auth") for name in self.for_members)
+        return any(name.startswith("vpn-auth") for name in self.for_all_nodes)
 
 
-def read_inheritance(server: K3sServer, settings: k3s_config.Settings, nodes: Iterable[K3sNode]) -> Inheritance:
+def read_shared_config(
+    server: K3sServer, settings: k3s_config.K3sSettings, nodes: Iterable[K3sNode]
+) -> SharedServerConfig:
     """Read what new nodes copy from a server with these settings. Raise HomelabError if it cannot be read."""
     server_node = next((node for node in nodes if server.address in node.addresses), None)
     for_servers = k3s_config.shared_by_servers(settings)
-    for_members = k3s_config.shared_by_members(settings)
+    for_all_nodes = k3s_config.shared_by_all_nodes(settings)
     registries = server.file(str(settings.get("private-registry") or REGISTRIES)) or ""
-    member_files, _ = _read_files(
-        server, [*_references_in_settings(for_members), *_references_in_file(REGISTRIES, registries)]
+    node_files, _ = _read_files(
+        server, [*_references_in_settings(for_all_nodes), *_references_in_file(REGISTRIES, registries)]
     )
     server_files, missing = _read_files(server, _references_in_settings(for_servers))
-    return Inheritance(
+    return SharedServerConfig(
         for_servers,
-        for_members,
+        for_all_nodes,
         server_files,
-        member_files,
+        node_files,
         tuple(map(posixpath.basename, _skip_files(server, settings))),
         Secret(registries),
         _find_blocker(server, str(for_servers.get(k3s_config.DATASTORE, "")), missing),
@@ -103,7 +105,7 @@ def read_inheritance(server: K3sServer, settings: k3s_config.Settings, nodes: It
     )
 
 
-def read_setup(server: K3sServer, unit: str) -> tuple[tuple[CopiedFile, ...], list[str]]:
+def read_server_files(server: K3sServer, unit: str) -> tuple[tuple[CopiedFile, ...], list[str]]:
     """Return all of the server's configuration files, and the reason for each needed file that is missing.
 
     Raises HomelabError. For the files see backup.contents.ServerFiles.
@@ -112,17 +114,17 @@ def read_setup(server: K3sServer, unit: str) -> tuple[tuple[CopiedFile, ...], li
 
     def text_of(path: str) -> str | None:
         if (text := server.file(path)) is not None:
-            config_files[path] = CopiedFile(path, PRIVATE, text.encode())
+            config_files[path] = CopiedFile(path, PRIVATE_MODE, text.encode())
         return text
 
-    settings = k3s_config.read_settings(unit, text_of, server.names_in, server.where)
+    settings = k3s_config.read_settings(unit, text_of, server.list_directory, server.where)
     referenced, missing = _read_files(server, _all_references(settings))
-    skips = (CopiedFile(path, PRIVATE, b"") for path in _skip_files(server, settings))
+    skips = (CopiedFile(path, PRIVATE_MODE, b"") for path in _skip_files(server, settings))
     by_path = {posixpath.normpath(file.path): file for file in (*config_files.values(), *referenced, *skips)}
     return tuple(replace(file, path=path) for path, file in by_path.items()), [file.why for file in missing]
 
 
-def paths_named_by(settings: k3s_config.Settings, text_of: Callable[[str], str | None]) -> set[str]:
+def find_referenced_paths(settings: k3s_config.K3sSettings, text_of: Callable[[str], str | None]) -> set[str]:
     """Return the paths at which files referenced by these settings are looked for, following nested references."""
     paths: set[str] = set()
     pending = _all_references(settings)
@@ -133,17 +135,17 @@ def paths_named_by(settings: k3s_config.Settings, text_of: Callable[[str], str |
     return paths
 
 
-def _all_references(settings: k3s_config.Settings) -> list[Named]:
-    return [Named((REGISTRIES,), "k3s", is_needed=False), *_references_in_settings(settings)]
+def _all_references(settings: k3s_config.K3sSettings) -> list[FileReference]:
+    return [FileReference((REGISTRIES,), "k3s", is_needed=False), *_references_in_settings(settings)]
 
 
-def _skip_files(server: K3sServer, settings: k3s_config.Settings) -> list[str]:
-    manifests = f"{k3s_config.data_folder(settings)}/{MANIFESTS}"
-    return [f"{manifests}/{name}" for name in server.names_in(manifests) if name.endswith(SKIP)]
+def _skip_files(server: K3sServer, settings: k3s_config.K3sSettings) -> list[str]:
+    manifests = f"{k3s_config.data_dir_of(settings)}/{MANIFESTS_DIR}"
+    return [f"{manifests}/{name}" for name in server.list_directory(manifests) if name.endswith(SKIP_SUFFIX)]
 
 
-def _pending_restart_problem(node: K3sNode, settings: k3s_config.Settings) -> Problem | None:
-    if not (changed := k3s_config.differences({"files": settings, "k3s": node.settings})):
+def _pending_restart_problem(node: K3sNode, settings: k3s_config.K3sSettings) -> Problem | None:
+    if not (changed := k3s_config.find_differences({"files": settings, "k3s": node.settings})):
         return None
     return Problem(
         f"k3s on {node.name} has not been restarted since its settings were changed",
@@ -152,23 +154,23 @@ def _pending_restart_problem(node: K3sNode, settings: k3s_config.Settings) -> Pr
     )
 
 
-def _find_blocker(server: K3sServer, datastore: str, missing: Sequence[MissingFile]) -> Obstacle | None:
+def _find_blocker(server: K3sServer, datastore: str, missing: Sequence[MissingFile]) -> ServerBlocker | None:
     what = "a new k3s server could not get the settings of the others"
     by_hand = "a further server has to be set up by hand"
     if LOCAL_DATASTORE.match(datastore):
         why = f"the data of the cluster is on {server.where} alone (datastore-endpoint)"
-        return Obstacle(Problem(what, why, by_hand), can_be_removed=False)
+        return ServerBlocker(Problem(what, why, by_hand), is_fixable=False)
     if not missing:
         return None
-    can_be_removed = all(file.is_absent for file in missing)
-    cure = "put it there: k3s needs it at its next start too" if can_be_removed else by_hand
-    return Obstacle(Problem(what, "; ".join(file.why for file in missing), cure), can_be_removed)
+    is_fixable = all(file.is_absent for file in missing)
+    cure = "put it there: k3s needs it at its next start too" if is_fixable else by_hand
+    return ServerBlocker(Problem(what, "; ".join(file.why for file in missing), cure), is_fixable)
 
 
 # --- files that settings use ------------------------------------------------------------------------------------------
 
 
-class Named(NamedTuple):
+class FileReference(NamedTuple):
     """A k3s_files.Reference, together with the setting or file that contains it."""
 
     paths: tuple[str, ...]
@@ -184,23 +186,24 @@ class MissingFile(NamedTuple):
     """The file does not exist on the current server either."""
 
 
-def _references_in_settings(settings: k3s_config.Settings) -> Iterator[Named]:
+def _references_in_settings(settings: k3s_config.K3sSettings) -> Iterator[FileReference]:
     for name, value in settings.items():
         if name not in k3s_config.SECRETS:  # a part of the value would end up in a command line
             yield from (
-                Named(reference.paths, name, reference.is_required)
+                FileReference(reference.paths, name, reference.is_required)
                 for reference in k3s_files.setting_references(name, value)
             )
 
 
-def _references_in_file(file: str, text: str) -> Iterator[Named]:
+def _references_in_file(file: str, text: str) -> Iterator[FileReference]:
     return (
-        Named(reference.paths, file, reference.is_required) for reference in k3s_files.document_references(file, text)
+        FileReference(reference.paths, file, reference.is_required)
+        for reference in k3s_files.document_references(file, text)
     )
 
 
 def _read_files(
-    server: K3sServer, references: Iterable[Named]
+    server: K3sServer, references: Iterable[FileReference]
 ) -> tuple[tuple[CopiedFile, ...], tuple[MissingFile, ...]]:
     """Read the referenced files, following nested references. Return them and the files that cannot be copied."""
     files: dict[str, CopiedFile] = {}
@@ -215,7 +218,7 @@ def _read_files(
             if why := _copy_problem(reference, stat):
                 text = f"{path}, which {reference.where} names on {server.where}, {why}"
                 missing.append(MissingFile(text, is_absent=stat is None))
-        paths = [path for path, stat in stats.items() if stat.is_file and stat.size_bytes <= LARGEST_BYTES]
+        paths = [path for path, stat in stats.items() if stat.is_file and stat.size_bytes <= MAX_FILE_BYTES]
         results = run_all(server.remote, [["sudo", "-n", "cat", path] for path in paths])
         pending = []
         for path, result in zip(paths, results, strict=True):
@@ -229,7 +232,7 @@ def _read_files(
     return tuple(files.values()), tuple(dict.fromkeys(missing))
 
 
-class Kind(NamedTuple):
+class FileStat(NamedTuple):
     """The result of `stat` for a path."""
 
     mode: str
@@ -242,13 +245,13 @@ class Kind(NamedTuple):
         return self.kind.startswith("regular")
 
 
-def _stat_paths(server: K3sServer, paths: Iterable[str]) -> dict[str, Kind]:
+def _stat_paths(server: K3sServer, paths: Iterable[str]) -> dict[str, FileStat]:
     """Run `stat` on these paths, omitting those that do not exist. Raise Misunderstood if the result is unclear."""
     if not (sorted_paths := sorted(paths)):
         return {}
     result = server.attempt(["sudo", "-n", "stat", "-L", "-c", "%a:%s:%F:%n", *sorted_paths])
     rows = (re.fullmatch(r"([0-7]+):(\d+):([^:]+):(/.*)", line) for line in result.stdout.splitlines())
-    stats = {row[4]: Kind(row[1], int(row[2]), row[3]) for row in rows if row}
+    stats = {row[4]: FileStat(row[1], int(row[2]), row[3]) for row in rows if row}
     absent = [path for path in sorted_paths if path not in stats]
     unknown = [path for path in absent if path not in result.stderr]
     if unknown and result.stderr.count("stat: ") < len(absent):  # its messages escape quotes and accents
@@ -257,10 +260,10 @@ def _stat_paths(server: K3sServer, paths: Iterable[str]) -> dict[str, Kind]:
     return stats
 
 
-def _copy_problem(reference: Named, stat: Kind | None) -> str:
+def _copy_problem(reference: FileReference, stat: FileStat | None) -> str:
     """Return why the file cannot be copied to a new server, or "" if it can be or is not needed."""
     if stat is None:
         return "is not there" if reference.is_needed else ""
     if stat.is_file:
-        return f"is larger than {LARGEST_BYTES >> 20} MiB" if stat.size_bytes > LARGEST_BYTES else ""
+        return f"is larger than {MAX_FILE_BYTES >> 20} MiB" if stat.size_bytes > MAX_FILE_BYTES else ""
     return "" if stat.kind == "directory" else f"is no file but a {stat.kind}: a program has to run there"

@@ -16,7 +16,7 @@ TOKEN_FILES = ("server/node-token", "server/agent-token")
 FULL_TOKEN = re.compile(r"K10([0-9a-f]{64})::\S+")
 BOOTSTRAP_TTL = "75m"
 """Longer than it takes to install an agent on a small machine and wait until it is Ready."""
-BOOTSTRAP_FROM = (1, 28)
+BOOTSTRAP_TOKENS_SINCE = (1, 28)
 """The first k3s version whose agents can restart after their token has expired, using their kubelet certificate.
 
 Source: k3s pull request 6663, issue 7797.
@@ -25,11 +25,11 @@ NO_SUCH_COMMAND = "No help topic for 'token'"
 """The error from a k3s release that is too old to create temporary tokens."""
 
 
-Hide = Callable[[Secret], None]
+HideSecret = Callable[[Secret], None]
 """Registers a secret that must not appear in any output."""
 
 
-class Tokens(NamedTuple):
+class JoinTokens(NamedTuple):
     """Full join tokens (`K10<CA hash>::...`). The server token controls the whole cluster: keep it off agents."""
 
     server: Secret
@@ -46,7 +46,9 @@ class Tokens(NamedTuple):
         return Secret(self.agent.reveal().partition("::")[2].partition(":")[2])
 
 
-def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: str = k3s_config.DATA_FOLDER) -> Tokens:
+def read_tokens(
+    server: K3sServer, authority_pem: str, hide: HideSecret, data_folder: str = k3s_config.DEFAULT_DATA_DIR
+) -> JoinTokens:
     """Read both permanent tokens, and check their CA hash against `authority_pem`.
 
     Releases before August 2022 write no agent-token: agents then get the server token.
@@ -64,14 +66,14 @@ def read_tokens(server: K3sServer, authority_pem: str, hide: Hide, data_folder: 
             status=result.exit_code,
         )
     lines = result.stdout.splitlines()[:1] * 2 if lacks_agent_token else [*result.stdout.splitlines(), "", ""]
-    hashes = ca.hashes(authority_pem)
+    hashes = ca.token_hashes(authority_pem)
     for_servers, for_agents = (
         _parse_token(server, file, line, hashes) for file, line in zip(files, lines, strict=False)
     )
-    return Tokens(for_servers, for_agents)
+    return JoinTokens(for_servers, for_agents)
 
 
-def create_token(server: K3sServer, name: str, permanent: Tokens, hide: Hide) -> Secret:
+def create_token(server: K3sServer, name: str, permanent: JoinTokens, hide: HideSecret) -> Secret:
     """Create a temporary join token for one agent. Its CA hash has to be that of the `permanent` tokens."""
     command = [*K3S, "token", "create", "--ttl", BOOTSTRAP_TTL, "--description", _description(name)]
     output = server.run(command).stdout
@@ -97,7 +99,7 @@ def _description(name: str) -> str:
     return f"homelab-{name}"
 
 
-def _hide_tokens(output: str, hide: Hide) -> None:
+def _hide_tokens(output: str, hide: HideSecret) -> None:
     """Hide each token, and its password part, which works without the rest."""
     for token in output.split():
         for secret in (token, token.rpartition(":")[2] or token):

@@ -39,7 +39,7 @@ ETCD: Mapping[str, Version] = MappingProxyType(
 
 Source: the k3s release notes.
 """
-OLDEST_BESIDE: Mapping[Version, Version] = MappingProxyType({(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)})
+OLDEST_COMPATIBLE_ETCD: Mapping[Version, Version] = MappingProxyType({(3, 6): (3, 5, 26), (3, 7): (3, 6, 11)})
 """For each etcd minor version, the oldest version that the other members may run when it first joins.
 
 Next to an older 3.5, etcd 3.6 resurrects members that were removed long ago, and the cluster loses quorum. Sources: k3s
@@ -47,42 +47,42 @@ issues 13271 and 13485; the etcd upgrade guides.
 """
 
 
-def etcd_in(release: str) -> Version:
+def etcd_version_of(release: str) -> Version:
     """Return the etcd version in a release, or the oldest version that it may have."""
     version = parse_version(release)
     changes = [(parse_version(k3s_release), etcd) for k3s_release, etcd in ETCD.items()]
     return max((change for change in changes if change[0] <= version), default=(version, (3, 4, 0)))[1]
 
 
-def may_join(release: str, other: str) -> bool:
+def is_etcd_compatible(release: str, other: str) -> bool:
     """Check whether a server with `release` may join a cluster in which a server runs `other`."""
-    return etcd_in(other) >= OLDEST_BESIDE.get(etcd_in(release)[:2], (0,))
+    return etcd_version_of(other) >= OLDEST_COMPATIBLE_ETCD.get(etcd_version_of(release)[:2], (0,))
 
 
-def may_return(before: str, servers: Collection[str]) -> bool:
+def can_roll_back(before: str, servers: Collection[str]) -> bool:
     """Check whether a server can roll back to the release `before`.
 
     `servers` are the releases of all servers, including this one's newer release. etcd refuses the data once all
     members have run a newer minor version. Source: the etcd upgrade guides.
     """
-    return etcd_in(before)[:2] >= min(etcd_in(release)[:2] for release in servers)
+    return etcd_version_of(before)[:2] >= min(etcd_version_of(release)[:2] for release in servers)
 
 
 # --- the path to a newer release --------------------------------------------------------------------------------------
 
 
-def line_of(release: str) -> str:
+def minor_version_of(release: str) -> str:
     """Return the minor version of a release: `v1.33` for v1.33.5+k3s1."""
     return "v{}.{}".format(*parse_version(release))
 
 
-def line_after(line: str) -> str:
+def next_minor_version(line: str) -> str:
     """Return the next minor version: `v1.34` for v1.33."""
     major, minor = line.split(".")
     return f"{major}.{int(minor) + 1}"
 
 
-def goal_of(servers: Collection[str], newest: Mapping[str, str], wanted: str = "") -> str:
+def resolve_target_release(servers: Collection[str], newest: Mapping[str, str], wanted: str = "") -> str:
     """Return the release to upgrade to. Raises NodeFailed.
 
     `wanted` is a release, or a minor version that stands for its newest release. The default is the current minor
@@ -90,35 +90,39 @@ def goal_of(servers: Collection[str], newest: Mapping[str, str], wanted: str = "
     """
     highest = max(servers, key=parse_version)
     if not wanted:
-        return max(newest.get(line_of(highest), highest), highest, key=parse_version)
-    target = newest.get(wanted, "") if wanted == line_of(wanted) else wanted
+        return max(newest.get(minor_version_of(highest), highest), highest, key=parse_version)
+    target = newest.get(wanted, "") if wanted == minor_version_of(wanted) else wanted
     if not target:
         raise NodeFailed(f"there is no k3s {wanted}", f"there are {', '.join(newest)}", "give one of these")
     if parse_version(target) < parse_version(highest):
         why = f"a server runs {highest}, and what a newer k3s has written an older one may not read"
         raise NodeFailed(
-            f"k3s cannot be downgraded to {target}", why, f"the same with --to {line_of(highest)}, or a newer one"
+            f"k3s cannot be downgraded to {target}",
+            why,
+            f"the same with --to {minor_version_of(highest)}, or a newer one",
         )
     return target
 
 
-def offers(members: Collection[str], servers: Collection[str], newest: Mapping[str, str]) -> Mapping[str, str]:
+def find_available_upgrades(
+    members: Collection[str], servers: Collection[str], newest: Mapping[str, str]
+) -> Mapping[str, str]:
     """Map each available upgrade, within this minor version and to the next one, to the command that performs it.
 
     `members` are the releases running on all nodes, and `servers` those running on the servers.
     """
-    target = goal_of(servers, newest)
-    next_minor = line_after(line_of(target))
+    target = resolve_target_release(servers, newest)
+    next_minor = next_minor_version(minor_version_of(target))
     upgrades = {}
     for release, arguments in ((target, "upgrade"), (newest.get(next_minor), f"upgrade --to {next_minor}")):
         if release and any(parse_version(running) < parse_version(release) for running in members):
             with suppress(NodeFailed):
-                upgrade_path(servers, release, newest)
+                find_upgrade_path(servers, release, newest)
                 upgrades[release] = arguments
     return upgrades
 
 
-def upgrade_path(servers: Collection[str], goal: str, newest: Mapping[str, str]) -> tuple[str, ...]:
+def find_upgrade_path(servers: Collection[str], goal: str, newest: Mapping[str, str]) -> tuple[str, ...]:
     """Return the releases to install in order, ending with `goal`. Empty if all servers already run it.
 
     No step skips a minor version, and each step's etcd is compatible with the previous one. Raises NodeFailed.
@@ -132,15 +136,18 @@ def upgrade_path(servers: Collection[str], goal: str, newest: Mapping[str, str])
 
 
 def _next_release(current: str, target: str, newest: Mapping[str, str]) -> str:
-    next_minor = line_after(line_of(current))
-    following = target if line_of(target) in (line_of(current), next_minor) else newest.get(next_minor, "")
-    if following and may_join(following, current):
+    next_minor = next_minor_version(minor_version_of(current))
+    following = (
+        target if minor_version_of(target) in (minor_version_of(current), next_minor) else newest.get(next_minor, "")
+    )
+    if following and is_etcd_compatible(following, current):
         return following
     intermediate = _last_with_same_etcd(current, newest)
-    if not following or intermediate == current or not may_join(following, intermediate):
+    if not following or intermediate == current or not is_etcd_compatible(following, intermediate):
         raise NodeFailed(
             f"k3s cannot be upgraded from {current} to {target}",
-            f"the list of releases lacks one of {line_of(current)} or {next_minor}, which is needed in between",
+            f"the list of releases lacks one of {minor_version_of(current)} or {next_minor}, "
+            "which is needed in between",
             "check K3S_CHANNEL_URL",
         )
     return intermediate
@@ -148,12 +155,16 @@ def _next_release(current: str, target: str, newest: Mapping[str, str]) -> str:
 
 def _last_with_same_etcd(release: str, newest: Mapping[str, str]) -> str:
     """Return the newest release with the same k3s minor version and the same etcd minor version."""
-    minor = line_of(release)
-    etcd = etcd_in(release)[:2]
+    minor = minor_version_of(release)
+    etcd = etcd_version_of(release)[:2]
     last = newest.get(minor, release)
-    if etcd_in(last)[:2] != etcd:
+    if etcd_version_of(last)[:2] != etcd:
         last = max(
-            (candidate for candidate in ETCD if line_of(candidate) == minor and etcd_in(candidate)[:2] == etcd),
+            (
+                candidate
+                for candidate in ETCD
+                if minor_version_of(candidate) == minor and etcd_version_of(candidate)[:2] == etcd
+            ),
             key=parse_version,
         )
     return max(last, release, key=parse_version)

@@ -10,7 +10,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import HomelabError
 from homelab.model import MEMBER_TAGS, K3sNode, KnownCluster, VmConfig, VmRow
 from homelab.model.settings import NodeConfig
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 
 PARALLEL_READS = 16
@@ -43,7 +43,7 @@ class VmMembership(NamedTuple):
 
     def is_confirmed_in(self, cluster: KnownCluster, nodes: Sequence[K3sNode]) -> bool:
         """Check whether the VM records this cluster's CA or has a Ready Node in it."""
-        return cluster.is_called(self.ca_hash) or any(node.is_ready for node in self._nodes_of_vm(nodes))
+        return cluster.has_ca_prefix(self.ca_hash) or any(node.is_ready for node in self._nodes_of_vm(nodes))
 
     def _nodes_of_vm(self, nodes: Sequence[K3sNode]) -> list[K3sNode]:
         return [node for node in nodes if node.system_uuid == self.uuid != ""]
@@ -62,7 +62,7 @@ class MembershipReader(NamedTuple):
 
     def read(self) -> tuple[VmMembership, ...]:
         """Return the memberships, skipping VMs with an unreadable config. Raise HomelabError if listing VMs fails."""
-        with Workers(PARALLEL_READS) as pool:
+        with ThreadPool(PARALLEL_READS) as pool:
             return tuple(membership for membership in pool.map(self._read, self.rows()) if membership)
 
     def rows(self) -> list[VmRow]:
@@ -89,5 +89,5 @@ def is_cluster_of_vms(
     has_members_elsewhere = any(vm.is_member and not vm.is_in(cluster, nodes) for vm in vms)
     if known is None:
         return not has_members_elsewhere or any(vm.is_in(cluster, nodes) for vm in vms)
-    is_confirmed = any(vm.is_confirmed_in(cluster, nodes) or known.is_called(vm.forgotten_ca_hash) for vm in vms)
+    is_confirmed = any(vm.is_confirmed_in(cluster, nodes) or known.has_ca_prefix(vm.forgotten_ca_hash) for vm in vms)
     return is_confirmed and not has_members_elsewhere

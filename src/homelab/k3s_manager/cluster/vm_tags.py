@@ -7,7 +7,7 @@ from contextlib import suppress
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import MEMBER_TAGS, TAG, TAG_AGENT, TAG_SERVER, TAG_UNFINISHED, K3sNode, VmFacts, VmRecord
 from homelab.model.settings import Role
 from homelab.state import vm_notes
@@ -22,18 +22,18 @@ def role_tag(node: K3sNode | None) -> str:
     return TAG_SERVER if node.is_server else TAG_AGENT
 
 
-def note_member(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
+def record_membership(pve: Proxmox, vm: VmFacts, role: str, ca_hash: str) -> None:
     """Write a member's cluster and role to the VM's notes and tags, and mark the VM finished."""
     record = _finished(vm_notes.load(pve, vm))
     vm_notes.save(pve, vm, record._replace(cluster=ca_hash, tags=(record.tags - MEMBER_TAGS) | ({role} - {""})))
 
 
-def note_finished(pve: Proxmox, vm: VmFacts) -> None:
+def mark_finished(pve: Proxmox, vm: VmFacts) -> None:
     """Mark a VM that joins no cluster as finished."""
     vm_notes.save(pve, vm, _finished(vm_notes.load(pve, vm)))
 
 
-def complete_notes(context: Context, servers: Servers, vm: VmFacts, *, is_server: bool) -> bool:
+def repair_membership_record(context: Context, servers: ServerPool, vm: VmFacts, *, is_server: bool) -> bool:
     """Record a member's cluster and role if they are missing. Return whether a wrong agent tag was corrected.
 
     They are missing if a run was killed after the join, or if the VM was joined manually. `is_server` means that the VM

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from homelab.guest.host_path_rules import canonical, is_system_path
-from homelab.k3s_manager.cluster.parsers import Document
+from homelab.guest.host_path_rules import canonicalize, is_system_path
+from homelab.k3s_manager.cluster.parsers import KubeObject
 
 WORKLOAD_KINDS = "daemonsets,deployments,statefulsets,cronjobs,jobs"
 """The argument for `kubectl get` that lists the objects with a pod template."""
@@ -13,12 +13,12 @@ DIRECTORY_TYPES = frozenset({"", "Directory", "DirectoryOrCreate"})
 """The hostPath types that can be a directory."""
 
 
-def name_of(document: Document) -> str:
+def name_of(document: KubeObject) -> str:
     """Return NAMESPACE/NAME."""
     return "{namespace}/{name}".format_map(document["metadata"])
 
 
-def pod_spec_of(workload: Document) -> Document:
+def pod_spec_of(workload: KubeObject) -> KubeObject:
     """Return the pod spec in a workload's template, or an empty one."""
     spec = workload.get("spec", {})
     if workload["kind"] == "CronJob":
@@ -26,13 +26,13 @@ def pod_spec_of(workload: Document) -> Document:
     return dict(spec.get("template", {}).get("spec", {}))
 
 
-def is_dormant(workload: Document) -> bool:
+def is_dormant(workload: KubeObject) -> bool:
     """Check whether a workload is meant to have no pods at times, so that its pods do not show where its data is."""
     spec = workload.get("spec", {})
     return workload["kind"] == "CronJob" or spec.get("replicas") == 0 or bool(spec.get("suspend"))
 
 
-def owners_of(pod: Document) -> set[tuple[str, str]]:
+def owners_of(pod: KubeObject) -> set[tuple[str, str]]:
     """Return the kind and NAMESPACE/NAME of each owner. A ReplicaSet also stands for the Deployment that named it."""
     namespace = pod["metadata"]["namespace"]
     owners = set()
@@ -44,19 +44,19 @@ def owners_of(pod: Document) -> set[tuple[str, str]]:
     return owners
 
 
-def claims_of(spec: Document, namespace: str) -> tuple[str, ...]:
+def claims_of(spec: KubeObject, namespace: str) -> tuple[str, ...]:
     """Return the PersistentVolumeClaims of a pod spec as NAMESPACE/NAME."""
     sources = (volume.get("persistentVolumeClaim") for volume in spec.get("volumes", []))
     return tuple(f"{namespace}/{source['claimName']}" for source in sources if source)
 
 
-def host_paths_of(spec: Document, *, only_writable: bool = True) -> tuple[str, ...]:
+def host_paths_of(spec: KubeObject, *, only_writable: bool = True) -> tuple[str, ...]:
     """Return the canonical host paths of a pod spec that can hold workload data."""
     paths = _host_paths(spec, only_writable=only_writable)
     return tuple(dict.fromkeys(path for path in paths if not is_system_path(path)))
 
 
-def _host_paths(spec: Document, *, only_writable: bool) -> Iterator[str]:
+def _host_paths(spec: KubeObject, *, only_writable: bool) -> Iterator[str]:
     containers = (*spec.get("containers", []), *spec.get("initContainers", []))
     all_mounts = [mount for container in containers for mount in container.get("volumeMounts", [])]
     for volume in spec.get("volumes", []):
@@ -66,7 +66,7 @@ def _host_paths(spec: Document, *, only_writable: bool) -> Iterator[str]:
         relevant = [mount for mount in mounts if not (only_writable and mount.get("readOnly"))]
         if mounts and not relevant:
             continue
-        path = canonical(volume["hostPath"].get("path", "/"))
+        path = canonicalize(volume["hostPath"].get("path", "/"))
         yield path
         if is_system_path(path):  # such as /var/lib with the subPath grafana
-            yield from (canonical(f"{path}/{mount['subPath']}") for mount in relevant if mount.get("subPath"))
+            yield from (canonicalize(f"{path}/{mount['subPath']}") for mount in relevant if mount.get("subPath"))

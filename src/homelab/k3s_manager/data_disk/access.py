@@ -6,11 +6,11 @@ from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import BeingMoved, UnusableDisk
 from homelab.guest import apt
-from homelab.guest.login import MIN_TIMEOUT_S, Guests, MountedShell
-from homelab.k3s_manager.data_disk.mount import mount_data
+from homelab.guest.login import MIN_TIMEOUT_S, GuestAccess, MountedShell
+from homelab.k3s_manager.data_disk.mount import mount_data_disk
 from homelab.model import VmFacts
-from homelab.model.settings import NodeConfig, each_package_once
-from homelab.planning.data_disk import Use, drive_of, is_use_noted, with_use_noted
+from homelab.model.settings import NodeConfig, deduplicate_packages
+from homelab.planning.data_disk import MountResult, find_data_drive, is_use_recorded, with_use_recorded
 from homelab.runtime.clock import Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -26,7 +26,7 @@ class DataDisks:
     install or start k3s therefore take a MountedShell, which only this class creates.
     """
 
-    def __init__(self, context: Context, guests: Guests) -> None:
+    def __init__(self, context: Context, guests: GuestAccess) -> None:
         self._context = context
         self._guests = guests
         self.found_late: set[str] = set()
@@ -62,46 +62,46 @@ class DataDisks:
         if session := self._guests.session(vm):
             return session
         is_dry_run = self._context.is_dry_run
-        shell = self._guests.connect_and_remember(node, vm, least_s)
-        use = Use.NOT_YET
-        if drive_of(vm.config) and not is_dry_run:
+        shell = self._guests.connect_and_store_key(node, vm, least_s)
+        use = MountResult.NOT_YET
+        if find_data_drive(vm.config) and not is_dry_run:
             shell, use = self._mount(node, vm, shell)
-        if use is not Use.NOT_YET or is_dry_run or not _awaits_copy(vm):
+        if use is not MountResult.NOT_YET or is_dry_run or not _awaits_copy(vm):
             self._guests.keep_session(vm, MountedShell(shell))
         return shell
 
-    def _mount(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, Use]:
+    def _mount(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> tuple[Shell, MountResult]:
         """Mount the data disk. Return its state and a shell that expects the host key that the VM has afterwards."""
         clock = self._context.clock
         record = vm_notes.read(vm.config)
 
         def install(package: str) -> None:
-            apt.install(shell, each_package_once([package, *node.packages]), clock)
+            apt.install(shell, deduplicate_packages([package, *node.packages]), clock)
 
-        def mount() -> Use | str:
+        def mount() -> MountResult | str:
             try:
-                return mount_data(
+                return mount_data_disk(
                     shell, vm.title, may_format=record.is_data_disk_new, rebuild=record.rebuild, install=install
                 )
             except BeingMoved as error:
                 return str(error)
 
         wait = Wait(f"{vm.title}: its k3s is still stopped", SWITCH_TIMEOUT_S, clock)
-        use = wait_for(mount, lambda result: isinstance(result, Use), wait)
-        if use is Use.FOUND_LATE:
+        use = wait_for(mount, lambda result: isinstance(result, MountResult), wait)
+        if use is MountResult.FOUND_LATE:
             self.found_late.add(vm.config.uuid)
-        if use is Use.NEW_SYSTEM or record.rebuild:
+        if use is MountResult.NEW_SYSTEM or record.rebuild:
             shell = self._guests.follow_host_key(vm, shell)
-        if use is not Use.NOT_YET and not is_use_noted(vm.config):
+        if use is not MountResult.NOT_YET and not is_use_recorded(vm.config):
             self._record_use(vm)
-        return shell, use if isinstance(use, Use) else Use.NOT_YET
+        return shell, use if isinstance(use, MountResult) else MountResult.NOT_YET
 
     def _record_use(self, vm: VmFacts) -> None:
         """Record in the VM's notes that its data disk is in use and must never be formatted again."""
         pve = self._context.pve
-        record = with_use_noted(vm_notes.load(pve, vm), self._context.clock.now())
+        record = with_use_recorded(vm_notes.load(pve, vm), self._context.clock.now())
         if record.data_disk:
-            self._guests.keys.keep_data_disk(record.config.uuid, record.data_disk)
+            self._guests.keys.save_data_disk(record.config.uuid, record.data_disk)
         vm_notes.save(pve, vm, record)
 
 

@@ -8,19 +8,19 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
-from homelab.guest.login import Guests
-from homelab.guest.path_inspection import Finding, inspect_paths
-from homelab.k3s_manager.cluster.local_data import Survival, read_deletion_risks
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.guest.login import GuestAccess
+from homelab.guest.path_inspection import PathKind, inspect_paths
+from homelab.k3s_manager.cluster.local_data import DataSurvival, read_deletion_risks
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import DeletionRisks, K3sFacts, VmFacts
-from homelab.planning.data_disk import FOLDERS, is_in_use
+from homelab.planning.data_disk import MOUNTED_DIRS, is_in_use
 from homelab.state import vm_notes
 
 
-class Risks:
+class DataRiskAssessor:
     """Assesses which workload data a deletion or a rebuild of a VM would lose."""
 
-    def __init__(self, context: Context, servers: Servers, guests: Guests) -> None:
+    def __init__(self, context: Context, servers: ServerPool, guests: GuestAccess) -> None:
         self._context = context
         self._servers = servers
         self._guests = guests
@@ -29,11 +29,11 @@ class Risks:
         self._dismissed: dict[str, set[str]] = defaultdict(set)
         self._mounted: dict[str, set[str]] = defaultdict(set)
 
-    def of_deleting(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
+    def assess_deletion(self, vm: VmFacts, facts: K3sFacts) -> DeletionRisks:
         """Return what the cluster would lose if this VM were deleted: local data and its etcd vote."""
         return read_deletion_risks(self._servers, vm, facts, inspect=partial(self._inspect, vm, facts))
 
-    def of_new_system(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
+    def assess_rebuild(self, vm: VmFacts, facts: K3sFacts, *, may_read_old_disk: bool = False) -> DeletionRisks:
         """Return the local data that the cluster would lose if this VM kept only its data disk.
 
         Directories that can be migrated are not counted, but remembered for the migration. Migrating them requires an
@@ -42,10 +42,10 @@ class Risks:
         record = vm_notes.read(vm.config)
         will_run = vm.is_running or not is_in_use(vm.config)
         may_move = will_run or may_read_old_disk
-        kept = FOLDERS if may_move else (*FOLDERS, *sorted(record.host_paths))
+        kept = MOUNTED_DIRS if may_move else (*MOUNTED_DIRS, *sorted(record.host_paths))
         # Without a way to move directories, the hint is to start the VM, after which it would be drained.
         is_drained = (will_run and record.rebuild is None) or not may_move
-        survival = Survival(kept, may_move, is_drained)
+        survival = DataSurvival(kept, may_move, is_drained)
         risks = read_deletion_risks(self._servers, vm, facts, survival, partial(self._inspect, vm, facts))
         self._mounted[vm.config.uuid].update(risks.mounted)
         if not may_move:
@@ -53,8 +53,8 @@ class Risks:
         self._to_move[vm.config.uuid].update(risks.movable)
         return risks._replace(movable=())
 
-    def folders_to_move(self, vm: VmFacts) -> tuple[str, ...]:
-        """Return the host paths that `of_new_system` has counted on moving to the data disk in this run."""
+    def host_paths_to_migrate(self, vm: VmFacts) -> tuple[str, ...]:
+        """Return the host paths that `assess_rebuild` has counted on moving to the data disk in this run."""
         return tuple(sorted(self._to_move[vm.config.uuid] - self._dismissed[vm.config.uuid]))
 
     def dismiss(self, vm: VmFacts, paths: Iterable[str]) -> None:
@@ -65,10 +65,10 @@ class Risks:
         return frozenset(self._dismissed[vm.config.uuid])
 
     def mounted_paths(self, vm: VmFacts) -> tuple[str, ...]:
-        """Return the host paths that `of_new_system` has seen in use in this run, including read-only ones."""
+        """Return the host paths that `assess_rebuild` has seen in use in this run, including read-only ones."""
         return tuple(sorted(self._mounted[vm.config.uuid]))
 
-    def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, Finding]:
+    def _inspect(self, vm: VmFacts, facts: K3sFacts, paths: Collection[str]) -> dict[str, PathKind]:
         """Examine the paths in the VM without changing it. Return nothing if the VM cannot be asked."""
         node = next((config for config in self._context.config.nodes if config.vm_name == vm.config.name), None)
         is_mid_rebuild = vm_notes.read(vm.config).rebuild is not None  # the data may be on the other OS disk

@@ -8,24 +8,24 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from homelab.clients.ssh.files import Sudo, get_text
+from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed
-from homelab.guest.fstab import DATA, FSTAB, host_paths_in
-from homelab.guest.host_path_rules import outermost
-from homelab.guest.mounts import mounted_devices
-from homelab.guest.path_inspection import Finding, inspect_paths
+from homelab.guest.fstab import DATA_MOUNT, FSTAB, list_host_paths
+from homelab.guest.host_path_rules import select_outermost
+from homelab.guest.mounts import read_mounts
+from homelab.guest.path_inspection import PathKind, inspect_paths
 from homelab.guest.paths import is_below, with_parents
 from homelab.guest.user_data import save
-from homelab.k3s_manager.data_disk.migrate import Mover, used_bytes
+from homelab.k3s_manager.data_disk.migrate import DataMigrator, measure_used_bytes
 from homelab.k3s_manager.data_disk.mount import STEP_TIMEOUT_S, are_mounted
 from homelab.model import GIB
 
-FULLEST_PERCENT = 80
+MAX_USAGE_PERCENT = 80
 """How full the data disk may be after the directories have moved."""
 
 
-class Moved(NamedTuple):
+class MovedHostPaths(NamedTuple):
     """The result of moving host paths to the data disk."""
 
     on_data_disk: list[str]
@@ -34,23 +34,25 @@ class Moved(NamedTuple):
     """The paths that did not have to move."""
 
 
-def bring_to_data_disk(shell: Shell, mover: Mover, paths: Sequence[str], already_moved: Collection[str]) -> Moved:
+def move_to_data_disk(
+    shell: Shell, mover: DataMigrator, paths: Sequence[str], already_moved: Collection[str]
+) -> MovedHostPaths:
     """Move those of the host paths that are workload data on the OS disk.
 
     `already_moved` are the paths that the VM's notes list as moved. This can be repeated. If it raises HomelabError, no
     data is lost.
     """
     mover.wait_for_switch()
-    mounted = [path for path in host_paths_in(get_text(shell, FSTAB) or "") if are_mounted(shell, path)]
+    mounted = [path for path in list_host_paths(get_text(shell, FSTAB) or "") if are_mounted(shell, path)]
     findings = inspect_paths(shell, [path for path in paths if not is_below(path, mounted)])
     # A missing path is not created, because the OS that `undo` brings back may have a file there.
     data_paths = [
         path
         for path, finding in findings.items()
-        if finding is Finding.DIRECTORY or (finding is Finding.MISSING and path in already_moved)
+        if finding is PathKind.DIRECTORY or (finding is PathKind.MISSING and path in already_moved)
     ]
-    to_move = outermost(data_paths)
-    blockers = list(link_obstacles(findings))
+    to_move = select_outermost(data_paths)
+    blockers = list(find_symlink_blockers(findings))
     if to_move:
         blockers += _find_blockers(shell, to_move, already_moved)
     if blockers:
@@ -59,38 +61,40 @@ def bring_to_data_disk(shell: Shell, mover: Mover, paths: Sequence[str], already
         mover.move_host_paths(to_move)
     if on_disk := [*mounted, *to_move]:
         # rsync -x never deletes below a mount point, so the copy of /home would keep outdated files there.
-        Sudo(shell).run(["rm", "-rf", *(f"{save.COPY}{path}" for path in on_disk)], timeout_s=STEP_TIMEOUT_S)
+        SudoRunner(shell).run(
+            ["rm", "-rf", *(f"{save.USER_DATA_DIR}{path}" for path in on_disk)], timeout_s=STEP_TIMEOUT_S
+        )
         save.save(shell)
-        if not set(on_disk) <= set(host_paths_in(get_text(shell, f"{save.COPY}/fstab") or "")):
+        if not set(on_disk) <= set(list_host_paths(get_text(shell, f"{save.USER_DATA_DIR}/fstab") or "")):
             cure = f"see why: {shell.login} sudo sh -x {save.SCRIPT_FILE}; then run again"
             raise NodeFailed("another system would not mount them", f"{FSTAB} was not copied to the data disk", cure)
-    return Moved(on_disk, [path for path in findings if path not in data_paths])
+    return MovedHostPaths(on_disk, [path for path in findings if path not in data_paths])
 
 
-def link_obstacles(findings: Mapping[str, Finding]) -> Iterator[str]:
+def find_symlink_blockers(findings: Mapping[str, PathKind]) -> Iterator[str]:
     """Explain each path that depends on a symbolic link, unless the link is in a directory that moves."""
-    moving = [path for path, finding in findings.items() if finding is Finding.DIRECTORY]
+    moving = [path for path, finding in findings.items() if finding is PathKind.DIRECTORY]
     for path, finding in findings.items():
-        if finding is Finding.BEHIND_LINK and not is_below(path, moving):
+        if finding is PathKind.BEHIND_LINK and not is_below(path, moving):
             yield f"{path} depends on a symbolic link that a new OS would not have (use the real path as hostPath)"
 
 
 def _find_blockers(shell: Shell, directories: Sequence[str], already_moved: Collection[str]) -> Iterator[str]:
-    mount_points = sorted(mounted_devices(shell).keys() - {"/"})
+    mount_points = sorted(read_mounts(shell).keys() - {"/"})
     paths = {path for directory in directories for path in with_parents(directory)}
     for mount_point in mount_points:
         if mount_point in paths or with_parents(mount_point) & set(directories):
             yield f"{mount_point} has a mount of its own"
     for directory in directories:
         if directory in already_moved:
-            yield f"{DATA}{directory} is not mounted at {directory}, and may be newer"
-    yield from lacking_room(shell, used_bytes(shell, directories))
+            yield f"{DATA_MOUNT}{directory} is not mounted at {directory}, and may be newer"
+    yield from find_space_blockers(shell, measure_used_bytes(shell, directories))
 
 
-def lacking_room(shell: Shell, needed_bytes: int) -> Iterator[str]:
+def find_space_blockers(shell: Shell, needed_bytes: int) -> Iterator[str]:
     """Yield the reason why the data disk cannot take `needed_bytes` more, if there is one."""
-    size, used = Sudo(shell).run(["df", "-B1", "--output=size,used", DATA]).stdout.split()[-2:] or ("", "")
+    size, used = SudoRunner(shell).run(["df", "-B1", "--output=size,used", DATA_MOUNT]).stdout.split()[-2:] or ("", "")
     if not (size.isdigit() and used.isdigit()):
         yield "the room on that disk is unknown"
-    elif (int(used) + needed_bytes) * 100 > int(size) * FULLEST_PERCENT:
-        yield f"with their {needed_bytes / GIB:.1f} GiB that disk would be more than {FULLEST_PERCENT} % full"
+    elif (int(used) + needed_bytes) * 100 > int(size) * MAX_USAGE_PERCENT:
+        yield f"with their {needed_bytes / GIB:.1f} GiB that disk would be more than {MAX_USAGE_PERCENT} % full"

@@ -7,44 +7,50 @@ import shlex
 import uuid
 from collections.abc import Callable, Collection, Sequence
 
-from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError, NodeFailed
-from homelab.guest.fstab import DATA, FSTAB, SYSTEM_ID, with_folders, with_host_paths
-from homelab.guest.mounts import mounted_devices, write_fstab
+from homelab.guest.fstab import DATA_MOUNT, FSTAB, SYSTEM_ID, with_data_directories, with_host_paths
+from homelab.guest.mounts import read_mounts, write_fstab
 from homelab.guest.user_data.system_files import K3S_FILES
-from homelab.k3s_manager.data_disk.mount import SWITCH, USE_IN_THIS_SYSTEM, are_mounted, copying, mounting
-from homelab.k3s_manager.service.install import service_log, time_in, unit_states
+from homelab.k3s_manager.data_disk.mount import (
+    CLAIM_DATA_DISK,
+    SWITCH_UNIT,
+    are_mounted,
+    build_copy_commands,
+    build_mount_commands,
+)
+from homelab.k3s_manager.service.install import read_service_log, read_unit_states, read_vm_time
 from homelab.k3s_manager.service.known_errors import last_log_line
-from homelab.k3s_manager.service.stop import KILLALL, stopping
+from homelab.k3s_manager.service.stop import KILLALL, stop_commands
 from homelab.model import GIB, MIB
-from homelab.planning.data_disk import FOLDERS
-from homelab.runtime.clock import Clock, Pace, Wait, duration, wait_for
+from homelab.planning.data_disk import MOUNTED_DIRS
+from homelab.runtime.clock import Backoff, Clock, Wait, format_duration, wait_for
 
-JOB = "homelab-data-disk"
+COPY_UNIT = "homelab-data-disk"
 """The systemd unit that copies the data. It keeps running if homelab is killed, and the next run waits for it."""
 JOB_FILE = "/var/lib/homelab/data-disk.sh"
 RESULT_FILE = "/var/lib/homelab/data-disk.result"
 NEW_FSTAB = f"{FSTAB}.homelab"
 PREVIOUS_FSTAB = f"{FSTAB}.homelab-previous"
 """Exists while hostPath directories are being switched over, so that a failure can be rolled back."""
-TO_DISK = (["sync", "-f", DATA], ["sync", NEW_FSTAB], ["mv", NEW_FSTAB, FSTAB])
+ACTIVATE_FSTAB = (["sync", "-f", DATA_MOUNT], ["sync", NEW_FSTAB], ["mv", NEW_FSTAB, FSTAB])
 """Flushes all data to the disk before activating the fstab that uses it."""
-STAGED = "/var/lib/homelab/new"
+STAGING_DIR = "/var/lib/homelab/new"
 """Holds the files of k3s until the switch. If installed earlier, they would keep k3s from starting without the disk."""
-VANISHED = "24"
+RSYNC_FILES_VANISHED = "24"
 """rsync's exit code if files disappeared during the copy, which is normal while k3s is running."""
 TRIAL_MIB = 256
-PACE = Pace(first_s=1.0, longest_s=10.0)
-LONGEST_S = 24 * 3600
-SILENT_S = 600
+PACE = Backoff(first_s=1.0, longest_s=10.0)
+MAX_COPY_S = 24 * 3600
+MAX_UNRESPONSIVE_S = 600
 """How long a VM may be unresponsive during the copy. The copy itself does not need a connection."""
 UP_TIMEOUT_S = 600
 
 
-def used_bytes(shell: Shell, directories: Sequence[str] = FOLDERS) -> int:
+def measure_used_bytes(shell: Shell, directories: Sequence[str] = MOUNTED_DIRS) -> int:
     """Return the total size of the directories in the VM. Raises HomelabError."""
-    result = Sudo(shell).run(["du", "-sxB1", *directories], timeout_s=600)  # du fails for a missing directory
+    result = SudoRunner(shell).run(["du", "-sxB1", *directories], timeout_s=600)  # du fails for a missing directory
     sizes = [line.partition("\t")[0] for line in result.stdout.splitlines()]
     is_unknown = not sizes and "No such file" not in result.stderr
     if is_unknown or result.is_inconclusive or not all(size.isdigit() for size in sizes):
@@ -53,11 +59,11 @@ def used_bytes(shell: Shell, directories: Sequence[str] = FOLDERS) -> int:
     return sum(map(int, sizes))
 
 
-def check_folders(shell: Shell, title: str) -> None:
+def check_directories(shell: Shell, title: str) -> None:
     """Raise NodeFailed if the user has made one of the FOLDERS a mount point or a link, so it cannot be mounted."""
-    devices = mounted_devices(shell)
-    mounted = [] if are_mounted(shell, FOLDERS[0]) else [path for path in FOLDERS if path in devices]
-    kinds = shell.run(["stat", "-c", "%n %F", *FOLDERS]).stdout.splitlines()
+    devices = read_mounts(shell)
+    mounted = [] if are_mounted(shell, MOUNTED_DIRS[0]) else [path for path in MOUNTED_DIRS if path in devices]
+    kinds = shell.run(["stat", "-c", "%n %F", *MOUNTED_DIRS]).stdout.splitlines()
     links = [line.partition(" ")[0] for line in kinds if line.endswith("symbolic link")]
     if mounted or links:
         reasons = [f"{path} is mounted from {devices[path]}" for path in mounted]
@@ -66,12 +72,12 @@ def check_folders(shell: Shell, title: str) -> None:
         raise NodeFailed(f"{title} gets no data disk", "; ".join(reasons), cure)
 
 
-class Mover:
+class DataMigrator:
     """Migrates the data of one VM. Each step can be repeated, so the same command resumes after an interruption."""
 
     def __init__(self, shell: Shell, title: str, clock: Clock, say: Callable[[str], None]) -> None:
         self._shell = shell
-        self._root = Sudo(shell)
+        self._root = SudoRunner(shell)
         self._title = title
         self._clock = clock
         self._say = say
@@ -83,31 +89,40 @@ class Mover:
 
         The data is never deleted from the OS disk, and k3s keeps using it there after a failure. Raises HomelabError.
         """
-        units = list(unit_states(self._shell, self._title))
+        units = list(read_unit_states(self._shell, self._title))
         self._check_pods_can_stop(units)
         # otherwise the job of an interrupted run has already switched over
-        if not are_mounted(self._shell, FOLDERS[0]):
+        if not are_mounted(self._shell, MOUNTED_DIRS[0]):
             self._copy(units, total_bytes)
         for unit in units:
             self._wait_until_up(unit)
 
     def _copy(self, units: Sequence[str], total_bytes: int) -> None:
-        staged = {f"{STAGED}{path}": text for path, text in K3S_FILES.items()}
+        staged = {f"{STAGING_DIR}{path}": text for path, text in K3S_FILES.items()}
         put_short_files(self._root, {**staged, SYSTEM_ID: uuid.uuid4().hex})
         self._say(self._estimate_duration(total_bytes))
-        self._copy_live(FOLDERS, total_bytes)
+        self._copy_live(MOUNTED_DIRS, total_bytes)
         self._say(f"{self._title}: k3s and its pods are stopped while the rest is copied")
-        write_fstab(self._shell, with_folders(get_text(self._shell, FSTAB) or ""), NEW_FSTAB)
+        write_fstab(self._shell, with_data_directories(get_text(self._shell, FSTAB) or ""), NEW_FSTAB)
         mkdir = ["mkdir", "-p", *sorted({posixpath.dirname(path) for path in K3S_FILES})]
-        install_files = [mkdir, *(["cp", f"{STAGED}{path}", path] for path in K3S_FILES)]
-        self._switch(units, [*copying(FOLDERS), *TO_DISK, *install_files, *mounting(FOLDERS), *USE_IN_THIS_SYSTEM])
+        install_files = [mkdir, *(["cp", f"{STAGING_DIR}{path}", path] for path in K3S_FILES)]
+        self._switch(
+            units,
+            [
+                *build_copy_commands(MOUNTED_DIRS),
+                *ACTIVATE_FSTAB,
+                *install_files,
+                *build_mount_commands(MOUNTED_DIRS),
+                *CLAIM_DATA_DISK,
+            ],
+        )
 
     def move_host_paths(self, directories: Sequence[str]) -> None:
         """Move more directories to a data disk that k3s already uses, in the same two phases as `move`.
 
         If one cannot be mounted, all stay on the OS disk and k3s starts as before. Raises HomelabError.
         """
-        units = list(unit_states(self._shell, self._title))
+        units = list(read_unit_states(self._shell, self._title))
         self._check_pods_can_stop(units)
         self._say(f"{self._title}: moving {', '.join(directories)} to its data disk; k3s stops only at the end")
         self._copy_live(directories, 0)
@@ -119,7 +134,16 @@ class Mover:
         ]
         undo.append(f"mv {PREVIOUS_FSTAB} {FSTAB} 2>/dev/null && sync -f {FSTAB} && systemctl daemon-reload")
         undo.append(f"rm -f {NEW_FSTAB}")
-        self._switch(units, [*copying(directories), *TO_DISK, *mounting(directories), ["rm", PREVIOUS_FSTAB]], undo)
+        self._switch(
+            units,
+            [
+                *build_copy_commands(directories),
+                *ACTIVATE_FSTAB,
+                *build_mount_commands(directories),
+                ["rm", PREVIOUS_FSTAB],
+            ],
+            undo,
+        )
 
     def run_all(self, lines: list[str], total_bytes: int) -> None:
         """Run shell lines that copy about `total_bytes` to the data disk. Raises HomelabError if any of them fails."""
@@ -128,7 +152,7 @@ class Mover:
 
     def wait_for_switch(self) -> None:
         """Wait for a switch to the data disk that an earlier run started. Raises HomelabError."""
-        self._wait_for_job(0, SWITCH)
+        self._wait_for_job(0, SWITCH_UNIT)
 
     def _check_pods_can_stop(self, units: Sequence[str]) -> None:
         if units and self._root.run(["ls", KILLALL]).exit_code:
@@ -137,36 +161,38 @@ class Mover:
 
     def _copy_live(self, directories: Sequence[str], total_bytes: int) -> None:
         """Make the first copy, while k3s is still running."""
-        commands = [["mkdir", "-p", *directories], *copying(directories)]
+        commands = [["mkdir", "-p", *directories], *build_copy_commands(directories)]
         codes = self._run_job([shlex.join(argv) for argv in commands], total_bytes)
-        self._check_exit_codes(codes, {"0", VANISHED})
+        self._check_exit_codes(codes, {"0", RSYNC_FILES_VANISHED})
 
     def _switch(self, units: Sequence[str], commands: Sequence[Sequence[str]], cleanup: Sequence[str] = ()) -> None:
         """Run the commands, up to the first that fails, while k3s and its pods are stopped.
 
         The shell lines in `cleanup` run afterwards in any case, before k3s starts.
         """
-        stop = [shlex.join(argv) for argv in stopping(units)]
-        codes = self._run_job([*stop, " && ".join(map(shlex.join, commands)), *cleanup], 0, units, SWITCH)
-        self._check_exit_codes(codes[len(stop) : len(stop) + 1], {"0"}, SWITCH)
+        stop = [shlex.join(argv) for argv in stop_commands(units)]
+        codes = self._run_job([*stop, " && ".join(map(shlex.join, commands)), *cleanup], 0, units, SWITCH_UNIT)
+        self._check_exit_codes(codes[len(stop) : len(stop) + 1], {"0"}, SWITCH_UNIT)
 
     def _estimate_duration(self, total_bytes: int) -> str:
         """Time a trial write to the data disk, and return a message with the minimum duration of the copy."""
         started_at = self._clock.now()
-        file = f"{DATA}/trial"
+        file = f"{DATA_MOUNT}/trial"
         trial = ["dd", "if=/dev/zero", f"of={file}", "bs=1M", f"count={TRIAL_MIB}", "conv=fsync", "status=none"]
         result = self._root.run(trial, timeout_s=600)
         elapsed_s = max(self._clock.now() - started_at, 0.1)
         self._root.run(["rm", "-f", file])
         if result.exit_code:
             raise self._migration_error(result.stderr.strip()[-300:])
-        estimate = duration(max(total_bytes / (TRIAL_MIB << 20) * elapsed_s, 1))
+        estimate = format_duration(max(total_bytes / (TRIAL_MIB << 20) * elapsed_s, 1))
         size = f"{total_bytes / GIB:.1f} GiB"
         return (
             f"{self._title}: copying {size} takes {estimate} or more; k3s goes on meanwhile, and stops only at the end"
         )
 
-    def _run_job(self, lines: list[str], total_bytes: int, units: Sequence[str] = (), job: str = JOB) -> list[str]:
+    def _run_job(
+        self, lines: list[str], total_bytes: int, units: Sequence[str] = (), job: str = COPY_UNIT
+    ) -> list[str]:
         """Run shell lines in a systemd unit that outlives this run, then start `units`. Return each line's exit code.
 
         This first waits for any job that an earlier run started.
@@ -183,13 +209,13 @@ class Mover:
         self._wait_for_job(total_bytes, job)
         return self._root.run(["cat", RESULT_FILE]).stdout.split()
 
-    def _check_exit_codes(self, codes: Sequence[str], allowed: Collection[str], job: str = JOB) -> None:
+    def _check_exit_codes(self, codes: Sequence[str], allowed: Collection[str], job: str = COPY_UNIT) -> None:
         """Raise NodeFailed with the end of the job's log unless all exit codes are allowed."""
         if not codes or not set(codes) <= set(allowed):
             log = self._root.run(["journalctl", "-u", job, "-n", "5", "-o", "cat", "--no-pager"]).stdout
             raise self._migration_error(" | ".join(log.strip().splitlines())[-300:] or "the copy was interrupted")
 
-    def _wait_for_job(self, total_bytes: int, job: str = JOB) -> None:
+    def _wait_for_job(self, total_bytes: int, job: str = COPY_UNIT) -> None:
         started_at = self._clock.now()
         initial_bytes = self._copied_bytes() if total_bytes else 0
         answered_at = started_at
@@ -199,7 +225,7 @@ class Mover:
             try:
                 state = self._root.run(["systemctl", "is-active", job]).stdout.strip()
             except HomelabError as error:
-                if self._clock.now() < answered_at + SILENT_S:
+                if self._clock.now() < answered_at + MAX_UNRESPONSIVE_S:
                     return True
                 cure = "see in Proxmox whether it is off, or paused by a full storage; then run the same command again"
                 raise NodeFailed(f"{self._title} has stopped answering during the copy", str(error), cure) from error
@@ -209,11 +235,13 @@ class Mover:
             return state in ("active", "activating")
 
         cure = f"look at it: {self._shell.login} systemctl status {job}; then run again"
-        wait_for(is_running, lambda busy: not busy, Wait(f"{self._title}: copying", LONGEST_S, self._clock, cure, PACE))
+        wait_for(
+            is_running, lambda busy: not busy, Wait(f"{self._title}: copying", MAX_COPY_S, self._clock, cure, PACE)
+        )
 
     def _wait_until_up(self, unit: str) -> None:
         """Wait until the unit is active, which systemd reports once k3s has signaled that it is ready."""
-        since = time_in(self._shell)
+        since = read_vm_time(self._shell)
 
         def state() -> str:
             try:
@@ -227,7 +255,7 @@ class Mover:
             state,
             lambda status: status == "active",
             wait,
-            lambda status: last_log_line(service_log(self._shell, unit, since)) or status,
+            lambda status: last_log_line(read_service_log(self._shell, unit, since)) or status,
         )
 
     def _describe_progress(self, total_bytes: int, initial_bytes: int, seconds: float) -> str:
@@ -236,10 +264,12 @@ class Mover:
         text = f"{self._title}: {min(done_bytes, total_bytes) / unit:.1f} of {total_bytes / unit:.1f} {name} copied"
         if seconds < PACE.longest_s or done_bytes <= initial_bytes:
             return text
-        return f"{text}, {duration(max(total_bytes - done_bytes, 0) / (done_bytes - initial_bytes) * seconds)} left"
+        return (
+            f"{text}, {format_duration(max(total_bytes - done_bytes, 0) / (done_bytes - initial_bytes) * seconds)} left"
+        )
 
     def _copied_bytes(self) -> int:
-        used = self._root.run(["df", "-B1", "--output=used", DATA]).stdout.split()[-1:]
+        used = self._root.run(["df", "-B1", "--output=used", DATA_MOUNT]).stdout.split()[-1:]
         return max(int(used[0]) - self._not_copied_bytes, 0) if used and used[0].isdigit() else 0
 
     def _migration_error(self, why: str, cure: str = "run again") -> NodeFailed:

@@ -5,104 +5,117 @@ from __future__ import annotations
 from collections.abc import Sequence
 from uuid import uuid4
 
-from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import BeingMoved, UnusableDisk
 from homelab.guest.files.k3s_files import ARCHIVE
-from homelab.guest.fstab import DATA, DATA_ID, FSTAB, SYSTEM_ID, folders_in, has_disk_by_uuid, with_disk, with_folders
+from homelab.guest.fstab import (
+    DATA_ID,
+    DATA_MOUNT,
+    FSTAB,
+    SYSTEM_ID,
+    has_disk_by_uuid,
+    list_data_directories,
+    with_data_directories,
+    with_data_disk,
+)
 from homelab.guest.login import InstallPackage, MountedShell
-from homelab.guest.mounts import mounted_devices, remove_misplaced_mounts, write_fstab
-from homelab.guest.user_data.restore import restore_belongings
+from homelab.guest.mounts import read_mounts, remove_misplaced_mounts, write_fstab
+from homelab.guest.user_data.restore import restore_user_data
 from homelab.guest.user_data.system_files import BEFORE_K3S, K3S_FILES, SCRIPTS, restore_commands
-from homelab.k3s_manager.cluster.k3s_config import DATA_FOLDER
-from homelab.k3s_manager.cluster.server import SUDO_PASSWORD, allowing_sudo
+from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.cluster.server import SUDO_PASSWORD, passwordless_sudo_command
 from homelab.k3s_manager.service.download import BINARY
-from homelab.k3s_manager.service.install import ETCD_NAME_FILE, forget_etcd, remove_service, unit_states
+from homelab.k3s_manager.service.install import ETCD_NAME_FILE, read_unit_states, remove_service, write_etcd_tombstone
 from homelab.k3s_manager.service.stop import is_stopped_for_shutdown
 from homelab.model import Rebuild
-from homelab.planning.data_disk import FOLDERS, SERIAL, Use
+from homelab.planning.data_disk import MOUNTED_DIRS, SERIAL, MountResult
 
 UNIT_FILES = tuple(
     f"/etc/systemd/system/{name}"
     for unit in ("k3s.service", "k3s-agent.service")
     for name in (unit, f"{unit}.env", f"{unit}.d", f"multi-user.target.wants/{unit}")
 )
-USE_IN_THIS_SYSTEM = (["sync", "-f", SYSTEM_ID], ["cp", SYSTEM_ID, DATA_ID], ["sync", "-f", DATA_ID])
+CLAIM_DATA_DISK = (["sync", "-f", SYSTEM_ID], ["cp", SYSTEM_ID, DATA_ID], ["sync", "-f", DATA_ID])
 """The commands that allow k3s to run on this OS and on no other.
 
 The OS disk is flushed first, because the unit files of k3s could otherwise be empty after a power failure.
 """
 
-SWITCH = "homelab-data-switch"
+SWITCH_UNIT = "homelab-data-switch"
 """The systemd unit that copies the last changes while k3s is stopped, and then switches k3s to the data disk."""
 FORMAT_TIMEOUT_S = 600
 STEP_TIMEOUT_S = 120
-LOOKS = 5
+DETECT_ATTEMPTS = 5
 """How many times to look for the disk, one second apart. A VM takes a moment to detect a hot-plugged disk."""
 COPY_TIMEOUT_S = 6 * 3600
 
 
-def mount_data(shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None, install: InstallPackage) -> Use:
+def mount_data_disk(
+    shell: Shell, title: str, *, may_format: bool, rebuild: Rebuild | None, install: InstallPackage
+) -> MountResult:
     """Mount the data disk and return its state. On an OS that has not used it yet, restore k3s and the user data.
 
     Nothing is restored while `rebuild` still has to fill the disk from the old OS disk. This can be repeated. Raises
     BeingMoved while `homelab data-disk` is switching over, and NodeFailed if the disk cannot be used.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     compared = root.run(["cmp", "-s", SYSTEM_ID, DATA_ID])
     if SUDO_PASSWORD.search(compared.stderr):
-        cure = f"allow sudo without a password in the VM: {allowing_sudo(shell.where)}; then run again"
+        cure = f"allow sudo without a password in the VM: {passwordless_sudo_command(shell.where)}; then run again"
         raise UnusableDisk(f"{title}: its data disk cannot be checked", "sudo wants a password", cure)
     fstab = (get_text(shell, FSTAB) or "") if compared.exit_code == 0 else ""
-    if compared.exit_code == 0 and are_mounted(shell, DATA, *folders_in(fstab)):
+    if compared.exit_code == 0 and are_mounted(shell, DATA_MOUNT, *list_data_directories(fstab)):
         remove_misplaced_mounts(shell, fstab)
         if not has_disk_by_uuid(fstab):
-            _write_uuid_to_fstab(shell, title, mounted_devices(shell)[DATA])
+            _write_uuid_to_fstab(shell, title, read_mounts(shell)[DATA_MOUNT])
             _run_all(root, title, ["systemctl", "daemon-reload"])
-        return Use.IN_USE
-    if root.run(["systemctl", "is-active", SWITCH]).stdout.strip() in ("active", "activating"):
+        return MountResult.IN_USE
+    if root.run(["systemctl", "is-active", SWITCH_UNIT]).stdout.strip() in ("active", "activating"):
         raise BeingMoved(f"{title}: k3s is stopped while its data gets a disk of its own", "", "run again later")
     _mount_disk(shell, title, may_format=may_format)
     is_in_use = root.run(["ls", DATA_ID]).exit_code == 0
     # If the first directory is mounted, all have been copied, although the last ones may not be mounted yet.
-    if not is_in_use and not are_mounted(shell, FOLDERS[0]):
-        if (rebuild and rebuild.copies_data) or unit_states(shell, title):
-            return Use.NOT_YET
-        _run_all(root, title, ["rm", "-rf", *(f"{DATA}{path}" for path in FOLDERS)])  # left by an abandoned migration
-        non_empty = [path for path in FOLDERS if root.run(["ls", "-A", path]).stdout.strip()]
-        _run_all(root, title, *copying(non_empty), timeout_s=COPY_TIMEOUT_S)
+    if not is_in_use and not are_mounted(shell, MOUNTED_DIRS[0]):
+        if (rebuild and rebuild.copies_data) or read_unit_states(shell, title):
+            return MountResult.NOT_YET
+        _run_all(
+            root, title, ["rm", "-rf", *(f"{DATA_MOUNT}{path}" for path in MOUNTED_DIRS)]
+        )  # left by an abandoned migration
+        non_empty = [path for path in MOUNTED_DIRS if root.run(["ls", "-A", path]).stdout.strip()]
+        _run_all(root, title, *build_copy_commands(non_empty), timeout_s=COPY_TIMEOUT_S)
     has_run_here = is_in_use and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0
     if is_in_use and not has_run_here:
-        if rebuild and rebuild.copies_folders:
-            return Use.NOT_YET
+        if rebuild and rebuild.copies_host_paths:
+            return MountResult.NOT_YET
         put_short_files(root, SCRIPTS)
         _run_all(root, title, *restore_commands(only_credentials=True))  # the user's mounts need them
-        restore_belongings(shell, install)
+        restore_user_data(shell, install)
     _mount_directories(shell, title)
     if has_run_here:
-        return Use.FOUND_LATE
+        return MountResult.FOUND_LATE
     if is_in_use:
         _restore_system_files(root, title)
     put_short_files(root, {**K3S_FILES, SYSTEM_ID: uuid4().hex})
-    _run_all(root, title, *USE_IN_THIS_SYSTEM, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
-    return Use.NEW_SYSTEM if is_in_use else Use.IN_USE
+    _run_all(root, title, *CLAIM_DATA_DISK, ["sh", BEFORE_K3S], ["systemctl", "daemon-reload"])
+    return MountResult.NEW_SYSTEM if is_in_use else MountResult.IN_USE
 
 
 def _mount_directories(shell: Shell, title: str) -> None:
     fstab = remove_misplaced_mounts(shell, get_text(shell, FSTAB) or "")
-    if unmounted := [path for path in folders_in(fstab) if not are_mounted(shell, path)]:
-        if (text := with_folders(fstab)) != fstab:
+    if unmounted := [path for path in list_data_directories(fstab) if not are_mounted(shell, path)]:
+        if (text := with_data_directories(fstab)) != fstab:
             write_fstab(shell, text)
-        _run_all(Sudo(shell), title, *mounting(unmounted))
+        _run_all(SudoRunner(shell), title, *build_mount_commands(unmounted))
         _check_mounted(shell, title, *unmounted)
 
 
 def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
     """Mount the disk at DATA. If `may_format` is set, format a disk that has no file system. Raises NodeFailed."""
-    if device := mounted_devices(shell).get(DATA):
+    if device := read_mounts(shell).get(DATA_MOUNT):
         _write_uuid_to_fstab(shell, title, device)
         return
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     device = _find_disk(shell, title)
     fs_type = root.run(["blkid", "-p", "-o", "value", "-s", "TYPE", device]).stdout.strip()
     if not fs_type and may_format:
@@ -115,17 +128,19 @@ def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
         )
         raise UnusableDisk(f"{title}: its data disk cannot be used", why, cure)
     _write_uuid_to_fstab(shell, title, device)
-    _run_all(root, title, ["mkdir", "-p", DATA], ["systemctl", "daemon-reload"])
-    mounted = root.run(["mount", DATA], timeout_s=STEP_TIMEOUT_S)
-    _check_mounted(shell, title, DATA, why=mounted.stderr.strip()[-300:])  # mount fails if systemd got there first
-    _run_all(root, title, ["chmod", "700", DATA])  # it contains host keys and tokens
+    _run_all(root, title, ["mkdir", "-p", DATA_MOUNT], ["systemctl", "daemon-reload"])
+    mounted = root.run(["mount", DATA_MOUNT], timeout_s=STEP_TIMEOUT_S)
+    _check_mounted(
+        shell, title, DATA_MOUNT, why=mounted.stderr.strip()[-300:]
+    )  # mount fails if systemd got there first
+    _run_all(root, title, ["chmod", "700", DATA_MOUNT])  # it contains host keys and tokens
 
 
 def _find_disk(shell: Shell, title: str) -> str:
     """Return the device that has homelab's serial. Its names in /dev/disk/by-id depend on the Proxmox release."""
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     devices = list[str]()
-    for attempt in range(LOOKS):
+    for attempt in range(DETECT_ATTEMPTS):
         if attempt:
             root.run(["sleep", "1"])
         result = root.run(["lsblk", "-dnpo", "NAME,SERIAL"])
@@ -152,18 +167,18 @@ def _write_uuid_to_fstab(shell: Shell, title: str, device: str) -> None:
     The script that runs before k3s may also name the disk, so it is updated too. fstab is written last, because it
     shows that both are done.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     uuid = root.run(["blkid", "-p", "-o", "value", "-s", "UUID", device]).stdout.strip()
     if not uuid:
         raise _unusable_disk_error(shell, title, f"blkid tells no UUID of {device}")
     before = get_text(shell, FSTAB) or ""
-    if (text := with_disk(before, uuid)) != before:
+    if (text := with_data_disk(before, uuid)) != before:
         put_short_files(root, SCRIPTS)
         _run_all(root, title, ["sync", *SCRIPTS])
         write_fstab(shell, text)
 
 
-def copying(directories: Sequence[str], below: str = "") -> list[list[str]]:
+def build_copy_commands(directories: Sequence[str], below: str = "") -> list[list[str]]:
     """Return the commands that copy directories to the data disk. When repeated, they copy only what has changed.
 
     To copy from another OS, pass its mount point as `below`.
@@ -172,28 +187,28 @@ def copying(directories: Sequence[str], below: str = "") -> list[list[str]]:
         return []
     # -x skips anything that is mounted below them, such as pod volumes, because that is not on the OS disk.
     rsync = ["rsync", "-aHAXSx", "--numeric-ids", "--delete"]
-    copies = [[*rsync, f"{below}{path}/", f"{DATA}{path}/"] for path in directories]
-    return [["mkdir", "-p", *(f"{DATA}{path}" for path in directories)], *copies]
+    copies = [[*rsync, f"{below}{path}/", f"{DATA_MOUNT}{path}/"] for path in directories]
+    return [["mkdir", "-p", *(f"{DATA_MOUNT}{path}" for path in directories)], *copies]
 
 
-def mounting(directories: Sequence[str]) -> list[list[str]]:
+def build_mount_commands(directories: Sequence[str]) -> list[list[str]]:
     """Return the commands that mount directories from the data disk. The directories must already be in fstab.
 
     They go through systemd, which may be about to mount them itself. `mount` would then mount them twice.
     """
-    mkdir = ["mkdir", "-p", *directories, *(f"{DATA}{path}" for path in directories)]
+    mkdir = ["mkdir", "-p", *directories, *(f"{DATA_MOUNT}{path}" for path in directories)]
     return [mkdir, ["systemctl", "daemon-reload"], ["systemctl", "start", *directories]]
 
 
-def _restore_system_files(root: Sudo, title: str) -> None:
+def _restore_system_files(root: SudoRunner, title: str) -> None:
     """Restore the previous OS's files from outside the data disk, replacing any k3s installation on this OS."""
     if root.run(["ls", ARCHIVE]).exit_code == 0:  # otherwise k3s has never run
         _run_all(root, title, ["rm", "-rf", *UNIT_FILES], *restore_commands())
     # The k3s uninstall script deletes this directory, but not the saved copies of the units.
-    if root.run(["ls", f"{DATA}{DATA_FOLDER}"]).exit_code:
+    if root.run(["ls", f"{DATA_MOUNT}{DEFAULT_DATA_DIR}"]).exit_code:
         _run_all(root, title, ["rm", "-rf", *UNIT_FILES])
-    elif root.run(["ls", f"{DATA}/k3s"]).exit_code == 0:
-        _run_all(root, title, ["cp", "-p", f"{DATA}/k3s", f"{BINARY}.new"], ["mv", f"{BINARY}.new", BINARY])
+    elif root.run(["ls", f"{DATA_MOUNT}/k3s"]).exit_code == 0:
+        _run_all(root, title, ["cp", "-p", f"{DATA_MOUNT}/k3s", f"{BINARY}.new"], ["mv", f"{BINARY}.new", BINARY])
     _run_all(root, title, ["systemctl", "daemon-reload"], ["systemctl", "restart", "ssh"])
 
 
@@ -204,9 +219,9 @@ def start_k3s(shell: MountedShell, title: str) -> bool:
     then is left alone. If k3s is waiting for the disk, systemd starts it as soon as the disk appears. Raises
     NodeFailed.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     was_off = False
-    for unit, state in unit_states(shell, title).items():
+    for unit, state in read_unit_states(shell, title).items():
         invocation = root.run(["systemctl", "show", "-p", "InvocationID", "--value", f"{unit}.service"])
         was_stopped = state == "inactive" and (invocation.exit_code or invocation.stdout.strip())
         was_stopped = was_stopped and not is_stopped_for_shutdown(shell)
@@ -217,12 +232,12 @@ def start_k3s(shell: MountedShell, title: str) -> bool:
     return was_off
 
 
-def leave_k3s(shell: MountedShell, title: str) -> None:
+def reset_k3s(shell: MountedShell, title: str) -> None:
     """Prepare a VM that has left the cluster to join again in any role. Its volumes are kept."""
-    for unit in unit_states(shell, title):
+    for unit in read_unit_states(shell, title):
         remove_service(shell, unit)
-    if Sudo(shell).run(["ls", ETCD_NAME_FILE]).exit_code == 0:
-        forget_etcd(shell)
+    if SudoRunner(shell).run(["ls", ETCD_NAME_FILE]).exit_code == 0:
+        write_etcd_tombstone(shell)
 
 
 # --- steps ------------------------------------------------------------------------------------------------------------
@@ -230,8 +245,8 @@ def leave_k3s(shell: MountedShell, title: str) -> None:
 
 def are_mounted(shell: Shell, *paths: str) -> bool:
     """Check whether all of these paths are mounted from the data disk, and not from a disk of the user."""
-    devices = mounted_devices(shell)
-    return DATA in devices and all(devices.get(path) == devices[DATA] for path in paths)
+    devices = read_mounts(shell)
+    return DATA_MOUNT in devices and all(devices.get(path) == devices[DATA_MOUNT] for path in paths)
 
 
 def _check_mounted(shell: Shell, title: str, *paths: str, why: str = "") -> None:
@@ -240,7 +255,7 @@ def _check_mounted(shell: Shell, title: str, *paths: str, why: str = "") -> None
         raise _unusable_disk_error(shell, title, why or f"{' and '.join(paths)} cannot be mounted from it")
 
 
-def _run_all(root: Sudo, title: str, *commands: Sequence[str], timeout_s: float = STEP_TIMEOUT_S) -> None:
+def _run_all(root: SudoRunner, title: str, *commands: Sequence[str], timeout_s: float = STEP_TIMEOUT_S) -> None:
     """Run commands in the VM in order. Raises UnusableDisk at the first one that fails."""
     for argv in commands:
         result = root.run(argv, timeout_s=timeout_s)

@@ -13,43 +13,43 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 from uuid import uuid4
 
-from homelab.clients.ssh.files import Sudo, get_text, put_short_files
+from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed, Refused
 from homelab.guest.files.record_pod_mounts import POD_MOUNTS_FILE
 from homelab.guest.files.select_home_files import to_lines, to_rsync_patterns
-from homelab.guest.fstab import DATA, DATA_ID, FSTAB, LONGHORN, host_paths_in, lines_in, with_host_paths
-from homelab.guest.host_path_rules import can_move, canonical, outermost
-from homelab.guest.login import HOST_KEY
+from homelab.guest.fstab import DATA_ID, DATA_MOUNT, FSTAB, LONGHORN_DIR, list_host_paths, parse_fstab, with_host_paths
+from homelab.guest.host_path_rules import can_move, canonicalize, select_outermost
+from homelab.guest.login import HOST_KEY_FILE
 from homelab.guest.mounts import write_fstab
-from homelab.guest.path_inspection import Finding, inspect_paths
+from homelab.guest.path_inspection import PathKind, inspect_paths
 from homelab.guest.paths import is_below, with_parents
 from homelab.guest.user_data import os_scan, save, system_files
-from homelab.guest.user_data.save import COPY
-from homelab.k3s_manager.cluster.k3s_config import DATA_FOLDER
-from homelab.k3s_manager.data_disk.host_paths import link_obstacles
-from homelab.k3s_manager.data_disk.migrate import Mover, used_bytes
-from homelab.k3s_manager.data_disk.mount import STEP_TIMEOUT_S, copying
+from homelab.guest.user_data.save import USER_DATA_DIR
+from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
+from homelab.k3s_manager.data_disk.host_paths import find_symlink_blockers
+from homelab.k3s_manager.data_disk.migrate import DataMigrator, measure_used_bytes
+from homelab.k3s_manager.data_disk.mount import STEP_TIMEOUT_S, build_copy_commands
 from homelab.k3s_manager.service.download import BINARY
 from homelab.model import KnownImage
-from homelab.planning.data_disk import FOLDERS
+from homelab.planning.data_disk import MOUNTED_DIRS
 from homelab.runtime import safe_json
 
 logger = logging.getLogger(__name__)
 
 SERIAL = "homelab-old"
 """The only way to identify the disk, because its labels and UUIDs may equal those of the new OS disk."""
-OLD = "/run/homelab-old"
+OLD_ROOT = "/run/homelab-old"
 """The mount point of the old OS disk."""
-LOOKS = 30
+DETECT_ATTEMPTS = 30
 """How many times to look for its partitions, one second apart. They take about three seconds to appear."""
-PLACES_OF_APPS = ("/var/lib/rook", "/var/openebs", "/var/www")
+KNOWN_WORKLOAD_DIRS = ("/var/lib/rook", "/var/openebs", "/var/www")
 """Well-known workload directories that are located among Ubuntu's own."""
-NEW_ID = f"{COPY}/final"
+NEW_ID = f"{USER_DATA_DIR}/final"
 """Becomes the data disk's DATA_ID, which also records that the old OS has not run since the copy."""
 
 
-class Contents(NamedTuple):
+class OldDiskContents(NamedTuple):
     """What is preserved from the old disk. All paths are as the old OS saw them."""
 
     folders: tuple[str, ...]
@@ -68,15 +68,15 @@ def is_copied(shell: Shell) -> bool:
     return get_text(shell, DATA_ID) is not None
 
 
-def mount(shell: Shell, expected_path: str = DATA_FOLDER) -> None:
+def mount(shell: Shell, expected_path: str = DEFAULT_DATA_DIR) -> None:
     """Mount the partition that contains `expected_path`, read-only. Raises NodeFailed.
 
     udev probes the partitions in parallel, so /boot may appear before the root partition.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     reasons: dict[str, str] = {}
-    root.run(["mkdir", "-p", OLD])
-    for attempt in range(LOOKS):
+    root.run(["mkdir", "-p", OLD_ROOT])
+    for attempt in range(DETECT_ATTEMPTS):
         if attempt:
             root.run(["sleep", "1"])
         for device, kind in _partitions(root).items():
@@ -89,7 +89,7 @@ def mount(shell: Shell, expected_path: str = DATA_FOLDER) -> None:
     raise _unreadable_error("; ".join(reasons.values()) or "the VM sees no file system on it")
 
 
-def _partitions(root: Sudo) -> dict[str, str]:
+def _partitions(root: SudoRunner) -> dict[str, str]:
     """Return the file system type of each partition that udev has probed so far, by device."""
     disks = (row.split() for row in root.run(["lsblk", "-dnpo", "NAME,SERIAL"]).stdout.splitlines())
     if not (disk := next((row[0] for row in disks if row[1:] == [SERIAL]), "")):
@@ -100,10 +100,10 @@ def _partitions(root: Sudo) -> dict[str, str]:
 
 def _try_mount(shell: Shell, device: str, expected_path: str) -> str:
     """Mount the partition and return "" if it contains `expected_path`. Otherwise return why it cannot be used."""
-    root = Sudo(shell)
-    if (mounted := root.run(["mount", "-o", "ro", device, OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
+    root = SudoRunner(shell)
+    if (mounted := root.run(["mount", "-o", "ro", device, OLD_ROOT], timeout_s=STEP_TIMEOUT_S)).exit_code:
         return mounted.stderr.strip().partition("\n")[0] or f"{device} cannot be mounted"
-    if root.run(["ls", "-d", f"{OLD}{expected_path}"]).exit_code:
+    if root.run(["ls", "-d", f"{OLD_ROOT}{expected_path}"]).exit_code:
         unmount(shell)
         return f"{device} has no {expected_path}"
     return ""
@@ -111,40 +111,42 @@ def _try_mount(shell: Shell, device: str, expected_path: str) -> str:
 
 def unmount(shell: Shell) -> None:
     """Unmount the old disk. Raises NodeFailed on failure, because Proxmox would detach it even while it is mounted."""
-    if (result := Sudo(shell).run(["umount", OLD], timeout_s=STEP_TIMEOUT_S)).exit_code:
+    if (result := SudoRunner(shell).run(["umount", OLD_ROOT], timeout_s=STEP_TIMEOUT_S)).exit_code:
         raise _unreadable_error(result.stderr.strip()[-300:])
 
 
-def contents(shell: Shell, host_paths: Collection[str] | None) -> Contents:
+def read_contents(shell: Shell, host_paths: Collection[str] | None) -> OldDiskContents:
     """Return what to copy from the mounted disk. Raises HomelabError, including if pod data cannot be preserved.
 
     `host_paths` are the directories that pods use. If the cluster cannot list them, pass None, and every directory that
     is not part of Ubuntu counts.
     """
-    fstab = get_text(shell, f"{OLD}{FSTAB}") or ""
-    if mounted := [line.place for line in lines_in(fstab) if line.place in FOLDERS and line.place != LONGHORN]:
+    fstab = get_text(shell, f"{OLD_ROOT}{FSTAB}") or ""
+    if mounted := [
+        line.place for line in parse_fstab(fstab) if line.place in MOUNTED_DIRS and line.place != LONGHORN_DIR
+    ]:
         raise _unreadable_error(f"{' and '.join(mounted)} is mounted from another disk there")
-    large = os_scan.find_too_large_in_home(shell, OLD)
+    large = os_scan.find_too_large_in_home(shell, OLD_ROOT)
     if host_paths is None:
         host_paths = _guess_host_paths(shell, large)
-    return _collect_contents(shell, fstab, FOLDERS, host_paths, large)
+    return _collect_contents(shell, fstab, MOUNTED_DIRS, host_paths, large)
 
 
-def contents_beside_data_disk(
+def read_contents_outside_data_disk(
     shell: Shell, host_paths: Collection[str] | None, already_moved: Collection[str]
-) -> Contents:
+) -> OldDiskContents:
     """Return what to copy from the disk of an OS that already had a data disk. See `contents`.
 
     `already_moved` are host paths that are known to be on the data disk. What the old disk has at those paths is
     outdated and is never copied.
     """
-    fstab = get_text(shell, f"{OLD}{FSTAB}") or ""
-    if all(line.place != DATA for line in lines_in(fstab)):
+    fstab = get_text(shell, f"{OLD_ROOT}{FSTAB}") or ""
+    if all(line.place != DATA_MOUNT for line in parse_fstab(fstab)):
         raise _unreadable_error(f"its {FSTAB} does not name the data disk")
-    moved = {*already_moved, *host_paths_in(fstab)}
+    moved = {*already_moved, *list_host_paths(fstab)}
     candidates = _guess_host_paths(shell, (), moved) if host_paths is None else host_paths
     candidates = [candidate for candidate in candidates if not is_below(candidate, moved)]
-    result = _collect_contents(shell, fstab, (), candidates, os_scan.find_too_large_in_home(shell, OLD))
+    result = _collect_contents(shell, fstab, (), candidates, os_scan.find_too_large_in_home(shell, OLD_ROOT))
     if overlapping := [parent for parent in result.host_paths if any(is_below(path, [parent]) for path in moved)]:
         raise _unreadable_error(f"a part of {overlapping[0]} is on the data disk already")
     return result
@@ -152,21 +154,21 @@ def contents_beside_data_disk(
 
 def _collect_contents(
     shell: Shell, fstab: str, k3s_dirs: Sequence[str], candidates: Collection[str], large: Sequence[str]
-) -> Contents:
-    kinds = _file_types(Sudo(shell), k3s_dirs)
-    findings = inspect_paths(shell, candidates, OLD)
+) -> OldDiskContents:
+    kinds = _file_types(SudoRunner(shell), k3s_dirs)
+    findings = inspect_paths(shell, candidates, OLD_ROOT)
     blockers = [f"{path} is a {kind}" for path, kind in kinds.items() if kind != "directory"]
-    blockers += link_obstacles(findings)
+    blockers += find_symlink_blockers(findings)
     if blockers:
         raise _unreadable_error("; ".join(blockers))
     existing_dirs = tuple(directory for directory in k3s_dirs if directory in kinds)
-    pod_dirs = outermost(path for path, finding in findings.items() if finding is Finding.DIRECTORY)
-    moved_from_home = [path for path in (*pod_dirs, *host_paths_in(fstab)) if path.startswith("/home/")]
+    pod_dirs = select_outermost(path for path, finding in findings.items() if finding is PathKind.DIRECTORY)
+    moved_from_home = [path for path in (*pod_dirs, *list_host_paths(fstab)) if path.startswith("/home/")]
     left_out = tuple(dict.fromkeys((*large, *moved_from_home)))
-    sources = [f"{OLD}{path}" for path in (*existing_dirs, *pod_dirs)]
-    size_bytes = used_bytes(shell, sources) if sources else 0
-    host_key = (get_text(shell, f"{OLD}{HOST_KEY}") or "").strip()
-    return Contents(existing_dirs, pod_dirs, left_out, size_bytes, fstab, host_key)
+    sources = [f"{OLD_ROOT}{path}" for path in (*existing_dirs, *pod_dirs)]
+    size_bytes = measure_used_bytes(shell, sources) if sources else 0
+    host_key = (get_text(shell, f"{OLD_ROOT}{HOST_KEY_FILE}") or "").strip()
+    return OldDiskContents(existing_dirs, pod_dirs, left_out, size_bytes, fstab, host_key)
 
 
 def _guess_host_paths(shell: Shell, large: Collection[str], moved: Collection[str] = ()) -> list[str]:
@@ -175,31 +177,33 @@ def _guess_host_paths(shell: Shell, large: Collection[str], moved: Collection[st
     These are the saved host paths of pods, and the directories with files that are at the top level, in /root, in
     PLACES_OF_APPS, or too `large` for the copy of /home. One that holds any of the `moved` is never returned.
     """
-    root = Sudo(shell)
+    root = SudoRunner(shell)
 
     def children(path: str) -> list[str]:
-        command = ["find", f"{OLD}{path}", "-mindepth", "1", "-maxdepth", "1", "-type", "d", "-print0"]
-        return [child.removeprefix(OLD) for child in _read(root, command).split("\0")[:-1]]
+        command = ["find", f"{OLD_ROOT}{path}", "-mindepth", "1", "-maxdepth", "1", "-type", "d", "-print0"]
+        return [child.removeprefix(OLD_ROOT) for child in _read(root, command).split("\0")[:-1]]
 
     def exclude_moved(paths: Collection[str]) -> Iterator[str]:
         for path in paths:
-            if not can_move(canonical(path)) or is_below(path, (*FOLDERS, *moved)):
+            if not can_move(canonicalize(path)) or is_below(path, (*MOUNTED_DIRS, *moved)):
                 continue
             if any(is_below(moved_path, [path]) for moved_path in moved):
                 yield from exclude_moved(children(path))
             else:
                 yield path
 
-    listed = (*children(""), *children("/root"), *PLACES_OF_APPS, *large)
+    listed = (*children(""), *children("/root"), *KNOWN_WORKLOAD_DIRS, *large)
     guesses = list(exclude_moved([path for path in listed if not posixpath.basename(path).startswith(".")]))
     saved = list(exclude_moved(_saved_pod_mounts(shell)))
-    findings = inspect_paths(shell, {*guesses, *saved}, OLD)
+    findings = inspect_paths(shell, {*guesses, *saved}, OLD_ROOT)
     # A package in /opt must not keep its neighbours from moving.
-    shared = [path for path in guesses if findings[path] is Finding.SYSTEM]
-    findings |= inspect_paths(shell, list(exclude_moved([child for path in shared for child in children(path)])), OLD)
-    directories = (path for path, finding in findings.items() if finding is Finding.DIRECTORY)
+    shared = [path for path in guesses if findings[path] is PathKind.SYSTEM]
+    findings |= inspect_paths(
+        shell, list(exclude_moved([child for path in shared for child in children(path)])), OLD_ROOT
+    )
+    directories = (path for path, finding in findings.items() if finding is PathKind.DIRECTORY)
     first_file = ("-xdev", "-type", "f", "-print0", "-quit")
-    return [path for path in directories if path in saved or _read(root, ["find", f"{OLD}{path}", *first_file])]
+    return [path for path in directories if path in saved or _read(root, ["find", f"{OLD_ROOT}{path}", *first_file])]
 
 
 def _saved_pod_mounts(shell: Shell) -> list[str]:
@@ -210,20 +214,20 @@ def _saved_pod_mounts(shell: Shell) -> list[str]:
         return []
     if not isinstance(paths, list):
         return []
-    return [canonical(path) for path in paths if isinstance(path, str) and path.startswith("/")]
+    return [canonicalize(path) for path in paths if isinstance(path, str) and path.startswith("/")]
 
 
-def _file_types(root: Sudo, paths: Sequence[str]) -> dict[str, str]:
+def _file_types(root: SudoRunner, paths: Sequence[str]) -> dict[str, str]:
     """Return the file type of each of these paths and their parents that exists.
 
     A link would point outside the disk.
     """
-    candidates = sorted({f"{OLD}{part}" for path in paths for part in with_parents(path) - {"/"}})
+    candidates = sorted({f"{OLD_ROOT}{part}" for path in paths for part in with_parents(path) - {"/"}})
     rows = _read(root, ["stat", "-c", "%n %F", *candidates]).splitlines() if candidates else []
-    return dict(row.removeprefix(OLD).partition(" ")[::2] for row in rows)
+    return dict(row.removeprefix(OLD_ROOT).partition(" ")[::2] for row in rows)
 
 
-def _read(root: Sudo, argv: Sequence[str]) -> str:
+def _read(root: SudoRunner, argv: Sequence[str]) -> str:
     """Run a command and return its output. Any error except a missing file means disk damage and raises NodeFailed."""
     result = root.run(argv, timeout_s=STEP_TIMEOUT_S)
     errors = [line for line in result.stderr.splitlines() if "No such file" not in line]
@@ -232,42 +236,46 @@ def _read(root: Sudo, argv: Sequence[str]) -> str:
     return result.stdout
 
 
-def copy(shell: Shell, mover: Mover, to_copy: Contents, now: float, image: KnownImage | None) -> None:
+def copy(shell: Shell, mover: DataMigrator, to_copy: OldDiskContents, now: float, image: KnownImage | None) -> None:
     """Copy to the data disk. The copy is unused until it is committed, so this can be repeated. Raises HomelabError.
 
     The records that list the copy's contents are written last, because an OS ignores hostPath directories without them.
     The disk is also scanned for changes that are not copied. `image` is the one that its OS was created from.
     """
-    root = Sudo(shell)
-    on_disk = {*to_copy.host_paths, *host_paths_in(to_copy.fstab)}
+    root = SudoRunner(shell)
+    on_disk = {*to_copy.host_paths, *list_host_paths(to_copy.fstab)}
     not_copied = to_rsync_patterns(to_copy.left_out)
-    put_short_files(root, {f"{COPY}/not-copied": not_copied, **system_files.SCRIPTS})
+    put_short_files(root, {f"{USER_DATA_DIR}/not-copied": not_copied, **system_files.SCRIPTS})
     mover.run_all(list(_copy_commands(to_copy)), to_copy.size_bytes)
-    write_fstab(shell, with_host_paths(to_copy.fstab, to_copy.host_paths), f"{COPY}/fstab", like=f"{OLD}{FSTAB}")
+    write_fstab(
+        shell, with_host_paths(to_copy.fstab, to_copy.host_paths), f"{USER_DATA_DIR}/fstab", like=f"{OLD_ROOT}{FSTAB}"
+    )
     records = {
-        f"{COPY}/left-out": to_lines(path for path in to_copy.left_out if path not in on_disk),
-        f"{COPY}/saved-at": f"{int(now)}\n",
+        f"{USER_DATA_DIR}/left-out": to_lines(path for path in to_copy.left_out if path not in on_disk),
+        f"{USER_DATA_DIR}/saved-at": f"{int(now)}\n",
         NEW_ID: uuid4().hex,
     }
     put_short_files(root, records)
     try:
-        os_scan.scan_mounted_os(shell, OLD, image, on_disk, now)
+        os_scan.scan_mounted_os(shell, OLD_ROOT, image, on_disk, now)
     except Refused as error:  # the result of the rebuild then says that the changes are unknown
         logger.warning("%s: %s", shell.where, error)
 
 
-def _copy_commands(to_copy: Contents) -> Iterator[str]:
-    yield from map(shlex.join, copying((*to_copy.folders, *to_copy.host_paths), below=OLD))
-    yield shlex.join([*save.RSYNC, f"--exclude-from={COPY}/not-copied", f"{OLD}/home", f"{COPY}/"])
+def _copy_commands(to_copy: OldDiskContents) -> Iterator[str]:
+    yield from map(shlex.join, build_copy_commands((*to_copy.folders, *to_copy.host_paths), below=OLD_ROOT))
+    yield shlex.join(
+        [*save.RSYNC, f"--exclude-from={USER_DATA_DIR}/not-copied", f"{OLD_ROOT}/home", f"{USER_DATA_DIR}/"]
+    )
     if to_copy.folders:  # otherwise k3s is already on the data disk
-        yield f"cp -p {OLD}{BINARY} {DATA}/k3s"
-    yield shlex.join(system_files.save_command(OLD))
-    yield f"sync -f {DATA}"
+        yield f"cp -p {OLD_ROOT}{BINARY} {DATA_MOUNT}/k3s"
+    yield shlex.join(system_files.save_command(OLD_ROOT))
+    yield f"sync -f {DATA_MOUNT}"
 
 
-def complete(shell: Shell) -> None:
+def commit_copy(shell: Shell) -> None:
     """Commit the copy, so that the next login mounts it and restores k3s on this OS. Raises NodeFailed."""
-    root = Sudo(shell)
+    root = SudoRunner(shell)
     sync = ["sync", "-f", NEW_ID]
     for argv in (["cp", NEW_ID, f"{DATA_ID}.new"], sync, ["mv", f"{DATA_ID}.new", DATA_ID], sync):
         if (result := root.run(argv, timeout_s=STEP_TIMEOUT_S)).exit_code:

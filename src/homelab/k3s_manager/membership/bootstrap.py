@@ -8,52 +8,52 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 
 from homelab.clients.ssh.shell import Shell
-from homelab.clients.tcp_probe import Probes
+from homelab.clients.tcp_probe import TcpProber
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem
-from homelab.guest.address import known_address
+from homelab.guest.address import find_known_address
 from homelab.guest.cloud_init import wait_for_cloud_init
-from homelab.guest.login import Guests
+from homelab.guest.login import GuestAccess
 from homelab.k3s_manager.cluster import ca, roles
-from homelab.k3s_manager.cluster.api_reader import host_in
+from homelab.k3s_manager.cluster.api_reader import host_of_url
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, membership_of
-from homelab.k3s_manager.cluster.vm_tags import note_member
+from homelab.k3s_manager.cluster.vm_tags import record_membership
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
 from homelab.k3s_manager.membership.join_checks import ROUTES
 from homelab.k3s_manager.service import install
-from homelab.k3s_manager.service.download import releases_for
-from homelab.k3s_manager.service.install import JoinOrder, LocalK3s, look_at_k3s
-from homelab.k3s_manager.service.readiness import Awaited, wait_until_member
+from homelab.k3s_manager.service.download import create_downloader
+from homelab.k3s_manager.service.install import JoinConfig, LocalK3s, inspect_k3s
+from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
 from homelab.model import TAG_SERVER, K3sNode, KnownCluster, KnownServer, VmFacts
 from homelab.model.settings import NodeConfig, Role, Secret
 from homelab.planning.vm_spec import static_address
 from homelab.runtime.invocation import command
-from homelab.state.journal import FOUNDING, end_cluster_creation, vm_of_new_cluster
-from homelab.state.trust_store import ClusterMemory
+from homelab.state.journal import BOOTSTRAPPING, end_cluster_creation, find_bootstrap_uuid
+from homelab.state.trust_store import ClusterStore
 
 K3S_PORT = 6443
-USUAL_RANGES = ip_network("10.42.0.0/15")
+DEFAULT_CIDRS = ip_network("10.42.0.0/15")
 """k3s's own networks for pods (10.42.0.0/16) and services (10.43.0.0/16)."""
-OTHER_RANGES = {"cluster-cidr": "10.52.0.0/16", "service-cidr": "10.53.0.0/16"}
+ALTERNATIVE_CIDRS = {"cluster-cidr": "10.52.0.0/16", "service-cidr": "10.53.0.0/16"}
 
 
-class ClusterCreation:
+class ClusterCreator:
     """Creates the first cluster. The journal records the VM meanwhile, so that an interrupted run can be resumed."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._progress = context.report.progress
-        self._store = ClusterMemory(context.folder)
-        self._guests = Guests(context)
+        self._store = ClusterStore(context.folder)
+        self._guests = GuestAccess(context)
         self._data_disks = DataDisks(context, self._guests)
-        self._releases = releases_for(context)
+        self._releases = create_downloader(context)
 
     @property
     def is_begun(self) -> bool:
         """Check whether an earlier run started to create the cluster and did not finish."""
-        return vm_of_new_cluster(self._context.journal) != ""
+        return find_bootstrap_uuid(self._context.journal) != ""
 
     def obstacles(self) -> tuple[Problem, ...]:
         """Return the signs of an existing cluster, each with the command that abandons that cluster.
@@ -66,12 +66,12 @@ class ClusterCreation:
 
     def check_release(self) -> None:
         """Raise HomelabError unless k3s can be downloaded. Call before a VM is created."""
-        self._releases.check(self._releases.wanted_for_new_cluster())
+        self._releases.check(self._releases.version_for_new_cluster())
         self._releases.install_script()
 
     def known(self) -> KnownCluster | None:
         """Return the cluster that is saved on this machine, or None if none has been created."""
-        return self._store.recall()
+        return self._store.load()
 
     def has_created(self, servers: Collection[str]) -> bool:
         """Check whether the saved cluster has a server at one of these addresses and runs only on the VMs in `.env`."""
@@ -90,16 +90,16 @@ class ClusterCreation:
         """Install k3s in the running VM and wait until it is a Ready server. May be repeated. Raises HomelabError."""
         name = vm.config.name.lower()
         shell = self._data_disks.ensure_mounted(node, vm)
-        local = look_at_k3s(shell, name)
+        local = inspect_k3s(shell, name)
         if not local.unit:
             self._progress(f"{name}: waiting for cloud-init to end")
             wait_for_cloud_init(name, shell, self._context.clock)
-        if vm_of_new_cluster(self._context.journal) != vm.config.uuid:
+        if find_bootstrap_uuid(self._context.journal) != vm.config.uuid:
             _refuse_other_k3s(name, shell, local)
             self._context.marker.acquire()
             end_cluster_creation(self._context.journal)  # abandon an earlier attempt on another VM
-            self._context.journal.note(FOUNDING, uuid=vm.config.uuid)
-        version = self._releases.wanted_for_new_cluster()
+            self._context.journal.note(BOOTSTRAPPING, uuid=vm.config.uuid)
+        version = self._releases.version_for_new_cluster()
         self._progress(f"{name}: creating the k3s cluster, with k3s {version}")
         join_config = self._build_join_config(node, vm, version, shell.run(ROUTES[0]).stdout)
         since = install.install_k3s(shell, join_config, self._releases)
@@ -109,18 +109,18 @@ class ClusterCreation:
             return next((k3s_node for k3s_node in server.nodes() if k3s_node.name == name), None)
 
         self._progress(f"{name}: waiting until its Node is Ready")
-        log = partial(install.service_log, shell, join_config.unit, since)
-        awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=True, is_etcd=True)
-        wait_until_member(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+        log = partial(install.read_service_log, shell, join_config.unit, since)
+        awaited = WaitTarget(name, vm, log, report_progress=self._progress, is_server=True, is_etcd=True)
+        wait_until_ready(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
         return self._remember(server, vm)
 
-    def _build_join_config(self, node: NodeConfig, vm: VmFacts, version: str, route: str) -> JoinOrder:
+    def _build_join_config(self, node: NodeConfig, vm: VmFacts, version: str, route: str) -> JoinConfig:
         url = self._context.config.k3s.server_url
-        names = {"tls-san": [host_in(url)]} if url else {}
-        labels = roles.zone(node, vm.node)
+        names = {"tls-san": [host_of_url(url)]} if url else {}
+        labels = roles.zone_labels(node, vm.node)
         name = vm.config.name.lower()
         script = self._releases.install_script()
-        return JoinOrder(name, Role.SERVER, "", Secret(""), version, script, {**names, **ranges_beside(route)}, labels)
+        return JoinConfig(name, Role.SERVER, "", Secret(""), version, script, {**names, **choose_cidrs(route)}, labels)
 
     def _remember(self, server: K3sServer, vm: VmFacts) -> KnownCluster:
         """Store the cluster's identity on this machine and on the VM, and the VM's host key under its address."""
@@ -128,7 +128,7 @@ class ClusterCreation:
         first = KnownServer(vm.config.name.lower(), vm.config.uuid, (server.address,))
         cluster = KnownCluster(ca.cluster_ids(server.authority_pem()), (first,), server.uid())
         self._store.keep(cluster)
-        note_member(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
+        record_membership(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
         return cluster
 
     # --- existing clusters -----------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class ClusterCreation:
         `answering` lists their k3s servers' addresses.
         """
         try:
-            known = self._store.recall()
+            known = self._store.load()
         except HomelabError as error:
             return error.problem
         if known:
@@ -164,7 +164,7 @@ class ClusterCreation:
 
     def _answering_servers(self) -> dict[str, str]:
         """Return the address of each VM in which a k3s server answers on port 6443, by VM name."""
-        probes = Probes()
+        probes = TcpProber()
         addresses = {name: address for name, address in self._addresses() if address}
         probes.start((address, K3S_PORT) for address in addresses.values())
         probes.wait_until(probes.all_done)
@@ -177,14 +177,14 @@ class ClusterCreation:
         static = {node.vm_name: static_address(node.ip_config) for node in nodes}
         for row in MembershipReader(pve, nodes).rows():
             if row.is_running:
-                known = known_address(pve, row.node, row.vmid, pve.vm_config(row.node, row.vmid))
+                known = find_known_address(pve, row.node, row.vmid, pve.vm_config(row.node, row.vmid))
                 yield row.name, known or static.get(row.name.lower()) or ""
 
 
-def ranges_beside(route: str) -> dict[str, str]:
+def choose_cidrs(route: str) -> dict[str, str]:
     """Return alternative pod and service networks if k3s's defaults would cut off the VM's default route."""
     addresses = map(ip_address, re.findall(r"\d+(?:\.\d+){3}", route))
-    return OTHER_RANGES if any(address in USUAL_RANGES for address in addresses) else {}
+    return ALTERNATIVE_CIDRS if any(address in DEFAULT_CIDRS for address in addresses) else {}
 
 
 def existing_cluster_problem(why: str, instead: str = "", *, servers: str = "") -> Problem:

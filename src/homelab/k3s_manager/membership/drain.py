@@ -8,12 +8,12 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from homelab.errors import HomelabError, Interrupted, StillMember
-from homelab.k3s_manager.cluster.budgets import budgets_of, is_terminating, needs_eviction, refuses
+from homelab.k3s_manager.cluster.budgets import budgets_of, is_terminating, needs_eviction, refuses_eviction
 from homelab.k3s_manager.cluster.disruption import BUDGETS, reasons_to_wait
-from homelab.k3s_manager.cluster.local_data import local_data, placed_pods
-from homelab.k3s_manager.cluster.parsers import Document, understanding
+from homelab.k3s_manager.cluster.local_data import find_local_data, place_pods
+from homelab.k3s_manager.cluster.parsers import KubeObject, parse_errors_for
 from homelab.k3s_manager.cluster.server import K3S, K3sServer, last_line
-from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, Servers
+from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS, name_of
 
 DRAIN_TIMEOUT_S = 300
@@ -22,14 +22,14 @@ KEEP_LABEL = "homelab/skip-drain"
 """kubectl can exclude pods from a drain only by label. Each drain uses a new value, so a leftover label is harmless."""
 
 
-class Drained(NamedTuple):
+class DrainResult(NamedTuple):
     """The pods, as NAMESPACE/NAME, that a successful drain has left on the node."""
 
     with_local_data: tuple[str, ...] = ()
     held_by_budget: tuple[str, ...] = ()
 
 
-def drain(servers: Servers, name: str, *, comes_back: bool) -> Drained:
+def drain(servers: ServerPool, name: str, *, comes_back: bool) -> DrainResult:
     """Cordon the node and evict its pods, except those that would restart elsewhere without their local data.
 
     If the node `comes_back`, pods whose disruption budget can never allow an eviction may stay as well. Raises
@@ -43,36 +43,36 @@ def drain(servers: Servers, name: str, *, comes_back: bool) -> Drained:
         raise StillMember(f"{name} cannot be drained", str(error), error.cure) from error
 
 
-def _drain(servers: Servers, name: str, *, comes_back: bool) -> Drained:
+def _drain(servers: ServerPool, name: str, *, comes_back: bool) -> DrainResult:
     before = _read_pods(servers, name)
     kept = _pods_to_keep(servers, name, before)
     failure = servers.ask(lambda server: _run_kubectl_drain(server, name, kept))
     if not failure:
-        return Drained(kept)
+        return DrainResult(kept)
     after = _read_pods(servers, name)
     budgets = servers.ask(lambda server: server.objects(BUDGETS, "-A"))
-    with understanding("a pod or disruption budget"):
+    with parse_errors_for("a pod or disruption budget"):
         remaining = remaining_pods(before, after, kept)
         is_only_budgets = all(_is_held_by_budget(pod, budgets) for pod in remaining)
         if remaining and not (comes_back and is_only_budgets and not reasons_to_wait(servers, name)):
             raise drain_error(name, remaining, budgets, failure)
-        return Drained(kept, tuple(map(name_of, remaining)))
+        return DrainResult(kept, tuple(map(name_of, remaining)))
 
 
-def _read_pods(servers: Servers, name: str) -> list[Document]:
+def _read_pods(servers: ServerPool, name: str) -> list[KubeObject]:
     return servers.ask(lambda server: server.objects("pods", "-A", "--field-selector", f"spec.nodeName={name}"))
 
 
-def _pods_to_keep(servers: Servers, name: str, pods: Sequence[Document]) -> tuple[str, ...]:
+def _pods_to_keep(servers: ServerPool, name: str, pods: Sequence[KubeObject]) -> tuple[str, ...]:
     """Return the pods that have data on this node and whose replacement could be scheduled on another."""
     labels = {node.name: node.labels for node in servers.nodes()}
-    with understanding(f"{name}: one of its pods"):
+    with parse_errors_for(f"{name}: one of its pods"):
         running = [pod for pod in pods if needs_eviction(pod) and not is_terminating(pod)]
-        if all(pod.is_pinned or not (pod.folders or pod.claims) for pod in placed_pods(labels, running)):
+        if all(pod.is_pinned or not (pod.folders or pod.claims) for pod in place_pods(labels, running)):
             return ()  # volumes and workloads could only show that more pods are pinned
         volumes = servers.ask(lambda server: server.objects("pv"))
         workloads = servers.ask(lambda server: server.objects(WORKLOAD_KINDS, "-A"))
-        data = local_data(name, labels, volumes, placed_pods(labels, running, volumes, workloads))
+        data = find_local_data(name, labels, volumes, place_pods(labels, running, volumes, workloads))
         return tuple(dict.fromkeys(item.unpinned_pod for item in data if item.unpinned_pod))
 
 
@@ -96,7 +96,9 @@ def _label(server: K3sServer, pod: str, change: str) -> None:
     server.kubectl("label", "pod", name, change, "-n", namespace, "--overwrite")
 
 
-def remaining_pods(before: Sequence[Document], after: Sequence[Document], kept: Collection[str]) -> list[Document]:
+def remaining_pods(
+    before: Sequence[KubeObject], after: Sequence[KubeObject], kept: Collection[str]
+) -> list[KubeObject]:
     """Return the pods that a drain should have stopped and that are still on the node.
 
     A replacement that its nodeName has put on the cordoned node does not count, as it does not for kubectl.
@@ -109,7 +111,7 @@ def remaining_pods(before: Sequence[Document], after: Sequence[Document], kept: 
     ]
 
 
-def drain_error(name: str, remaining: Sequence[Document], budgets: Sequence[Document], failure: str) -> StillMember:
+def drain_error(name: str, remaining: Sequence[KubeObject], budgets: Sequence[KubeObject], failure: str) -> StillMember:
     """Explain why the `remaining` pods are there. Quote kubectl's `failure` if their state shows no reason."""
     what = f"{name} cannot be drained"
     if bare := [pod for pod in remaining if not _has_controller(pod) and not is_terminating(pod)]:
@@ -134,14 +136,14 @@ def drain_error(name: str, remaining: Sequence[Document], budgets: Sequence[Docu
     return StillMember(what, f"{_names(remaining)} was not evicted: {failure}", f"to see what blocks it: {manually}")
 
 
-def _is_held_by_budget(pod: Document, budgets: Sequence[Document]) -> bool:
+def _is_held_by_budget(pod: KubeObject, budgets: Sequence[KubeObject]) -> bool:
     pdbs = budgets_of(pod, budgets)
-    return _has_controller(pod) and len(pdbs) == 1 and refuses(pdbs[0], pod)
+    return _has_controller(pod) and len(pdbs) == 1 and refuses_eviction(pdbs[0], pod)
 
 
-def _has_controller(pod: Document) -> bool:
+def _has_controller(pod: KubeObject) -> bool:
     return any(owner.get("controller") for owner in pod["metadata"].get("ownerReferences", []))
 
 
-def _names(items: Sequence[Document]) -> str:
+def _names(items: Sequence[KubeObject]) -> str:
     return ", ".join(map(name_of, items))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from homelab.clients.kubernetes import url_at
+from homelab.clients.kubernetes import build_api_url
 from homelab.clients.ssh.files import get_text
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.context import Context
@@ -22,32 +22,32 @@ from homelab.errors import (
 )
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import MountedShell
-from homelab.guest.packages import has_new_system
+from homelab.guest.packages import has_new_os
 from homelab.k3s_manager.cluster import k3s_config, roles
-from homelab.k3s_manager.cluster.node_sync import Members, is_member
+from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
 from homelab.k3s_manager.cluster.roles import RoleAssignment
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import NOTICED_WITHIN_S, SERVER_FAILURES, Servers
+from homelab.k3s_manager.cluster.server_pool import NOT_READY_DELAY_S, SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.data_disk.mount import start_k3s
 from homelab.k3s_manager.membership import join_checks
-from homelab.k3s_manager.membership.join_config import JoinOrders
+from homelab.k3s_manager.membership.join_config import JoinConfigBuilder
 from homelab.k3s_manager.membership.leave import MembershipChanges, remove_leftovers
 from homelab.k3s_manager.membership.name_conflicts import check_name
 from homelab.k3s_manager.service import install, known_errors
-from homelab.k3s_manager.service.download import releases_for
-from homelab.k3s_manager.service.install import UNITS, JoinOrder, LocalK3s, check_same_cluster, look_at_k3s
-from homelab.k3s_manager.service.readiness import PACE, Awaited, NotReady, wait_until_member
+from homelab.k3s_manager.service.download import create_downloader
+from homelab.k3s_manager.service.install import UNITS, JoinConfig, LocalK3s, check_same_cluster, inspect_k3s
+from homelab.k3s_manager.service.readiness import PACE, NotReady, WaitTarget, wait_until_ready
 from homelab.k3s_manager.service.stop import is_stopped_for_shutdown
 from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, VmFacts
 from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
 
-OLDER_MINORS = 3
+MAX_MINOR_SKEW = 3
 """How many minor versions a node may be behind the servers. Source: the Kubernetes version skew policy."""
-BACK_TIMEOUT_S = 300
+REJOIN_TIMEOUT_S = 300
 """How long to wait for an existing Node to become Ready again."""
-REPEATED_S = 30
+LOG_REPEAT_S = 30
 """How long to wait for a k3s that its server rejects to log the error again."""
 RESTART_S = 30
 """How long to wait for a server whose k3s is restarting, for example after etcd has lost its quorum."""
@@ -57,11 +57,11 @@ READY_TIMEOUT_S = {Role.AGENT: 300, Role.SERVER: 600}
 """How long to wait for a newly joined node to become Ready."""
 
 
-class Joining:
+class Joiner:
     """Joins VMs to the cluster during one run. Thread-safe."""
 
     def __init__(
-        self, context: Context, servers: Servers, members: Members, assigned: RoleAssignment, data_disks: DataDisks
+        self, context: Context, servers: ServerPool, members: NodeSync, assigned: RoleAssignment, data_disks: DataDisks
     ) -> None:
         self._context = context
         self._servers = servers
@@ -74,15 +74,15 @@ class Joining:
             self._progress,
             context.journal,
             context.config.k3s.is_join_wanted,
-            assigned.note_role,
+            assigned.record_role,
             context.report.warn,
         )
         self.data_disks = data_disks
-        self.releases = releases_for(context)
-        self.orders = JoinOrders(context, servers, self.releases)
+        self.releases = create_downloader(context)
+        self.join_configs = JoinConfigBuilder(context, servers, self.releases)
         self.started_uuids: set[str] = set()
         """The system UUIDs of the VMs in which an installation was started."""
-        self.joined_as: dict[str, Role] = {}
+        self.installed_roles: dict[str, Role] = {}
         """The role that was installed in each VM that has joined, by system UUID."""
         self.server_vms_done: list[threading.Event] = []
         """Each event is set when a server's VM is up or has failed."""
@@ -109,13 +109,13 @@ class Joining:
         if node and node.system_uuid == vm.config.uuid:
             if outcomes := self._wait_for_member(plan, vm, node, facts):
                 self._members.uncordon(node)
-                return (*started, *outcomes, *self._members.follow_settings(plan, node))
+                return (*started, *outcomes, *self._members.apply_settings(plan, node))
             self._progress(f"{name}: it is no longer in the cluster, so it joins anew")
         else:
             _check_not_under_another_name(plan, vm, nodes)
             if node:
                 check_name(self._context, plan.facts._replace(vm=vm), node)
-        self.orders.credentials()  # check that the VM can join before removing anything
+        self.join_configs.credentials()  # check that the VM can join before removing anything
         if node:
             self._begin_change(vm)
             with self.changes.one_at_a_time() if node.is_etcd else nullcontext():
@@ -174,15 +174,15 @@ class Joining:
             node = self._wait_for_current_status(node)
         stale_boot_id = _stale_boot_id(plan, facts)
         ready = (Outcome(plan.name, Status.CHANGED, f"{node.name} is Ready again"),)
-        if is_member(node, vm) and node.boot_id != stale_boot_id:
+        if is_ready_member(node, vm) and node.boot_id != stale_boot_id:
             return ready if plan.action in (Action.REPLACE, Action.UNDO) else self._members.keep(plan, node)
         self._progress(f"{node.name}: waiting until its Node is Ready again")
-        timeout_s = BACK_TIMEOUT_S
+        timeout_s = REJOIN_TIMEOUT_S
         if not plan.was_running or node.is_ready:
             with suppress(NotReady):
-                self._wait_until_ready(node.name, vm, BACK_TIMEOUT_S, lambda: "", stale_boot_id)
+                self._wait_until_ready(node.name, vm, REJOIN_TIMEOUT_S, lambda: "", stale_boot_id)
                 return ready
-            timeout_s = REPEATED_S
+            timeout_s = LOG_REPEAT_S
         return ready if self._start_service(plan, vm, node, timeout_s) else ()
 
     def _wait_for_current_status(self, node: K3sNode) -> K3sNode:
@@ -192,7 +192,7 @@ class Joining:
         """
         name = node.name
         clock = self._context.clock
-        deadline = clock.now() + NOTICED_WITHIN_S
+        deadline = clock.now() + NOT_READY_DELAY_S
         while node.is_ready and clock.now() < deadline:
             with suppress(*SERVER_FAILURES, ValueError):
                 if not self._servers.is_silent(name):
@@ -211,7 +211,7 @@ class Joining:
         """
         shell = self.data_disks.ensure_mounted(plan.config, vm, least_s=REBOOT_S)
         unit = next(unit for unit, role in UNITS.items() if (role is Role.SERVER) == node.is_server)
-        local = look_at_k3s(shell, node.name)
+        local = inspect_k3s(shell, node.name)
         if not local.unit:
             if node.is_server and local.authorities:
                 raise NodeFailed(
@@ -228,20 +228,20 @@ class Joining:
         if node.is_etcd and self._has_left_etcd(node.name, local.etcd_name):
             return False
         if local.state == "activating":  # a restart loop logs its error again, unless the cause is gone
-            since = install.time_in(shell)
+            since = install.read_vm_time(shell)
         elif local.is_running:
-            since = f"@{int(self._context.clock.now() - BACK_TIMEOUT_S)}"
+            since = f"@{int(self._context.clock.now() - REJOIN_TIMEOUT_S)}"
         else:
             self._progress(f"{node.name}: starting {unit}")
             since = install.restart_service(shell, unit)
-            timeout_s = BACK_TIMEOUT_S
+            timeout_s = REJOIN_TIMEOUT_S
         try:
-            self._wait_until_ready(node.name, vm, timeout_s, lambda: install.service_log(shell, unit, since))
+            self._wait_until_ready(node.name, vm, timeout_s, lambda: install.read_service_log(shell, unit, since))
         except NotReady as error:
             if not self._would_renewal_help(error, node, shell):
                 raise
-            if error.known is known_errors.OTHER_PASSWORD:
-                self._servers.ask(lambda server: server.delete_password(node.name))
+            if error.known is known_errors.NODE_PASSWORD_REJECTED:
+                self._servers.ask(lambda server: server.delete_node_password(node.name))
             self._renew_token(plan, vm, shell, local)
         return True
 
@@ -268,47 +268,47 @@ class Joining:
     def _lacks_other_server(self, node: K3sNode) -> bool:
         """Check whether the node is a server with no other server to join. Pointed at itself, it would wait forever."""
         has_other_server = any(other.is_etcd and other.name != node.name for other in self._servers.nodes())
-        own_urls = {url_at(address) for address in node.addresses}
-        return node.is_server and (not has_other_server or self.orders.credentials().server_url in own_urls)
+        own_urls = {build_api_url(address) for address in node.addresses}
+        return node.is_server and (not has_other_server or self.join_configs.credentials().server_url in own_urls)
 
     def _has_stale_server_url(self, shell: MountedShell) -> bool:
         """Check whether the cluster no longer answers at the VM's configured server URL, as after an address change."""
-        url = k3s_config.document(install.CONFIG, get_text(shell, install.CONFIG) or "").get("server")
-        if not url or url == self.orders.credentials().server_url:  # a renewal would write the same URL
+        url = k3s_config.parse_config_file(install.CONFIG, get_text(shell, install.CONFIG) or "").get("server")
+        if not url or url == self.join_configs.credentials().server_url:  # a renewal would write the same URL
             return False
-        return not self.orders.leads_to_cluster(shell, str(url))
+        return not self.join_configs.reaches_cluster(shell, str(url))
 
     def _renew_token(self, plan: NodePlan, vm: VmFacts, shell: MountedShell, local: LocalK3s) -> None:
         """Restart k3s with a new token, for a node whose token was rotated or whose certificate has expired."""
         name = plan.config.vm_name
         role = UNITS[local.unit]
-        check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
+        check_same_cluster(local, name, self.join_configs.credentials().authorities, shell.login)
         self._progress(f"{name}: restarting k3s with a new token")
         self._begin_change(vm)
         with (
             self.changes.one_at_a_time() if role is Role.SERVER else nullcontext(),
-            self.orders.order_for(plan, vm, role, self.orders.server_url(name, shell)) as join_config,
+            self.join_configs.config_for(plan, vm, role, self.join_configs.server_url(name, shell)) as join_config,
         ):
             since = install.renew_token(shell, join_config)
             self._wait_until_ready(
-                name, vm, BACK_TIMEOUT_S, lambda: install.service_log(shell, join_config.unit, since)
+                name, vm, REJOIN_TIMEOUT_S, lambda: install.read_service_log(shell, join_config.unit, since)
             )
 
     def _wait_until_ready(
         self, name: str, vm: VmFacts, timeout_s: float, log: Callable[[], str], stale_boot_id: str = "-"
     ) -> None:
         """Wait until a returning node is Ready."""
-        awaited = Awaited(name, vm, log, stale_boot_id)
-        wait_until_member(lambda: self._servers.node(name), awaited, self._context.clock, timeout_s)
+        awaited = WaitTarget(name, vm, log, stale_boot_id)
+        wait_until_ready(lambda: self._servers.node(name), awaited, self._context.clock, timeout_s)
 
     # --- a VM without a Node -------------------------------------------------------------------------------------
 
     def wait_for_cloud_init(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
         """Wait for cloud-init if necessary, and return any errors that leave the VM usable. Raises HomelabError."""
         name = plan.config.vm_name
-        if has_new_system(vm):  # provisioning has waited already
+        if has_new_os(vm):  # provisioning has waited already
             return ()
-        if install.unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
+        if install.read_unit_states(shell, name):  # cloud-init waits for k3s, which waits for us
             return ()
         self._progress(f"{name}: waiting for cloud-init to end")
         return Outcome.noted(plan.name, wait_for_cloud_init(name, shell, self._context.clock))
@@ -316,8 +316,8 @@ class Joining:
     def join(self, plan: NodePlan, vm: VmFacts, shell: MountedShell) -> tuple[Outcome, ...]:
         """Install k3s, or only renew the token if the VM was a member before. Servers join one at a time."""
         name = plan.config.vm_name
-        local = look_at_k3s(shell, name)
-        check_same_cluster(local, name, self.orders.credentials().authorities, shell.login)
+        local = inspect_k3s(shell, name)
+        check_same_cluster(local, name, self.join_configs.credentials().authorities, shell.login)
         role, role_problem = self._choose_role(plan, local)
         again = "again " if local.has_joined_as(role) else ""
         if role is Role.SERVER:
@@ -325,18 +325,18 @@ class Joining:
         with self.changes.one_at_a_time() if role is Role.SERVER else nullcontext():
             self._progress(f"{name}: joining the cluster {again}as {role.value}")
             self._install_and_wait(plan, vm, shell, role, local)
-        self.joined_as[vm.config.uuid] = role
+        self.installed_roles[vm.config.uuid] = role
         joined = Outcome(plan.name, Status.CHANGED, f"{name} joined cluster {again}as {role.value}")
         settings: tuple[Outcome, ...] = ()
         with suppress(HomelabError):  # the next run sets the labels
             node = self._servers.node(name)
-            follow = self._members.add_labels if role_problem else self._members.follow_settings
+            follow = self._members.add_labels if role_problem else self._members.apply_settings
             settings = follow(plan, node) if node else ()
-        not_yet_running = self.orders.credentials().inherited.not_yet_running if role is Role.SERVER else None
-        notes = (*Outcome.noted(plan.name, role_problem), *Outcome.noted(plan.name, not_yet_running))
+        pending_restart = self.join_configs.credentials().inherited.pending_restart if role is Role.SERVER else None
+        notes = (*Outcome.noted(plan.name, role_problem), *Outcome.noted(plan.name, pending_restart))
         return (joined, *settings, *notes)
 
-    def pass_role_on(self, plan: NodePlan, vm: VmFacts) -> None:
+    def reassign_role(self, plan: NodePlan, vm: VmFacts) -> None:
         """Give the server role of a failed VM to another VM, unless the failed one may be in the cluster."""
         if not self._may_be_in_cluster(plan.config.vm_name, vm):
             self._roles.reassign_failed(plan)
@@ -357,13 +357,13 @@ class Joining:
             role = UNITS[local.unit]
             self._roles.keep(plan, role)
             return role, None
-        blocker = self.orders.credentials().inherited.obstacle
+        blocker = self.join_configs.credentials().inherited.obstacle
         if role is Role.AGENT or blocker is None:
             return role, None
-        self._roles.settle_for_agent(plan)
+        self._roles.fall_back_to_agent(plan)
         _, why, cure = blocker.problem
-        if blocker.can_be_removed:
-            cure = f"{cure}; then, to make it a server: {roles.making_servers([plan.config], 1)}"
+        if blocker.is_fixable:
+            cure = f"{cure}; then, to make it a server: {roles.promotion_command([plan.config], 1)}"
         elif plan.config.role is Role.SERVER:
             cure = f"set {plan.config.key('K3S_ROLE')}=agent; {cure}"
         return Role.AGENT, Problem(f"{plan.config.vm_name} is an agent, not a server", why, cure)
@@ -384,22 +384,24 @@ class Joining:
         """
         name = vm.config.name.lower()
         clock = self._context.clock
-        server_url = self.orders.server_url(name, shell)
-        credentials = self.orders.credentials()
-        join_checks.check_vm(shell, join_checks.Expected(name, server_url, credentials.authorities), clock)
+        server_url = self.join_configs.server_url(name, shell)
+        credentials = self.join_configs.credentials()
+        join_checks.check_vm(shell, join_checks.ExpectedIdentity(name, server_url, credentials.authorities), clock)
         if credentials.inherited.has_vpn:
             join_checks.check_vpn(shell, name)
         is_server = role is Role.SERVER
         is_etcd = is_server and self._check_etcd(plan, shell, local)
         self._begin_change(vm)
         remove_leftovers(self._servers, name, role, local.etcd_name)
-        with self.orders.order_for(plan, vm, role, server_url) as join_config:
+        with self.join_configs.config_for(plan, vm, role, server_url) as join_config:
             try:
                 since = self._install(shell, join_config, local)
                 self._progress(f"{name}: waiting until its Node is Ready")
-                log = partial(install.service_log, shell, join_config.unit, since)
-                awaited = Awaited(name, vm, log, goes_on=self._progress, is_server=is_server, is_etcd=is_etcd)
-                wait_until_member(lambda: self._servers.node(name), awaited, clock, READY_TIMEOUT_S[role])
+                log = partial(install.read_service_log, shell, join_config.unit, since)
+                awaited = WaitTarget(
+                    name, vm, log, report_progress=self._progress, is_server=is_server, is_etcd=is_etcd
+                )
+                wait_until_ready(lambda: self._servers.node(name), awaited, clock, READY_TIMEOUT_S[role])
             except HomelabError:
                 if is_server and not self._may_be_in_cluster(name, vm):
                     with suppress(HomelabError):
@@ -421,7 +423,7 @@ class Joining:
         nodes = self._servers.nodes()
         name = plan.config.vm_name
         clock = self._context.clock
-        if problem := roles.without_etcd(plan, nodes):
+        if problem := roles.check_can_be_server(plan, nodes):
             raise NodeFailed(*problem)
         if not any(node.is_etcd for node in nodes):
             return False
@@ -435,7 +437,7 @@ class Joining:
         join_checks.check_reached_by_peers(self._servers, shell, name, clock)
         return True
 
-    def _install(self, shell: MountedShell, config: JoinOrder, local: LocalK3s) -> str:
+    def _install(self, shell: MountedShell, config: JoinConfig, local: LocalK3s) -> str:
         """Install and start k3s, or restart it with a new token. Return the start time, as `restart_service` does."""
         if local.has_joined_as(config.role):
             has_left_etcd = local.etcd_name != "" and not self._is_still_server(config.name, local.etcd_name)

@@ -12,20 +12,20 @@ from homelab.clients.ssh.shell import Shell, run_all
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.cluster import ca, versions
 from homelab.k3s_manager.cluster.parsers import EtcdMember
-from homelab.k3s_manager.cluster.server import GuestByAgent
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server import GuestAgentShell
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sNode
 from homelab.runtime.clock import Clock, Wait, wait_for
 from homelab.runtime.invocation import command
-from homelab.runtime.urls import with_port
+from homelab.runtime.urls import join_host_port
 
 # --- the VM itself ----------------------------------------------------------------------------------------------------
 
 
 BOOT_TIMEOUT_S = 60
 """How long a VM that has just booted may take to set its clock and get its network and default route."""
-PACE_S = 5
+POLL_INTERVAL_S = 5
 MAX_SKEW_S = 30
 ROUTES = tuple(("ip", family, "route", "show", "default") for family in ("-4", "-6"))
 TIME = ("date", "+%s")
@@ -49,7 +49,7 @@ CURL_CURES: Mapping[int, str] = MappingProxyType(
 )
 
 
-class Expected(NamedTuple):
+class ExpectedIdentity(NamedTuple):
     """The host name that a VM must have, and the CA fingerprints that it must get from `server_url`."""
 
     name: str
@@ -57,18 +57,18 @@ class Expected(NamedTuple):
     authorities: frozenset[str]
 
 
-class VmState(NamedTuple):
+class VmJoinState(NamedTuple):
     """What a VM reports about itself, and the CA fingerprints that it gets from the server."""
 
     name: str
     has_route: bool
-    curl_code: int
+    curl_exit_code: int
     ahead_s: float
     """How far the VM's clock is ahead of the server's, or 0 if that is unknown."""
     authorities: frozenset[str]
 
 
-def check_vm(shell: Shell, expected: Expected, clock: Clock) -> None:
+def check_vm(shell: Shell, expected: ExpectedIdentity, clock: Clock) -> None:
     """Raise NodeFailed unless k3s can be installed in the VM. Waits for errors that may go away after a boot."""
     deadline = clock.now() + BOOT_TIMEOUT_S
     while True:
@@ -79,16 +79,16 @@ def check_vm(shell: Shell, expected: Expected, clock: Clock) -> None:
             return
         if clock.now() >= deadline:
             raise error
-        clock.sleep(PACE_S)
+        clock.sleep(POLL_INTERVAL_S)
 
 
-def read_vm_state(shell: Shell, server_url: str) -> VmState:
+def read_vm_state(shell: Shell, server_url: str) -> VmJoinState:
     """Read the VM's host name, routes and clock, and fetch the server's /cacerts, which needs no authentication."""
     name, *routes = run_all(shell, [["hostname"], *ROUTES])
     before = shell.run(TIME).stdout
     response = shell.run(["curl", "-sfik", "--noproxy", "*", "--max-time", "10", f"{server_url}/cacerts"])
     after = shell.run(TIME).stdout
-    return VmState(
+    return VmJoinState(
         name.stdout.strip(),
         any(route.stdout.strip() for route in routes),
         response.exit_code,
@@ -107,7 +107,7 @@ def _clock_skew_s(before: str, after: str, response: str) -> float:
         return 0.0
 
 
-def _check_identity(state: VmState, expected: Expected) -> None:
+def _check_identity(state: VmJoinState, expected: ExpectedIdentity) -> None:
     """Raise NodeFailed if the VM has the wrong host name, or reaches another cluster."""
     if state.name != expected.name:
         raise NodeFailed(
@@ -123,7 +123,7 @@ def _check_identity(state: VmState, expected: Expected) -> None:
         )
 
 
-def _temporary_error(state: VmState, expected: Expected) -> NodeFailed | None:
+def _temporary_error(state: VmJoinState, expected: ExpectedIdentity) -> NodeFailed | None:
     if not state.has_route:
         return NodeFailed(
             f"{expected.name}: the VM has no default route",
@@ -133,13 +133,14 @@ def _temporary_error(state: VmState, expected: Expected) -> NodeFailed | None:
         )
     if not state.authorities:
         cure = CURL_CURES.get(
-            state.curl_code,
+            state.curl_exit_code,
             "check the bridge in NETWORK_IFACES_n, and firewalls between the VM and K3S_EXISTING_NODE_IP; if the VM "
             "reaches the server at another address only, set K3S_SERVER_URL",
         )
         return NodeFailed(
             f"{expected.name}: the k3s server cannot be reached from the VM",
-            f"{expected.server_url}/cacerts: {CURL_ERRORS.get(state.curl_code, f'curl exit code {state.curl_code}')}",
+            f"{expected.server_url}/cacerts: "
+            f"{CURL_ERRORS.get(state.curl_exit_code, f'curl exit code {state.curl_exit_code}')}",
             cure,
         )
     skew_s = abs(state.ahead_s)
@@ -165,31 +166,31 @@ def check_vpn(shell: Shell, name: str) -> None:
 # --- the other servers ------------------------------------------------------------------------------------------------
 
 
-PORTS = (2379, 2380)
+ETCD_PORTS = (2379, 2380)
 PEERS_TIMEOUT_S = 15
 """How long to wait for etcd on a server that is restarting."""
 TIMED_OUT = 28
 NOT_CONNECTED = frozenset({6, 7, TIMED_OUT})
 """curl's exit codes for a failed connection. If it did connect, it has also printed the remote address."""
-CURE = "open ports 2379 and 2380 between all servers, in both directions (Proxmox firewall, ufw)"
+OPEN_PORTS_CURE = "open ports 2379 and 2380 between all servers, in both directions (Proxmox firewall, ufw)"
 
 
 def check_peers(shell: Shell, name: str, members: Iterable[EtcdMember], clock: Clock) -> None:
     """Raise TimedOut unless the VM can connect to these etcd members at all of their URLs."""
     urls = sorted({url for member in members for url in member.urls})
     what = f"{name}: etcd on the other servers cannot be reached from the VM"
-    wait = Wait(what, PEERS_TIMEOUT_S, clock, CURE, PACE)
+    wait = Wait(what, PEERS_TIMEOUT_S, clock, OPEN_PORTS_CURE, PACE)
     wait_for(lambda: _failed_probes(shell, urls, NOT_CONNECTED), lambda failures: not failures, wait, ", ".join)
 
 
-def check_reached_by_peers(servers: Servers, shell: Shell, name: str, clock: Clock) -> None:
+def check_reached_by_peers(servers: ServerPool, shell: Shell, name: str, clock: Clock) -> None:
     """Raise TimedOut if a firewall drops connections from the current server to the VM's etcd ports.
 
     A refused connection is fine, since nothing listens there yet.
     """
-    urls = [f"https://{with_port(shell.machine.host, port)}" for port in PORTS]
+    urls = [f"https://{join_host_port(shell.machine.host, port)}" for port in ETCD_PORTS]
     what = f"{name}: its etcd could not be reached from the other servers"
-    wait = Wait(what, PEERS_TIMEOUT_S, clock, CURE, PACE)
+    wait = Wait(what, PEERS_TIMEOUT_S, clock, OPEN_PORTS_CURE, PACE)
 
     def poll() -> tuple[str, ...]:
         return servers.ask(lambda server: _failed_probes(server.remote, urls, {TIMED_OUT}))
@@ -203,7 +204,9 @@ def check_release(name: str, release: str, nodes: tuple[K3sNode, ...]) -> None:
     A new server needs no check, because it gets the lowest version among the servers.
     """
     others = [
-        node for node in nodes if node.is_etcd and node.name != name and not versions.may_join(release, node.version)
+        node
+        for node in nodes
+        if node.is_etcd and node.name != name and not versions.is_etcd_compatible(release, node.version)
     ]
     if others:
         raise NodeFailed(
@@ -214,14 +217,14 @@ def check_release(name: str, release: str, nodes: tuple[K3sNode, ...]) -> None:
         )
 
 
-def _failed_probes(remote: Shell | GuestByAgent, urls: Sequence[str], codes: Collection[int]) -> tuple[str, ...]:
+def _failed_probes(remote: Shell | GuestAgentShell, urls: Sequence[str], codes: Collection[int]) -> tuple[str, ...]:
     """Request the URLs from a machine. Return a message for each that fails with one of these curl exit codes."""
-    results = run_all(remote, [probe(url) for url in urls])
+    results = run_all(remote, [build_probe_command(url) for url in urls])
     failures = ((url, result.exit_code) for url, result in zip(urls, results, strict=True) if not result.stdout.strip())
     return tuple(f"{url} from {remote.where}: {CURL_ERRORS[code]}" for url, code in failures if code in codes)
 
 
-def probe(url: str) -> list[str]:
+def build_probe_command(url: str) -> list[str]:
     """Return a curl command that prints the remote address if it could connect.
 
     The exit code is not enough. An etcd without quorum accepts connections but never answers, so curl times out just as

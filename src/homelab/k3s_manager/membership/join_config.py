@@ -7,30 +7,36 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from homelab.clients.kubernetes import url_at
+from homelab.clients.kubernetes import build_api_url
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed
 from homelab.k3s_manager.cluster import ca, k3s_config, roles
 from homelab.k3s_manager.cluster.server import K3sServer, parse_version
-from homelab.k3s_manager.cluster.server_pool import Servers
-from homelab.k3s_manager.cluster.shared_config import Inheritance, read_inheritance
-from homelab.k3s_manager.cluster.tokens import BOOTSTRAP_FROM, Tokens, create_token, delete_token, read_tokens
+from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.cluster.shared_config import SharedServerConfig, read_shared_config
+from homelab.k3s_manager.cluster.tokens import (
+    BOOTSTRAP_TOKENS_SINCE,
+    JoinTokens,
+    create_token,
+    delete_token,
+    read_tokens,
+)
 from homelab.k3s_manager.membership import join_checks
-from homelab.k3s_manager.service.download import Releases
-from homelab.k3s_manager.service.install import JoinOrder
+from homelab.k3s_manager.service.download import ReleaseDownloader
+from homelab.k3s_manager.service.install import JoinConfig
 from homelab.model import K3sNode, NodePlan, VmFacts
 from homelab.model.settings import Role, Secret, is_address
 from homelab.runtime.invocation import command
 
-OLDER_MINORS = 3
+MAX_MINOR_SKEW = 3
 """How many minor versions a node may be behind the servers. Source: the Kubernetes version skew policy."""
 
 
-class Credentials(NamedTuple):
+class JoinCredentials(NamedTuple):
     """What a VM needs to join the cluster, as read from one server."""
 
-    tokens: Tokens
+    tokens: JoinTokens
     version: str
     """The k3s version for a new agent."""
     server_version: str
@@ -41,29 +47,29 @@ class Credentials(NamedTuple):
     """K3S_SERVER_URL, or else the URL of the server that was queried."""
     authorities: frozenset[str]
     """The fingerprints of the cluster's CAs."""
-    inherited: Inheritance
+    inherited: SharedServerConfig
     """The settings that a new node copies from that server."""
 
 
-class JoinOrders:
+class JoinConfigBuilder:
     """Builds the join configuration of each VM. Thread-safe."""
 
-    def __init__(self, context: Context, servers: Servers, releases: Releases) -> None:
+    def __init__(self, context: Context, servers: ServerPool, releases: ReleaseDownloader) -> None:
         self._context = context
         self._servers = servers
         self._releases = releases
-        self._credentials: Credentials | HomelabError | None = None
+        self._credentials: JoinCredentials | HomelabError | None = None
         self._lock = threading.Lock()
 
     @contextmanager
-    def order_for(self, plan: NodePlan, vm: VmFacts, role: Role, server_url: str) -> Iterator[JoinOrder]:
+    def config_for(self, plan: NodePlan, vm: VmFacts, role: Role, server_url: str) -> Iterator[JoinConfig]:
         """Yield the k3s configuration for the VM. An agent's token is valid only until the block ends."""
         credentials = self.credentials()
         name = plan.config.vm_name
         if role is Role.SERVER and credentials.inherited.has_datastore:
             server_url = ""
         with self._token_for(name, role) as token:
-            yield JoinOrder(
+            yield JoinConfig(
                 name,
                 role,
                 server_url,
@@ -71,7 +77,7 @@ class JoinOrders:
                 credentials.version if role is Role.AGENT else credentials.server_version,
                 credentials.script,
                 credentials.shared_flags,
-                roles.zone(plan.config, vm.node),
+                roles.zone_labels(plan.config, vm.node),
                 credentials.inherited,
             )
 
@@ -84,7 +90,7 @@ class JoinOrders:
         credentials = self.credentials()
         if role is Role.SERVER:
             yield credentials.tokens.server
-        elif parse_version(credentials.version) < BOOTSTRAP_FROM:
+        elif parse_version(credentials.version) < BOOTSTRAP_TOKENS_SINCE:
             yield credentials.tokens.agent
         else:
             hide = self._context.report.hide
@@ -92,9 +98,9 @@ class JoinOrders:
             try:
                 yield token
             finally:
-                self.delete_token_of(name)
+                self.delete_agent_token(name)
 
-    def delete_token_of(self, name: str) -> None:
+    def delete_agent_token(self, name: str) -> None:
         """Delete the agent's temporary token. Errors are ignored, since it expires after some minutes anyway."""
         with suppress(HomelabError):
             self._servers.ask(lambda server: delete_token(server, name))
@@ -111,15 +117,15 @@ class JoinOrders:
         if self._context.config.k3s.server_url:
             return url
         servers = [node for node in self._servers.nodes() if node.is_server and node.name != name]
-        candidates = [url_at(address) for node in servers for address in node.addresses if is_address(address)]
+        candidates = [build_api_url(address) for node in servers for address in node.addresses if is_address(address)]
         candidates.sort(key=lambda candidate: candidate != url)  # try the queried server first
-        return next((candidate for candidate in candidates if self.leads_to_cluster(shell, candidate)), url)
+        return next((candidate for candidate in candidates if self.reaches_cluster(shell, candidate)), url)
 
-    def leads_to_cluster(self, shell: Shell, url: str) -> bool:
+    def reaches_cluster(self, shell: Shell, url: str) -> bool:
         """Check whether the VM reaches a server of this cluster at the URL."""
         return bool(join_checks.read_vm_state(shell, url).authorities & self.credentials().authorities)
 
-    def credentials(self) -> Credentials:
+    def credentials(self) -> JoinCredentials:
         """Return the credentials, which are read once per run.
 
         After a failure, later calls raise the same HomelabError.
@@ -127,7 +133,7 @@ class JoinOrders:
         with self._lock:
             if self._credentials is None:
                 try:
-                    self._servers.check_agreement()
+                    self._servers.check_single_cluster()
                     self._credentials = self._servers.ask(self._read_credentials)
                 except HomelabError as error:
                     self._credentials = error
@@ -149,7 +155,7 @@ class JoinOrders:
             versions.append(credentials.server_version)
         return list(dict.fromkeys(versions))
 
-    def check_inheritance(self, name: str) -> None:
+    def check_shared_config(self, name: str) -> None:
         """Raise NodeFailed if a replacement for the named VM would lack its server role or its VPN."""
         shared = self.credentials().inherited
         node = self._servers.node(name)
@@ -159,9 +165,9 @@ class JoinOrders:
             cure = f"{cure}; or, to have an agent in its place: {config.key('K3S_ROLE')}=agent"
             raise NodeFailed(f"{name} is a k3s server, and a new VM could not be one", why, cure)
         if shared.has_vpn and node:
-            raise self.lacking_vpn(name)
+            raise self.missing_vpn_error(name)
 
-    def lacking_vpn(self, name: str) -> NodeFailed:
+    def missing_vpn_error(self, name: str) -> NodeFailed:
         """Return the error for a VM that reaches the other nodes through a VPN, which a new OS would not have."""
         vm = next((row for row in self._context.pve.cluster_vms() if row.name.lower() == name), None)
         delete = command(f"delete-vm {vm.node} {vm.vmid}" if vm else "delete-vm NODE VMID")
@@ -171,12 +177,12 @@ class JoinOrders:
             f"to make it anew all the same: {delete}; then run again, and install Tailscale in the new VM",
         )
 
-    def _read_credentials(self, server: K3sServer) -> Credentials:
+    def _read_credentials(self, server: K3sServer) -> JoinCredentials:
         ca_pem = server.authority_pem()
         settings = server.settings()
-        tokens = read_tokens(server, ca_pem, self._context.report.hide, k3s_config.data_folder(settings))
+        tokens = read_tokens(server, ca_pem, self._context.report.hide, k3s_config.data_dir_of(settings))
         nodes = server.nodes()
-        shared = read_inheritance(server, settings, nodes)
+        shared = read_shared_config(server, settings, nodes)
         self._context.report.hide(*shared.secrets)
         shared_flags = dict(shared.for_servers)
         if password := tokens.agent_password:
@@ -185,9 +191,11 @@ class JoinOrders:
         server_version = _lowest_version(server, nodes)
         script = self._releases.install_script()
         version = self._choose_version(server_version)
-        server_url = self._context.config.k3s.server_url or url_at(server.address)
+        server_url = self._context.config.k3s.server_url or build_api_url(server.address)
         ca_fingerprints = ca.fingerprints(ca_pem)
-        return Credentials(tokens, version, server_version, script, shared_flags, server_url, ca_fingerprints, shared)
+        return JoinCredentials(
+            tokens, version, server_version, script, shared_flags, server_url, ca_fingerprints, shared
+        )
 
     def _choose_version(self, lowest: str) -> str:
         """Return K3S_VERSION, or else the servers' version. Raises NodeFailed if K3S_VERSION is newer or too old."""
@@ -220,4 +228,4 @@ def _is_too_old(version: tuple[int, ...], servers: tuple[int, ...]) -> bool:
     Since Kubernetes 1.32, a node cannot list other nodes, which the flannel in older k3s versions requires (k3s issues
     11551 and 12819).
     """
-    return servers[1] - version[1] > OLDER_MINORS or version < (1, 31, 5) < (1, 32) <= servers
+    return servers[1] - version[1] > MAX_MINOR_SKEW or version < (1, 31, 5) < (1, 32) <= servers

@@ -8,18 +8,18 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from homelab.errors import HomelabError, NodeFailed, StillMember
-from homelab.k3s_manager.cluster.datastore import SAVE_BY_HAND, save_etcd
+from homelab.k3s_manager.cluster.datastore import MANUAL_SNAPSHOT_CURE, save_etcd
 from homelab.k3s_manager.cluster.local_data import members_without_node
-from homelab.k3s_manager.cluster.roles import as_former
+from homelab.k3s_manager.cluster.roles import to_former_node
 from homelab.k3s_manager.cluster.server import K3sServer, last_line
-from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, Servers
+from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.cluster.vm_tags import role_tag
 from homelab.k3s_manager.membership.drain import DRAIN_TIMEOUT_S, drain
 from homelab.k3s_manager.service.readiness import PACE
 from homelab.model import K3sFacts, K3sNode
 from homelab.model.settings import Role
 from homelab.runtime.clock import Clock, Wait, wait_for
-from homelab.state.journal import CORDONED, TAKEN_OVER, UNCORDONED, Journal, note_leaving
+from homelab.state.journal import CORDONED, NODE_SETTINGS_APPLIED, UNCORDONED, Journal, record_leaving_node
 
 # --- one server at a time ---------------------------------------------------------------------------------------------
 
@@ -36,14 +36,14 @@ VOTES_TIMEOUT_S = 180
 class MembershipChanges:
     """Removes VMs from the cluster, and makes servers join and leave one at a time, with a pause in between."""
 
-    servers: Servers
+    servers: ServerPool
     clock: Clock
     progress: Callable[[str], None]
     journal: Journal
     """Records which Nodes homelab has cordoned."""
     is_wanted: bool = True
     """False if no cluster is configured, in which case no VM counts as a node."""
-    note_role: Callable[[str, str], None] = lambda _uuid, _role: None
+    record_role: Callable[[str, str], None] = lambda _uuid, _role: None
     """Called with the system UUID and the role of a VM that is about to leave."""
     warn: Callable[[str], None] = lambda _text: None
     removed: set[str] = field(default_factory=set)
@@ -120,7 +120,7 @@ class MembershipChanges:
         if self.is_wanted:
             self.journal.interruption.check()
             node = self._find_node(uuid)
-            self.note_role(uuid, role_tag(node))
+            self.record_role(uuid, role_tag(node))
         if node is None:
             yield False
             return
@@ -152,13 +152,13 @@ class MembershipChanges:
         if node is None or not node.is_ready or not others:
             yield False
             return
-        check_quorum_meanwhile(node, nodes)
+        check_quorum_during_restart(node, nodes)
         with self.one_at_a_time() if node.is_etcd else nullcontext(), self._drained(node, comes_back=True):
             yield True
 
     def _find_node(self, uuid: str) -> K3sNode | None:
         try:
-            return next(iter(nodes_of(uuid, self.servers.nodes())), None)
+            return next(iter(find_nodes_by_uuid(uuid, self.servers.nodes())), None)
         except SERVER_FAILURES as error:
             raise StillMember(error.what, error.why, error.cure) from error
 
@@ -228,7 +228,7 @@ class MembershipChanges:
     def _remove(self, name: str, uuid: str, *, is_off: bool) -> None:
         try:
             nodes = self.servers.nodes()
-            to_remove = nodes_of(uuid, nodes)
+            to_remove = find_nodes_by_uuid(uuid, nodes)
             for node in to_remove:
                 self._check_quorum(node, nodes, is_off=is_off)
         except SERVER_FAILURES as error:
@@ -239,7 +239,7 @@ class MembershipChanges:
         if namesake:
             self.progress(f"{name}: the Node of this name stays, it is another machine ({namesake.system_uuid})")
             return
-        self.servers.ask(lambda server: server.delete_password(name))
+        self.servers.ask(lambda server: server.delete_node_password(name))
 
     def _check_quorum(self, node: K3sNode, nodes: tuple[K3sNode, ...], *, is_off: bool) -> None:
         if not node.is_etcd_voter:
@@ -258,16 +258,18 @@ class MembershipChanges:
 
     def _remove_node(self, node: K3sNode) -> None:
         self.progress(f"{node.name}: removing its Node from the cluster")
-        note_leaving(self.journal, node.system_uuid, as_former(node))
+        record_leaving_node(self.journal, node.system_uuid, to_former_node(node))
         try:
             self.servers.ask(lambda server: server.delete_node(node.name))
         except SERVER_FAILURES as error:
             if not self._is_gone(node):
-                self.journal.note(TAKEN_OVER, uuid=node.system_uuid)  # the Node still has all of its settings
+                self.journal.note(
+                    NODE_SETTINGS_APPLIED, uuid=node.system_uuid
+                )  # the Node still has all of its settings
                 raise StillMember(error.what, error.why, error.cure) from error
         if node.is_etcd:
             self._wait_for_member_removal(node.name)
-        self.servers.ask(lambda server: server.delete_password(node.name))
+        self.servers.ask(lambda server: server.delete_node_password(node.name))
 
     def _is_gone(self, node: K3sNode) -> bool:
         """Check whether the Node is gone although its deletion got no response.
@@ -305,7 +307,7 @@ class MembershipChanges:
         )
 
 
-def check_quorum_meanwhile(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
+def check_quorum_during_restart(node: K3sNode, nodes: tuple[K3sNode, ...]) -> None:
     """Raise StillMember if etcd would lose its quorum during this server's restart because another server is down."""
     down = [other.name for other in nodes if other != node and not _is_healthy_for_etcd(other)]
     if node.is_etcd_voter and down and not K3sFacts(is_wanted=True, nodes=nodes).has_quorum_while_off(node):
@@ -321,10 +323,10 @@ def _is_healthy_for_etcd(node: K3sNode) -> bool:
 
 
 def _snapshot_error(why: str) -> StillMember:
-    return StillMember("etcd cannot be saved before a server is taken out", why, SAVE_BY_HAND)
+    return StillMember("etcd cannot be saved before a server is taken out", why, MANUAL_SNAPSHOT_CURE)
 
 
-def nodes_of(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
+def find_nodes_by_uuid(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
     """Return the Nodes with this system UUID. Raises StillMember if an empty UUID matches, since that is ambiguous."""
     matches = [node for node in nodes if node.system_uuid == uuid]
     if matches and not uuid:
@@ -337,7 +339,7 @@ def nodes_of(uuid: str, nodes: Sequence[K3sNode]) -> list[K3sNode]:
     return matches
 
 
-def remove_leftovers(servers: Servers, name: str, role: Role, own_etcd_name: str = "") -> None:
+def remove_leftovers(servers: ServerPool, name: str, role: Role, own_etcd_name: str = "") -> None:
     """Delete the node password of an earlier machine with this name, so that a new one can join.
 
     For a server, also raise NodeFailed if etcd has a member without a Node. Such a member counts toward the quorum but
@@ -347,7 +349,7 @@ def remove_leftovers(servers: Servers, name: str, role: Role, own_etcd_name: str
     nodes = servers.nodes()
     names = {node.name for node in nodes}
     if name not in names:
-        servers.ask(lambda server: server.delete_password(name))
+        servers.ask(lambda server: server.delete_node_password(name))
     if role is not Role.SERVER or not any(node.is_etcd for node in nodes):
         return
     without_node = members_without_node(servers.ask(K3sServer.etcd_members), nodes)

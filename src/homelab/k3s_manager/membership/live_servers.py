@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from homelab.clients.ssh.host_keys import LoginRefused, UnknownHostKey
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import ChangedIdentity, HomelabError, NodeFailed, Refused, Unreachable
-from homelab.guest.address import known_address
+from homelab.guest.address import find_known_address
 from homelab.k3s_manager.cluster import ca, k3s_config
-from homelab.k3s_manager.cluster.api_reader import host_in
-from homelab.k3s_manager.cluster.server import API, UID, GuestByAgent, K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.api_reader import host_of_url
+from homelab.k3s_manager.cluster.server import API, UID, GuestAgentShell, K3sServer
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership.join_checks import NOT_CONNECTED
 from homelab.k3s_manager.service.install import CONFIG
@@ -21,7 +21,7 @@ from homelab.model.settings import is_address
 
 
 @dataclass(slots=True)
-class Survivors:
+class LiveServers:
     """The state of each server of the cluster."""
 
     living: dict[str, str] = field(default_factory=dict)
@@ -32,12 +32,12 @@ class Survivors:
     """The error for each machine that may be a server but cannot be queried, by address or name."""
 
 
-def find_survivors(servers: Servers, known: KnownCluster | None, listed: KnownCluster | None) -> Survivors:
+def find_live_servers(servers: ServerPool, known: KnownCluster | None, listed: KnownCluster | None) -> LiveServers:
     """Query all servers of the saved cluster or, if none is saved on this machine, the VMs that are marked as nodes.
 
     `listed` is the cluster at K3S_EXISTING_NODE_IP. It is ignored, because the next run finds it there again.
     """
-    result = Survivors()
+    result = LiveServers()
     if known is None:
         _query_member_vms(servers, listed, result)
     elif listed is None or not _is_same(known, listed):
@@ -51,10 +51,10 @@ def find_survivors(servers: Servers, known: KnownCluster | None, listed: KnownCl
 
 
 def _is_same(known: KnownCluster, other: KnownCluster) -> bool:
-    return known.is_same_as(other) and not known.has_other_data(other)
+    return known.is_same_as(other) and not known.is_recreated_with_same_ca(other)
 
 
-def _query_server(servers: Servers, known: KnownCluster, server: KnownServer, result: Survivors) -> None:
+def _query_server(servers: ServerPool, known: KnownCluster, server: KnownServer, result: LiveServers) -> None:
     """Add one server's state to `result`. Query a VM through its guest agent, and other machines at saved addresses."""
     errors: dict[str, HomelabError] = {}
     for connection in _connections_to(servers, server, errors):
@@ -69,13 +69,13 @@ def _query_server(servers: Servers, known: KnownCluster, server: KnownServer, re
             result.living[connection.address] = server.name
             return
         result.silent.add(server.name)
-        if isinstance(connection.remote, GuestByAgent):
+        if isinstance(connection.remote, GuestAgentShell):
             return  # this is the right machine, whatever now has its old address
         errors.pop(connection.address, None)  # SSH has answered what the guest agent could not
     result.unclear |= errors
 
 
-def _connections_to(servers: Servers, server: KnownServer, errors: dict[str, HomelabError]) -> Iterator[K3sServer]:
+def _connections_to(servers: ServerPool, server: KnownServer, errors: dict[str, HomelabError]) -> Iterator[K3sServer]:
     """Yield each available connection to the server. Add the machines that answer but refuse a login to `errors`."""
     yield from servers.guests.find((), {server.uuid} - {""})
     for address in filter(is_address, server.addresses):
@@ -96,32 +96,32 @@ def _server_down_error(vm: VmRow) -> NodeFailed:
     return NodeFailed(f"VM {vm.name} (vmid={vm.vmid}) is a server of it, and does not answer", "", cure)
 
 
-def _query_member_vms(servers: Servers, listed: KnownCluster | None, result: Survivors) -> None:
+def _query_member_vms(servers: ServerPool, listed: KnownCluster | None, result: LiveServers) -> None:
     """Add to `result` the servers that run in the VMs marked as nodes, and the servers that those VMs joined."""
     pve = servers.memberships.pve
     for row in servers.memberships.rows():
         config = pve.vm_config(row.node, row.vmid)
         membership = membership_of(config)
-        if not membership.is_member or (listed and listed.is_called(membership.ca_hash)):
+        if not membership.is_member or (listed and listed.has_ca_prefix(membership.ca_hash)):
             continue
         if not row.is_running:
             if TAG_SERVER in config.tags:
                 result.unclear[row.name] = _server_down_error(row)
             continue
-        guest = GuestByAgent(pve, row.node, row.vmid)
+        guest = GuestAgentShell(pve, row.node, row.vmid)
         try:
-            joined_at = k3s_config.document(CONFIG, guest.run(["cat", CONFIG]).stdout).get("server")
+            joined_at = k3s_config.parse_config_file(CONFIG, guest.run(["cat", CONFIG]).stdout).get("server")
             urls = [API, str(joined_at)] if joined_at else [API]
             for url in urls:
                 cluster = _identify_cluster_at(guest, url)
                 if cluster and not (listed and _is_same(listed, cluster)):
-                    address = known_address(pve, row.node, row.vmid, config) if url == API else host_in(url)
+                    address = find_known_address(pve, row.node, row.vmid, config) if url == API else host_of_url(url)
                     result.living[address] = row.name if url == API else f"the server of {row.name}"
         except HomelabError as error:
             result.unclear[row.name] = error
 
 
-def _identify_cluster_at(remote: Shell | GuestByAgent, url: str) -> KnownCluster | None:
+def _identify_cluster_at(remote: Shell | GuestAgentShell, url: str) -> KnownCluster | None:
     """Return the cluster that a machine reaches at this URL, or None if nothing listens.
 
     Raises HomelabError if that is unknown. A server that accepts the connection but times out counts as present, which

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.queries import OfflineVms, identified
+from homelab.clients.proxmox.queries import OfflineVms, identify_vm
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem
-from homelab.model import RENAMING, K3sFacts, K3sNode, NodeFacts, NodePlan
+from homelab.model import RENAME_CURE, K3sFacts, K3sNode, NodeFacts, NodePlan
 from homelab.runtime.invocation import command
-from homelab.state.journal import has_replaced
-from homelab.state.trust_store import GuestKeys
+from homelab.state.journal import was_recreated
+from homelab.state.trust_store import GuestKeyStore
 
 
-def taken_name(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | None:
+def find_name_conflict(context: Context, plan: NodePlan, k3s: K3sFacts) -> Problem | None:
     """Return why a new VM could not join under its name, or None if it could.
 
     The plan already handles a Ready Node with that name. The Node of a VM that was just deleted soon stops being Ready.
@@ -41,7 +41,7 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
         raise NodeFailed(
             f"another machine is already a Ready Node named {name}",
             f"its system UUID is {uuid}, the VM's is {vm.config.uuid if vm else 'not known yet'}",
-            f"kubectl get node {name} -o wide shows where it is; {RENAMING}",
+            f"kubectl get node {name} -o wide shows where it is; {RENAME_CURE}",
         )
     _check_no_vm_has_uuid(context.pve, node)
     if not _was_local_vm(context, uuid):
@@ -56,7 +56,7 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
 
 def _was_local_vm(context: Context, uuid: str) -> bool:
     """Check whether a run on this machine has seen a VM with this system UUID in this Proxmox cluster."""
-    return uuid != "" and (GuestKeys(context.folder).has_seen(uuid) or has_replaced(context.journal, uuid))
+    return uuid != "" and (GuestKeyStore(context.folder).has_seen(uuid) or was_recreated(context.journal, uuid))
 
 
 def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode) -> None:
@@ -71,13 +71,13 @@ def _check_no_vm_has_uuid(pve: Proxmox, node: K3sNode) -> None:
     for row in pve.cluster_vms():
         if row.is_container:
             continue
-        identity = identified(pve, row, offline)
+        identity = identify_vm(pve, row, offline)
         if identity is None and any(current.vmid == row.vmid for current in pve.cluster_vms()):
             raise NodeFailed(f"VM {row.vmid} cannot be checked", f"it is being moved away from {row.node}", "run again")
         if identity and identity.uuid == node.system_uuid:
             raise NodeFailed(
                 f"the Node {node.name} is that of another VM, which is still there",
                 f"VM {row.vmid} on {row.node} has its system UUID {node.system_uuid}",
-                f"start that VM, and {RENAMING}; only if nobody needs it any more: "
+                f"start that VM, and {RENAME_CURE}; only if nobody needs it any more: "
                 + command(f"delete-vm {row.node} {row.vmid}"),
             )

@@ -14,20 +14,20 @@ from urllib.parse import quote
 
 from homelab.clients import http
 from homelab.clients.http import DownloadCache
-from homelab.clients.ssh.files import Sudo, Target, put_file
+from homelab.clients.ssh.files import FileTarget, SudoRunner, put_file
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.context.lifecycle import cache_folder
+from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, NodeFailed
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.model.settings import K3sConfig
 from homelab.runtime import safe_json
 
-RELEASES = "https://github.com/k3s-io/k3s/releases/download"
+DEFAULT_ARTIFACT_URL = "https://github.com/k3s-io/k3s/releases/download"
 """The default value of K3S_ARTIFACT_URL."""
 ARCHITECTURES: Mapping[str, str] = MappingProxyType({"x86_64": "amd64", "aarch64": "arm64"})
 BINARY = "/usr/local/bin/k3s"
-IMAGES_FOLDER = "/var/lib/rancher/k3s/agent/images"
+IMAGES_DIR = "/var/lib/rancher/k3s/agent/images"
 COPY_TIMEOUT_S = 900
 CHECKSUM_LINE = re.compile(r"([0-9a-f]{64})\s+\*?(\S+)")
 
@@ -44,20 +44,20 @@ def release_files(architecture: str, *, has_images: bool) -> tuple[ReleaseFile, 
     """Return the k3s binary and, optionally, its container image archive. Source: the assets of a k3s release."""
     binary = ReleaseFile("k3s" if architecture == "amd64" else f"k3s-{architecture}", BINARY, "0755")
     archive = f"k3s-airgap-images-{architecture}.tar.zst"
-    return (binary, ReleaseFile(archive, f"{IMAGES_FOLDER}/{archive}", "0644")) if has_images else (binary,)
+    return (binary, ReleaseFile(archive, f"{IMAGES_DIR}/{archive}", "0644")) if has_images else (binary,)
 
 
-def releases_for(context: Context) -> Releases:
+def create_downloader(context: Context) -> ReleaseDownloader:
     """Create a downloader that caches releases on this machine and copies to at most MAX_PARALLEL VMs at a time."""
     clock = context.clock
     report = context.report
 
     def fetch_file(url: str, path: Path, sha256: str) -> None:
-        http.fetch(http.Source(url, "K3S_ARTIFACT_URL"), path, sha256=sha256, clock=clock, say=report.progress)
+        http.fetch(http.DownloadSource(url, "K3S_ARTIFACT_URL"), path, sha256=sha256, clock=clock, say=report.progress)
 
-    return Releases(
+    return ReleaseDownloader(
         context.config.k3s,
-        DownloadCache(cache_folder() / "k3s", fetch_file, context.is_dry_run),
+        DownloadCache(cache_root() / "k3s", fetch_file, context.is_dry_run),
         lambda url, setting: http.fetch_text(url, clock=clock, setting=setting),
         report.progress,
         report.warn,
@@ -66,7 +66,7 @@ def releases_for(context: Context) -> Releases:
 
 
 @dataclass(slots=True)
-class Releases:
+class ReleaseDownloader:
     """Downloads k3s releases and copies them to VMs."""
 
     config: K3sConfig
@@ -92,13 +92,13 @@ class Releases:
             for version in failed:
                 del self._checksums[version]
 
-    def wanted_for_new_cluster(self) -> str:
+    def version_for_new_cluster(self) -> str:
         """Return K3S_VERSION, or the current stable release. Raise HomelabError if it is neither online nor cached."""
         if self.config.version:
             return self.config.version
         url = self.config.channel_url
-        return stable_release(
-            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", stable_release)
+        return parse_stable_release(
+            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", parse_stable_release)
         )
 
     def newest(self) -> Mapping[str, str]:
@@ -107,8 +107,8 @@ class Releases:
         Raise HomelabError if the list is neither online nor cached.
         """
         url = self.config.channel_url
-        return newest_releases(
-            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", newest_releases)
+        return parse_newest_releases(
+            url, self._fetch_text(url, "K3S_CHANNEL_URL", "the list of k3s's releases", parse_newest_releases)
         )
 
     def install_script(self) -> str:
@@ -122,7 +122,7 @@ class Releases:
             sha256, cached = self._download(version, architecture, asset.name)
             with cached as file, self.slots:
                 self.progress(f"{name}: copying {asset.name} {version} to the VM")
-                put_file(Sudo(shell), Target(asset.path, sha256, asset.mode, COPY_TIMEOUT_S), file)
+                put_file(SudoRunner(shell), FileTarget(asset.path, sha256, asset.mode, COPY_TIMEOUT_S), file)
         _check_version(shell, name, version)
 
     def bring(self, version: str) -> None:
@@ -138,7 +138,7 @@ class Releases:
             return sha256, self.cache.downloaded(self._url(version, file), f"{sha256[:12]}-{file}", sha256)
 
     def _url(self, version: str, file: str) -> str:
-        return f"{self.config.artifact_url or RELEASES}/{quote(version)}/{file}"
+        return f"{self.config.artifact_url or DEFAULT_ARTIFACT_URL}/{quote(version)}/{file}"
 
     def _checksum(self, version: str, architecture: str, file: str) -> str:
         """Return the published SHA-256 of a release file. Raise NodeFailed if the release has no such file."""
@@ -161,7 +161,7 @@ class Releases:
                     self._checksums[url] = parse_checksums(text)
                 except HomelabError as error:
                     cure = f"check K3S_VERSION; or {error.cure}" if "answered 404" in error.why else error.cure
-                    self._checksums[url] = error.reworded(error.what, error.why, cure)
+                    self._checksums[url] = error.with_message(error.what, error.why, cure)
             result = self._checksums[url]
         if isinstance(result, HomelabError):
             raise result
@@ -182,7 +182,7 @@ class Releases:
                 self.warn(f"{title} that an earlier run downloaded is used: {error}")
                 return cached
             raise
-        self.cache.keep_text(cached_as, text)
+        self.cache.save_text(cached_as, text)
         return text
 
 
@@ -191,9 +191,9 @@ def parse_checksums(text: str) -> Mapping[str, str]:
     return {match[2]: match[1] for line in text.splitlines() if (match := CHECKSUM_LINE.fullmatch(line.strip()))}
 
 
-def newest_releases(url: str, text: str) -> Mapping[str, str]:
+def parse_newest_releases(url: str, text: str) -> Mapping[str, str]:
     """Return the newest release of each minor version in the channel list, oldest first. Raises NodeFailed."""
-    stable_release(url, text)
+    parse_stable_release(url, text)
     by_minor = {name: release for name, release in _parse_channels(text).items() if re.fullmatch(r"v1\.\d+", name)}
     return dict(sorted(by_minor.items(), key=lambda item: parse_version(item[1])))
 
@@ -206,7 +206,7 @@ def _parse_channels(text: str) -> Mapping[str, str]:
     }
 
 
-def stable_release(url: str, text: str) -> str:
+def parse_stable_release(url: str, text: str) -> str:
     """Return the stable release in the channel list of update.k3s.io. Raise NodeFailed if there is none."""
     try:
         return _parse_channels(text)["stable"]

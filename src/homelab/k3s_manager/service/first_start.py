@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from homelab.clients.ssh.shell import Shell
 from homelab.k3s_manager.service import known_errors
-from homelab.k3s_manager.service.install import service_log, unit_states
+from homelab.k3s_manager.service.install import read_service_log, read_unit_states
 from homelab.runtime.clock import Clock
 
 POLL_S = 5
@@ -17,8 +17,8 @@ STABLE_S = 10
 """k3s reports that it is up before all of its components are, so it has to stay up for this long."""
 QUIET_S = 45
 """A k3s that has neither come up nor exited within this time is waiting for something, such as quorum."""
-LIMIT_S = 240
-EXITS = 3
+WATCH_TIMEOUT_S = 240
+MAX_EXITS = 3
 """After this many exits, the failure is considered persistent."""
 WAITS_FOR_OTHERS = re.compile(
     r"deadline exceeded|context canceled|timed out|i/o timeout|connection refused|no route to host"
@@ -30,7 +30,7 @@ ROUTINE = re.compile(r"Consumed |Scheduled restart job|^(Failed to start|Startin
 REASON_LINES = 3
 
 
-class Service(NamedTuple):
+class ServiceState(NamedTuple):
     """The state of the k3s systemd unit."""
 
     state: str
@@ -40,32 +40,32 @@ class Service(NamedTuple):
     """The number of automatic restarts."""
 
 
-def start_failure(shell: Shell, title: str, since: str, clock: Clock) -> str:
+def detect_start_failure(shell: Shell, title: str, since: str, clock: Clock) -> str:
     """Return the end of k3s' log if the OS cannot run k3s. Return "" if k3s runs, waits, or fails for another reason.
 
     `since` is the time of the start, in the format of `journalctl --since`. Raises HomelabError.
     """
-    for unit in unit_states(shell, title):
+    for unit in read_unit_states(shell, title):
         if shell.run(["systemctl", "is-enabled", f"{unit}.service"]).exit_code:
             continue
         if keeps_exiting(partial(_read_service, shell, unit), clock):
-            return os_failure(service_log(shell, unit, since))
+            return find_os_failure(read_service_log(shell, unit, since))
     return ""
 
 
-def keeps_exiting(read: Callable[[], Service | None], clock: Clock) -> bool:
+def keeps_exiting(read: Callable[[], ServiceState | None], clock: Clock) -> bool:
     """Poll the unit until it is stable or has exited repeatedly. `read` returns None if the state is unknown."""
     started_at = clock.now()
     changed_at = started_at
-    first: Service | None = None
-    previous: Service | None = None
-    while clock.now() - started_at < LIMIT_S:
+    first: ServiceState | None = None
+    previous: ServiceState | None = None
+    while clock.now() - started_at < WATCH_TIMEOUT_S:
         service = read()
         first = first or service
         if service != previous:
             previous = service
             changed_at = clock.now()
-        if service and first and (service.state == "failed" or service.restarts - first.restarts >= EXITS):
+        if service and first and (service.state == "failed" or service.restarts - first.restarts >= MAX_EXITS):
             return True
         if clock.now() - changed_at >= (STABLE_S if service and service.state == "active" else QUIET_S):
             return False
@@ -73,23 +73,23 @@ def keeps_exiting(read: Callable[[], Service | None], clock: Clock) -> bool:
     return False
 
 
-def os_failure(journal: str) -> str:
+def find_os_failure(journal: str) -> str:
     """Return the lines that end the log of a k3s which keeps exiting, or "" if another OS would not help."""
     lines = [line.strip() for line in journal.splitlines() if line.strip() and not line.startswith("-- ")]
     exits = [line for line in lines if known_errors.is_exit(line)]
-    recognized = exits or [line for line in lines if known_errors.error_in(line)]
+    recognized = exits or [line for line in lines if known_errors.match_error(line)]
     if not recognized:  # k3s was not even run, as when an ExecStartPre command fails
         informative = [line for line in lines if not ROUTINE.search(line)]
-        return "; ".join(map(known_errors.message_in, informative[-REASON_LINES:]))
-    error = known_errors.error_in(recognized[-1])
+        return "; ".join(map(known_errors.extract_message, informative[-REASON_LINES:]))
+    error = known_errors.match_error(recognized[-1])
     if error is None or not (error.is_crash or error.depends_on_os) or WAITS_FOR_OTHERS.search(recognized[-1]):
         return ""
-    return known_errors.message_in(recognized[-1])
+    return known_errors.extract_message(recognized[-1])
 
 
-def _read_service(shell: Shell, unit: str) -> Service | None:
+def _read_service(shell: Shell, unit: str) -> ServiceState | None:
     result = shell.run(["systemctl", "show", "-p", "ActiveState,InvocationID,NRestarts", f"{unit}.service"])
     values = dict(line.partition("=")[::2] for line in result.stdout.splitlines())
     if not values.get("NRestarts", "").isdecimal():
         return None
-    return Service(values.get("ActiveState", ""), values.get("InvocationID", ""), int(values["NRestarts"]))
+    return ServiceState(values.get("ActiveState", ""), values.get("InvocationID", ""), int(values["NRestarts"]))

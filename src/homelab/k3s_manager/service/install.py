@@ -11,17 +11,17 @@ from typing import NamedTuple
 
 import yaml
 
-from homelab.clients.ssh.files import Sudo, Target, get_text, put_file, put_private_file
+from homelab.clients.ssh.files import FileTarget, SudoRunner, get_text, put_file, put_private_file
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import NodeFailed
 from homelab.guest.files import k3s_files
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster import ca, k3s_config
 from homelab.k3s_manager.cluster.server import REGISTRIES
-from homelab.k3s_manager.cluster.shared_config import MANIFESTS, CopiedFile, Inheritance
-from homelab.k3s_manager.service.download import ARCHITECTURES, COPY_TIMEOUT_S, Releases, release_files
+from homelab.k3s_manager.cluster.shared_config import MANIFESTS_DIR, CopiedFile, SharedServerConfig
+from homelab.k3s_manager.service.download import ARCHITECTURES, COPY_TIMEOUT_S, ReleaseDownloader, release_files
 from homelab.model.settings import Role, Secret
-from homelab.report.redact import without_tokens
+from homelab.report.redact import redact_tokens
 
 # --- an existing installation -----------------------------------------------------------------------------------------
 
@@ -59,13 +59,13 @@ class LocalK3s:
         return self.state in RUNNING_STATES
 
 
-def look_at_k3s(shell: MountedShell, name: str, data_folder: str = k3s_config.DATA_FOLDER) -> LocalK3s:
+def inspect_k3s(shell: MountedShell, name: str, data_folder: str = k3s_config.DEFAULT_DATA_DIR) -> LocalK3s:
     """Inspect the k3s installation in a VM.
 
     Raise NodeFailed if both the server and agent units are installed (they would use the same ports), or if systemd
     does not respond.
     """
-    states = unit_states(shell, name)
+    states = read_unit_states(shell, name)
     if len(states) > 1:
         raise NodeFailed(
             f"{name}: k3s is there as server and as agent",
@@ -75,13 +75,15 @@ def look_at_k3s(shell: MountedShell, name: str, data_folder: str = k3s_config.DA
             "if it is a server, the same with k3s-agent",
         )
     unit, state = next(iter(states.items()), ("", ""))
-    name_file, *ca_files = (path.replace(k3s_config.DATA_FOLDER, data_folder) for path in (ETCD_NAME_FILE, *CA_FILES))
+    name_file, *ca_files = (
+        path.replace(k3s_config.DEFAULT_DATA_DIR, data_folder) for path in (ETCD_NAME_FILE, *CA_FILES)
+    )
     ca_pem = shell.run(["sudo", "-n", "cat", *ca_files]).stdout
     etcd_name = shell.run(["sudo", "-n", "cat", name_file]).stdout.strip() if unit == "k3s" else ""
     return LocalK3s(unit, state, ca.fingerprints(ca_pem), etcd_name)
 
 
-def unit_states(shell: Shell, name: str) -> dict[str, str]:
+def read_unit_states(shell: Shell, name: str) -> dict[str, str]:
     """Return the ActiveState of each installed k3s unit."""
     result = shell.run(["systemctl", "show", "-p", "Id,LoadState,ActiveState", *(f"{unit}.service" for unit in UNITS)])
     if result.exit_code:
@@ -138,7 +140,7 @@ VARIABLES = ("INSTALL_K3S_SKIP_DOWNLOAD=true", "INSTALL_K3S_SKIP_START=true", "I
 """Limit the install script to creating the systemd unit. Source: install.sh of k3s."""
 
 
-class JoinOrder(NamedTuple):
+class JoinConfig(NamedTuple):
     """The parameters of a k3s installation.
 
     Without `server_url`, a server uses the datastore in `shared_flags`. If there is no token either, k3s starts a new
@@ -154,37 +156,37 @@ class JoinOrder(NamedTuple):
     shared_flags: dict[str, object]
     labels: tuple[str, ...] = ()
     """Node labels as key=value."""
-    inherited: Inheritance = Inheritance()
+    inherited: SharedServerConfig = SharedServerConfig()
     """The configuration copied from an existing server."""
 
     @property
     def files(self) -> tuple[CopiedFile, ...]:
         """The files that the settings for this role refer to."""
         server_files = self.inherited.server_files if self.role is Role.SERVER else ()
-        return (*self.inherited.member_files, *server_files)
+        return (*self.inherited.node_files, *server_files)
 
     @property
     def unit(self) -> str:
         return "k3s" if self.role is Role.SERVER else "k3s-agent"
 
 
-def install_k3s(shell: MountedShell, join_config: JoinOrder, releases: Releases) -> str:
+def install_k3s(shell: MountedShell, join_config: JoinConfig, releases: ReleaseDownloader) -> str:
     """Install k3s and start it. Return the start time, as `restart_service` does."""
-    put_k3s(shell, join_config, releases)
+    install_without_starting(shell, join_config, releases)
     return restart_service(shell, join_config.unit)
 
 
-def put_k3s(shell: MountedShell, join_config: JoinOrder, releases: Releases) -> None:
+def install_without_starting(shell: MountedShell, join_config: JoinConfig, releases: ReleaseDownloader) -> None:
     """Write config.yaml, copy the k3s binary, and run the install script, which enables the service.
 
     The token is only in config.yaml (mode 0600), not in a command line or the unit.
     """
     _remove_partial_files(shell)
-    put_private_file(Sudo(shell), CONFIG, config_text(join_config).encode())
+    put_private_file(SudoRunner(shell), CONFIG, render_config(join_config).encode())
     if (registries := join_config.inherited.registries.reveal()) and not get_text(shell, REGISTRIES):
-        put_private_file(Sudo(shell), REGISTRIES, registries.encode())
+        put_private_file(SudoRunner(shell), REGISTRIES, registries.encode())
     _put_inherited_files(shell, join_config)
-    put_private_file(Sudo(shell), SCRIPT, join_config.script.encode())
+    put_private_file(SudoRunner(shell), SCRIPT, join_config.script.encode())
     releases.copy_to(shell, join_config.name, join_config.version)
     # an empty environment, since the script copies K3S_* and proxy variables into the unit's environment file
     command = ["sudo", "-n", "env", "-i", f"PATH={PATH}", f"INSTALL_K3S_EXEC={join_config.role.value}", *VARIABLES]
@@ -193,19 +195,19 @@ def put_k3s(shell: MountedShell, join_config: JoinOrder, releases: Releases) -> 
     if result.exit_code:
         raise NodeFailed(
             f"{join_config.name}: the k3s install script failed",
-            f"exit code {result.exit_code}: {without_tokens(result.stderr or result.stdout).strip()[-400:]}",
+            f"exit code {result.exit_code}: {redact_tokens(result.stderr or result.stdout).strip()[-400:]}",
             f"check K3S_INSTALL_URL; to run it by hand: {shell.machine.login} {shlex.quote(shlex.join(command))}",
         )
 
 
-def _put_inherited_files(shell: Shell, join_config: JoinOrder) -> None:
+def _put_inherited_files(shell: Shell, join_config: JoinConfig) -> None:
     """Write the files that the settings refer to and, on a server, the `.skip` files of packaged components."""
     for file in _without_os_files(shell, join_config.files):
         sha256 = hashlib.sha256(file.content).hexdigest()
-        put_file(Sudo(shell), Target(file.path, sha256, file.mode, COPY_TIMEOUT_S), file.content)
+        put_file(SudoRunner(shell), FileTarget(file.path, sha256, file.mode, COPY_TIMEOUT_S), file.content)
     if join_config.role is Role.SERVER:
         for name in join_config.inherited.skipped:
-            put_private_file(Sudo(shell), f"{k3s_config.DATA_FOLDER}/{MANIFESTS}/{name}", b"")
+            put_private_file(SudoRunner(shell), f"{k3s_config.DEFAULT_DATA_DIR}/{MANIFESTS_DIR}/{name}", b"")
 
 
 def _without_os_files(shell: Shell, files: Sequence[CopiedFile]) -> list[CopiedFile]:
@@ -227,7 +229,7 @@ def _remove_partial_files(shell: Shell) -> None:
     shell.run(["sudo", "-n", "rm", "-f", *(f"{path}.new" for path in sorted({CONFIG, SCRIPT, *paths}))])
 
 
-def time_in(shell: Shell) -> str:
+def read_vm_time(shell: Shell) -> str:
     """Return the current time on the VM's clock, in the format of `journalctl --since`."""
     return shell.run(["date", "+@%s.%N"]).stdout.strip()
 
@@ -237,19 +239,19 @@ def restart_service(shell: Shell, unit: str) -> str:
 
     Return the start time on the VM's clock, in the format of `journalctl --since`.
     """
-    since = time_in(shell)
+    since = read_vm_time(shell)
     for args in (["enable", unit], ["restart", "--no-block", unit]):
         result = shell.run(["sudo", "-n", "systemctl", *args], timeout_s=60)
         if result.exit_code:
             raise NodeFailed(
                 f"{shell.where}: {unit} cannot be started",
-                without_tokens(result.stderr).strip()[-400:],
+                redact_tokens(result.stderr).strip()[-400:],
                 f"{shell.machine.login} 'systemctl status {unit}'",
             )
     return since
 
 
-def renew_token(shell: MountedShell, join_config: JoinOrder, *, has_left_etcd: bool = False) -> str:
+def renew_token(shell: MountedShell, join_config: JoinConfig, *, has_left_etcd: bool = False) -> str:
     """Write the token and server address into a former member's config.yaml, and restart k3s.
 
     Other settings are kept, and an error is raised if they cannot be read. Return the start time, as `restart_service`
@@ -258,21 +260,21 @@ def renew_token(shell: MountedShell, join_config: JoinOrder, *, has_left_etcd: b
     With `has_left_etcd`, k3s rejoins etcd as a new member. That is requested only after config.yaml names a server,
     because k3s would otherwise start a new cluster.
     """
-    settings = k3s_config.document(CONFIG, get_text(shell, CONFIG) or "")
+    settings = k3s_config.parse_config_file(CONFIG, get_text(shell, CONFIG) or "")
     settings.update(
         {"server": join_config.server_url, "token": join_config.token.reveal(), "node-name": join_config.name}
     )
     settings.pop("token-file", None)
     if not join_config.server_url:
         del settings["server"]
-    put_private_file(Sudo(shell), CONFIG, yaml.safe_dump(settings, sort_keys=False).encode())
+    put_private_file(SudoRunner(shell), CONFIG, yaml.safe_dump(settings, sort_keys=False).encode())
     _remove_join_variables(shell, join_config.unit)
     if has_left_etcd:
-        forget_etcd(shell)
+        write_etcd_tombstone(shell)
     return restart_service(shell, join_config.unit)
 
 
-def forget_etcd(shell: MountedShell) -> None:
+def write_etcd_tombstone(shell: MountedShell) -> None:
     """Make k3s move its old etcd data aside on its next start and join as a new member. Volumes are kept."""
     shell.run(["sudo", "-n", "touch", "/var/lib/rancher/k3s/server/db/etcd/tombstone"])
 
@@ -286,7 +288,7 @@ def _remove_join_variables(shell: Shell, unit: str) -> None:
         lines = (get_text(shell, path) or "").splitlines(keepends=True)
         kept = [line for line in lines if not JOIN_VARIABLE.match(line)]
         if kept != lines:
-            put_private_file(Sudo(shell), path, "".join(kept).encode())
+            put_private_file(SudoRunner(shell), path, "".join(kept).encode())
 
 
 def disable_service(shell: Shell, unit: str) -> None:
@@ -302,18 +304,18 @@ def remove_service(shell: MountedShell, unit: str) -> None:
         shell.run(["sudo", "-n", *argv], timeout_s=60)
 
 
-def service_log(shell: Shell, unit: str, since: str) -> str:
+def read_service_log(shell: Shell, unit: str, since: str) -> str:
     """Return the service's last log lines since that time, without stack traces or tokens."""
     options = ["-u", unit, "--since", since, "-n", str(LOG_LINES), "--no-pager", "-o", "cat"]
-    return without_tokens(without_stacks(shell.run(["sudo", "-n", "journalctl", *options]).stdout))
+    return redact_tokens(strip_stack_traces(shell.run(["sudo", "-n", "journalctl", *options]).stdout))
 
 
-def without_stacks(journal: str) -> str:
+def strip_stack_traces(journal: str) -> str:
     """Remove the stack traces that a Go program prints after a panic message."""
     return "".join(line for line in journal.splitlines(keepends=True) if not STACK_LINE.match(line))
 
 
-def config_text(join_config: JoinOrder) -> str:
+def render_config(join_config: JoinConfig) -> str:
     """Render the config.yaml for an installation. Only servers get `shared_flags`."""
     token = join_config.token.reveal()
     document: dict[str, object] = {"token": token} if token else {"cluster-init": True}
@@ -322,7 +324,7 @@ def config_text(join_config: JoinOrder) -> str:
     document["node-name"] = join_config.name
     if join_config.labels:
         document["node-label"] = list(join_config.labels)
-    document.update(join_config.inherited.for_members)
+    document.update(join_config.inherited.for_all_nodes)
     if join_config.role is Role.SERVER:
         for key, value in join_config.shared_flags.items():
             document[key] = value.reveal() if isinstance(value, Secret) else value

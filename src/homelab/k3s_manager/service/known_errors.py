@@ -16,7 +16,7 @@ SETTLED = re.compile(r"^(?:Started|Stopped) k3s(?:-agent)?\..*$", re.MULTILINE)
 """What systemd logs once k3s is up or was stopped on purpose."""
 REJOINS = "tombstone file has been detected, removing"
 """What a server logs when it rejoins after being removed from etcd. Errors before this line are obsolete."""
-AT_EVERY_START = 3
+CRASH_LOOP_RESTARTS = 3
 """After this many restarts, k3s is considered to be in a crash loop."""
 HARMLESS = ("panic: unreachable", "panic: context canceled", "Shutdown request received: context canceled")
 """Exit messages of a server that lost leadership, as on a busy host, or that was stopped while starting."""
@@ -50,11 +50,11 @@ class KnownError:
     def problem(self, name: str, line: str) -> Problem:
         """Build the problem to report for the machine `name`. `line` is the log line that matched."""
         cure = self.cure.format(name=name, replace=command(f"--replace {name}"))
-        return Problem(self.cause, message_in(line) if self.is_crash else "", cure)
+        return Problem(self.cause, extract_message(line) if self.is_crash else "", cure)
 
 
 EXPIRED = "a certificate has expired, or the clocks differ"
-OTHER_PASSWORD = KnownError(
+NODE_PASSWORD_REJECTED = KnownError(
     ("Node password rejected",),
     "the cluster still holds the password of an earlier machine of this name",
     "on a server: sudo k3s kubectl -n kube-system delete secret {name}.node-password.k3s, then run again",
@@ -62,7 +62,7 @@ OTHER_PASSWORD = KnownError(
 )
 """Also occurs for a VM's own Node after a snapshot rollback. The secret must be deleted before a restart."""
 KNOWN_ERRORS = (
-    OTHER_PASSWORD,
+    NODE_PASSWORD_REJECTED,
     KnownError(
         ("duplicate node name found",),
         "etcd still has a member of an earlier machine of this name",
@@ -246,18 +246,18 @@ KNOWN_ERRORS = (
 
 def diagnose(name: str, journal: str) -> Problem | None:
     """Return the latest known error in the log as a problem of this machine, or None if there is none."""
-    latest = latest_error(journal)
+    latest = find_latest_error(journal)
     if latest is None:
         return None
     error, line = latest
     return error.problem(name, line)
 
 
-def latest_error(journal: str) -> tuple[KnownError, str] | None:
+def find_latest_error(journal: str) -> tuple[KnownError, str] | None:
     """Return the latest known error in the log, together with its line."""
     journal = journal.rpartition(REJOINS)[2]
     since_settled = SETTLED.split(journal)[-1]
-    is_crash_loop = any(int(count) >= AT_EVERY_START for count in RESTARTS.findall(since_settled))
+    is_crash_loop = any(int(count) >= CRASH_LOOP_RESTARTS for count in RESTARTS.findall(since_settled))
     errors = [error for error in KNOWN_ERRORS if is_crash_loop or not error.is_crash]
     lines = since_settled.splitlines() if is_crash_loop else journal.splitlines()[-RECENT_LINES:]
     for line in reversed(lines):
@@ -269,7 +269,7 @@ def latest_error(journal: str) -> tuple[KnownError, str] | None:
     return None
 
 
-def error_in(line: str) -> KnownError | None:
+def match_error(line: str) -> KnownError | None:
     """Return the known error that a line of the log shows."""
     return next((error for error in KNOWN_ERRORS if any(text in line for text in error.texts)), None)
 
@@ -285,13 +285,13 @@ def last_log_line(journal: str) -> str:
     return lines[-1][-300:] if lines else ""
 
 
-def words_before_restart(journal: str) -> str:
+def last_message_before_restart(journal: str) -> str:
     """Return the last message of k3s before systemd first restarted it, or "" if there was no restart."""
     before, *restarts = RESTARTS.split(journal, maxsplit=1)
-    return (message_in(last_log_line(before)) or "nothing") if restarts else ""
+    return (extract_message(last_log_line(before)) or "nothing") if restarts else ""
 
 
-def message_in(line: str) -> str:
+def extract_message(line: str) -> str:
     """Return the message of a log line, without its time and level."""
     match = MESSAGE.search(line)
     return (match[1].replace('\\"', '"') if match else line.strip())[:300]

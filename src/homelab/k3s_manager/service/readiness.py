@@ -7,19 +7,19 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from homelab.errors import ChangedIdentity, NodeFailed, Problem, Refused, TimedOut, Undecided, Unreachable
-from homelab.k3s_manager.cluster.node_sync import is_member
+from homelab.k3s_manager.cluster.node_sync import is_ready_member
 from homelab.k3s_manager.service import known_errors
 from homelab.k3s_manager.service.known_errors import KnownError
 from homelab.model import K3sNode, VmFacts
-from homelab.runtime.clock import Clock, Pace, Wait, wait_for
+from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 from homelab.state.reported import LOG
 
-PACE = Pace(first_s=1.0, longest_s=5.0)
+PACE = Backoff(first_s=1.0, longest_s=5.0)
 FIRST_LOG_S = 5
 """The log is not read earlier than this, because k3s has barely started."""
 STALE_READY_S = 60
 """Kubernetes marks a Node NotReady about 40 s after its machine goes down, so one that is Ready after 60 s is up."""
-LONGEST_START_S = 2700
+MAX_START_S = 2700
 """The time allowed for the first start of k3s on a small machine, as long as it makes progress."""
 STUCK_S = 300
 """k3s counts as stuck if it logs nothing new for this long."""
@@ -29,7 +29,7 @@ VARYING = re.compile(r'time="[^"]*"|\b[0-9a-f]{8,}\b|\d+')
 
 
 @dataclass(frozen=True, slots=True)
-class Awaited:
+class WaitTarget:
     """The VM to wait for."""
 
     name: str
@@ -38,7 +38,7 @@ class Awaited:
     """Returns the log of its k3s service."""
     stale_boot_id: str = "-"
     """A Ready Node with this boot ID is ignored for STALE_READY_S, since its state may predate the VM's start."""
-    goes_on: Callable[[str], None] | None = None
+    report_progress: Callable[[str], None] | None = None
     """Receives progress messages. Set only for the first start of k3s.
 
     If it is set, the wait is extended while k3s makes progress, up to LONGEST_START_S.
@@ -50,7 +50,7 @@ class Awaited:
 
     def has_joined(self, node: K3sNode) -> bool:
         has_roles = (node.is_server or not self.is_server) and (node.is_etcd or not self.is_etcd)
-        return has_roles and is_member(node, self.vm)
+        return has_roles and is_ready_member(node, self.vm)
 
 
 class NotReady(NodeFailed):
@@ -62,11 +62,11 @@ class NotReady(NodeFailed):
 
 
 @dataclass(slots=True)
-class Progress:
+class StartProgress:
     """Tracks whether k3s is making progress: its log shows no known error and keeps gaining new messages."""
 
     name: str
-    seen_s: float
+    last_progress_at: float
     """When progress was last seen."""
     _seen_messages: set[str] = field(default_factory=set)
     _failing_since: float | None = None
@@ -77,11 +77,11 @@ class Progress:
         A line that differs only in numbers or times is not new, because a waiting k3s keeps repeating the same message.
         """
         lines = journal.splitlines()
-        latest = known_errors.latest_error(journal)
+        latest = known_errors.find_latest_error(journal)
         messages = {VARYING.sub("#", line) for line in lines}
         is_busy = bool(lines) and any(step in lines[-1] for step in LONG_STEPS)
         if (is_busy or messages - self._seen_messages) and latest is None:
-            self.seen_s = now
+            self.last_progress_at = now
         self._seen_messages |= messages
         if latest is None or latest[0].is_temporary:
             self._failing_since = None
@@ -93,7 +93,7 @@ class Progress:
             raise NotReady(error.problem(self.name, line), error)
 
 
-def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, clock: Clock, timeout_s: float) -> None:
+def wait_until_ready(look: Callable[[], K3sNode | None], awaited: WaitTarget, clock: Clock, timeout_s: float) -> None:
     """Wait until the VM's Node is Ready. `look` returns the Node, and is retried if it fails.
 
     Raise NotReady on timeout, or earlier if the VM's log keeps showing a permanent error.
@@ -101,7 +101,7 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
     started_at = clock.now()
     last_state = ""
     has_reported_restart = False
-    progress = Progress(awaited.name, started_at)
+    progress = StartProgress(awaited.name, started_at)
 
     def is_ready() -> bool:
         nonlocal last_state, has_reported_restart
@@ -117,9 +117,13 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
         if waited_s >= FIRST_LOG_S:
             journal = _read_log(awaited)
             progress.look(journal, clock.now())
-            if awaited.goes_on and not has_reported_restart and (message := known_errors.words_before_restart(journal)):
+            if (
+                awaited.report_progress
+                and not has_reported_restart
+                and (message := known_errors.last_message_before_restart(journal))
+            ):
                 has_reported_restart = True
-                awaited.goes_on(f"{awaited.name}: k3s has ended, and is started again; it said: {message}")
+                awaited.report_progress(f"{awaited.name}: k3s has ended, and is started again; it said: {message}")
         return False
 
     while True:
@@ -128,15 +132,15 @@ def wait_until_member(look: Callable[[], K3sNode | None], awaited: Awaited, cloc
             return
         except TimedOut as error:
             now = clock.now()
-            timeout_s = min(progress.seen_s + STUCK_S, started_at + LONGEST_START_S) - now
-            if timeout_s <= 0 or awaited.goes_on is None:
+            timeout_s = min(progress.last_progress_at + STUCK_S, started_at + MAX_START_S) - now
+            if timeout_s <= 0 or awaited.report_progress is None:
                 raise _timeout_error(
                     awaited, f"not within {now - started_at:.0f} s; last seen: {last_state}"
                 ) from error
-            awaited.goes_on(f"{awaited.name}: k3s is slow, and gets up to {LONGEST_START_S // 60} minutes to start")
+            awaited.report_progress(f"{awaited.name}: k3s is slow, and gets up to {MAX_START_S // 60} minutes to start")
 
 
-def _read_log(awaited: Awaited) -> str:
+def _read_log(awaited: WaitTarget) -> str:
     """Return the VM's k3s log, or "" if it cannot be read at the moment."""
     try:
         return awaited.journal()
@@ -146,10 +150,10 @@ def _read_log(awaited: Awaited) -> str:
         return ""
 
 
-def _timeout_error(awaited: Awaited, why: str) -> NotReady:
+def _timeout_error(awaited: WaitTarget, why: str) -> NotReady:
     """Build the timeout error, with the known error in the VM's log or, failing that, the last line that k3s logged."""
     journal = _read_log(awaited)
-    if latest := known_errors.latest_error(journal):
+    if latest := known_errors.find_latest_error(journal):
         error, line = latest
         problem = error.problem(awaited.name, line)
         return NotReady(problem._replace(why="; ".join(filter(None, (problem.why, why)))), error)

@@ -4,44 +4,46 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from homelab.clients.ssh.files import Sudo, put_short_files
+from homelab.clients.ssh.files import SudoRunner, put_short_files
 from homelab.clients.ssh.shell import Shell
-from homelab.k3s_manager.service.install import RUNNING_STATES, unit_states
+from homelab.k3s_manager.service.install import RUNNING_STATES, read_unit_states
 
 KILLALL = "/usr/local/bin/k3s-killall.sh"
 """Kills the pods, which keep running without k3s, and their shims."""
-PODS = "kubepods.slice"
+PODS_SLICE = "kubepods.slice"
 """The systemd unit that holds all containers."""
 GRACE_S = 30
 """How long the containers may take to exit. This is the default grace period in Kubernetes."""
-COMEBACK = "homelab-k3s-comeback"
+RESTART_UNIT = "homelab-k3s-comeback"
 """A systemd unit that restarts k3s if the VM is not shut down after all, for example because the run was killed."""
-COMEBACK_FILE = "/var/lib/homelab/k3s-comeback.sh"
-COMEBACK_S = 120
+RESTART_SCRIPT = "/var/lib/homelab/k3s-comeback.sh"
+RESTART_DELAY_S = 120
 
 
-def stopping(units: Collection[str]) -> list[list[str]]:
+def stop_commands(units: Collection[str]) -> list[list[str]]:
     """Return the commands that stop these k3s units and the pods. Run each one even if the previous one fails.
 
     Pods are asked to stop before they are killed, so that a database shuts down cleanly on a node that was not drained.
     """
     if not units:
         return []
-    return [["systemctl", "stop", *units], ["timeout", str(GRACE_S), "systemctl", "stop", PODS], [KILLALL]]
+    return [["systemctl", "stop", *units], ["timeout", str(GRACE_S), "systemctl", "stop", PODS_SLICE], [KILLALL]]
 
 
 def stop_for_shutdown(shell: Shell, title: str) -> None:
     """Stop k3s and its pods, unless a restart cannot be scheduled in case no shutdown follows. Raises HomelabError."""
-    root = Sudo(shell)
-    states = unit_states(shell, title)
+    root = SudoRunner(shell)
+    states = read_unit_states(shell, title)
     if running := [unit for unit, state in states.items() if state in RUNNING_STATES]:
-        put_short_files(root, {COMEBACK_FILE: f"sleep {COMEBACK_S}\nsystemctl start --no-block {' '.join(running)}\n"})
-        if root.run(["systemd-run", f"--unit={COMEBACK}", "--collect", "sh", COMEBACK_FILE]).exit_code:
+        put_short_files(
+            root, {RESTART_SCRIPT: f"sleep {RESTART_DELAY_S}\nsystemctl start --no-block {' '.join(running)}\n"}
+        )
+        if root.run(["systemd-run", f"--unit={RESTART_UNIT}", "--collect", "sh", RESTART_SCRIPT]).exit_code:
             return
-    for argv in stopping(states):
-        root.run(argv, timeout_s=COMEBACK_S)
+    for argv in stop_commands(states):
+        root.run(argv, timeout_s=RESTART_DELAY_S)
 
 
 def is_stopped_for_shutdown(shell: Shell) -> bool:
     """Check whether k3s in the VM was stopped by homelab rather than by a user."""
-    return shell.run(["systemctl", "is-active", COMEBACK]).exit_code == 0
+    return shell.run(["systemctl", "is-active", RESTART_UNIT]).exit_code == 0

@@ -2,31 +2,31 @@
 
 from __future__ import annotations
 
-from homelab.k3s_manager.cluster.parsers import Document
+from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.cluster.server import K3sServer
 
-JOB = "helm-install-"
+JOB_PREFIX = "helm-install-"
 TRAEFIK = "traefik"
 
 
-def is_wanted(server: K3sServer, chart: str) -> bool:
+def is_chart_enabled(server: K3sServer, chart: str) -> bool:
     """Check whether k3s installs this chart."""
-    return f"{JOB}{chart}" in map(_name, _install_jobs(server))
+    return f"{JOB_PREFIX}{chart}" in map(_name, _install_jobs(server))
 
 
-def uninstalled(server: K3sServer) -> tuple[str, ...]:
+def list_pending_jobs(server: K3sServer) -> tuple[str, ...]:
     """Return the names of the install Jobs that have not completed."""
     return tuple(_name(job) for job in _install_jobs(server) if not _is_complete(job))
 
 
-def _install_jobs(server: K3sServer) -> list[Document]:
-    return [job for job in server.objects("jobs", "-n", "kube-system") if _name(job).startswith(JOB)]
+def _install_jobs(server: K3sServer) -> list[KubeObject]:
+    return [job for job in server.objects("jobs", "-n", "kube-system") if _name(job).startswith(JOB_PREFIX)]
 
 
-def _is_complete(job: Document) -> bool:
+def _is_complete(job: KubeObject) -> bool:
     conditions = job.get("status", {}).get("conditions") or ()
     return any(condition.get("type") == "Complete" and condition.get("status") == "True" for condition in conditions)
 
 
-def _name(document: Document) -> str:
+def _name(document: KubeObject) -> str:
     return str(document["metadata"]["name"])

@@ -13,7 +13,7 @@ from types import MappingProxyType
 
 from homelab.errors import Problem
 from homelab.k3s_manager.cluster.server import parse_version
-from homelab.k3s_manager.cluster.versions import line_of
+from homelab.k3s_manager.cluster.versions import minor_version_of
 from homelab.model import K3sNode
 
 FIRST_KNOWN = "v1.23"
@@ -134,7 +134,7 @@ FEATURE_GATES: Mapping[str, str] = MappingProxyType(
     }
 )
 ADMISSION_PLUGINS: Mapping[str, str] = MappingProxyType({"v1.25": "PodSecurityPolicy", "v1.30": "SecurityContextDeny"})
-LISTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
+LIST_ARGUMENTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
     {
         "feature-gates": FEATURE_GATES,
         "enable-admission-plugins": ADMISSION_PLUGINS,
@@ -144,11 +144,11 @@ LISTS: Mapping[str, Mapping[str, str]] = MappingProxyType(
 """Arguments that take a list of names, with the names that each minor version removed."""
 
 
-def refused_settings(settings: Mapping[str, object], running: str, goal: str) -> tuple[str, ...]:
+def find_removed_settings(settings: Mapping[str, object], running: str, goal: str) -> tuple[str, ...]:
     """Return the settings, such as `kubelet-arg runonce`, that were removed between releases `running` and `goal`."""
     refused = []
     for minor in sorted({*FLAGS, *FEATURE_GATES}, key=parse_version):
-        if parse_version(line_of(running)) < parse_version(minor) <= parse_version(goal):
+        if parse_version(minor_version_of(running)) < parse_version(minor) <= parse_version(goal):
             refused += [f"{text} (removed in {minor})" for text in _refused_in(minor, settings)]
     return tuple(dict.fromkeys(refused))
 
@@ -163,13 +163,13 @@ def _refused_in(minor: str, settings: Mapping[str, object]) -> Iterator[str]:
             argument, _, argument_value = str(entry).lstrip("-").partition("=")
             if argument in flags.get(flag, "").split():
                 yield f"{flag} {argument}"
-            if flag.endswith("-arg") and argument in LISTS:
+            if flag.endswith("-arg") and argument in LIST_ARGUMENTS:
                 names = [item.partition("=")[0].strip() for item in argument_value.split(",")]
-                removed = LISTS[argument].get(minor, "").split()
+                removed = LIST_ARGUMENTS[argument].get(minor, "").split()
                 yield from (f"{flag} {argument}={name}" for name in names if name in removed)
 
 
-def unchecked_lines(running: str, goal: str) -> tuple[str, ...]:
+def unchecked_minor_versions(running: str, goal: str) -> tuple[str, ...]:
     """Return the minor versions between `running` and `goal` whose removals the tables do not cover."""
     first = parse_version(FIRST_KNOWN)[1]
     last = max(parse_version(version)[1] for version in FEATURE_GATES)
@@ -177,11 +177,11 @@ def unchecked_lines(running: str, goal: str) -> tuple[str, ...]:
     return tuple(f"v1.{minor}" for minor in minors if not first <= minor <= last)
 
 
-def refusals(nodes: Sequence[K3sNode], goal: str) -> tuple[Problem, ...]:
+def check_removed_settings(nodes: Sequence[K3sNode], goal: str) -> tuple[Problem, ...]:
     """Return one problem listing the settings that would keep nodes from starting with `goal`, or none."""
     nodes_by_setting: dict[str, list[str]] = {}
     for node in nodes:
-        for setting in refused_settings(node.settings or {}, node.version, goal):
+        for setting in find_removed_settings(node.settings or {}, node.version, goal):
             nodes_by_setting.setdefault(setting, []).append(node.name)
     if not nodes_by_setting:
         return ()

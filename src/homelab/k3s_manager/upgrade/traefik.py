@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from homelab.errors import Problem
-from homelab.k3s_manager.cluster.parsers import Document
+from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.cluster.server import K3sServer, parse_version
 from homelab.k3s_manager.upgrade import charts
 from homelab.k3s_manager.upgrade.charts import TRAEFIK
@@ -47,7 +47,7 @@ class Traefik2Objects(NamedTuple):
     """The values in the HelmChartConfig, or None if there is none."""
 
 
-def becomes_traefik_3(running: str, goal: str) -> bool:
+def upgrades_to_traefik_3(running: str, goal: str) -> bool:
     return parse_version(running) < parse_version(TRAEFIK_3_SINCE) <= parse_version(goal)
 
 
@@ -56,7 +56,7 @@ def becomes_traefik_3(running: str, goal: str) -> bool:
 
 def read_traefik(server: K3sServer) -> Traefik2Objects:
     """Read the user's Traefik configuration. The result is empty if k3s does not install Traefik."""
-    if not charts.is_wanted(server, TRAEFIK):
+    if not charts.is_chart_enabled(server, TRAEFIK):
         return Traefik2Objects()
     crd_names = server.kubectl("get", "customresourcedefinitions", "-o", "name").stdout.split()
     defined = [name.partition("/")[2] for name in crd_names]
@@ -79,16 +79,16 @@ def read_traefik(server: K3sServer) -> Traefik2Objects:
     )
 
 
-def _title(document: Document) -> str:
+def _title(document: KubeObject) -> str:
     return f"{document['kind']} {document['metadata'].get('namespace', '')}/{document['metadata']['name']}"
 
 
-def _is_managed_by_chart(document: Document) -> bool:
+def _is_managed_by_chart(document: KubeObject) -> bool:
     """Check whether Traefik's own chart created the object, in which case the next chart version updates it."""
     return str((document["metadata"].get("labels") or {}).get("helm.sh/chart", "")).startswith(f"{TRAEFIK}-")
 
 
-def _values_of(config: Document) -> Mapping[str, Any]:
+def _values_of(config: KubeObject) -> Mapping[str, Any]:
     """Return the values in a HelmChartConfig. Invalid YAML counts as empty, since no chart is installed with it."""
     try:
         values = yaml.safe_load(_get_nested(config, "spec", "valuesContent") or "")
@@ -115,12 +115,12 @@ PLACEHOLDER = re.compile(r"\{(?![\d,]+\})")
 """Matches the start of {name} or {name:pattern}, but not the {2,3} of a regular expression."""
 
 
-def _old_matchers_in(document: Document) -> Iterator[str]:
+def _old_matchers_in(document: KubeObject) -> Iterator[str]:
     for route in _get_nested(document, "spec", "routes") or ():
-        yield from old_matchers(str(_get_nested(route, "match") or ""))
+        yield from find_v2_matchers(str(_get_nested(route, "match") or ""))
 
 
-def old_matchers(rule: str) -> Iterator[str]:
+def find_v2_matchers(rule: str) -> Iterator[str]:
     """Yield the parts of a rule that Traefik 3 rejects or interprets differently from Traefik 2."""
     for matcher in MATCHER.finditer(rule):
         name = matcher["name"].lower()
@@ -137,7 +137,7 @@ def old_matchers(rule: str) -> Iterator[str]:
 # --- what has to be changed -------------------------------------------------------------------------------------------
 
 
-def refusals_of_traefik_3(setup: Traefik2Objects, running: str, goal: str) -> tuple[Problem, ...]:
+def check_traefik_3(setup: Traefik2Objects, running: str, goal: str) -> tuple[Problem, ...]:
     """Return what must be changed before upgrading from `running` to `goal`, which includes Traefik 3."""
     traefik_3 = f"Traefik 3, which k3s {goal} brings,"
     return (

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from homelab.model import (
     MEMBER_TAGS,
-    RENAMING,
+    RENAME_CURE,
     TAG,
     TAG_AGENT,
     TAG_SERVER,
@@ -16,16 +16,16 @@ from homelab.model import (
     K3sNode,
     VmFacts,
 )
-from homelab.planning.data_disk import drive_of, is_in_use
-from homelab.planning.guards.proxmox import starting
+from homelab.planning.data_disk import find_data_drive, is_in_use
+from homelab.planning.guards.proxmox import start_cure
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 MIN_VOTERS = 3
-MAX_NAMED = 5
-LONGHORN = "/var/lib/longhorn"
+MAX_LISTED = 5
+LONGHORN_DIR = "/var/lib/longhorn"
 NO_RISKS = DeletionRisks()
-RESTORE_SERVERS = "bring the other servers to Ready: kubectl get nodes"
+RESTORE_SERVERS_CURE = "bring the other servers to Ready: kubectl get nodes"
 
 
 def k3s_guards(
@@ -37,14 +37,14 @@ def k3s_guards(
     command that accepts the loss of local data, if there is one.
     """
     guards = _k3s_guards(vm, k3s, risks, consent, is_resumed=is_resumed)
-    return tuple(guard._replace(is_of_k3s=True) for guard in guards)
+    return tuple(guard._replace(protects_k3s=True) for guard in guards)
 
 
 def _k3s_guards(
     vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: str, *, is_resumed: bool
 ) -> tuple[Guard, ...]:
     if not k3s.is_wanted:
-        return (_no_cluster_configured_guard(),) if was_member(vm) else ()
+        return (_no_cluster_configured_guard(),) if has_joined_k3s(vm) else ()
     if k3s.problem:
         return (
             Guard(
@@ -62,20 +62,20 @@ def _k3s_guards(
 def new_cluster_guard(vm: VmFacts) -> Guard:
     """Return the guard for the VM on which an earlier run started to create the cluster."""
     cure = f"finish that: {command('create-cluster')}"
-    if not was_member(vm):  # otherwise the cluster already exists, and --force would not delete the VM
+    if not has_joined_k3s(vm):  # otherwise the cluster already exists, and --force would not delete the VM
         cure += f"; to give it up: {command(f'delete-vm {vm.node} {vm.vmid} --force')}"
-    return Guard("a k3s cluster is being created on it", cure, is_of_k3s=True)
+    return Guard("a k3s cluster is being created on it", cure, protects_k3s=True)
 
 
-def moving_guard(vm: VmFacts) -> tuple[Guard, ...]:
+def data_migration_guards(vm: VmFacts) -> tuple[Guard, ...]:
     """Return a guard if the VM's data disk is not known to be in use, so the k3s data may be on either disk."""
-    if drive_of(vm.config) is None or is_in_use(vm.config):
+    if find_data_drive(vm.config) is None or is_in_use(vm.config):
         return ()
     cure = f"when it runs: {command(f'data-disk {vm.config.name.lower()}')}"
-    return (Guard("its k3s data is on the way to a disk of its own", cure, is_of_k3s=True, is_data=True),)
+    return (Guard("its k3s data is on the way to a disk of its own", cure, protects_k3s=True, is_data=True),)
 
 
-def same_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: str) -> tuple[Guard, ...]:
+def same_node_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: str) -> tuple[Guard, ...]:
     """Return the k3s guards against a rebuild after which the VM rejoins as the same Node.
 
     Such a rebuild removes nothing from the cluster, which may even be unreachable. Only volumes on the OS disk would be
@@ -83,14 +83,14 @@ def same_member_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent
     """
     guards = (*_name_conflict_guards(vm, k3s), *_data_guards(risks, consent))
     if risks.unpinned_pods:
-        pods = ", ".join(risks.unpinned_pods[:MAX_NAMED])
+        pods = ", ".join(risks.unpinned_pods[:MAX_LISTED])
         selector = f"kubernetes.io/hostname: {vm.config.name.lower()}"
         pin_cure = f"to keep the data, pin {pods} to this node with the nodeSelector `{selector}` and run again"
         guards = prepend_data_cure(guards, pin_cure)
     if risks.movable:
         migrate_cure = f"once it runs, this brings {', '.join(risks.movable)} along: {command('renew', vm.config.name)}"
         guards = prepend_data_cure(guards, migrate_cure)
-    return tuple(guard._replace(is_of_k3s=True) for guard in guards)
+    return tuple(guard._replace(protects_k3s=True) for guard in guards)
 
 
 def prepend_data_cure(guards: tuple[Guard, ...], cure: str) -> tuple[Guard, ...]:
@@ -98,7 +98,7 @@ def prepend_data_cure(guards: tuple[Guard, ...], cure: str) -> tuple[Guard, ...]
     return tuple(guard._replace(cure=f"{cure}; or {guard.cure}") if guard.is_data else guard for guard in guards)
 
 
-def was_member(vm: VmFacts) -> bool:
+def has_joined_k3s(vm: VmFacts) -> bool:
     """Return True if the VM's tags or notes show that it has joined a k3s cluster."""
     return bool(MEMBER_TAGS & vm.config.tags or vm_notes.read(vm.config).cluster)
 
@@ -109,10 +109,10 @@ def _data_guards(risks: DeletionRisks, consent: str) -> Iterator[Guard]:
         cure = f"look for it with: kubectl get pv,pods -A -o wide; then run again{consent_hint}"
         yield Guard("the data bound to its Node cannot be read", cure, is_data=True)
     elif risks.data:
-        omitted_count = len(risks.data) - MAX_NAMED
-        listed_data = ", ".join(risks.data[:MAX_NAMED]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
+        omitted_count = len(risks.data) - MAX_LISTED
+        listed_data = ", ".join(risks.data[:MAX_LISTED]) + (f" and {omitted_count} more" if omitted_count > 0 else "")
         lookup_hint = "kubectl get pv -o wide"
-        if any(LONGHORN in description for description in risks.data):
+        if any(LONGHORN_DIR in description for description in risks.data):
             lookup_hint = "copies elsewhere: kubectl -n longhorn-system get replicas.longhorn.io -o wide"
         cure = f"back it up or move it to another Node ({lookup_hint}){consent_hint}"
         yield Guard(f"data that exists only on this VM would be lost: {listed_data}", cure, is_data=True)
@@ -125,7 +125,7 @@ def _quorum_guards(k3s: K3sFacts) -> Iterator[Guard]:
     if voters and healthy <= voters // 2:
         yield Guard(
             f"etcd has lost its quorum without it ({healthy} of {voters} voters are healthy)",
-            RESTORE_SERVERS,
+            RESTORE_SERVERS_CURE,
         )
 
 
@@ -165,7 +165,7 @@ def _name_conflict_guards(vm: VmFacts, k3s: K3sFacts) -> Iterator[Guard]:
     if node and node.is_ready and node.system_uuid != vm.config.uuid:
         yield Guard(
             f"another machine is already a Ready Node named {name}",
-            f"kubectl get node {name} -o wide shows which; {RENAMING}",
+            f"kubectl get node {name} -o wide shows which; {RENAME_CURE}",
         )
 
 
@@ -196,7 +196,9 @@ def _server_guards(vm: VmFacts, node_names: set[str], k3s: K3sFacts, risks: Dele
     healthy = {voter.name for voter in k3s.healthy_voters} | node_names
     if others_down := [node.name for node in k3s.nodes if node.is_etcd and node.name not in healthy]:
         names = ", ".join(others_down)
-        yield Guard(f"{prefix}, and another etcd member is unhealthy or not a voter yet ({names})", RESTORE_SERVERS)
+        yield Guard(
+            f"{prefix}, and another etcd member is unhealthy or not a voter yet ({names})", RESTORE_SERVERS_CURE
+        )
     elif node_names and len(k3s.voters) < MIN_VOTERS:
         cure = "first make another node a server (K3S_ROLE_n=server)"
         may_leave = vm.is_running and len(k3s.healthy_voters) == 2
@@ -223,12 +225,12 @@ def loss_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks = NO_RISKS) -> 
     """Return the guards that even `delete_vm --force` respects, because the cluster might not survive."""
     may_be_server = k3s.role_tag(vm) != TAG_AGENT
     is_server = k3s.knows_as_server(vm)
-    if not k3s.is_wanted and was_member(vm) and may_be_server:
+    if not k3s.is_wanted and has_joined_k3s(vm) and may_be_server:
         guard = _no_cluster_configured_guard()
         tag_hint = "" if is_server else f"; or, if it is no server that is needed, {_tag_as_agent_cure(vm)}"
         return (guard._replace(cure=f"{guard.cure}{tag_hint}"),)
     if k3s.problem and may_be_server:
-        start_hint = "" if vm.is_running else f"{starting(vm)}, since k3s may need it to answer; else "
+        start_hint = "" if vm.is_running else f"{start_cure(vm)}, since k3s may need it to answer; else "
         alternative = f"if it is no server, {_tag_as_agent_cure(vm)}"
         if is_server:
             alternative = f"if its cluster is gone for good: {command('forget-cluster')}"
@@ -249,7 +251,7 @@ def _find_server_node(vm: VmFacts, k3s: K3sFacts) -> K3sNode | None:
 
 def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -> Iterator[Guard]:
     if not any(other.is_server and other.is_ready for other in k3s.nodes if other != node):
-        yield Guard("it is the last Ready server of the k3s cluster", RESTORE_SERVERS)
+        yield Guard("it is the last Ready server of the k3s cluster", RESTORE_SERVERS_CURE)
     elif k3s.answering_node == node and not k3s.has_other_join_server(node.system_uuid):
         yield Guard(
             f"it cannot be removed from k3s through K3S_EXISTING_NODE_IP ({k3s.server_address}), which is this VM",
@@ -260,14 +262,14 @@ def _loss_guards(vm: VmFacts, node: K3sNode, k3s: K3sFacts, extra_voters: int) -
         verb = "is" if healthy_count == 1 else "are"
         yield Guard(
             f"etcd would lose its quorum: only {healthy_count} of the remaining voters {verb} healthy",
-            RESTORE_SERVERS,
+            RESTORE_SERVERS_CURE,
         )
     elif (
         node.is_etcd_voter
         and not k3s.has_quorum_while_off(node, extra_voters=extra_voters)
         and not (vm.is_running and node.is_ready)
     ):
-        cure = RESTORE_SERVERS if vm.is_running else starting(vm)
+        cure = RESTORE_SERVERS_CURE if vm.is_running else start_cure(vm)
         yield Guard("etcd has no quorum without it, so it cannot be removed from etcd", cure)
 
 

@@ -8,20 +8,20 @@ from homelab.model import (
 from homelab.model.settings import VmRequest
 
 
-def not_overridden(guards: tuple[Guard, ...], request: VmRequest) -> tuple[Guard, ...]:
+def apply_overrides(guards: tuple[Guard, ...], request: VmRequest) -> tuple[Guard, ...]:
     """Return the guards that still apply after the request's overrides."""
     remaining = respected_by_allow_data_loss(guards) if request.allow_data_loss else guards
     return respected_by_force_replace(remaining) if request.force else remaining
 
 
-def respected_by_leaving(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
+def respected_by_demotion(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
     """Return the guards that apply when a server is demoted: all except the one against leaving a single voter."""
     return tuple(guard for guard in guards if not guard.may_leave)
 
 
 def respected_by_force_replace(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
     """Return the guards that --force-replace cannot override: absolute ones, such as a lock, and k3s guards."""
-    return tuple(guard for guard in guards if guard.is_absolute or guard.is_of_k3s)
+    return tuple(guard for guard in guards if guard.is_absolute or guard.protects_k3s)
 
 
 def respected_by_force_delete(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:

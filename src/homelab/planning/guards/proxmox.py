@@ -13,14 +13,14 @@ from homelab.model import (
     VmConfig,
     VmFacts,
 )
-from homelab.planning.data_disk import drive_of
+from homelab.planning.data_disk import find_data_drive
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 SYSTEM_DRIVES = ("efidisk", "tpmstate")
-OWNER = re.compile(r"\bvm-(\d+)-")
+VOLUME_OWNER = re.compile(r"\bvm-(\d+)-")
 """Captures the VMID in a volume's name. Proxmox destroys the volume only together with that VM."""
-OF_KUBERNETES = re.compile(r"\bvm-\d+-pvc-")
+CSI_VOLUME = re.compile(r"\bvm-\d+-pvc-")
 """Matches a volume of the Proxmox CSI driver, which attaches it to whichever VM runs the pods that use it."""
 
 
@@ -53,7 +53,7 @@ def rebuild_guards(
     missing_in_use = None if missing is None else tuple(volume for volume in missing if volume in in_use)
     guards = [
         *_state_guards(vm, expected_name, attached),
-        *plugged_in_twice(vm),
+        *duplicate_disk_guards(vm),
         *_missing_disk_guards(vm, missing_in_use),
         *_lost_data_disk_guards(vm, missing or ()),
     ]
@@ -61,7 +61,7 @@ def rebuild_guards(
         if not attached.current_config:
             guards.append(_unreadable_config_guard(vm))
         cure = command(f"--replace {vm.config.name}")
-        added = additions(vm, attached.current_config)
+        added = describe_user_hardware(vm, attached.current_config)
         guards += [Guard(sentence, cure) for key, sentence in added.items() if not key.startswith("unused")]
     return tuple(_add_host_to_cure(vm, guard) for guard in guards)
 
@@ -82,7 +82,7 @@ def _state_guards(
     if vm.status.lock and not vm.is_locked_by_creation:
         yield Guard(
             f"it is locked ({vm.status.lock})",
-            unlocking(vm),
+            unlock_cure(vm),
             is_absolute=True,
         )
     if vm.status.is_ha_managed:
@@ -98,14 +98,14 @@ def _state_guards(
         )
 
 
-def plugged_in_twice(vm: VmFacts) -> Iterator[Guard]:
+def duplicate_disk_guards(vm: VmFacts) -> Iterator[Guard]:
     """Yield a guard for each volume that is attached in two slots.
 
     Such a VM cannot start, and a rebuild would leave the old OS attached as another disk. Detaching one of the two is
     safe, because Proxmox does not list a volume as unused while it is still attached elsewhere.
     """
     disks = [drive for drive in vm.config.drives if not drive.is_cdrom and drive not in vm.config.unused_drives]
-    managed_drives = (vm.config.system_drive, drive_of(vm.config))
+    managed_drives = (vm.config.system_drive, find_data_drive(vm.config))
     slot_by_volume: dict[str, str] = {}
     for disk in sorted(disks, key=lambda drive: drive not in managed_drives):
         if (slot := slot_by_volume.setdefault(disk.volume, disk.key)) != disk.key:
@@ -116,7 +116,7 @@ def plugged_in_twice(vm: VmFacts) -> Iterator[Guard]:
 def _config_guards(vm: VmFacts, current_config: VmConfig | None) -> Iterator[Guard]:
     configs = (vm.config, current_config or VmConfig({}))
     destroyed_keys = {drive.key for config in configs for drive in config.drives if _is_destroyed_with(vm, drive)}
-    for key, sentence in additions(vm, current_config).items():
+    for key, sentence in describe_user_hardware(vm, current_config).items():
         cure = f"qm set {vm.vmid} --delete {key} while it is off, and add it again afterwards"
         if key in destroyed_keys:
             cure = f"to give it to another VM: qm disk move {vm.vmid} {key} --target-vmid OTHER --target-disk scsi1"
@@ -125,17 +125,17 @@ def _config_guards(vm: VmFacts, current_config: VmConfig | None) -> Iterator[Gua
 
 def _is_destroyed_with(vm: VmFacts, drive: Drive) -> bool:
     """Return True if deleting the VM destroys the drive. A host disk or another VM's volume survives."""
-    owner = OWNER.search(drive.volume)
+    owner = VOLUME_OWNER.search(drive.volume)
     return not drive.volume.startswith("/") and (owner is None or int(owner[1]) == vm.vmid)
 
 
-def additions(vm: VmFacts, current_config: VmConfig | None) -> dict[str, str]:
+def describe_user_hardware(vm: VmFacts, current_config: VmConfig | None) -> dict[str, str]:
     """Return a description of each disk and host device that the user has added to the VM, by config key.
 
     Both the current and the pending configuration are checked, because either may name something that would be lost.
     """
     configs = (vm.config, current_config or VmConfig({}))
-    disks = {drive.volume: drive for config in configs for drive in data_drives(config)}
+    disks = {drive.volume: drive for config in configs for drive in find_user_drives(config)}
     devices = {key: value for config in configs for key, value in config.values.items() if _is_host_device(key, value)}
     return {
         **{drive.key: f"it has the data disk {drive.key} ({drive.volume})" for drive in disks.values()},
@@ -148,7 +148,7 @@ def _is_host_device(key: str, value: str) -> bool:
     return bool(PASSTHROUGH_KEY.fullmatch(key)) or (key.startswith("serial") and value.startswith("/dev/"))
 
 
-def data_drives(config: VmConfig) -> tuple[Drive, ...]:
+def find_user_drives(config: VmConfig) -> tuple[Drive, ...]:
     """Return the disks that the user has added.
 
     These exclude current and previous OS disks, homelab's data disk, CDs, and EFI and TPM state. CSI volumes are
@@ -159,11 +159,11 @@ def data_drives(config: VmConfig) -> tuple[Drive, ...]:
     kept_os_volumes = {
         disk.volume for disk in config.unused_drives
     } & previous_os_volumes  # a new disk may have the name of a deleted one
-    managed_volumes = {drive.volume for drive in (config.system_drive, drive_of(config)) if drive}
+    managed_volumes = {drive.volume for drive in (config.system_drive, find_data_drive(config)) if drive}
     return tuple(
         disk
         for disk in disks
-        if disk.volume not in managed_volumes | kept_os_volumes and not OF_KUBERNETES.search(disk.volume)
+        if disk.volume not in managed_volumes | kept_os_volumes and not CSI_VOLUME.search(disk.volume)
     )
 
 
@@ -183,7 +183,7 @@ def _missing_disk_guards(vm: VmFacts, missing: tuple[str, ...] | None) -> Iterat
 
 def _lost_data_disk_guards(vm: VmFacts, missing: tuple[str, ...]) -> Iterator[Guard]:
     """Yield a guard if the data disk is missing. A rebuild replaces only the OS disk, so the VM would not start."""
-    drive = drive_of(vm.config)
+    drive = find_data_drive(vm.config)
     if drive and drive.volume in missing:
         discard_commands = f"qm set {vm.vmid} --delete {drive.key}; then {command(f'--force-replace {vm.config.name}')}"
         yield Guard(
@@ -209,7 +209,7 @@ def _attachment_guards(vm: VmFacts, attached: Attachments) -> Iterator[Guard]:
         yield _unreadable_guard(vm, "replication jobs", "pvesr list")
     elif attached.replication_jobs:
         jobs = ", ".join(attached.replication_jobs)
-        yield Guard(f"it is replicated ({jobs})", unreplicating(attached.replication_jobs), is_absolute=True)
+        yield Guard(f"it is replicated ({jobs})", replication_cure(attached.replication_jobs), is_absolute=True)
     if attached.firewall is None:
         yield _unreadable_guard(vm, "firewall settings", f"cat /etc/pve/firewall/{vmid}.fw")
     elif attached.firewall:
@@ -227,13 +227,13 @@ def _attachment_guards(vm: VmFacts, attached: Attachments) -> Iterator[Guard]:
         )
 
 
-def unreplicating(jobs: tuple[str, ...]) -> str:
+def replication_cure(jobs: tuple[str, ...]) -> str:
     """Return the cure that deletes replication jobs. Without --keep, the copies on other nodes would be deleted."""
     commands = "; ".join(f"pvesr delete {job} --keep 1" for job in jobs)
     return f"{commands}; then run again when pvesr list no longer shows it"
 
 
-def unlocking(vm: VmFacts) -> str:
+def unlock_cure(vm: VmFacts) -> str:
     """Return the cure for a locked VM."""
     if vm.status.lock == "suspended":
         return f"it hibernates, and goes on with, on {vm.node}: qm start {vm.vmid}"
@@ -244,7 +244,7 @@ def _unreadable_guard(vm: VmFacts, what: str, command: str) -> Guard:
     return Guard(f"its {what} cannot be read", f"to see why, on {vm.node}: {command}")
 
 
-def starting(vm: VmFacts) -> str:
+def start_cure(vm: VmFacts) -> str:
     """Return the cure that starts a stopped VM or resumes a paused one."""
     verb = "resume" if vm.status.status == "running" else "start"
     return f"{verb} it, on {vm.node}: qm {verb} {vm.vmid}"

@@ -6,24 +6,24 @@ from homelab.model import (
     Guard,
     K3sFacts,
     NodeFacts,
-    Stakes,
+    RiskAssessment,
     VmFacts,
 )
 from homelab.model.settings import NodeConfig, Operation, Request, Role, VmRequest
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards.k3s import (
+    data_migration_guards,
     k3s_guards,
-    moving_guard,
     new_cluster_guard,
     prepend_data_cure,
-    same_member_guards,
+    same_node_guards,
 )
-from homelab.planning.guards.overrides import not_overridden, respected_by_leaving
+from homelab.planning.guards.overrides import apply_overrides, respected_by_demotion
 from homelab.planning.guards.proxmox import proxmox_guards, rebuild_guards
 from homelab.runtime.invocation import command
 
 
-def of_node(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
+def evaluate_guards(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
     """Return the node with its guards evaluated, split into those that apply and those that an option overrides."""
     stakes = node.stakes
     name = node.config.vm_name
@@ -31,18 +31,20 @@ def of_node(node: NodeFacts, k3s: K3sFacts, request: Request) -> NodeFacts:
         return node
     vm_request = request.for_vm(node.config.number)
     if node.is_half_made:
-        guards = against_deleting(node.found, name, k3s, stakes, consent_to_replace(name))
+        guards = find_deletion_guards(node.found, name, k3s, stakes, allow_data_loss_command(name))
     else:
-        guards = against_new_system(node.found, node.config, k3s, stakes, vm_request)
-    if name_problem := stakes.unread_names:
+        guards = find_rebuild_guards(node.found, node.config, k3s, stakes, vm_request)
+    if name_problem := stakes.name_lookup_problem:
         guards += (
             Guard("the names of some VMs cannot be read, so another VM may have the same name", name_problem.cure),
         )
-    remaining = not_overridden(guards, vm_request)
+    remaining = apply_overrides(guards, vm_request)
     return node._replace(guards=remaining, overridden=tuple(guard for guard in guards if guard not in remaining))
 
 
-def against_deleting(vm: VmFacts, name: str, k3s: K3sFacts, stakes: Stakes, consent: str) -> tuple[Guard, ...]:
+def find_deletion_guards(
+    vm: VmFacts, name: str, k3s: K3sFacts, stakes: RiskAssessment, consent: str
+) -> tuple[Guard, ...]:
     """Return the guards against deleting the VM.
 
     `name` is the name that the VM should have. `consent` is the command that accepts the loss of local data.
@@ -50,35 +52,35 @@ def against_deleting(vm: VmFacts, name: str, k3s: K3sFacts, stakes: Stakes, cons
     return (*proxmox_guards(vm, name, stakes.attached), *_find_removal_guards(vm, k3s, stakes, consent))
 
 
-def against_new_system(
-    vm: VmFacts, node: NodeConfig, k3s: K3sFacts, stakes: Stakes, request: VmRequest
+def find_rebuild_guards(
+    vm: VmFacts, node: NodeConfig, k3s: K3sFacts, stakes: RiskAssessment, request: VmRequest
 ) -> tuple[Guard, ...]:
     """Return the guards against a rebuild or undo. There are fewer than for deleting, since all disks are kept."""
     name = node.vm_name
     is_undo = request.operation is Operation.UNDO
-    consent = "" if is_undo else consent_to_replace(name)
+    consent = "" if is_undo else allow_data_loss_command(name)
     host_guards = rebuild_guards(vm, name, stakes.attached, is_named=request.is_named)
-    if stakes.keeps_member and not stakes.has_new_cluster:
-        return (*host_guards, *same_member_guards(vm, k3s, stakes.risks, consent))
+    if stakes.keeps_member and not stakes.is_bootstrapping:
+        return (*host_guards, *same_node_guards(vm, k3s, stakes.risks, consent))
     cluster_guards = _find_removal_guards(vm, k3s, stakes, consent)
     if not is_in_use(vm.config):  # otherwise it joins again with the volumes on its data disk
         migrate_cure = f"when the VM runs, give that data a disk of its own: {command(f'data-disk {name}')}"
-        cluster_guards = (*moving_guard(vm), *prepend_data_cure(cluster_guards, migrate_cure))
+        cluster_guards = (*data_migration_guards(vm), *prepend_data_cure(cluster_guards, migrate_cure))
     if node.role is Role.AGENT or is_undo:
-        cluster_guards = respected_by_leaving(cluster_guards)
+        cluster_guards = respected_by_demotion(cluster_guards)
     return (*host_guards, *cluster_guards)
 
 
-def _find_removal_guards(vm: VmFacts, k3s: K3sFacts, stakes: Stakes, consent: str) -> tuple[Guard, ...]:
-    bootstrap_guards = (new_cluster_guard(vm),) if stakes.has_new_cluster else ()
+def _find_removal_guards(vm: VmFacts, k3s: K3sFacts, stakes: RiskAssessment, consent: str) -> tuple[Guard, ...]:
+    bootstrap_guards = (new_cluster_guard(vm),) if stakes.is_bootstrapping else ()
     return (*bootstrap_guards, *k3s_guards(vm, k3s, stakes.risks, is_resumed=stakes.is_begun, consent=consent))
 
 
-def consent_to_replace(name: str) -> str:
+def allow_data_loss_command(name: str) -> str:
     """Return the command that rebuilds the VM even though pods will lose data."""
     return command(f"--replace {name} --allow-data-loss {name}")
 
 
-def combined(guards: tuple[Guard, ...]) -> tuple[str, str]:
+def combine_guards(guards: tuple[Guard, ...]) -> tuple[str, str]:
     """Return the guards' sentences joined into one string, and their distinct cures joined into another."""
     return "; ".join(guard.sentence for guard in guards), "; ".join(dict.fromkeys(guard.cure for guard in guards))

@@ -14,11 +14,11 @@ def may_mount_by_name(record: VmRecord) -> bool:
     return not record.is_disk_by_uuid
 
 
-def note_after_login(name: str) -> str:
+def format_migrated_message(name: str) -> str:
     return f"{name} finds its data disk by UUID from now on: Proxmox VE 9 changes its name"
 
 
-def warning_without_login(name: str, error: HomelabError) -> str:
+def format_unmigrated_warning(name: str, error: HomelabError) -> str:
     why = f"its data disk has another name there, and homelab cannot prepare the VM for that: {error}"
     cure = f"; try: {error.cure}" if error.cure else ""
     return f"k3s of {name} may not start on Proxmox VE 9: {why}{cure}"

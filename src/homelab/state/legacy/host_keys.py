@@ -13,7 +13,7 @@ def is_key_unseen(record: VmRecord) -> bool:
     return TAG_UNFINISHED in record.tags and not record.host_key
 
 
-def trusting_next_key(pve: Proxmox, vm: VmFacts) -> str:
+def format_trust_cure(pve: Proxmox, vm: VmFacts) -> str:
     """Return the start of a cure for a VM that an earlier version may have finished without logging in.
 
     Return an empty string for any other VM.

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-Entry = Mapping[str, Any]
+LegacyEntry = Mapping[str, Any]
 
 
-def translated(entries: Sequence[Entry]) -> Iterator[Entry]:
+def translate_entries(entries: Sequence[LegacyEntry]) -> Iterator[LegacyEntry]:
     """Yield the entries in the same order, as this version would have written them."""
     for position, entry in enumerate(entries):
         match entry:
@@ -26,13 +26,13 @@ def translated(entries: Sequence[Entry]) -> Iterator[Entry]:
                 yield entry
 
 
-def _k3s_node_fields(old: Entry) -> Entry:
+def _k3s_node_fields(old: LegacyEntry) -> LegacyEntry:
     """Return the role, labels and taints of the old VM's k3s node. The result is empty if it had none."""
     kinds = {"role": str, "labels": list, "taints": list}
     return {name: old[name] for name, kind in kinds.items() if old.get(name) and isinstance(old[name], kind)}
 
 
-def _successors(start: Entry, later: Sequence[Entry]) -> list[Entry]:
+def _successors(start: LegacyEntry, later: Sequence[LegacyEntry]) -> list[LegacyEntry]:
     """Return the VMs that inherit from the old k3s node: by name until the recreation has ended, and then by UUID."""
     name = start.get("vm")
     end = next(

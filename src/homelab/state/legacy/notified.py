@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def take_over(shared_path: Path, env_path: Path) -> None:
+def migrate_shared_file(shared_path: Path, env_path: Path) -> None:
     """Rename the shared file for the first `.env` that has none. If this fails, the target is notified once more."""
     with suppress(OSError):
         if not env_path.exists():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from homelab.model import Action, K3sFacts, NodePlan
 
 
-def resumed(plan: NodePlan, k3s: K3sFacts) -> NodePlan:
+def resume_recreation(plan: NodePlan, k3s: K3sFacts) -> NodePlan:
     """Return a plan that rebuilds a VM that is down and has left k3s, unless the VM has been restored since.
 
     Return the plan unchanged for any other VM.

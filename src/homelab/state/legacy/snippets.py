@@ -31,7 +31,7 @@ def remove_old_snippet(pve: Proxmox, node: str, vm: VmFacts) -> tuple[VmFacts, t
     updated_vm = vm._replace(config=config)
     try:
         if not pve.is_used_by_vms(vm.node, volume, except_vmid=vm.vmid):
-            pve.free_volume(vm.node, volume, as_root=True)
+            pve.delete_volume(vm.node, volume, as_root=True)
     except HomelabError as error:
         what = f"{vm.node}: the unneeded snippet {volume} is left"
         return updated_vm, (Outcome(node, Status.SKIPPED, what, str(error), f"on {vm.node}: pvesm free {volume}"),)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from homelab.model import VmRecord
 
 
-def completed(record: VmRecord) -> VmRecord:
+def complete_record(record: VmRecord) -> VmRecord:
     """Return the record with the generation that the VM had when its rebuild started.
 
     The data disk's generation is equivalent, unless the VM was going to leave the cluster and join it again.

@@ -7,20 +7,20 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.ssh_transport import output
-from homelab.clients.tcp_probe import Probes
+from homelab.clients.proxmox.ssh_transport import run_checked
+from homelab.clients.tcp_probe import TcpProber
 from homelab.errors import ChangedIdentity, HomelabError, NodeFailed
 from homelab.model import K3sFacts, NodePlan, VmFacts, VmRow
 from homelab.model.settings import ImageConfig
-from homelab.planning.vm_spec import fixed_addresses, static_address, vlan
-from homelab.runtime.thread_pool import Workers
+from homelab.planning.vm_spec import parse_static_addresses, resolve_vlan, static_address
+from homelab.runtime.thread_pool import ThreadPool
 
-READS_AT_ONCE = 8
+MAX_PARALLEL_READS = 8
 MAC = re.compile(r"(?:[0-9A-F]{2}:){5}[0-9A-F]{2}", re.IGNORECASE)
-ANSWERED = frozenset({"REACHABLE", "PERMANENT"})
+REACHABLE_STATES = frozenset({"REACHABLE", "PERMANENT"})
 
 
-class Guest(NamedTuple):
+class GuestNetwork(NamedTuple):
     """A VM or container with the name and network settings of its config."""
 
     row: VmRow
@@ -32,7 +32,7 @@ class Guest(NamedTuple):
 
     @property
     def addresses(self) -> frozenset[str]:
-        return frozenset(address for text in self.settings.values() for address in fixed_addresses(text))
+        return frozenset(address for text in self.settings.values() for address in parse_static_addresses(text))
 
     @property
     def macs(self) -> frozenset[str]:
@@ -45,11 +45,11 @@ def check_address(pve: Proxmox, node: NodePlan, k3s: K3sFacts, ssh_port: int) ->
     `ssh_port` is the SSH port of the VMs. Machines whose settings cannot be read are skipped.
     """
     current_vm = node.facts.vm
-    for address in fixed_addresses(node.config.ip_config):
+    for address in parse_static_addresses(node.config.ip_config):
         holder = (
             _k3s_node_at(address, node, k3s)
             or _proxmox_node_at(address, pve)
-            or holder_of(address, pve, node.name, ssh_port, all_guests(pve), current_vm)
+            or find_address_holder(address, pve, node.name, ssh_port, read_guest_networks(pve), current_vm)
         )
         if holder:
             raise NodeFailed(
@@ -69,7 +69,7 @@ def check_default_route(node: NodePlan) -> None:
         )
 
 
-def check_way_to_vm(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
+def check_address_discovery(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
     """Raise NodeFailed if homelab could not discover the address of a new VM, and so could not join it to k3s.
 
     With DHCP, discovery needs either SSH access to a host in the VM's network, or a guest agent. Ubuntu's official
@@ -80,7 +80,7 @@ def check_way_to_vm(pve: Proxmox, plan: NodePlan, image: ImageConfig) -> None:
     if static_address(node.ip_config) or not is_official_image:
         return
     try:
-        if tag := vlan(plan):
+        if tag := resolve_vlan(plan):
             raise NodeFailed(f"{node.name} is not in VLAN {tag}")
         pve.jump_host(node.name, node.bridges[0])
     except ChangedIdentity:
@@ -114,8 +114,8 @@ def _proxmox_node_at(address: str, pve: Proxmox) -> str:
     return next((f"the Proxmox node {host.name}" for host in pve.members() if host.address == address), "")
 
 
-def holder_of(
-    address: str, pve: Proxmox, node: str, ssh_port: int, guests: Sequence[Guest], own: VmFacts | None = None
+def find_address_holder(
+    address: str, pve: Proxmox, node: str, ssh_port: int, guests: Sequence[GuestNetwork], own: VmFacts | None = None
 ) -> str:
     """Describe the guest that is configured with the address, or otherwise the machine that answers on it.
 
@@ -126,7 +126,7 @@ def holder_of(
         return str(holder)
     macs = _answering_macs(address, pve, node, ssh_port)
     if own and own.is_running:
-        is_configured = address in fixed_addresses(own.config.values.get("ipconfig0", ""))
+        is_configured = address in parse_static_addresses(own.config.values.get("ipconfig0", ""))
         macs = tuple(mac for mac in macs if mac not in own.config.macs.values() and not (is_configured and not mac))
     if not macs:
         return ""
@@ -138,23 +138,23 @@ def holder_of(
     return f"a machine that answers there{mac_hint}"
 
 
-def all_guests(pve: Proxmox) -> list[Guest]:
+def read_guest_networks(pve: Proxmox) -> list[GuestNetwork]:
     """Return all VMs and containers in the cluster whose settings can be read, except templates."""
 
-    def read(row: VmRow) -> Guest | None:
+    def read(row: VmRow) -> GuestNetwork | None:
         try:
             settings = pve.network_settings(row)
         except HomelabError:
             return None
-        return None if settings.get("template") == "1" else Guest(row, settings)
+        return None if settings.get("template") == "1" else GuestNetwork(row, settings)
 
-    with Workers(READS_AT_ONCE) as pool:
+    with ThreadPool(MAX_PARALLEL_READS) as pool:
         return [guest for guest in pool.map(read, pve.cluster_vms()) if guest]
 
 
-def neighbours(pve: Proxmox, node: str) -> frozenset[str]:
+def read_neighbours(pve: Proxmox, node: str) -> frozenset[str]:
     """Return the addresses in a node's neighbour table. The machines may be off by now. Source: ip-neighbour(8)."""
-    lines = output(pve.root(node), ["ip", "neigh"]).splitlines()
+    lines = run_checked(pve.root(node), ["ip", "neigh"]).splitlines()
     return frozenset(line.split()[0] for line in lines if " lladdr " in line)
 
 
@@ -166,19 +166,24 @@ def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tup
     try:
         root = pve.root(node)
         is_answering = root.run(["ping", "-c", "1", "-W", "1", address]).exit_code == 0
-        lines = output(root, ["ip", "neigh", "show", "to", address]).splitlines()
+        lines = run_checked(root, ["ip", "neigh", "show", "to", address]).splitlines()
     except HomelabError:
-        probes = Probes()
+        probes = TcpProber()
         probes.start([(address, ssh_port)])
         probes.wait_until(probes.all_done)
         return ("",) if probes.is_open((address, ssh_port)) else ()
-    macs = [mac.upper() for line in lines if is_answering or ANSWERED & set(line.split()) for mac in MAC.findall(line)]
+    macs = [
+        mac.upper()
+        for line in lines
+        if is_answering or REACHABLE_STATES & set(line.split())
+        for mac in MAC.findall(line)
+    ]
     if is_answering and not macs:
         return ("",)
     return tuple(macs)
 
 
-def _agent_reports(pve: Proxmox, guest: Guest, address: str) -> bool:
+def _agent_reports(pve: Proxmox, guest: GuestNetwork, address: str) -> bool:
     """Return whether the VM's guest agent reports the address."""
     try:
         interfaces = pve.agent_interfaces(guest.row.node, guest.row.vmid) if guest.row.is_running else ()

@@ -9,19 +9,19 @@ from functools import partial
 
 from homelab import network_validator
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.ssh.private_keys import LoginKeys, login_keys
+from homelab.clients.ssh.private_keys import LoginKeys, find_login_keys
 from homelab.config.setup_scripts import read_scripts
 from homelab.context import Context
-from homelab.context.privileges import check_privileges, image_storage
+from homelab.context.privileges import check_privileges, choose_image_storage
 from homelab.errors import HomelabError, Problem
 from homelab.image_manager import ImageManager
-from homelab.k3s_manager.membership.name_conflicts import taken_name
+from homelab.k3s_manager.membership.name_conflicts import find_name_conflict
 from homelab.model import MIB, K3sFacts, NodePlan, Severity, StorageState, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.network_validator import as_path
+from homelab.network_validator import to_permission_path
 from homelab.planning import vm_spec
 from homelab.vm_manager.preflight import addresses, host, vm_config
-from homelab.vm_manager.preflight.facts import Survey, is_forbidden
+from homelab.vm_manager.preflight.facts import NodePreflight, is_forbidden
 from homelab.vm_manager.preflight.storage import (
     check_image_storage,
     check_space,
@@ -37,7 +37,7 @@ BridgeCheck = Callable[[Proxmox, NodeConfig], tuple[Problem, ...]]
 # --- the list ---------------------------------------------------------------------------------------------------------
 
 
-class Asker(IntEnum):
+class CheckLevel(IntEnum):
     """How thorough the checks are. Each level includes the checks of the levels before it."""
 
     RUN = 1
@@ -47,16 +47,16 @@ class Asker(IntEnum):
     """Also reports problems that a run can work around."""
 
 
-def examine(
+def run_preflight_checks(
     context: Context,
     images: ImageManager,
     node: NodePlan,
     k3s: K3sFacts,
-    asker: Asker,
+    check_level: CheckLevel,
     image_bytes: int = 0,
     *,
     check_bridges: BridgeCheck = network_validator.check,
-) -> Survey:
+) -> NodePreflight:
     """Run all checks up to the given level, and return their findings.
 
     `image_bytes` is the virtual size of the image, or 0 if unknown.
@@ -64,15 +64,17 @@ def examine(
     pve = context.pve
     config = context.config
     name = node.name
-    preflight = Survey(context, images, _with_vlans(pve, node))
+    preflight = NodePreflight(context, images, _with_vlans(pve, node))
     preflight.ask(lambda: _check_token_privileges(preflight))
     if preflight.rights.problem and pve.link(name).switch_to_ssh(preflight.rights.problem):
-        preflight = Survey(context, images, _with_vlans(pve, node))  # start again as root, who has all privileges
+        preflight = NodePreflight(
+            context, images, _with_vlans(pve, node)
+        )  # start again as root, who has all privileges
     node_config = preflight.wanted
     vm = preflight.rebuilt_vm
     joins_k3s = config.k3s.are_members_wanted
-    run, plan, doctor = Asker
-    checks: tuple[tuple[Asker, Callable[[], object]], ...] = (
+    run, plan, doctor = CheckLevel
+    checks: tuple[tuple[CheckLevel, Callable[[], object]], ...] = (
         (run, lambda: host.check_keys(name, config.guest, config.ssh.key_path)),
         (run, lambda: _check_disk_space(preflight, image_bytes)),
         (run, lambda: preflight.cores),
@@ -96,10 +98,10 @@ def examine(
         (doctor, lambda: _check_root_ssh(preflight)),
         (doctor, lambda: _check_image_reachable(preflight) if preflight.has_image else None),
         (doctor, lambda: _check_upload_space(preflight) if preflight.has_image else None),
-        (plan, lambda: preflight.add(taken_name(context, preflight.node, k3s))),
+        (plan, lambda: preflight.add(find_name_conflict(context, preflight.node, k3s))),
     )
     for min_level, check in checks:
-        if min_level <= asker:
+        if min_level <= check_level:
             preflight.ask(check)
     return preflight
 
@@ -113,7 +115,7 @@ def check_setup_scripts(context: Context, node: NodePlan) -> None:
 # --- access -----------------------------------------------------------------------------------------------------------
 
 
-def _check_token_privileges(preflight: Survey) -> Problem | None:
+def _check_token_privileges(preflight: NodePreflight) -> Problem | None:
     """Check the API token's privileges in advance, because Proxmox refuses too late or not at all.
 
     Proxmox refuses a new OS disk only once the VM is off, and a role tag only once the VM has joined. Storages and
@@ -127,24 +129,24 @@ def _check_token_privileges(preflight: Survey) -> Problem | None:
     return preflight.rights.warning
 
 
-def _check_root_ssh(preflight: Survey) -> Problem | None:
+def _check_root_ssh(preflight: NodePreflight) -> Problem | None:
     """Return a warning if root SSH access does not work, unless another finding already reports that."""
     try:
         if not preflight.pve.uses_ssh(preflight.name):
             preflight.pve.root(preflight.name)
     except HomelabError as error:
-        if not preflight.has_told(error):
+        if not preflight.has_reported(error):
             return Problem(f"{preflight.name}: {error.what} does not work", error.why, error.cure)
     return None
 
 
-def _login_keys(preflight: Survey) -> LoginKeys:
-    return login_keys(
+def _login_keys(preflight: NodePreflight) -> LoginKeys:
+    return find_login_keys(
         preflight.config.guest.user, vm_spec.static_address(preflight.wanted.ip_config), preflight.config.ssh.key_path
     )
 
 
-def _check_cloud_init_files(preflight: Survey, vm: VmFacts) -> None:
+def _check_cloud_init_files(preflight: NodePreflight, vm: VmFacts) -> None:
     """Check the VM's custom cloud-init files.
 
     An unreadable file is only a warning: it may be correct, and otherwise the rebuild is rolled back.
@@ -154,18 +156,18 @@ def _check_cloud_init_files(preflight: Survey, vm: VmFacts) -> None:
         keys = _login_keys(preflight)
         public_keys = keys.public if keys.is_complete else ()
         with preflight.reading(f"the VM's own cloud-init file (cicustom: {kind}={volume})"):
-            vm_config.check_own_file(
+            vm_config.check_custom_cloud_init_file(
                 preflight.pve, preflight.wanted, vm, kind, preflight.config.guest.user, public_keys
             )
 
-    for kind, volume in vm_config.own_files(vm).items():
+    for kind, volume in vm_config.custom_cloud_init_files(vm).items():
         preflight.ask(partial(check, kind, volume), unread=Severity.WARNING)
 
 
 # --- storages and the image -------------------------------------------------------------------------------------------
 
 
-def _check_disk_space(preflight: Survey, image_bytes: int) -> Problem | None:
+def _check_disk_space(preflight: NodePreflight, image_bytes: int) -> Problem | None:
     if preflight.hides_storage(preflight.wanted.disk_storage):
         return None
     storage = check_storage(preflight.wanted, preflight.storages, _content_commands(preflight))
@@ -176,30 +178,30 @@ def _check_disk_space(preflight: Survey, image_bytes: int) -> Problem | None:
     return check_space(preflight.pve, preflight.wanted, storage, deleted, image_bytes, rebuilt=preflight.rebuilt_vm)
 
 
-def _check_leftover_volumes(preflight: Survey) -> Problem | None:
+def _check_leftover_volumes(preflight: NodePreflight) -> Problem | None:
     vmid = preflight.wanted.vmid
     facts = preflight.node.facts
     is_new = facts.vm is None and facts.past.replacing is None
     return check_vmid(preflight.pve, preflight.wanted, vmid, preflight.storages) if vmid and is_new else None
 
 
-def _content_commands(preflight: Survey) -> dict[str, str]:
+def _content_commands(preflight: NodePreflight) -> dict[str, str]:
     version = ""
     with suppress(HomelabError):
         version = preflight.host.version
     return content_commands(preflight.storages, preflight.config.nodes, version)
 
 
-def _check_image(preflight: Survey) -> None:
+def _check_image(preflight: NodePreflight) -> None:
     """Check that the image can be verified and that a storage accepts it."""
     is_verified = preflight.ask(preflight.images.check_source, unread=Severity.ERROR)
-    if not preflight.hides_storage(image_storage(preflight.pve, preflight.wanted, preflight.storages)):
+    if not preflight.hides_storage(choose_image_storage(preflight.pve, preflight.wanted, preflight.storages)):
         check_image_storage(preflight.pve, preflight.wanted, preflight.storages, _content_commands(preflight))
         preflight.images.check_place(preflight.wanted, preflight.storages)
         preflight.has_image = is_verified
 
 
-def _check_image_reachable(preflight: Survey) -> Problem | None:
+def _check_image_reachable(preflight: NodePreflight) -> Problem | None:
     """Return a warning if the node cannot download the image.
 
     If the token may not even test the URL, the image is uploaded without a warning.
@@ -215,7 +217,7 @@ def _check_image_reachable(preflight: Survey) -> Problem | None:
     return None
 
 
-def _check_upload_space(preflight: Survey) -> Problem | None:
+def _check_upload_space(preflight: NodePreflight) -> Problem | None:
     """Return a warning if /var/tmp on the node, where the API stores uploads, has no room for the image."""
     free_bytes = preflight.host.root_free_bytes
     size_bytes = preflight.images.size_bytes()
@@ -234,19 +236,21 @@ def _check_upload_space(preflight: Survey) -> Problem | None:
 def _with_vlans(pve: Proxmox, node: NodePlan) -> NodePlan:
     """Return the plan with VLAN tags added to its bridges. If they cannot be read, the bridge check reports it."""
     with suppress(HomelabError):
-        return node._replace(facts=node.facts._replace(config=network_validator.with_vlans(pve, node.config)))
+        return node._replace(facts=node.facts._replace(config=network_validator.resolve_vlans(pve, node.config)))
     return node
 
 
-def _check_network(preflight: Survey, check_bridges: BridgeCheck) -> None:
+def _check_network(preflight: NodePreflight, check_bridges: BridgeCheck) -> None:
     """Check that the bridges visible to the token are up, and that homelab can find a VM on them."""
     zone = "/sdn/zones/localnetwork"
     visible_bridges = tuple(
-        bridge for bridge in preflight.wanted.bridges if f"{zone}/{as_path(bridge)}" not in preflight.rights.hidden
+        bridge
+        for bridge in preflight.wanted.bridges
+        if f"{zone}/{to_permission_path(bridge)}" not in preflight.rights.hidden
     )
     with preflight.reading("its bridges"):
         problems = check_bridges(preflight.pve, preflight.wanted._replace(bridges=visible_bridges))
     for problem in problems:
         preflight.add(problem)
     if not problems and preflight.config.k3s.are_members_wanted:
-        addresses.check_way_to_vm(preflight.pve, preflight.node, preflight.config.image)
+        addresses.check_address_discovery(preflight.pve, preflight.node, preflight.config.image)

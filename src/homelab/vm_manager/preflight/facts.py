@@ -10,14 +10,14 @@ from homelab.context import Context
 from homelab.context.privileges import PrivilegeCheck
 from homelab.errors import FORBIDDEN, HomelabError, Interrupted, NodeFailed, Problem, Refused
 from homelab.image_manager import ImageManager
-from homelab.model import Finding, HostStatus, NodePlan, Severity, Size, StorageState, VmFacts
+from homelab.model import Finding, HostStatus, NodePlan, Severity, StorageState, VmFacts, VmSize
 from homelab.planning import vm_spec
 from homelab.vm_manager.preflight import host
 
 Fact = TypeVar("Fact")
 
 
-class Survey:
+class NodePreflight:
     """The preflight state of one node. Each fact is read once, on first use.
 
     A fact that cannot be read raises the same error in every check that needs it, and that error is reported once. No
@@ -53,15 +53,15 @@ class Survey:
 
     @property
     def cores(self) -> int:
-        return vm_spec.cores(self.wanted, self.host)
+        return vm_spec.compute_cores(self.wanted, self.host)
 
     @property
     def memory_mib(self) -> int:
         return self._cached("memory", lambda: host.memory_mib(self.pve, self.config.policy, self.node, self.host))
 
     @property
-    def size(self) -> Size:
-        return Size(self.cores, self.memory_mib, self.wanted.disk_bytes)
+    def size(self) -> VmSize:
+        return VmSize(self.cores, self.memory_mib, self.wanted.disk_bytes)
 
     @property
     def rebuilt_vm(self) -> VmFacts | None:
@@ -91,7 +91,7 @@ class Survey:
         except (Interrupted, NodeFailed):
             raise
         except HomelabError as error:
-            raise error.reworded(f"{self.name}: {what} cannot be read", str(error), error.cure) from error
+            raise error.with_message(f"{self.name}: {what} cannot be read", str(error), error.cure) from error
 
     # --- findings --------------------------------------------------------------------------------------------
 
@@ -117,14 +117,14 @@ class Survey:
         except Interrupted:
             raise
         except NodeFailed as error:
-            if not (isinstance(error.__cause__, HomelabError) and self.has_told(error.__cause__)):
+            if not (isinstance(error.__cause__, HomelabError) and self.has_reported(error.__cause__)):
                 self.add(error.problem)
         except HomelabError as error:
             if not (self.rights.problem and is_forbidden(error)):
                 self.add(error.problem, unread)
         return False
 
-    def has_told(self, error: HomelabError) -> bool:
+    def has_reported(self, error: HomelabError) -> bool:
         """Return whether a recorded blocker already gives this error as its reason."""
         return any(str(error) in problem.why for problem in self.obstacles)
 

@@ -17,9 +17,9 @@ from homelab.runtime.clock import Clock
 # --- release, clock, memory -------------------------------------------------------------------------------------------
 
 
-OLDEST = (8, 2)
-NEWEST = (9, 2)
-MOST_SKEW_S = 60
+MIN_PVE_VERSION = (8, 2)
+MAX_KNOWN_PVE_VERSION = (9, 2)
+MAX_SKEW_S = 60
 """A larger clock difference makes logs misleading, and certificates and tokens invalid."""
 
 
@@ -27,24 +27,24 @@ def check_release(node: str, host: HostStatus) -> Problem | None:
     """Return a warning for an unknown Proxmox VE release. Raise NodeFailed if it is too old."""
     release = re.match(r"(\d+)\.(\d+)", host.version)
     version = (int(release[1]), int(release[2])) if release else None
-    supported = f"{_format_release(OLDEST)} to {_format_release(NEWEST)}"
+    supported = f"{_format_release(MIN_PVE_VERSION)} to {_format_release(MAX_KNOWN_PVE_VERSION)}"
     if version is None:
         return Problem(
             f"{node}: unknown release of Proxmox VE",
             f"the node reports {host.version!r}",
             "pveversion on the node shows it",
         )
-    if version < OLDEST:
+    if version < MIN_PVE_VERSION:
         raise NodeFailed(
             f"{node}: Proxmox VE {host.version} is too old",
             f"{supported} are supported",
             "upgrade it (https://pve.proxmox.com/wiki/Category:Upgrade), or leave it out of .env",
         )
-    if version > NEWEST:
+    if version > MAX_KNOWN_PVE_VERSION:
         return Problem(
             f"{node}: Proxmox VE {host.version} is newer than homelab knows",
             f"{supported} are known to work",
-            f"update homelab; until then it treats the node like {_format_release(NEWEST)}",
+            f"update homelab; until then it treats the node like {_format_release(MAX_KNOWN_PVE_VERSION)}",
         )
     return None
 
@@ -58,7 +58,7 @@ def check_clock(pve: Proxmox, node: str, clock: Clock) -> Problem | None:
     before = clock.now()
     host_time = pve.host_time(node)
     ahead_s = max(host_time - clock.now(), 0.0) + min(host_time + 1 - before, 0.0)
-    if abs(ahead_s) < MOST_SKEW_S:
+    if abs(ahead_s) < MAX_SKEW_S:
         return None
     return Problem(
         f"{node}: its clock is {abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine's",
@@ -71,16 +71,16 @@ def check_clock(pve: Proxmox, node: str, clock: Clock) -> Problem | None:
 def memory_mib(pve: Proxmox, policy: Policy, node: NodePlan, host: HostStatus) -> int:
     """Return the memory size for the node's VM, given the host's other guests. See `vm_spec.memory_mib`."""
     old = node.facts.vm
-    return vm_spec.memory_mib(
+    return vm_spec.compute_memory_mib(
         node.config,
         host,
         reserve_mib=policy.host_reserve_mib,
         reclaimed_bytes=old.status.memory_bytes if old and old.status.status == "running" else 0,
-        promised_bytes=promised_bytes(pve, node.name, old.vmid if old else 0),
+        promised_bytes=committed_memory_bytes(pve, node.name, old.vmid if old else 0),
     )
 
 
-def promised_bytes(pve: Proxmox, node: str, except_vmid: int) -> int:
+def committed_memory_bytes(pve: Proxmox, node: str, except_vmid: int) -> int:
     """Return the total maximum memory of the node's guests that run or start on boot, except `except_vmid`.
 
     A stopped guest is counted if its config cannot be read.
@@ -91,14 +91,14 @@ def promised_bytes(pve: Proxmox, node: str, except_vmid: int) -> int:
 
 def _committed_to_stopped_guest(pve: Proxmox, row: VmRow) -> int:
     try:
-        return pve.memory_from_boot(row)
+        return pve.autostart_memory_bytes(row)
     except NotThere:
         return 0
     except HomelabError:
         return row.memory_bytes
 
 
-TAILSCALE = "100.100.100.100"
+TAILSCALE_DNS = "100.100.100.100"
 
 
 def check_name_server(pve: Proxmox, node: NodeConfig, guest: GuestConfig) -> None:
@@ -112,7 +112,7 @@ def check_name_server(pve: Proxmox, node: NodeConfig, guest: GuestConfig) -> Non
         servers = pve.name_servers(node.name)
     except HomelabError:
         return
-    if servers and all(server == TAILSCALE or server.startswith("127.") or server == "::1" for server in servers):
+    if servers and all(server == TAILSCALE_DNS or server.startswith("127.") or server == "::1" for server in servers):
         raise NodeFailed(
             f"{node.name}: a new VM could look up no names",
             f"it would ask the name server of the node, {' and '.join(servers)}, which answers only there",

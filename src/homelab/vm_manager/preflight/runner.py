@@ -7,11 +7,11 @@ from homelab.config.setup_scripts import UnusableScript
 from homelab.context import Context
 from homelab.errors import ChangedIdentity, HomelabError, NodeFailed
 from homelab.image_manager import ImageManager
-from homelab.model import Action, K3sFacts, NodePlan, Plan, Severity, Size
+from homelab.model import Action, K3sFacts, NodePlan, Plan, Severity, VmSize
 from homelab.planning import vm_spec
-from homelab.runtime.thread_pool import Workers
-from homelab.vm_manager.preflight.checklist import Asker, BridgeCheck, check_setup_scripts, examine
-from homelab.vm_manager.preflight.facts import Survey
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.vm_manager.preflight.checklist import BridgeCheck, CheckLevel, check_setup_scripts, run_preflight_checks
+from homelab.vm_manager.preflight.facts import NodePreflight
 
 
 def refuse_changed_identity(pve: Proxmox, node: str) -> None:
@@ -39,7 +39,7 @@ class Preflight:
 
     def check(self, plan: Plan) -> Plan:
         """Return the plan with the sizes of new VMs. A node that cannot get its VM is dropped, with all reasons."""
-        with self.report.at_work(text="checking what new VMs need"), Workers(max(1, len(plan.nodes))) as pool:
+        with self.report.at_work(text="checking what new VMs need"), ThreadPool(max(1, len(plan.nodes))) as pool:
             checked = list(pool.map(lambda node: self._check_node_plan(node, plan.k3s), plan.nodes))
         new_warnings = tuple(warning for _, warnings in checked for warning in warnings)
         return plan._replace(nodes=tuple(node for node, _ in checked), warnings=(*plan.warnings, *new_warnings))
@@ -63,23 +63,23 @@ class Preflight:
                 return node, (f"{node.config.vm_name} may still need its setup script, but {error}",)
         return node, ()
 
-    def check_node(self, node: NodePlan, k3s: K3sFacts, asker: Asker = Asker.PLAN) -> Survey:
+    def check_node(self, node: NodePlan, k3s: K3sFacts, check_level: CheckLevel = CheckLevel.PLAN) -> NodePreflight:
         """Check everything that a new VM needs. If the node's host key has changed, report only that."""
-        identity = Survey(self.context, self.images, node)
+        identity = NodePreflight(self.context, self.images, node)
         is_known = identity.ask(lambda: refuse_changed_identity(self.pve, node.name))
         if not is_known:
             return identity
-        return examine(self.context, self.images, node, k3s, asker, check_bridges=self.check_bridges)
+        return run_preflight_checks(self.context, self.images, node, k3s, check_level, check_bridges=self.check_bridges)
 
 
-def require_resources(context: Context, images: ImageManager, node: NodePlan, image_bytes: int) -> Size:
+def require_resources(context: Context, images: ImageManager, node: NodePlan, image_bytes: int) -> VmSize:
     """Return the size of the node's new VM. Raise HomelabError if the node no longer has what the VM needs.
 
     Call this just before the VM is created, when the virtual size of the image is known. A check that cannot be
     repeated blocks a replacement, but not a node's first VM.
     """
-    preflight = examine(context, images, node, K3sFacts(is_wanted=False), Asker.RUN, image_bytes)
+    preflight = run_preflight_checks(context, images, node, K3sFacts(is_wanted=False), CheckLevel.RUN, image_bytes)
     is_refused = any(finding.severity is Severity.ERROR for finding in preflight.findings)
-    if is_refused or (preflight.obstacles and vm_spec.carried_over(node)):
+    if is_refused or (preflight.obstacles and vm_spec.find_preserved_settings(node)):
         raise NodeFailed(*preflight.obstacles[0])
     return preflight.size

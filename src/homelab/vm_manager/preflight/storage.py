@@ -6,23 +6,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import ceil
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.image_storage import can_take_files
+from homelab.clients.proxmox.image_storage import can_store_files
 from homelab.errors import HomelabError, NodeFailed, Problem
 from homelab.model import GIB, StorageState, VmFacts
 from homelab.model.settings import NodeConfig
-from homelab.planning.data_disk import shared, size_of_system
+from homelab.planning.data_disk import os_disk_bytes, split_disk_size
 from homelab.runtime.invocation import command
 
-FOLDERS = frozenset({"dir", "nfs", "cifs", "btrfs"})
+DIRECTORY_KINDS = frozenset({"dir", "nfs", "cifs", "btrfs"})
 """The storage types that can hold a cloud image."""
 THIN_KINDS = frozenset({"lvmthin", "zfspool", "dir", "nfs", "cifs", "btrfs", "rbd"})
 THIN_POOLS = frozenset({"lvmthin", "zfspool"})
-UNSEEN_IMAGE_BYTES = 4 * GIB
+DEFAULT_IMAGE_BYTES = 4 * GIB
 """The size to assume while the image's real size is unknown. Ubuntu's image has 3.5 GiB."""
-SPARE = 1.1
+IMAGE_SIZE_MARGIN = 1.1
 
 
-WITHOUT_DISKS = frozenset({"cephfs", "pbs"})
+DISKLESS_KINDS = frozenset({"cephfs", "pbs"})
 """The storage types that can never hold VM disks."""
 
 
@@ -41,7 +41,7 @@ def content_commands(
         needed = set()
         if storage.name in disk_storages:
             needed.add("images")
-        if storage.kind in FOLDERS:
+        if storage.kind in DIRECTORY_KINDS:
             needed.add(image_content)
         content = sorted((storage.content | needed) - {"none"})
         commands[storage.name] = f"on a node: pvesm set {storage.name} --content {','.join(content)}"
@@ -50,7 +50,7 @@ def content_commands(
 
 def check_storage(node: NodeConfig, node_storages: Sequence[StorageState], commands: Mapping[str, str]) -> StorageState:
     """Return the storage for the VM's disk. Raise NodeFailed unless it exists, is active and accepts disks."""
-    usable = ", ".join(sorted(candidate.name for candidate in node_storages if takes_disks(candidate)))
+    usable = ", ".join(sorted(candidate.name for candidate in node_storages if accepts_vm_disks(candidate)))
     alternatives = [f"set {node.key('IMG_STORAGE')} (or {node.key('STORAGE')}) to one of: {usable}"] if usable else []
     storage = next((candidate for candidate in node_storages if candidate.name == node.disk_storage), None)
     if storage is None:
@@ -66,7 +66,7 @@ def check_storage(node: NodeConfig, node_storages: Sequence[StorageState], comma
         what = f"storage {storage.name} takes no VM disks"
         why = f"its content is {', '.join(sorted(storage.content))}"
         cures = (
-            alternatives if storage.kind in WITHOUT_DISKS and alternatives else [commands[storage.name], *alternatives]
+            alternatives if storage.kind in DISKLESS_KINDS and alternatives else [commands[storage.name], *alternatives]
         )
     elif not storage.is_active:
         what = f"storage {storage.name} is not active"
@@ -82,12 +82,12 @@ def check_image_storage(
 ) -> None:
     """Raise NodeFailed unless a storage accepts the image: as `import`, or as `iso` if root SSH works."""
     usable = [
-        storage for storage in node_storages if can_take_files(storage) and node.image_storage in (None, storage.name)
+        storage for storage in node_storages if can_store_files(storage) and node.image_storage in (None, storage.name)
     ]
     contents = {content for storage in usable for content in storage.content}
     if "import" in contents:
         return
-    directory_storages = [storage.name for storage in usable if storage.kind in FOLDERS]
+    directory_storages = [storage.name for storage in usable if storage.kind in DIRECTORY_KINDS]
     best = min(directory_storages, key=lambda name: (name != node.storage, name != "local", name), default=None)
     if "iso" in contents:
         try:
@@ -108,7 +108,7 @@ def check_image_storage(
     )
 
 
-MOST_USED = 0.8
+MAX_POOL_USAGE = 0.8
 """The share of a thin pool that a rebuild may fill, because a full one stops every VM on it.
 
 It does not apply to thick volumes, whose space is reserved when they are created.
@@ -131,11 +131,11 @@ def check_space(
     gets a new OS disk. `image_bytes` is the virtual size of the image, or 0 if unknown. `data_bytes` is the space taken
     by a data disk that is added before the rebuild.
     """
-    size_bytes = size_of_system(rebuilt.config, node.disk_bytes) if rebuilt else node.disk_bytes
+    size_bytes = os_disk_bytes(rebuilt.config, node.disk_bytes) if rebuilt else node.disk_bytes
     if data_bytes is not None:
-        size_bytes = shared(node.disk_bytes).system_bytes
+        size_bytes = split_disk_size(node.disk_bytes).system_bytes
     is_sparse = is_thin(pve, node.name, storage)
-    unpacked_image_bytes = int(image_bytes * SPARE) or UNSEEN_IMAGE_BYTES
+    unpacked_image_bytes = int(image_bytes * IMAGE_SIZE_MARGIN) or DEFAULT_IMAGE_BYTES
     needed_bytes = unpacked_image_bytes if is_sparse else size_bytes
     needed_bytes += data_bytes or 0
     free_bytes = storage.free_bytes
@@ -149,7 +149,7 @@ def check_space(
             f"{hint}free some space on it, or set {node.key('IMG_STORAGE')} (or {node.key('STORAGE')}) to another",
         )
     used_bytes = storage.total_bytes - free_bytes + needed_bytes
-    if rebuilt and is_sparse and storage.kind in THIN_POOLS and used_bytes > MOST_USED * storage.total_bytes > 0:
+    if rebuilt and is_sparse and storage.kind in THIN_POOLS and used_bytes > MAX_POOL_USAGE * storage.total_bytes > 0:
         raise _pool_too_full_error(node, storage, rebuilt, used_bytes, is_data_copied=bool(data_bytes))
     if not is_sparse or size_bytes <= free_bytes:
         return None
@@ -169,8 +169,8 @@ def _pool_too_full_error(
     hint = unused and f" (the VM does not use {unused}; {command('status')} shows how to delete old system disks)"
     return NodeFailed(
         f"{node.name}: storage {pool.name} would be {used_bytes / pool.total_bytes:.0%} full",
-        f"{added} may fill a thin pool to {MOST_USED:.0%} at most, since a full one stops every VM on it",
-        f"free {ceil((used_bytes - MOST_USED * pool.total_bytes) / GIB)} GiB on it{hint}, "
+        f"{added} may fill a thin pool to {MAX_POOL_USAGE:.0%} at most, since a full one stops every VM on it",
+        f"free {ceil((used_bytes - MAX_POOL_USAGE * pool.total_bytes) / GIB)} GiB on it{hint}, "
         f"or set {node.key('IMG_STORAGE')} to another storage",
     )
 
@@ -186,14 +186,14 @@ def is_thin(pve: Proxmox, node: str, storage: StorageState) -> bool:
 def _reclaimed_bytes(pve: Proxmox, storage: StorageState, old: VmFacts, *, is_thin: bool) -> int:
     """Return the space that deleting the old VM frees on a storage, or 0 if Proxmox does not report it."""
     volumes = {drive.volume for drive in old.config.drives}
-    rows = pve.disks_of_vm(old.node, storage.name, old.vmid) or ()
+    rows = pve.list_vm_disks(old.node, storage.name, old.vmid) or ()
     return sum(row.used_bytes if is_thin else row.size_bytes for row in rows if row.volume in volumes)
 
 
 def check_vmid(pve: Proxmox, node: NodeConfig, vmid: int, storages: tuple[StorageState, ...]) -> Problem | None:
     """Return a warning if a deleted VM with the same VMID left volumes behind."""
-    names = (storage.name for storage in storages if takes_disks(storage))
-    leftovers = [row.volume for name in names for row in pve.disks_of_vm(node.name, name, vmid) or ()]
+    names = (storage.name for storage in storages if accepts_vm_disks(storage))
+    leftovers = [row.volume for name in names for row in pve.list_vm_disks(node.name, name, vmid) or ()]
     if not leftovers:
         return None
     free_commands = "; ".join(f"pvesm free {volume}" for volume in leftovers)
@@ -204,5 +204,5 @@ def check_vmid(pve: Proxmox, node: NodeConfig, vmid: int, storages: tuple[Storag
     )
 
 
-def takes_disks(storage: StorageState) -> bool:
+def accepts_vm_disks(storage: StorageState) -> bool:
     return "images" in storage.content and storage.is_enabled and storage.is_active

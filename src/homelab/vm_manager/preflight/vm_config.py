@@ -7,9 +7,9 @@ from collections.abc import Collection
 import yaml
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.ssh_transport import output
+from homelab.clients.proxmox.ssh_transport import run_checked
 from homelab.errors import NodeFailed, Refused
-from homelab.model import HostStatus, Size, VmFacts, property_string
+from homelab.model import HostStatus, VmFacts, VmSize, parse_property_string
 from homelab.model.settings import NodeConfig
 from homelab.planning import vm_spec
 from homelab.state.legacy.snippets import OLD_SNIPPET
@@ -17,7 +17,7 @@ from homelab.state.legacy.snippets import OLD_SNIPPET
 DEFAULT_USER = "ubuntu"
 
 
-def check_balloon(node: NodeConfig, vm: VmFacts, size: Size) -> None:
+def check_balloon(node: NodeConfig, vm: VmFacts, size: VmSize) -> None:
     """Raise NodeFailed if Proxmox would refuse the new memory size because it is below the VM's minimum."""
     minimum_mib = _int_setting(vm, "balloon")
     if minimum_mib > size.memory_mib:
@@ -29,7 +29,7 @@ def check_balloon(node: NodeConfig, vm: VmFacts, size: Size) -> None:
         )
 
 
-def check_sockets(node: NodeConfig, vm: VmFacts, size: Size, host: HostStatus) -> None:
+def check_sockets(node: NodeConfig, vm: VmFacts, size: VmSize, host: HostStatus) -> None:
     """Raise NodeFailed if the VM would not start because sockets times cores exceeds the host's threads."""
     sockets = _int_setting(vm, "sockets")
     if sockets * size.cores > host.threads:
@@ -40,7 +40,7 @@ def check_sockets(node: NodeConfig, vm: VmFacts, size: Size, host: HostStatus) -
         )
 
 
-def check_vcpus(node: NodeConfig, vm: VmFacts, size: Size) -> None:
+def check_vcpus(node: NodeConfig, vm: VmFacts, size: VmSize) -> None:
     """Raise NodeFailed if the VM would not start because its `vcpus` setting exceeds its new number of cores."""
     vcpus = _int_setting(vm, "vcpus")
     max_vcpus = size.cores * (_int_setting(vm, "sockets") or 1)
@@ -60,26 +60,28 @@ def _int_setting(vm: VmFacts, key: str) -> int:
 # --- custom cloud-init files (cicustom) -------------------------------------------------------------------------------
 
 
-def own_files(vm: VmFacts) -> dict[str, str]:
+def custom_cloud_init_files(vm: VmFacts) -> dict[str, str]:
     """Return the VM's `cicustom` volumes by kind, such as `user`.
 
     The snippet that earlier versions of homelab installed is left out, because a run removes it.
     """
     cicustom = vm.config.values.get("cicustom", "")
-    return {} if OLD_SNIPPET.fullmatch(cicustom) else property_string(cicustom)
+    return {} if OLD_SNIPPET.fullmatch(cicustom) else parse_property_string(cicustom)
 
 
-def check_own_file(pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user: str, keys: Collection[str]) -> None:
+def check_custom_cloud_init_file(
+    pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user: str, keys: Collection[str]
+) -> None:
     """Raise NodeFailed if the custom cloud-init file of this kind would make a new OS unusable.
 
     `keys` are this machine's login keys in base64, or empty if they are unknown. Reading the file needs root SSH
     access. Raises another HomelabError if it cannot be read.
     """
-    volume = own_files(vm)[kind]
+    volume = custom_cloud_init_files(vm)[kind]
     root = pve.root(vm.node)
     path = root.path_of(volume)
     try:
-        text = output(root, ["cat", path])
+        text = run_checked(root, ["cat", path])
     except Refused as error:
         if "No such file" not in error.why:
             raise
@@ -90,7 +92,7 @@ def check_own_file(pve: Proxmox, node: NodeConfig, vm: VmFacts, kind: str, user:
     if kind == "network" and address and address not in text:
         why = f"{volume} lacks the address {address} of {node.key('CLOUD_IP_CONFIG')}"
         raise _unusable_file_error(vm, kind, why, f"put it into {path}")
-    has_no_vendor_data = "vendor" not in own_files(vm)  # vendor data may supply what the user data lacks
+    has_no_vendor_data = "vendor" not in custom_cloud_init_files(vm)  # vendor data may supply what the user data lacks
     if kind == "user" and has_no_vendor_data and (missing := _missing_for_login(text, user, keys)):
         why = f"{volume} lacks {missing}, so that homelab could not log in"
         raise _unusable_file_error(vm, kind, why, f"add that to {path}")
@@ -120,7 +122,7 @@ def _missing_for_login(user_data: str, user: str, keys: Collection[str]) -> str:
 
 
 def _unusable_file_error(vm: VmFacts, kind: str, why: str, fix: str) -> NodeFailed:
-    others = ",".join(f"{name}={volume}" for name, volume in own_files(vm).items() if name != kind)
+    others = ",".join(f"{name}={volume}" for name, volume in custom_cloud_init_files(vm).items() if name != kind)
     removal_option = f"--cicustom {others}" if others else "--delete cicustom"
     return NodeFailed(
         f"{vm.node}: the VM has a cloud-init file of its own (cicustom)",

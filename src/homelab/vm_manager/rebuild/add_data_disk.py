@@ -8,18 +8,18 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.data_disk.migrate import Mover, check_folders, used_bytes
-from homelab.k3s_manager.preflight import check_data_folder
+from homelab.k3s_manager.data_disk.migrate import DataMigrator, check_directories, measure_used_bytes
+from homelab.k3s_manager.preflight import check_data_dir
 from homelab.model import GIB, NodePlan, Outcome, Status, StorageState, VmFacts
 from homelab.planning import data_disk
 from homelab.state import vm_notes
 from homelab.vm_manager import power
-from homelab.vm_manager.preflight.storage import check_space, is_thin, takes_disks
-from homelab.vm_manager.provision import note_new_disk
+from homelab.vm_manager.preflight.storage import accepts_vm_disks, check_space, is_thin
+from homelab.vm_manager.provision import record_disk_creation
 
-ROOM_TO_GROW = 1.3
+GROWTH_FACTOR = 1.3
 """The minimum size of the disk, as a multiple of the current data."""
-LEAST_FREE_BYTES = 2 * GIB
+MIN_FREE_BYTES = 2 * GIB
 """The extra free space required on a thin-provisioned storage."""
 
 
@@ -28,34 +28,34 @@ def move_to_data_disk(context: Context, k3s: K3sManager, node: NodePlan) -> Outc
 
     The VM keeps running, and k3s is stopped once, briefly. The VM is only restarted if the disk cannot be hot-plugged.
     """
-    size_bytes = size_of_data(k3s, node)
-    vm = with_data_disk(context, node, size_bytes)
-    if data_disk.drive_of(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
+    size_bytes = measure_data_bytes(k3s, node)
+    vm = ensure_data_disk(context, node, size_bytes)
+    if data_disk.find_data_drive(context.pve.vm_config(vm.node, vm.vmid, is_current=True)) is None:
         vm = _restart(context, k3s, node, vm)
     k3s.data_disks.mount_again(node.config, vm)  # it may have been restarted
     shell = k3s.data_disks.ensure_mounted(node.config, vm)
-    Mover(shell, node.facts.vm_title, context.clock, context.report.progress).move(size_bytes)
+    DataMigrator(shell, node.facts.vm_title, context.clock, context.report.progress).move(size_bytes)
     k3s.data_disks.mount_again(node.config, vm)
     what = f"{node.facts.vm_title} has its k3s data on a disk of its own"
     detail = "what was copied stays on the system disk, until the VM gets a new one"
     return Outcome(node.name, Status.CHANGED, what, detail)
 
 
-def size_of_data(k3s: K3sManager, node: NodePlan) -> int:
+def measure_data_bytes(k3s: K3sManager, node: NodePlan) -> int:
     """Return the size in bytes of a running VM's k3s data. Raise HomelabError if it is unknown or cannot be moved."""
     if k3s.servers.config.is_join_wanted:
-        check_data_folder(node.config.vm_name, k3s.servers.node(node.config.vm_name))
+        check_data_dir(node.config.vm_name, k3s.servers.node(node.config.vm_name))
     shell = k3s.data_disks.ensure_mounted(node.config, node.facts.found)
-    check_folders(shell, node.facts.vm_title)
-    return used_bytes(shell)
+    check_directories(shell, node.facts.vm_title)
+    return measure_used_bytes(shell)
 
 
-def check_room_with_new_system(context: Context, k3s: K3sManager, node: NodePlan) -> None:
+def check_space_for_rebuild(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     """Raise NodeFailed unless the storage has room for both the copy of the k3s data and a new OS disk."""
     vm = node.facts.found
     pve = context.pve
-    if data_disk.drive_of(vm.config) is None:  # otherwise an earlier run has started the copy
-        used_bytes = size_of_data(k3s, node)
+    if data_disk.find_data_drive(vm.config) is None:  # otherwise an earlier run has started the copy
+        used_bytes = measure_data_bytes(k3s, node)
         size_gib = _size_gib(node, used_bytes)
         storage = _require_storage(
             pve,
@@ -70,10 +70,10 @@ def check_room_with_new_system(context: Context, k3s: K3sManager, node: NodePlan
 
 
 def _size_gib(node: NodePlan, used_bytes: int) -> int:
-    return max(data_disk.shared(node.config.disk_bytes).data_gib, ceil(used_bytes * ROOM_TO_GROW / GIB))
+    return max(data_disk.split_disk_size(node.config.disk_bytes).data_gib, ceil(used_bytes * GROWTH_FACTOR / GIB))
 
 
-def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts:
+def ensure_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts:
     """Add a data disk if the VM has none, and return the updated VM.
 
     The notes first record that the disk is empty. Otherwise a later run would assume that k3s is already on it.
@@ -81,14 +81,14 @@ def with_data_disk(context: Context, node: NodePlan, used_bytes: int) -> VmFacts
     vm = node.facts.found
     pve = context.pve
     config = pve.vm_config(vm.node, vm.vmid)
-    if data_disk.drive_of(config) is None:
+    if data_disk.find_data_drive(config) is None:
         size_gib = _size_gib(node, used_bytes)
         name = context.config.request.data_storage or node.config.disk_storage
         storage = _require_storage(pve, node, name, size_gib, used_bytes, "name another with --storage").name
         config = vm_notes.save(pve, vm, vm_notes.read(config)._replace(data_disk=None, is_data_disk_new=True)).config
-        note_new_disk(pve, context.journal, vm.node, vm.vmid, storage)
-        slot = data_disk.free_slot(config)
-        config = pve.add_disk(vm.node, vm.vmid, slot, f"{storage}:{size_gib},{data_disk.options_in(config)}")
+        record_disk_creation(pve, context.journal, vm.node, vm.vmid, storage)
+        slot = data_disk.find_free_slot(config)
+        config = pve.add_disk(vm.node, vm.vmid, slot, f"{storage}:{size_gib},{data_disk.drive_options_for(config)}")
     return vm._replace(config=config)
 
 
@@ -109,7 +109,7 @@ def _require_storage(
 ) -> StorageState:
     """Return the named storage. Raise NodeFailed if it cannot hold the disk, with `alternative` as the cure."""
     listed = pve.storages(node.facts.found.node)
-    usable = {candidate.name: candidate for candidate in listed if takes_disks(candidate)}
+    usable = {candidate.name: candidate for candidate in listed if accepts_vm_disks(candidate)}
     storage = usable.get(name)
     others = ", ".join(sorted(usable.keys() - {name})) or "none"
     cure = f"{alternative}; others there: {others}"
@@ -118,7 +118,7 @@ def _require_storage(
         may_be_hidden = all(candidate.name != name for candidate in listed) and not pve.uses_ssh(node.facts.found.node)
         hidden = f", or the API token lacks Datastore.AllocateSpace on /storage/{name}" if may_be_hidden else ""
         raise NodeFailed(title, f"{name} takes no disks of VMs there{hidden}", cure)
-    initial_bytes = int(used_bytes * ROOM_TO_GROW) + LEAST_FREE_BYTES
+    initial_bytes = int(used_bytes * GROWTH_FACTOR) + MIN_FREE_BYTES
     needed_bytes = initial_bytes if is_thin(pve, node.facts.found.node, storage) else size_gib * GIB
     if storage.free_bytes < needed_bytes:
         why = f"{needed_bytes / GIB:.1f} GiB are needed on {name}, {storage.free_bytes / GIB:.1f} GiB are free"

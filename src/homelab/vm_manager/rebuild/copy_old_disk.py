@@ -12,25 +12,25 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import NodeFailed, Refused, TaskFailed
 from homelab.guest.fstab import SYSTEM_ID
-from homelab.guest.mounts import mounted_devices
+from homelab.guest.mounts import read_mounts
 from homelab.guest.paths import is_below
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.data_disk import old_disk
-from homelab.k3s_manager.data_disk.host_paths import lacking_room
-from homelab.k3s_manager.data_disk.migrate import Mover
+from homelab.k3s_manager.data_disk.host_paths import find_space_blockers
+from homelab.k3s_manager.data_disk.migrate import DataMigrator
 from homelab.model import NodePlan, Rebuild, VmFacts, VmRecord
 from homelab.planning import data_disk
 from homelab.state import vm_notes
-from homelab.vm_manager.rebuild.add_data_disk import with_data_disk
-from homelab.vm_manager.rebuild.host_paths import accept_loss, unmoved_folders
+from homelab.vm_manager.rebuild.add_data_disk import ensure_data_disk
+from homelab.vm_manager.rebuild.host_paths import accept_loss, pending_host_paths
 from homelab.vm_manager.rebuild.single_disk import check_unattended
 
-OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"
+OLD_DISK_OPTIONS = f"serial={old_disk.SERIAL},backup=0,replicate=0"
 UNPLUG_TRIES = 3
 """Proxmox fails if the guest holds on to the disk's controller for 15 s. The next attempt works without it."""
 
 
-def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
+def copy_k3s_data(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
     """Fill a data disk from the old OS disk, unless that is already done, and return the updated VM.
 
     The VM must be running its new OS. Raises HomelabError.
@@ -40,23 +40,27 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     progress = context.report.progress
     k3s.guests.forget(vm)
     shell = k3s.data_disks.mount_for_copy(node.config, vm)
-    if data_disk.drive_of(vm.config) and old_disk.is_copied(shell):
+    if data_disk.find_data_drive(vm.config) and old_disk.is_copied(shell):
         return vm._replace(config=pve.vm_config(vm.node, vm.vmid))
     progress(f"{node.name}: reading the k3s data of {node.facts.vm_title} from its old disk")
     host_paths = _pod_host_paths(k3s, vm)
     _attach(pve, vm, rebuild.volume)
     old_disk.mount(shell)
-    contents = old_disk.contents(shell, host_paths)
+    contents = old_disk.read_contents(shell, host_paths)
     check_unattended(context, node, contents.size_bytes)
-    vm = with_data_disk(context, node, contents.size_bytes)
+    vm = ensure_data_disk(context, node, contents.size_bytes)
     k3s.data_disks.mount_for_copy(node.config, vm)  # formats and mounts the new data disk
     old_disk.copy(
-        shell, Mover(shell, vm.title, context.clock, progress), contents, context.clock.now(), node.facts.past.image
+        shell,
+        DataMigrator(shell, vm.title, context.clock, progress),
+        contents,
+        context.clock.now(),
+        node.facts.past.image,
     )
     old_disk.unmount(shell)
     _detach(pve, vm, rebuild)
     vm = _record_data_disk_in_use(context, vm, contents)
-    old_disk.complete(shell)
+    old_disk.commit_copy(shell)
     if host_paths is None:
         copied = ", ".join((*contents.folders, *contents.host_paths))
         context.report.warn(
@@ -66,7 +70,7 @@ def copy_member(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebu
     return vm
 
 
-def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
+def copy_host_paths(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Rebuild) -> VmFacts:
     """Copy pod directories, /home and mounts from the old OS disk to an existing data disk. Return the updated VM.
 
     The VM must be running its new OS. If the copy fails, the rebuild continues with what the data disk has, unless pods
@@ -80,16 +84,16 @@ def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Reb
     context.report.progress(f"{node.name}: reading the old disk of {node.facts.vm_title}")
     host_paths = _pod_host_paths(k3s, vm)
     copied = None
-    required_paths: Sequence[str] = unmoved_folders(k3s, vm)
+    required_paths: Sequence[str] = pending_host_paths(k3s, vm)
     try:
         _attach(pve, vm, rebuild.volume)
         old_disk.mount(shell, SYSTEM_ID)
-        contents = old_disk.contents_beside_data_disk(shell, host_paths, vm_notes.read(vm.config).host_paths)
+        contents = old_disk.read_contents_outside_data_disk(shell, host_paths, vm_notes.read(vm.config).host_paths)
         required_paths = contents.host_paths
         check_unattended(context, node, contents.size_bytes)
-        if required_paths and (why := next(lacking_room(shell, contents.size_bytes), "")):
+        if required_paths and (why := next(find_space_blockers(shell, contents.size_bytes), "")):
             raise NodeFailed("they cannot move to its data disk", why, "make room there")
-        mover = Mover(shell, vm.title, context.clock, context.report.progress)
+        mover = DataMigrator(shell, vm.title, context.clock, context.report.progress)
         old_disk.copy(shell, mover, contents, context.clock.now(), node.facts.past.image)
         copied = contents
         k3s.risks.dismiss(vm, [path for path in host_paths or () if not is_below(path, contents.host_paths)])
@@ -98,31 +102,31 @@ def copy_folders(context: Context, k3s: K3sManager, node: NodePlan, rebuild: Reb
             accept_loss(context, node, required_paths, error)
         else:
             context.report.warn(f"{name}: its old disk is not read: {error}")
-    if old_disk.OLD in mounted_devices(shell):
+    if old_disk.OLD_ROOT in read_mounts(shell):
         old_disk.unmount(shell)
     if _old_disk_slots(pve, vm, rebuild):
         _detach(pve, vm, rebuild)
     if copied:
-        old_disk.complete(shell)
+        old_disk.commit_copy(shell)
     record = vm_notes.load(pve, vm)
     if copied:
         record = _with_contents(record, copied)
     if record.rebuild:
-        record = record._replace(rebuild=record.rebuild._replace(copies_folders=False))
+        record = record._replace(rebuild=record.rebuild._replace(copies_host_paths=False))
     return vm_notes.save(pve, vm, record)
 
 
 def _pod_host_paths(k3s: K3sManager, vm: VmFacts) -> tuple[str, ...] | None:
     """Return the directories that pods use in the VM, apart from k3s's own, or None if they are unknown."""
     cluster = k3s.observe()
-    are_paths_known = cluster.is_known and k3s.risks.of_new_system(vm, cluster).data is not None
-    return k3s.risks.folders_to_move(vm) if are_paths_known else None
+    are_paths_known = cluster.is_known and k3s.risks.assess_rebuild(vm, cluster).data is not None
+    return k3s.risks.host_paths_to_migrate(vm) if are_paths_known else None
 
 
 def _attach(pve: Proxmox, vm: VmFacts, volume: str) -> None:
     config = pve.vm_config(vm.node, vm.vmid)
     slot = [slot for slot in data_disk.SLOTS if slot not in config.values][1]  # the first is for the data disk
-    pve.add_disk(vm.node, vm.vmid, slot, f"{volume},{OPTIONS}")
+    pve.add_disk(vm.node, vm.vmid, slot, f"{volume},{OLD_DISK_OPTIONS}")
     if not pve.vm_config(vm.node, vm.vmid, is_current=True).volume(slot):
         cure = f"see why, on {vm.node}: qm config {vm.vmid}"
         raise NodeFailed("its old disk cannot be plugged in while it runs", "Proxmox waits for its next start", cure)
@@ -140,7 +144,7 @@ def _detach(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> None:
     raise NodeFailed("its old disk cannot be unplugged", why, "run again")
 
 
-def take_out(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> None:
+def detach_old_disk(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> None:
     """If the old disk is attached next to the new one, shut the VM down and detach it. Raises HomelabError."""
     if _old_disk_slots(pve, vm, rebuild):
         pve.shut_down_vm(vm.node, vm.vmid)
@@ -155,12 +159,12 @@ def _old_disk_slots(pve: Proxmox, vm: VmFacts, rebuild: Rebuild) -> list[str]:
     return sorted({drive.key for drive in drives if drive.volume == rebuild.volume and drive.key != rebuild.drive})
 
 
-def _record_data_disk_in_use(context: Context, vm: VmFacts, contents: old_disk.Contents) -> VmFacts:
+def _record_data_disk_in_use(context: Context, vm: VmFacts, contents: old_disk.OldDiskContents) -> VmFacts:
     """Record that the data disk is in use. This rules out a rollback, because the old OS has stale k3s data."""
-    record = data_disk.with_use_noted(vm_notes.load(context.pve, vm), context.clock.now())
+    record = data_disk.with_use_recorded(vm_notes.load(context.pve, vm), context.clock.now())
     return vm_notes.save(context.pve, vm, _with_contents(record, contents))
 
 
-def _with_contents(record: VmRecord, contents: old_disk.Contents) -> VmRecord:
+def _with_contents(record: VmRecord, contents: old_disk.OldDiskContents) -> VmRecord:
     rebuild = record.rebuild and record.rebuild._replace(host_key=" ".join(contents.host_key.split()[:2]))
     return record._replace(rebuild=rebuild, host_paths=record.host_paths.union(contents.host_paths))

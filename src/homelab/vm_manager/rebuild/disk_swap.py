@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, TakenBack
+from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, RolledBack
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
-    CLAIMED_S,
+    CLAIM_DURATION_S,
     TAG_UNFINISHED,
     Claim,
     DataMigration,
@@ -25,18 +25,18 @@ from homelab.model import (
     VmSpec,
 )
 from homelab.model.settings import GuestConfig
-from homelab.planning.data_disk import is_in_use, is_rebuild_mark_stale, with_use_noted
-from homelab.planning.vm_spec import settings_of_new_system
+from homelab.planning.data_disk import is_in_use, is_rebuild_mark_stale, with_use_recorded
+from homelab.planning.vm_spec import build_rebuild_settings
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.state.journal import note_taken_out, taken_out
+from homelab.state.journal import find_detached_disk, record_detached_disk
 from homelab.vm_manager import power
-from homelab.vm_manager.provision import note_new_disk, prepare_first_start
+from homelab.vm_manager.provision import prepare_first_start, record_disk_creation
 from homelab.vm_manager.rebuild import host_paths, user_data
-from homelab.vm_manager.rebuild.copy_old_disk import copy_folders, copy_member, take_out
+from homelab.vm_manager.rebuild.copy_old_disk import copy_host_paths, copy_k3s_data, detach_old_disk
 
-CHANGED = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
-ADDED = re.compile(r"agent|serial0|ide\d")
+CHANGEABLE_KEYS = re.compile(r"cores|memory|cpu|net\d+|ciuser|sshkeys|ciupgrade|nameserver|ipconfig0")
+ADDABLE_KEYS = re.compile(r"agent|serial0|ide\d")
 """The settings that a rebuild may change (CHANGED) or only add (ADDED). Other keys in the notes are ignored."""
 
 
@@ -59,7 +59,7 @@ class SystemDisk(NamedTuple):
     """The VM settings that are applied together with a new disk."""
 
 
-def new_system(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts) -> SystemDisk:
+def new_system_disk(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts) -> SystemDisk:
     """Describe a new disk made from the cloud image, with the VM size and network from `.env`."""
     imported = "" if image.needs_root else f",import-from={image.source}"
     return SystemDisk(
@@ -68,19 +68,19 @@ def new_system(spec: VmSpec, image: ImageOnNode, guest: GuestConfig, vm: VmFacts
         import_path=image.source if image.needs_root else None,
         image=image.known,
         size_bytes=spec.disk_bytes,
-        settings=settings_of_new_system(spec, guest, vm.config),
+        settings=build_rebuild_settings(spec, guest, vm.config),
     )
 
 
-def settle_restored(pve: Proxmox, vm: VmFacts) -> VmFacts:
+def clear_stale_rebuild(pve: Proxmox, vm: VmFacts) -> VmFacts:
     """Clear the rebuild markers of a VM restored from a mid-rebuild backup or snapshot. Return the updated VM."""
     if not is_rebuild_mark_stale(vm.config):
         return vm
     record = vm_notes.read(vm.config)
-    return vm_notes.save(pve, vm, record.set_back()._replace(tags=record.tags - {TAG_UNFINISHED}))
+    return vm_notes.save(pve, vm, record.roll_back()._replace(tags=record.tags - {TAG_UNFINISHED}))
 
 
-class Rebuilder:
+class DiskSwapper:
     """Swaps the OS disks of VMs. membership.py decides what happens to their k3s nodes in the meantime."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
@@ -94,7 +94,7 @@ class Rebuilder:
         """The nodes whose VM has been switched off for a rebuild."""
 
     @contextmanager
-    def taken_back_on_errors(self, vm: VmFacts, rebuild: Rebuild) -> Iterator[None]:
+    def roll_back_on_error(self, vm: VmFacts, rebuild: Rebuild) -> Iterator[None]:
         """Roll back on an error in the block and raise TakenBack, or raise HalfRebuilt if the next run must resume."""
         try:
             yield
@@ -105,7 +105,7 @@ class Rebuilder:
         except HomelabError as error:
             raise self._roll_back_after_failure(vm, rebuild, error) from error
 
-    def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str, *, copies_folders: bool) -> Rebuild:
+    def begin(self, node: NodePlan, disk: SystemDisk, boot_id: str, *, copies_host_paths: bool) -> Rebuild:
         """Record the VM's current state in its notes for a rollback, unless an earlier run did, and return it.
 
         The arguments are described on `Rebuild`.
@@ -113,17 +113,17 @@ class Rebuilder:
         vm = node.facts.found
         record = vm_notes.load(self._pve, vm)
         config = record.config
-        self._k3s.guests.keep_for_disk(config)
+        self._k3s.guests.store_key_for_disk(config)
         rebuild = record.rebuild or self._describe_rebuild(vm, config, disk, boot_id)._replace(
-            copies_data=node.facts.data_migration is DataMigration.FROM_OLD_DISK, copies_folders=copies_folders
+            copies_data=node.facts.data_migration is DataMigration.FROM_OLD_DISK, copies_host_paths=copies_host_paths
         )
         current_settings = {key: config.values.get(key) for key in disk.settings}
         rebuild = rebuild._replace(settings={**current_settings, **rebuild.settings})
         if rebuild.is_lost:  # a disk of the same name may get another key
             record = record._replace(noted_key=None, is_key_unseen=False)
         if is_in_use(config) and record.data_disk is None:  # recorded later, it would seem newer than this OS
-            record = with_use_noted(record, rebuild.at)
-        claim = Claim(self._journal.owner, self._journal.now + CLAIMED_S)
+            record = with_use_recorded(record, rebuild.at)
+        claim = Claim(self._journal.owner, self._journal.now + CLAIM_DURATION_S)
         tags = record.tags | {TAG_UNFINISHED}
         vm_notes.save(self._pve, vm, record._replace(replaced_at=rebuild.at, rebuild=rebuild, claim=claim, tags=tags))
         self.begun.add(node.name)
@@ -154,7 +154,7 @@ class Rebuilder:
         """Return whether the volume is missing from its storage, or False if that cannot be read."""
         return bool(self._pve.missing_disks(vm.node, vm.vmid, (volume,)))
 
-    def come_up(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
+    def boot_from_disk(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
         """Attach the disk, start the VM, wait for a login and provision a new OS. Return the VM. Safe to repeat."""
         host = node.facts.found.node
         vmid = node.facts.found.vmid
@@ -163,13 +163,13 @@ class Rebuilder:
             self._delete_rolled_back_disk(node.facts.found, rebuild)
             self._switch_off(node)
             self._progress(f"{node.name}: giving {node.facts.vm_title} another system disk")
-            note_new_disk(self._pve, self._journal, host, vmid, disk.disk.partition(":")[0])
+            record_disk_creation(self._pve, self._journal, host, vmid, disk.disk.partition(":")[0])
             drive_spec = f"{disk.disk}{_inherited_options(rebuild.disk)}"
-            self._pve.put_disk(
-                host, vmid, rebuild.drive, drive_spec, import_path=disk.import_path, is_old_lost=rebuild.is_lost
+            self._pve.replace_disk(
+                host, vmid, rebuild.drive, drive_spec, import_path=disk.import_path, is_old_disk_missing=rebuild.is_lost
             )
         self._detach_old_disk(node.facts.found, rebuild)
-        if self._pve.status_when_free(host, vmid).status != "running":
+        if self._pve.status_when_unlocked(host, vmid).status != "running":
             if disk.settings:
                 self._pve.set_vm(host, vmid, disk.settings)
             # Setting the password again would make cloud-init generate new host keys.
@@ -178,12 +178,12 @@ class Rebuilder:
             self._pve.start_vm(host, vmid, timeout_s=guest.start_timeout_s)
         vm = self._pve.vm(host, vmid)
         if rebuild.reads_old_disk:
-            copy = copy_member if rebuild.copies_data else copy_folders
+            copy = copy_k3s_data if rebuild.copies_data else copy_host_paths
             vm = copy(self._context, self._k3s, node._replace(facts=node.facts._replace(vm=vm)), rebuild)
         self._k3s.guests.forget(vm)
         self._k3s.data_disks.ensure_mounted(node.config, vm)
         if is_in_use(vm.config):
-            host_paths.check_mounts_of_pods(self._context, self._k3s, node, vm)
+            host_paths.check_pod_mounts(self._context, self._k3s, node, vm)
         self._k3s.provisioner.provision(node, vm)
         return vm
 
@@ -194,7 +194,7 @@ class Rebuilder:
     def _detach_old_disk(self, vm: VmFacts, rebuild: Rebuild) -> None:
         """Detach the old disk if an interrupted copy left it attached."""
         if rebuild.reads_old_disk:
-            take_out(self._pve, vm, rebuild)
+            detach_old_disk(self._pve, vm, rebuild)
 
     def _switch_off(self, node: NodePlan) -> None:
         """Shut the VM down cleanly, because the old OS may be needed again. A paused VM can only be stopped."""
@@ -216,17 +216,17 @@ class Rebuilder:
         try:
             has_new_disk = self.has_new_disk(vm, rebuild)
             # If the VM never started, the image may not be at fault: the host could be out of memory.
-            has_run = has_new_disk and self._pve.status_when_free(vm.node, vm.vmid).status == "running"
+            has_run = has_new_disk and self._pve.status_when_unlocked(vm.node, vm.vmid).status == "running"
             has_worked = has_run and rebuild.reads_old_disk and self._has_recorded_login(vm.node, vm.vmid)
-            self.set_back(vm, rebuild, is_image_bad=has_run and not has_worked)
+            self.roll_back(vm, rebuild, is_image_bad=has_run and not has_worked)
         except Interrupted:
             raise
         except HomelabError as error:
             why = f"{why}; and its {before} system disk cannot be put back now: {error}"
             return HalfRebuilt(f"{title} is half rebuilt", why, f"{failure.cure or error.cure}; then run again")
         if not has_new_disk:
-            return TakenBack(f"{title} is not replaced", str(failure), failure.cure)
-        return TakenBack(f"{title} has its {before} system back", why, failure.cure)
+            return RolledBack(f"{title} is not replaced", str(failure), failure.cure)
+        return RolledBack(f"{title} has its {before} system back", why, failure.cure)
 
     def has_new_disk(self, vm: VmFacts, rebuild: Rebuild) -> bool:
         """Return whether the VM's OS disk has been swapped since the rebuild started."""
@@ -242,9 +242,9 @@ class Rebuilder:
         if self.has_new_disk(vm, rebuild):
             title = f"{vm.title} is only half rebuilt"
             raise HalfRebuilt(title, str(reason), reason.cure or "run again") from reason
-        self.set_back(vm, rebuild)
+        self.roll_back(vm, rebuild)
 
-    def set_back(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool = False) -> None:
+    def roll_back(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool = False) -> None:
         """Restore the VM to its state before the rebuild, and try to start it if it was running. Safe to repeat.
 
         `is_image_bad` means that the new OS ran but was unusable. The image is then recorded as refused.
@@ -268,9 +268,9 @@ class Rebuilder:
             self._pve.stop_vm(host, vmid)
             self._k3s.guests.log_out(vm)
         if has_new_disk or is_swap_pending:
-            note_taken_out(self._journal, host, vmid, failed_volume if rebuild.is_new else "")
+            record_detached_disk(self._journal, host, vmid, failed_volume if rebuild.is_new else "")
             # Change only the disk in this request. Combined with other changes, it could be lost.
-            self._pve.put_disk(host, vmid, rebuild.drive, rebuild.disk)
+            self._pve.replace_disk(host, vmid, rebuild.drive, rebuild.disk)
         self._delete_rolled_back_disk(vm, rebuild)
         self._restore_settings(vm, rebuild, is_image_bad=is_image_bad)
         if rebuild.was_running:
@@ -279,15 +279,15 @@ class Rebuilder:
     def _restore_settings(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool) -> None:
         """Restore the settings that the rebuild changed, and clear the rebuild from the VM's notes and tags."""
         config = self._pve.vm_config(vm.node, vm.vmid)
-        previous = {key: text for key, text in rebuild.settings.items() if CHANGED.fullmatch(key)}
+        previous = {key: text for key, text in rebuild.settings.items() if CHANGEABLE_KEYS.fullmatch(key)}
         to_restore = {
             key: text for key, text in previous.items() if text is not None and config.values.get(key) != text
         }
-        record = vm_notes.read(config).set_back()._replace(tags=config.tags - {TAG_UNFINISHED})
+        record = vm_notes.read(config).roll_back()._replace(tags=config.tags - {TAG_UNFINISHED})
         if is_image_bad and rebuild.image:
             record = record._replace(refused_image=rebuild.image.sha256)
         previously_unset = [key for key, text in rebuild.settings.items() if text is None and key in config.values]
-        to_delete = [key for key in previously_unset if CHANGED.fullmatch(key) or ADDED.fullmatch(key)]
+        to_delete = [key for key in previously_unset if CHANGEABLE_KEYS.fullmatch(key) or ADDABLE_KEYS.fullmatch(key)]
         vm_notes.save(self._pve, vm, record, settings=to_restore, delete=to_delete)
 
     def _start_old_os(self, vm: VmFacts) -> None:
@@ -304,7 +304,7 @@ class Rebuilder:
 
         If that fails, it stays in the VM as an unused disk.
         """
-        volume = taken_out(self._journal, vm.node, vm.vmid, since=rebuild.at)
+        volume = find_detached_disk(self._journal, vm.node, vm.vmid, since=rebuild.at)
         config = self._pve.vm_config(vm.node, vm.vmid)
         unused = next((drive.key for drive in config.unused_drives if drive.volume == volume), "")
         if unused:

@@ -8,23 +8,23 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed
 from homelab.guest.paths import is_below
-from homelab.guest.qemu_agent import does_agent_answer
-from homelab.guest.user_data.restore import missing_mounts
+from homelab.guest.qemu_agent import is_agent_responding
+from homelab.guest.user_data.restore import find_missing_mounts
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.data_disk.host_paths import bring_to_data_disk
-from homelab.k3s_manager.data_disk.migrate import Mover
+from homelab.k3s_manager.data_disk.host_paths import move_to_data_disk
+from homelab.k3s_manager.data_disk.migrate import DataMigrator
 from homelab.model import (
     NodePlan,
     Outcome,
     Status,
     VmFacts,
 )
-from homelab.planning.data_disk import FOLDERS, is_in_use
-from homelab.planning.guards import consent_to_replace
+from homelab.planning.data_disk import MOUNTED_DIRS, is_in_use
+from homelab.planning.guards import allow_data_loss_command
 from homelab.state import vm_notes
 
 
-def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old_disk: bool) -> bool:
+def migrate_host_paths(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old_disk: bool) -> bool:
     """Have the old OS move pod directories to the data disk. Return whether the new OS must read the old disk.
 
     It must if the cluster cannot list the directories. It also must if the old OS is unresponsive and either has such
@@ -32,31 +32,31 @@ def hand_over(context: Context, k3s: K3sManager, plan: NodePlan, *, may_read_old
     """
     vm = plan.facts.found
     are_paths_unknown = k3s.last_facts.problem is not None
-    if not may_read_old_disk or (vm.is_running and is_answering(context, k3s, vm)):
+    if not may_read_old_disk or (vm.is_running and is_responsive(context, k3s, vm)):
         _move_host_paths(context, k3s, plan)
         return may_read_old_disk and are_paths_unknown
-    return are_paths_unknown or not vm_notes.read(vm.config).has_hourly_job or bool(unmoved_folders(k3s, vm))
+    return are_paths_unknown or not vm_notes.read(vm.config).has_hourly_job or bool(pending_host_paths(k3s, vm))
 
 
-def unmoved_folders(k3s: K3sManager, vm: VmFacts) -> list[str]:
+def pending_host_paths(k3s: K3sManager, vm: VmFacts) -> list[str]:
     """Return the pod directories that the cluster listed in this run and that may not be on the data disk."""
     moved = vm_notes.read(vm.config).host_paths
-    return [path for path in k3s.risks.folders_to_move(vm) if not is_below(path, moved)]
+    return [path for path in k3s.risks.host_paths_to_migrate(vm) if not is_below(path, moved)]
 
 
-def leave_folders(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
+def skip_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """Leave pod directories unmigrated for an undo to an OS that has its own files in them.
 
     Nothing is mounted over those files. The current disk is recorded as an only copy, and the user is warned.
     """
     vm = plan.facts.found
-    if (drive := vm.config.system_drive) and (pending := unmoved_folders(k3s, vm)):
-        note_only_copy(context.pve, vm, drive.volume)
+    if (drive := vm.config.system_drive) and (pending := pending_host_paths(k3s, vm)):
+        record_only_copy(context.pve, vm, drive.volume)
         context.report.warn(f"{vm.config.name}: pods get {', '.join(pending)} as the earlier system has it")
 
 
-def is_answering(context: Context, k3s: K3sManager, vm: VmFacts) -> bool:
-    return k3s.last_facts.has_ready(vm) or does_agent_answer(context.pve, vm)
+def is_responsive(context: Context, k3s: K3sManager, vm: VmFacts) -> bool:
+    return k3s.last_facts.has_ready(vm) or is_agent_responding(context.pve, vm)
 
 
 def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
@@ -66,7 +66,7 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """
     vm = plan.facts.found
     pve = context.pve
-    paths = k3s.risks.folders_to_move(vm)
+    paths = k3s.risks.host_paths_to_migrate(vm)
     recorded = vm_notes.read(vm.config).host_paths
     if not is_in_use(vm.config):  # without a data disk, the guards count them as lost
         return
@@ -74,8 +74,8 @@ def _move_host_paths(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
         return
     try:
         shell = k3s.data_disks.ensure_mounted(plan.config, vm)
-        mover = Mover(shell, vm.title, context.clock, context.report.progress)
-        moved = bring_to_data_disk(shell, mover, paths, sorted(recorded))
+        mover = DataMigrator(shell, vm.title, context.clock, context.report.progress)
+        moved = move_to_data_disk(shell, mover, paths, sorted(recorded))
         k3s.risks.dismiss(vm, moved.dismissed)
         record = vm_notes.load(pve, vm)
         # A path that is both noted and dismissed hid a mount of the user, and the login has removed it from fstab.
@@ -92,20 +92,20 @@ def accept_loss(context: Context, plan: NodePlan, folders: Sequence[str], error:
     why = f"pods have files in {', '.join(folders)}: {error}"
     name = plan.config.vm_name
     if not context.config.request.for_vm(plan.config.number).allow_data_loss:
-        consent = f"to accept the loss: {consent_to_replace(name)}"
+        consent = f"to accept the loss: {allow_data_loss_command(name)}"
         raise NodeFailed(plan.facts.vm_title, why, f"{error.cure or 'run again'}; or, {consent}") from error
     context.report.warn(f"{name} loses data, as allowed: {why}")
 
 
-def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
+def check_pod_mounts(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> None:
     """Raise NodeFailed if pods would start with empty directories on a new OS, unless data loss is allowed."""
     rebuild = vm_notes.read(vm.config).rebuild
     name = plan.config.vm_name
     if not (rebuild and rebuild.is_new) or context.config.request.for_vm(plan.config.number).allow_data_loss:
         return
     shell = k3s.data_disks.ensure_mounted(plan.config, vm)
-    if missing := missing_mounts(shell, (*FOLDERS, *k3s.risks.mounted_paths(vm))):
-        consent = consent_to_replace(name)
+    if missing := find_missing_mounts(shell, (*MOUNTED_DIRS, *k3s.risks.mounted_paths(vm))):
+        consent = allow_data_loss_command(name)
         raise NodeFailed(
             "pods would start without their files",
             "; ".join(f"{path} is not mounted: {why}" for path, why in missing.items()),
@@ -114,7 +114,7 @@ def check_mounts_of_pods(context: Context, k3s: K3sManager, plan: NodePlan, vm: 
         )
 
 
-def folders_left_behind(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
+def report_lost_host_paths(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
     """Report pod directories missing from the new OS because the only server was off and could not list them.
 
     If there are any, the old disk is recorded as holding the only copy.
@@ -122,17 +122,17 @@ def folders_left_behind(context: Context, k3s: K3sManager, plan: NodePlan, vm: V
     rebuild = vm_notes.read(vm.config).rebuild
     if not (plan.is_write and rebuild and rebuild.is_new) or rebuild.copies_data or rebuild.is_lost:
         return ()
-    k3s.risks.of_new_system(vm, k3s.observe())
-    pending = unmoved_folders(k3s, vm)
+    k3s.risks.assess_rebuild(vm, k3s.observe())
+    pending = pending_host_paths(k3s, vm)
     if not pending:
         return ()
-    note_only_copy(context.pve, vm, rebuild.volume)
+    record_only_copy(context.pve, vm, rebuild.volume)
     what = f"{vm.title} has left {', '.join(pending)} on {rebuild.volume}, unless that is a mount"
     cure = f"to read that in another VM, on {vm.node}: qm disk move {vm.vmid} unusedN --target-vmid OTHER"
     return (Outcome(plan.name, Status.SKIPPED, what, "k3s could not tell in time that pods use it", cure),)
 
 
-def note_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
+def record_only_copy(pve: Proxmox, vm: VmFacts, volume: str) -> None:
     """Record in the VM's notes that an old OS disk has files that the current one lacks."""
     record = vm_notes.load(pve, vm)
     others = record.only_copies & {old.volume for old in record.old_systems}

@@ -9,33 +9,33 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from homelab.clients.proxmox.vm_locks import has_backup
+from homelab.clients.proxmox.vm_locks import is_backup_running
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, or_none
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.risks import RiskAssessor
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.data_disk.mount import leave_k3s, start_k3s
-from homelab.k3s_manager.service.first_start import start_failure
-from homelab.k3s_manager.service.install import time_in
+from homelab.k3s_manager.data_disk.mount import reset_k3s, start_k3s
+from homelab.k3s_manager.service.first_start import detect_start_failure
+from homelab.k3s_manager.service.install import read_vm_time
 from homelab.model import DataMigration, NodePlan, Rebuild, VmFacts
 from homelab.planning.data_disk import is_in_use
-from homelab.planning.guards import consent_to_replace, must_leave_etcd_before_stop
+from homelab.planning.guards import allow_data_loss_command, must_leave_etcd_before_stop
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.state.reported import LOG
 from homelab.vm_manager.delete import check_unchanged
 from homelab.vm_manager.rebuild import host_paths
-from homelab.vm_manager.rebuild.disk_swap import HalfRebuilt, Rebuilder, SystemDisk
+from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, HalfRebuilt, SystemDisk
 
 
-class SystemChanges:
+class OsSwitcher:
     """Changes the OS of one VM at a time. The lock `turn` is held while a k3s node is down."""
 
-    def __init__(self, context: Context, k3s: K3sManager, rebuilder: Rebuilder) -> None:
+    def __init__(self, context: Context, k3s: K3sManager, swapper: DiskSwapper) -> None:
         self._context = context
         self._pve = context.pve
         self._k3s = k3s
-        self._rebuilder = rebuilder
+        self._swapper = swapper
         self.turn = threading.Lock()
 
     def change(self, node: NodePlan, disk: SystemDisk, check_guards: Callable[[], object]) -> VmFacts:
@@ -46,13 +46,13 @@ class SystemChanges:
         """
         vm = node.facts.found
         pending = node.facts.past.rebuild
-        runs_old_system = vm.is_running and (pending is None or not self._rebuilder.has_new_disk(vm, pending))
+        runs_old_system = vm.is_running and (pending is None or not self._swapper.has_new_disk(vm, pending))
 
         def check() -> None:
             if pending is None:
                 check_unchanged(self._pve, vm, "rebuilt")
                 check_guards()
-                if runs_old_system and has_backup(self._pve, vm.node, vm.vmid):
+                if runs_old_system and is_backup_running(self._pve, vm.node, vm.vmid):
                     cure = f"wait for it to end: pvesh get /nodes/{vm.node}/tasks --source active; then run again"
                     raise InUse(f"{vm.title} is not rebuilt", f"a backup has begun on {vm.node}", cure)
 
@@ -69,10 +69,10 @@ class SystemChanges:
             ) as needs_recheck:
                 if needs_recheck:
                     check()
-                copies_folders = pending is None and self._preserve_host_paths(node, disk)
+                copies_host_paths = pending is None and self._preserve_host_paths(node, disk)
                 boot_id = "" if keeps_identity else self._k3s.servers.boot_id(vm.config.uuid)
-                rebuild = self._rebuilder.begin(node, disk, boot_id, copies_folders=copies_folders)
-                with self._rebuilder.taken_back_on_errors(vm, rebuild):
+                rebuild = self._swapper.begin(node, disk, boot_id, copies_host_paths=copies_host_paths)
+                with self._swapper.roll_back_on_error(vm, rebuild):
                     proceed = self._boot_as_new_node if rebuild.boot_id else self._boot_as_same_node
                     return proceed(node, rebuild, disk)
 
@@ -85,7 +85,7 @@ class SystemChanges:
         pending = node.facts.past.rebuild
         if pending is None and is_new:
             reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
-            return reads_old_disk or StakesReader(self._context, self._k3s).stays_member(node.config, vm)
+            return reads_old_disk or RiskAssessor(self._context, self._k3s).stays_member(node.config, vm)
         if pending is None:
             return is_in_use(vm.config)
         return pending.copies_data or (is_in_use(vm.config) and not pending.boot_id)
@@ -93,13 +93,13 @@ class SystemChanges:
     def _preserve_host_paths(self, node: NodePlan, disk: SystemDisk) -> bool:
         """Migrate pod directories before the swap, and return whether the new OS must read the old disk."""
         if disk.disk in vm_notes.read(node.facts.found.config).only_copies:
-            host_paths.leave_folders(self._context, self._k3s, node)
+            host_paths.skip_host_paths(self._context, self._k3s, node)
             return False
         may_read = disk.is_new and node.facts.stakes is not None and node.facts.stakes.may_read_old_disk
-        return host_paths.hand_over(self._context, self._k3s, node, may_read_old_disk=may_read)
+        return host_paths.migrate_host_paths(self._context, self._k3s, node, may_read_old_disk=may_read)
 
     def _boot_as_same_node(self, node: NodePlan, rebuild: Rebuild, disk: SystemDisk) -> VmFacts:
-        vm = self._rebuilder.come_up(node, rebuild, disk)
+        vm = self._swapper.boot_from_disk(node, rebuild, disk)
         if is_in_use(vm.config):
             self._start_k3s(node, rebuild, vm)
         return vm
@@ -112,13 +112,13 @@ class SystemChanges:
         if not can_roll_back or self._context.config.request.for_vm(node.config.number).allow_data_loss:
             start_k3s(shell, vm.title)
             return
-        since = time_in(shell)
+        since = read_vm_time(shell)
         start_k3s(shell, vm.title)
         self._context.report.progress(f"{name}: checking that k3s starts on the new OS")
-        if log := start_failure(shell, vm.title, since, self._context.clock):
+        if log := detect_start_failure(shell, vm.title, since, self._context.clock):
             cure = (
                 "if k3s needs a package or a file that the new OS lacks, add it with CLOUD_PACKAGES or "
-                f"VM_SETUP_SCRIPT and run again; to keep the new OS anyway: {consent_to_replace(name)}"
+                f"VM_SETUP_SCRIPT and run again; to keep the new OS anyway: {allow_data_loss_command(name)}"
             )
             raise NodeFailed("k3s cannot start", f"it keeps exiting{LOG}{log}", cure)
 
@@ -133,13 +133,13 @@ class SystemChanges:
                 why = "with it down k3s would stop"
                 self._context.report.progress(f"{node.name}: taking the VM out of etcd while it runs: {why}")
                 k3s.changes.remove(name, vm.config.uuid, is_off=False)
-            updated_vm = self._rebuilder.come_up(node, rebuild, disk)
+            updated_vm = self._swapper.boot_from_disk(node, rebuild, disk)
             boot_id = k3s.servers.boot_id(vm.config.uuid)
             if boot_id == rebuild.boot_id:
                 may_have_left = True
                 k3s.changes.remove(name, vm.config.uuid)
             if boot_id in ("", rebuild.boot_id) and is_in_use(updated_vm.config):
-                leave_k3s(k3s.data_disks.ensure_mounted(node.config, updated_vm), node.facts.vm_title)
+                reset_k3s(k3s.data_disks.ensure_mounted(node.config, updated_vm), node.facts.vm_title)
             return updated_vm
         except (Interrupted, InUse, StillMember):
             raise
@@ -152,7 +152,7 @@ class SystemChanges:
 
     def _must_leave_first(self, vm: VmFacts, rebuild: Rebuild) -> bool:
         """Return whether the VM is one of two etcd voters and is still running its old OS."""
-        if not vm.is_running or self._rebuilder.has_new_disk(vm, rebuild):
+        if not vm.is_running or self._swapper.has_new_disk(vm, rebuild):
             return False
         cluster = self._k3s.observe()
         if cluster.problem:
@@ -160,7 +160,7 @@ class SystemChanges:
         return must_leave_etcd_before_stop(vm, cluster)
 
     def _has_left(self, vm: VmFacts, rebuild: Rebuild) -> bool:
-        has_new_disk = self._rebuilder.has_new_disk(vm, rebuild)
+        has_new_disk = self._swapper.has_new_disk(vm, rebuild)
         return has_new_disk and rebuild.boot_id != self._k3s.servers.boot_id(vm.config.uuid)
 
 

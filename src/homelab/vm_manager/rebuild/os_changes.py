@@ -6,25 +6,26 @@ from collections.abc import Iterator
 
 from homelab.clients.ssh.files import get_text
 from homelab.context import Context
-from homelab.context.lifecycle import cache_folder
+from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError, Interrupted, or_none
-from homelab.guest.apt import AGENT
+from homelab.guest.apt import AGENT_PACKAGE
 from homelab.guest.files.scan_os_disk import RESULT_FILE
 from homelab.guest.fstab import FSTAB
-from homelab.guest.packages import FOR_VOLUMES
+from homelab.guest.packages import STORAGE_PACKAGES
+from homelab.guest.paths import is_below
 from homelab.guest.qemu_agent import has_agent_enabled
 from homelab.guest.user_data import os_scan
-from homelab.guest.user_data.mounts import known_to_stay
+from homelab.guest.user_data.mounts import list_unpreserved_mounts
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, NodePlan, Outcome, Plan, Status, VmFacts
 from homelab.model.os_changes import Change, ChangeKind, OsScan
 from homelab.model.settings import NodeConfig
 from homelab.planning.data_disk import is_in_use
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.os_scans import CachedScan, ScanCache
-from homelab.state.vm_notes import stamp
-from homelab.vm_manager.rebuild.host_paths import is_answering
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.rebuild.host_paths import is_responsive
 
 CACHE_REFRESH_S = 25 * 60
 """A VM scans its disk every hour, and scheduled runs are half an hour apart."""
@@ -33,14 +34,14 @@ CACHE_REFRESH_S = 25 * 60
 def scan_now(k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan:
     """Scan the OS disk of a running VM without changing it. Raises HomelabError if the result is unknown."""
     shell = k3s.guests.connect(config, vm)
-    scan = os_scan.scan_running_os(shell, vm_notes.read(vm.config).image, k3s.risks.folders_to_move(vm))
-    mounts = (Change(ChangeKind.MOUNT, path) for path in known_to_stay(get_text(shell, FSTAB) or ""))
+    scan = os_scan.scan_running_os(shell, vm_notes.read(vm.config).image, k3s.risks.host_paths_to_migrate(vm))
+    mounts = (Change(ChangeKind.MOUNT, path) for path in list_unpreserved_mounts(get_text(shell, FSTAB) or ""))
     return without_reinstalled(scan._replace(changes=(*scan.changes, *mounts)), config, vm)
 
 
 def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFacts) -> OsScan | None:
     """Scan the disk if the VM answers, and otherwise return its last known scan. Return None if there is neither."""
-    if vm.is_running and is_answering(context, k3s, vm):
+    if vm.is_running and is_responsive(context, k3s, vm):
         try:
             return scan_now(k3s, config, vm)
         except Interrupted:
@@ -54,7 +55,9 @@ def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFac
 
 def without_reinstalled(scan: OsScan, config: NodeConfig, vm: VmFacts) -> OsScan:
     """Remove the packages and the account that homelab puts on every OS of this VM."""
-    packages = (package.partition("=")[0].partition(":")[0] for package in (*FOR_VOLUMES, AGENT, *config.packages))
+    packages = (
+        package.partition("=")[0].partition(":")[0] for package in (*STORAGE_PACKAGES, AGENT_PACKAGE, *config.packages)
+    )
     reinstalled = {Change(ChangeKind.PACKAGE, package) for package in packages}
     reinstalled.add(Change(ChangeKind.ACCOUNT, vm.config.values.get("ciuser", "")))
     return scan._replace(changes=tuple(change for change in scan.changes if change not in reinstalled))
@@ -78,7 +81,7 @@ def cache_scan(context: Context, vm: VmFacts, scan: OsScan | None) -> None:
 
 
 def _cache() -> ScanCache:
-    return ScanCache(cache_folder() / "os-scans")
+    return ScanCache(cache_root() / "os-scans")
 
 
 # --- messages ---------------------------------------------------------------------------------------------------------
@@ -90,7 +93,7 @@ def with_previews(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
     def with_preview(node: NodePlan) -> NodePlan:
         return node._replace(preview=tuple(preview(context, k3s, node)))
 
-    with Workers() as pool:
+    with ThreadPool() as pool:
         return plan._replace(nodes=tuple(pool.map(with_preview, plan.nodes)))
 
 
@@ -100,8 +103,10 @@ def preview(context: Context, k3s: K3sManager, node: NodePlan) -> Iterator[Outco
     if vm is None or node.action not in (Action.REPLACE, Action.UNDO) or node.facts.is_half_made:
         return
     scan = latest_scan(context, k3s, node.config, vm)
+    host_paths = sorted({*vm_notes.read(vm.config).host_paths, *k3s.risks.host_paths_to_migrate(vm)})
+    if scan:  # the hourly scan also lists the directories of pods, which this rebuild moves
+        scan = scan._replace(changes=tuple(change for change in scan.changes if not is_below(change.name, host_paths)))
     if is_in_use(vm.config) or node.facts.moves_data:
-        host_paths = sorted({*vm_notes.read(vm.config).host_paths, *k3s.risks.folders_to_move(vm)})
         kept = os_scan.join_names(["k3s and its volumes", *host_paths, "fstab entries", "/home"])
         yield Outcome(node.name, Status.OK, f"Kept: {kept}{_age_of_home_copy(node, scan)}")
     if scan is None:
@@ -115,7 +120,7 @@ def _age_of_home_copy(node: NodePlan, scan: OsScan | None) -> str:
     if scan and not scan.is_cached:
         return ""
     if vm_notes.read(node.facts.found.config).has_hourly_job:
-        return f" (as of {stamp(scan.scanned_at)} or later)" if scan else " (as of the VM's last hourly copy)"
+        return f" (as of {format_time(scan.scanned_at)} or later)" if scan else " (as of the VM's last hourly copy)"
     may_read_old_disk = node.facts.moves_data or (node.facts.stakes and node.facts.stakes.may_read_old_disk)
     return " (from the old disk)" if may_read_old_disk else " (if the VM has made a copy)"
 
@@ -133,4 +138,4 @@ def describe_local_files(context: Context, k3s: K3sManager, vm: VmFacts) -> str:
 
 
 def _as_of(scan: OsScan) -> str:
-    return f" (as of {stamp(scan.scanned_at)})" if scan.is_cached else ""
+    return f" (as of {format_time(scan.scanned_at)})" if scan.is_cached else ""

@@ -7,39 +7,39 @@ from contextlib import suppress
 
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, StillMember, TaskFailed, TimedOut
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.risks import RiskAssessor
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.membership.leave import check_quorum_meanwhile
-from homelab.model import GIB, DataMigration, Due, Guard, K3sFacts, NodePlan, VmFacts
+from homelab.k3s_manager.membership.leave import check_quorum_during_restart
+from homelab.model import GIB, DataMigration, Guard, K3sFacts, NodePlan, RebuildDue, VmFacts
 from homelab.model.settings import Operation
 from homelab.planning.data_disk import is_in_use
-from homelab.planning.guards import combined, respected_by_allow_data_loss
-from homelab.runtime.clock import Pace, Wait, wait_for
+from homelab.planning.guards import combine_guards, respected_by_allow_data_loss
+from homelab.runtime.clock import Backoff, Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.vm_manager import power
 from homelab.vm_manager.delete import check_unchanged, refuse_if_guarded
-from homelab.vm_manager.rebuild.add_data_disk import check_room_with_new_system, move_to_data_disk, size_of_data
+from homelab.vm_manager.rebuild.add_data_disk import check_space_for_rebuild, measure_data_bytes, move_to_data_disk
 
-PACE = Pace(first_s=2, longest_s=5)
-MOST_UNATTENDED_BYTES = 15 * GIB
+PACE = Backoff(first_s=2, longest_s=5)
+MAX_UNATTENDED_BYTES = 15 * GIB
 """What a single hard disk copies in 10 minutes, at 25 MiB per second."""
 
 
-class TooLong(NodeFailed):
+class CopyTooLong(NodeFailed):
     """The copy would take too long for a scheduled run, and is left to a manual one."""
 
 
-def note_due(context: Context, vm: VmFacts) -> None:
+def record_rebuild_due(context: Context, vm: VmFacts) -> None:
     """Record that a rebuild is due, so that a later run resumes it even if the VM looks healthy.
 
     Raises HomelabError.
     """
-    due = Due(context.journal.now, vm.config.generation)
+    due = RebuildDue(context.journal.now, vm.config.generation)
     vm_notes.save(context.pve, vm, vm_notes.read(vm.config)._replace(due=due))
 
 
-def no_longer_due(context: Context, vm: VmFacts) -> VmFacts:
+def clear_rebuild_due(context: Context, vm: VmFacts) -> VmFacts:
     """Clear the record that a rebuild is due, and return the updated VM. If this fails, the next run retries."""
     record = vm_notes.read(vm.config)
     if record.is_due(context.journal.now):
@@ -48,24 +48,24 @@ def no_longer_due(context: Context, vm: VmFacts) -> VmFacts:
     return vm
 
 
-def as_new_member(node: NodePlan) -> str:
+def new_node_cure(node: NodePlan) -> str:
     """Return the advice for rebuilding the VM as a new k3s node."""
     return f"make a new member, and leave that data on the old disk: {command('--force-replace', node.config.vm_name)}"
 
 
 def check_unattended(context: Context, node: NodePlan, size_bytes: int) -> None:
     """Raise TooLong if the data is more than a scheduled run may copy."""
-    if context.config.request.is_unattended and size_bytes > MOST_UNATTENDED_BYTES:
+    if context.config.request.is_unattended and size_bytes > MAX_UNATTENDED_BYTES:
         why = f"its {size_bytes / GIB:.0f} GiB of k3s data may take more than 10 minutes to copy"
-        raise TooLong(f"{node.facts.vm_title} is not replaced", why, command(f"--replace {node.config.vm_name}"))
+        raise CopyTooLong(f"{node.facts.vm_title} is not replaced", why, command(f"--replace {node.config.vm_name}"))
 
 
-def check_may_plug(vm: VmFacts) -> None:
+def check_hotplug(vm: VmFacts) -> None:
     """Raise NodeFailed if Proxmox would not allow attaching and detaching a disk while the VM runs."""
     if vm.config.is_protected:
         why = "its protection is on"
         setting = "--protection 0"
-    elif not vm.config.takes_disks_while_running:
+    elif not vm.config.can_hotplug_disks:
         why = "it takes no disks while it runs"
         setting = "--delete hotplug"
     else:
@@ -74,14 +74,14 @@ def check_may_plug(vm: VmFacts) -> None:
     raise NodeFailed("a new system cannot read its disk", why, cure)
 
 
-class Preparation:
+class SingleDiskMigrator:
     """Chooses how to preserve the data of a single-disk k3s node. The lock `turn` is held while its k3s is stopped."""
 
     def __init__(self, context: Context, k3s: K3sManager, turn: threading.Lock) -> None:
         self._context = context
         self._k3s = k3s
         self._turn = turn
-        self._assessor = StakesReader(context, k3s)
+        self._assessor = RiskAssessor(context, k3s)
         self._report = context.report
         self._request = context.config.request
 
@@ -94,7 +94,7 @@ class Preparation:
         vm = node.facts.found
         cluster = self._k3s.observe()
         check_unchanged(self._context.pve, vm, "rebuilt")
-        note_due(self._context, vm)
+        record_rebuild_due(self._context, vm)
         os_error = self._try_start(node)
         node = self._reread_vm(node)
         if os_error is None:
@@ -115,7 +115,7 @@ class Preparation:
         if request.operation is Operation.RENEW:  # the VM is healthy, and only has an older image
             raise _not_rebuilt_error(node, why, blocker.cure, guards) from blocker
         if self._may_join_anew(node) and not guards:
-            lost = ", ".join(self._k3s.risks.of_deleting(node.facts.found, latest).data or ())
+            lost = ", ".join(self._k3s.risks.assess_deletion(node.facts.found, latest).data or ())
             self._report.note(f"{vm.config.name} joins anew, since {why}{lost and f'; its old disk keeps {lost}'}")
             return node, cluster
         if os_error:
@@ -171,7 +171,7 @@ class Preparation:
 
     def _plan_copy_from_old_disk(self, node: NodePlan, reason: HomelabError) -> NodePlan:
         """Return a plan in which the new OS copies the k3s data from the old disk. Raise NodeFailed if it could not."""
-        check_may_plug(node.facts.found)
+        check_hotplug(node.facts.found)
         self._report.note(f"{node.config.vm_name}: its k3s data is read from its old disk, since {reason}")
         return node._replace(facts=node.facts._replace(data_migration=DataMigration.FROM_OLD_DISK))
 
@@ -186,7 +186,7 @@ class Preparation:
         try:
             with self._turn:
                 self._move(node)
-        except (Interrupted, InUse, StillMember, TooLong):
+        except (Interrupted, InUse, StillMember, CopyTooLong):
             raise
         except HomelabError as error:
             return error
@@ -197,10 +197,10 @@ class Preparation:
         context = self._context
         k3s = self._k3s
         if self._request.is_unattended:
-            check_unattended(context, node, size_of_data(k3s, node))
-        check_room_with_new_system(context, k3s, node)
+            check_unattended(context, node, measure_data_bytes(k3s, node))
+        check_space_for_rebuild(context, k3s, node)
         if member := k3s.servers.node_of(node.facts.found.config.uuid):
-            check_quorum_meanwhile(member, k3s.servers.nodes())
+            check_quorum_during_restart(member, k3s.servers.nodes())
         try:
             move_to_data_disk(context, k3s, node)
         except Interrupted:
@@ -223,8 +223,8 @@ class Preparation:
 def _not_rebuilt_error(node: NodePlan, why: str, cure: str, guards: tuple[Guard, ...]) -> NodeFailed:
     """Return the error for a VM whose data cannot be preserved. `guards` are the reasons against a new k3s node."""
     persistent = respected_by_allow_data_loss(guards)
-    cures = (cure, combined(persistent)[1] if persistent else as_new_member(node))
-    reasons = (why, combined(guards)[0])
+    cures = (cure, combine_guards(persistent)[1] if persistent else new_node_cure(node))
+    reasons = (why, combine_guards(guards)[0])
     return NodeFailed(
         f"{node.facts.vm_title} is not replaced",
         "; and ".join(filter(None, reasons)),

@@ -9,16 +9,16 @@ from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.guest.fstab import FSTAB
 from homelab.guest.user_data import os_scan, save
-from homelab.guest.user_data.restore import UNREADABLE, Restored, restored_in
+from homelab.guest.user_data.restore import UNREADABLE, RestoredUserData, read_restore_result
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
 from homelab.model.os_changes import ChangeKind
-from homelab.planning.data_disk import drive_of, is_in_use
+from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.state.vm_notes import stamp
+from homelab.state.vm_notes import format_time
 from homelab.vm_manager.rebuild import os_changes
-from homelab.vm_manager.rebuild.host_paths import is_answering
+from homelab.vm_manager.rebuild.host_paths import is_responsive
 
 JOB_NOT_INSTALLED = "no-hourly-job"
 """The journal's event for a VM in which the hourly job could not be installed."""
@@ -27,7 +27,7 @@ JOB_NOT_INSTALLED = "no-hourly-job"
 def save_before_shutdown(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     """Run the hourly job in an OS that is about to be replaced. If that fails, the result gives the age of the copy."""
     vm = plan.facts.found
-    if not is_in_use(vm.config) or not is_answering(context, k3s, vm):
+    if not is_in_use(vm.config) or not is_responsive(context, k3s, vm):
         return
     try:
         shell = k3s.guests.connect(plan.config, vm)
@@ -45,7 +45,7 @@ def ensure_hourly_job(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmF
     A failure is a warning, and is retried after a day.
     """
     is_new_os = TAG_UNFINISHED in vm.config.tags
-    if drive_of(vm.config) is None or vm.status.lock:
+    if find_data_drive(vm.config) is None or vm.status.lock:
         return ()
     if vm_notes.read(vm.config).has_hourly_job and not is_new_os:
         os_changes.refresh_cache(context, vm)
@@ -86,7 +86,7 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
     rebuild = vm_notes.read(vm.config).rebuild
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
-    restored = restored_in(k3s.data_disks.ensure_mounted(plan.config, vm))
+    restored = read_restore_result(k3s.data_disks.ensure_mounted(plan.config, vm))
     if restored.scan:
         restored = restored._replace(scan=os_changes.without_reinstalled(restored.scan, plan.config, vm))
     outcomes = [*_preserved(plan, restored)]
@@ -97,10 +97,10 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
     return (*outcomes, *_not_preserved(plan, vm, rebuild, restored), *_archive_hint(plan, restored))
 
 
-def _preserved(plan: NodePlan, restored: Restored) -> Iterator[Outcome]:
+def _preserved(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
     title = plan.facts.vm_title
     if restored.came or restored.beside:
-        as_of = "" if restored.is_final or restored.saved_at is None else f" as of {stamp(restored.saved_at)}"
+        as_of = "" if restored.is_final or restored.saved_at is None else f" as of {format_time(restored.saved_at)}"
         what = f"{title} kept {os_scan.join_names(restored.came) or '/home'}{as_of}"
         beside = f"settings that differ from the present ones are in {os_scan.join_names(restored.beside)}"
         yield Outcome(plan.name, Status.OK, what, beside if restored.beside else "")
@@ -110,7 +110,7 @@ def _preserved(plan: NodePlan, restored: Restored) -> Iterator[Outcome]:
         yield Outcome(plan.name, Status.SKIPPED, f"{title} does not mount {path}", why, cure)
 
 
-def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: Restored) -> Iterator[Outcome]:
+def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: RestoredUserData) -> Iterator[Outcome]:
     """Yield one line with all that is, or may be, only on the old disk, and the command that fetches it."""
     scan = restored.scan
     listed = [os_scan.describe(scan._replace(too_large=()))] if scan and scan.changes else []
@@ -125,12 +125,12 @@ def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: Rest
         listed.append(f"{FSTAB} and /home, of which the old OS had made no copy")
         paths += [FSTAB, "/home"]
     elif not restored.is_final:
-        listed.append(f"any change to {FSTAB} and /home after {stamp(restored.saved_at)}")
+        listed.append(f"any change to {FSTAB} and /home after {format_time(restored.saved_at)}")
         paths += [FSTAB, "/home"]
     if scan is None:
         listed.append("any other change, since the OS disk could not be scanned")
     elif not restored.is_scan_final:
-        listed.append(f"any other change after {stamp(scan.scanned_at)}")
+        listed.append(f"any other change after {format_time(scan.scanned_at)}")
     if listed:
         what = f"{vm.title} did not keep what is only on its old OS disk {rebuild.volume}"
         yield Outcome(plan.name, Status.SKIPPED, what, "; ".join(listed), _recovery_hint(plan, vm, rebuild, paths))
@@ -146,7 +146,7 @@ def _recovery_hint(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, paths: Sequenc
     return f"to fetch the files, with two restarts: {undo} && {fetch_command(name, paths)} && {undo}"
 
 
-def _archive_hint(plan: NodePlan, restored: Restored) -> Iterator[Outcome]:
+def _archive_hint(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
     if restored.scan and restored.archive:
         name = plan.config.vm_name
         what = f"{plan.facts.vm_title}: the small files among these changes are also in {restored.archive}"

@@ -13,12 +13,12 @@ from homelab.errors import (
     InUse,
     NodeFailed,
     Problem,
+    RolledBack,
     StillMember,
-    TakenBack,
 )
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.risks import RiskAssessor
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.preflight import check_replaceable, check_same_member
+from homelab.k3s_manager.preflight import check_can_rejoin, check_replaceable
 from homelab.model import (
     Action,
     DataMigration,
@@ -34,21 +34,21 @@ from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import respected_by_allow_data_loss
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.state.vm_notes import stamp
-from homelab.vm_manager.create import Maker
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.create import VmCreator
 from homelab.vm_manager.delete import refuse_if_guarded
 from homelab.vm_manager.rebuild import single_disk
-from homelab.vm_manager.rebuild.disk_swap import HalfRebuilt, Rebuilder, SystemDisk, new_system
-from homelab.vm_manager.rebuild.membership import SystemChanges
-from homelab.vm_manager.result import Result, report_started
-from homelab.vm_manager.start import Starter
+from homelab.vm_manager.rebuild.disk_swap import DiskSwapper, HalfRebuilt, SystemDisk, new_system_disk
+from homelab.vm_manager.rebuild.membership import OsSwitcher
+from homelab.vm_manager.result import NodeResult, report_started
+from homelab.vm_manager.start import VmStarter
 from homelab.vm_manager.start_probe import require_start
 
 
-class Replacer:
+class RebuildWorkflow:
     """Runs rebuilds and undos. The VM creator supplies the image and the specification."""
 
-    def __init__(self, context: Context, k3s: K3sManager, creator: Maker, starter: Starter) -> None:
+    def __init__(self, context: Context, k3s: K3sManager, creator: VmCreator, starter: VmStarter) -> None:
         self.context = context
         self.pve = context.pve
         self.config = context.config
@@ -57,53 +57,53 @@ class Replacer:
         self.creator = creator
         self.starter = starter
         self.say = context.report.progress
-        self.stakes = StakesReader(context, k3s)
-        self.rebuilder = Rebuilder(context, k3s)
-        self.changes = SystemChanges(context, k3s, self.rebuilder)
+        self.stakes = RiskAssessor(context, k3s)
+        self.swapper = DiskSwapper(context, k3s)
+        self.changes = OsSwitcher(context, k3s, self.swapper)
 
-    def replace(self, node: NodePlan) -> Result:
+    def replace(self, node: NodePlan) -> NodeResult:
         """Rebuild the VM, or resume a rebuild that an earlier run started."""
         if node.facts.moves_data:
             return self._rebuild_single_disk_vm(node)
         return self._switch_os(node, self._prepare_new_disk)
 
-    def _rebuild_single_disk_vm(self, node: NodePlan) -> Result:
+    def _rebuild_single_disk_vm(self, node: NodePlan) -> NodeResult:
         """Give a single-disk k3s node a data disk, and then rebuild it."""
         try:
             self.creator.images.ensure(node.config)
-            node, cluster = single_disk.Preparation(self.context, self.k3s, self.changes.turn).prepare(node)
+            node, cluster = single_disk.SingleDiskMigrator(self.context, self.k3s, self.changes.turn).prepare(node)
         except Interrupted:
             raise
         except HomelabError as error:
             return self._keep_old_os(node, error)
         result = self._switch_os(node, self._prepare_new_disk)
-        return result._replace(cluster=cluster) if node.name in self.rebuilder.begun else result
+        return result._replace(cluster=cluster) if node.name in self.swapper.begun else result
 
-    def undo(self, node: NodePlan) -> Result:
+    def undo(self, node: NodePlan) -> NodeResult:
         """Boot the VM from its previous OS disk."""
         if pending_rebuild := node.facts.past.rebuild:
             is_identity_kept = (
                 pending_rebuild.is_new and not pending_rebuild.boot_id
             )  # same k3s node, so nothing has left the cluster
-            if is_identity_kept or not self.rebuilder.has_new_disk(node.facts.found, pending_rebuild):
+            if is_identity_kept or not self.swapper.has_new_disk(node.facts.found, pending_rebuild):
                 return self._abandon(node, pending_rebuild)
-            vm = self.rebuilder.accept(node.facts.found)
+            vm = self.swapper.accept(node.facts.found)
             node = node._replace(facts=node.facts._replace(vm=vm, past=replace(node.facts.past, rebuild=None)))
         old = vm_notes.read(node.facts.found.config).previous_system
         if old is None:
             cure = f"{command('status')} lists those that are left"
             raise NodeFailed(f"{node.facts.vm_title} has no earlier system", "its disk is gone", cure)
-        what = f"has the system back that it had until {stamp(old.replaced_at)}"
+        what = f"has the system back that it had until {format_time(old.replaced_at)}"
         return self._switch_os(node, partial(self._find_old_disk, old.volume), what)
 
-    def finish(self, node: NodePlan, begun: Rebuild) -> Result:
+    def finish(self, node: NodePlan, begun: Rebuild) -> NodeResult:
         """Resume a rebuild or undo that an earlier run started.
 
         A VM that is running on its original disk is left alone, because either nothing has happened yet or someone has
         started it.
         """
         vm = node.facts.found
-        has_new_disk = self.rebuilder.has_new_disk(node.facts.found, begun)
+        has_new_disk = self.swapper.has_new_disk(node.facts.found, begun)
         if begun.is_new and (has_new_disk or not vm.is_running):
             result = self.replace(node)
             if vm.is_running:
@@ -120,15 +120,15 @@ class Replacer:
             return self._report_rebuilt(node, updated_vm, f"has its earlier system back ({node.reason})")
         return self._abandon(node, begun)
 
-    def _abandon(self, node: NodePlan, pending_rebuild: Rebuild) -> Result:
+    def _abandon(self, node: NodePlan, pending_rebuild: Rebuild) -> NodeResult:
         """Abandon a rebuild that has changed nothing yet, or only the OS disk."""
         vm = node.facts.found
-        self.rebuilder.set_back(vm, pending_rebuild)
+        self.swapper.roll_back(vm, pending_rebuild)
         updated_vm = self.pve.vm(vm.node, vm.vmid)
         what = f"{node.facts.vm_title} keeps the system that it had: {node.reason}, which is given up now"
-        return Result((Outcome(node.name, Status.OK, what),), updated_vm if updated_vm.is_running else None)
+        return NodeResult((Outcome(node.name, Status.OK, what),), updated_vm if updated_vm.is_running else None)
 
-    def _switch_os(self, node: NodePlan, find_disk: Callable[[NodePlan], SystemDisk], what: str = "") -> Result:
+    def _switch_os(self, node: NodePlan, find_disk: Callable[[NodePlan], SystemDisk], what: str = "") -> NodeResult:
         """Boot the VM from another disk. If a precondition fails, keep the VM and start it if it is down."""
         pending_rebuild = node.facts.past.rebuild
         try:
@@ -138,8 +138,8 @@ class Replacer:
         except (Interrupted, HalfRebuilt):
             raise
         except HomelabError as error:
-            if pending_rebuild and not isinstance(error, TakenBack):
-                self.rebuilder.give_up(node.facts.found, pending_rebuild, error)
+            if pending_rebuild and not isinstance(error, RolledBack):
+                self.swapper.give_up(node.facts.found, pending_rebuild, error)
             return self._keep_old_os(node, error)
 
     def _prepare_new_disk(self, node: NodePlan) -> SystemDisk:
@@ -147,21 +147,21 @@ class Replacer:
         vm = node.facts.found
         pending_rebuild = node.facts.past.rebuild
         self.journal.interruption.check()
-        check = check_same_member if self.changes.stays_member(node) else check_replaceable
+        check = check_can_rejoin if self.changes.stays_member(node) else check_replaceable
         check(self.context, self.k3s, node.config.vm_name)
-        has_disk = pending_rebuild is not None and self.rebuilder.has_new_disk(vm, pending_rebuild)
+        has_disk = pending_rebuild is not None and self.swapper.has_new_disk(vm, pending_rebuild)
         image = ImageOnNode("", needs_root=False) if has_disk else self.creator.images.ensure(node.config)
         spec = self.creator.spec(node, image)
         if vm.status.status == "running" and pending_rebuild is None and node.facts.verdict is not Verdict.STOPPED:
             self.say(f"{node.name}: testing whether the host can start VMs")
             require_start(self.pve, self.journal, spec, self.creator.vmids.next_free(node.name))
-        return new_system(spec, image, self.config.guest, vm)
+        return new_system_disk(spec, image, self.config.guest, vm)
 
     def _find_old_disk(self, volume: str, node: NodePlan) -> SystemDisk:
         """Return the previous OS disk. Raise NodeFailed if its volume is gone, before the VM is shut down."""
         vm = node.facts.found
         storage = volume.partition(":")[0]
-        existing = self.pve.disks_of_vm(vm.node, storage, vm.vmid)
+        existing = self.pve.list_vm_disks(vm.node, storage, vm.vmid)
         if existing is not None and volume not in {row.volume for row in existing}:
             raise NodeFailed(
                 f"{node.facts.vm_title} cannot go back",
@@ -180,7 +180,7 @@ class Replacer:
             guards = respected_by_allow_data_loss(guards)
         refuse_if_guarded(vm, guards, "rebuilt")
 
-    def _report_rebuilt(self, node: NodePlan, vm: VmFacts, what: str = "") -> Result:
+    def _report_rebuilt(self, node: NodePlan, vm: VmFacts, what: str = "") -> NodeResult:
         """Report the change of OS, with the command to undo it if the old disk is still usable."""
         what = what or f"recreated ({node.reason})"
         text = f"{node.facts.vm_title} {what}"
@@ -190,7 +190,7 @@ class Replacer:
             text += f"; to take that back: {command(f'undo {node.config.vm_name}')}"
         remarks = []
         # A data disk preserves the host keys.
-        forget_command = "" if is_in_use(vm.config) else self.k3s.guests.forgetting_key(vm)
+        forget_command = "" if is_in_use(vm.config) else self.k3s.guests.forget_key_command(vm)
         if forget_command:
             remarks.append(f"has another SSH host key now; if your ssh refuses it: {forget_command}")
         if rebuild and rebuild.is_new and not rebuild.is_lost and (node.facts.moves_data or not is_in_use(vm.config)):
@@ -200,24 +200,24 @@ class Replacer:
                 f"keeps its old disk ({old.volume}, {old.size}), which may hold the only copy of something; {hint}"
             )
         remark_outcomes = (Outcome(node.name, Status.OK, f"{node.facts.vm_title} {remark}") for remark in remarks)
-        return Result((Outcome(node.name, Status.CHANGED, text), *remark_outcomes), vm)
+        return NodeResult((Outcome(node.name, Status.CHANGED, text), *remark_outcomes), vm)
 
-    def _keep_old_os(self, node: NodePlan, error: HomelabError) -> Result:
+    def _keep_old_os(self, node: NodePlan, error: HomelabError) -> NodeResult:
         """Report that the VM kept its OS. If it is down, start it instead, unless it is kept off or in use."""
         title = node.facts.vm_title
         vm = node.facts.found
-        current = single_disk.no_longer_due(self.context, self.pve.vm(vm.node, vm.vmid))
+        current = single_disk.clear_rebuild_due(self.context, self.pve.vm(vm.node, vm.vmid))
         why = error.why if error.what.startswith(title) else str(error)
         if node.action is Action.FINISH:  # the earlier rebuild is over, so treat the VM like any that is down
             node = node._replace(action=Action.REPLACE, facts=node.facts._replace(verdict=Verdict.STOPPED))
-        has_own_message = isinstance(error, TakenBack | StillMember)
+        has_own_message = isinstance(error, RolledBack | StillMember)
         result = "cannot go back" if node.action is Action.UNDO else "is not replaced"
         problem = error.problem if has_own_message else Problem(f"{title} {result}", why, error.cure)
         reads_old_disk = node.facts.data_migration is DataMigration.FROM_OLD_DISK
-        if reads_old_disk and not isinstance(error.__cause__, single_disk.TooLong):
+        if reads_old_disk and not isinstance(error.__cause__, single_disk.CopyTooLong):
             guards = self.stakes.reasons_against_rebuilding(current, node.config, self.k3s.observe())
             if not respected_by_allow_data_loss(guards):  # otherwise etcd may need this server
-                problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {single_disk.as_new_member(node)}")
+                problem = problem._replace(cure=f"{problem.cure or 'run again'}; or {single_disk.new_node_cure(node)}")
         fallback = node._replace(facts=node.facts._replace(vm=current)).dropped(problem)
         is_free = not (isinstance(error, InUse) or current.status.lock or current.status.is_ha_managed)
         may_start = fallback.action is Action.START and is_free
@@ -226,5 +226,5 @@ class Replacer:
         if is_started and vm.config.uuid not in self.k3s.guests.hanging:
             return report_started(fallback, current, f"started ({fallback.reason})")
         if current.is_running or not may_start:
-            return Result((Outcome.failed(node.name, problem),), current if current.is_running else None)
+            return NodeResult((Outcome.failed(node.name, problem),), current if current.is_running else None)
         return self.starter.start_instead(fallback, error)

@@ -8,9 +8,9 @@ from pathlib import Path
 import asyncssh
 import pytest
 
-from homelab.clients.proxmox.ssh_transport import Ssh, output
+from homelab.clients.proxmox.ssh_transport import SshTransport, run_checked
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import IN_ENGLISH, Shells
+from homelab.clients.ssh.shell import ENGLISH_LOCALE, SshPool
 from homelab.errors import HomelabError, Refused, Undecided
 from support.names import without_name_server
 from support.ssh_server import ssh_server
@@ -20,7 +20,7 @@ CREATION = ("POST", "/nodes/pve1/qemu", {"vmid": 100})
 
 async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
     """A node on which `qm` ends as the last word says: `signal-KILL`, `cut`, or `CODE-WORDS`."""
-    words = (process.command or "").removeprefix(IN_ENGLISH).split()
+    words = (process.command or "").removeprefix(ENGLISH_LOCALE).split()
     if words[0] != "qm":
         process.stdout.write(b"pve1\n")
         process.exit(0)
@@ -36,13 +36,13 @@ async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
 
 
 @pytest.fixture
-def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ssh]:
+def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshTransport]:
     without_name_server(monkeypatch)
     key, known_hosts = tmp_path / "key", tmp_path / "known_hosts"
     with ssh_server(key, answer) as server:
         known_hosts.write_text(server.known_hosts_line)
-        with Shells(SshSettings("root", key, known_hosts, tmp_path)) as shells:
-            yield Ssh("pve1", shells.node("127.0.0.1", server.port), "root")
+        with SshPool(SshSettings("root", key, known_hosts, tmp_path)) as shells:
+            yield SshTransport("pve1", shells.node("127.0.0.1", server.port), "root")
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,9 @@ def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ssh]:
         ("2-refused", Refused),
     ],
 )
-def test_write_that_did_not_come_to_its_own_end_is_undecided(ssh: Ssh, ending: str, error: type[HomelabError]) -> None:
+def test_write_that_did_not_come_to_its_own_end_is_undecided(
+    ssh: SshTransport, ending: str, error: type[HomelabError]
+) -> None:
     method, path, params = CREATION
 
     with pytest.raises(error) as raised:
@@ -71,13 +73,13 @@ def test_write_that_did_not_come_to_its_own_end_is_undecided(ssh: Ssh, ending: s
     assert raised.value.cure
 
 
-def test_command_of_ours_that_was_killed_is_undecided_too(ssh: Ssh) -> None:
+def test_command_of_ours_that_was_killed_is_undecided_too(ssh: SshTransport) -> None:
     with pytest.raises(Undecided, match="exit code 137: no message"):
-        output(ssh, ["qm", "unlock", "137-"])
+        run_checked(ssh, ["qm", "unlock", "137-"])
     with pytest.raises(Refused, match="refused"):
-        output(ssh, ["qm", "unlock", "255-refused"])
+        run_checked(ssh, ["qm", "unlock", "255-refused"])
 
 
-def test_write_that_succeeds_is_no_error(ssh: Ssh) -> None:
+def test_write_that_succeeds_is_no_error(ssh: SshTransport) -> None:
     method, path, params = CREATION
     assert ssh.call(method, path, {**params, "name": "0-"}) is None

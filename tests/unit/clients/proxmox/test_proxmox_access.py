@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.queries import CACHE_S
 from homelab.errors import Misunderstood, Refused
 from homelab.model import TagRules
@@ -18,7 +18,7 @@ from support.fake_transport import FakeTransport, Turns
 
 def read(path: str, answer: Any) -> Proxmox:
     transport = FakeTransport({f"GET {path}": answer})
-    return Proxmox({"pve1": Link("pve1", transport, transport, Via.AUTO, lambda *_: None)}, SteppingClock())
+    return Proxmox({"pve1": NodeConnection("pve1", transport, transport, Via.AUTO, lambda *_: None)}, SteppingClock())
 
 
 def test_every_vm_is_seen_with_what_holds_for_all_of_them() -> None:
@@ -31,7 +31,7 @@ def test_every_vm_is_seen_with_what_holds_for_all_of_them() -> None:
 
 def test_root_sees_all_of_them_and_is_not_asked() -> None:
     transport = FakeTransport({})
-    by_ssh = Proxmox({"pve1": Link("pve1", None, transport, Via.SSH, lambda *_: None)}, SteppingClock())
+    by_ssh = Proxmox({"pve1": NodeConnection("pve1", None, transport, Via.SSH, lambda *_: None)}, SteppingClock())
     assert by_ssh.sees_all_vms()
     assert transport.calls == []
 
@@ -39,8 +39,8 @@ def test_root_sees_all_of_them_and_is_not_asked() -> None:
 def test_root_on_one_node_does_not_hide_that_the_token_sees_too_little_by_another() -> None:
     by_ssh, by_api = FakeTransport({}), FakeTransport({"GET /access/permissions": {"/vms": {}}})
     links = {
-        "pve1": Link("pve1", None, by_ssh, Via.AUTO, lambda *_: None),
-        "pve2": Link("pve2", by_api, by_api, Via.AUTO, lambda *_: None),
+        "pve1": NodeConnection("pve1", None, by_ssh, Via.AUTO, lambda *_: None),
+        "pve2": NodeConnection("pve2", by_api, by_api, Via.AUTO, lambda *_: None),
     }
     pve = Proxmox(links, SteppingClock())
     assert not pve.sees_all_vms()
@@ -51,7 +51,9 @@ def test_root_on_one_node_does_not_hide_that_the_token_sees_too_little_by_anothe
 
 def test_many_questions_about_a_node_are_its_own_and_another_one_answers_for_it() -> None:
     transports = {name: FakeTransport({"GET /access/permissions": {"/vms": {name: 1}}}) for name in ("pve1", "pve2")}
-    links = {name: Link(name, transport, None, Via.API, lambda *_: None) for name, transport in transports.items()}
+    links = {
+        name: NodeConnection(name, transport, None, Via.API, lambda *_: None) for name, transport in transports.items()
+    }
 
     told = [Proxmox(links, SteppingClock()).granted("/vms", node=node) for node in ("pve2", "pve1", "pve3", "")]
 
@@ -60,7 +62,7 @@ def test_many_questions_about_a_node_are_its_own_and_another_one_answers_for_it(
 
 def test_what_was_granted_is_asked_again_after_a_second_and_whether_all_vms_are_seen_each_time() -> None:
     transport, clock = FakeTransport({"GET /access/permissions": {"/vms": {"VM.Audit": 1}}}), SteppingClock()
-    pve = Proxmox({"pve1": Link("pve1", transport, None, Via.API, lambda *_: None)}, clock)
+    pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, clock)
 
     assert [pve.granted("/vms", node=node) for node in ("pve1", "pve2", "")] == [{"VM.Audit": 1}] * 3
     assert len(transport.calls) == 1
@@ -75,7 +77,7 @@ def test_what_was_granted_is_asked_again_after_a_second_and_whether_all_vms_are_
 def test_what_could_not_be_read_is_asked_again() -> None:
     refused = Refused("GET /cluster/options", "permission check failed", "", status=403)
     transport = FakeTransport({"GET /cluster/options": Turns(refused, {"registered-tags": ["homelab"]})})
-    pve = Proxmox({"pve1": Link("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock())
+    pve = Proxmox({"pve1": NodeConnection("pve1", transport, None, Via.API, lambda *_: None)}, SteppingClock())
 
     with pytest.raises(Refused):
         pve.tag_rules()

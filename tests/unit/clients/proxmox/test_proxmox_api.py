@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from homelab.clients.proxmox.api_transport import Api, ApiAddress, NotPinned, Session
+from homelab.clients.proxmox.api_transport import ApiAddress, ApiSession, ApiTransport, PinMismatch
 from homelab.clients.proxmox.tls import TlsTrust, ca_context
-from homelab.clients.proxmox.transport import ChangedCertificate, Place, TargetUnreachable, Upload
+from homelab.clients.proxmox.transport import ChangedCertificate, StorageLocation, TargetUnreachable, Upload
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, Undecided, Unreachable
 from homelab.model.settings import ApiToken, Secret
 from pvelab.certs import cluster_authority, node_certificate
@@ -26,19 +26,19 @@ from support.names import without_name_server
 SECRET = "canary-1234"
 TOKEN = ApiToken("svc@pve", "home", Secret(SECRET))
 UPID = "UPID:pve1:00000001:00000002:00000003:imgcopy::svc@pve!home:"
-Connect = Callable[[Answer], tuple[Api, HttpsServer]]
+Connect = Callable[[Answer], tuple[ApiTransport, HttpsServer]]
 
 
-def api(server: HttpsServer, trust: TlsTrust | None = None) -> Api:
+def api(server: HttpsServer, trust: TlsTrust | None = None) -> ApiTransport:
     address = ApiAddress("127.0.0.1", server.port, trust or TlsTrust(ca_bundle=server.ca_bundle), 2)
-    return Api(address, TOKEN, SteppingClock())
+    return ApiTransport(address, TOKEN, SteppingClock())
 
 
 @pytest.fixture
 def connect(tmp_path: Path) -> Iterator[Connect]:
     with ExitStack() as stack:
 
-        def serve(answer: Answer) -> tuple[Api, HttpsServer]:
+        def serve(answer: Answer) -> tuple[ApiTransport, HttpsServer]:
             server = stack.enter_context(https_server(tmp_path, answer))
             return api(server), server
 
@@ -76,8 +76,8 @@ def test_pinned_fingerprint_is_enough_and_a_wrong_one_is_refused(connect: Connec
 def test_pinned_fingerprint_may_be_that_of_another_node_where_nobody_knows_which_node_this_is(connect: Connect) -> None:
     _, server = connect(replies(json_reply("yes")))
     somewhere = ApiAddress("127.0.0.1", server.port, TlsTrust(fingerprint="00:11"))
-    with pytest.raises(NotPinned, match="SSL routines::certificate verify failed: not the pinned"):
-        Api(somewhere, TOKEN, SteppingClock()).call("GET", "/version")
+    with pytest.raises(PinMismatch, match="SSL routines::certificate verify failed: not the pinned"):
+        ApiTransport(somewhere, TOKEN, SteppingClock()).call("GET", "/version")
     assert server.asked == []
 
 
@@ -109,14 +109,14 @@ def test_unreadable_ca_bundle_names_its_setting(connect: Connect, tmp_path: Path
 def test_closed_port_is_unreachable(method: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    transport = Api(ApiAddress("127.0.0.1", port, TlsTrust(), 1), TOKEN, SteppingClock())
+    transport = ApiTransport(ApiAddress("127.0.0.1", port, TlsTrust(), 1), TOKEN, SteppingClock())
     with pytest.raises(Unreachable, match="connection refused"):
         transport.call(method, "/version")
 
 
 def test_unknown_name_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     without_name_server(monkeypatch)
-    transport = Api(ApiAddress("no-such-host.invalid", 8006, TlsTrust(), 1), TOKEN, SteppingClock())
+    transport = ApiTransport(ApiAddress("no-such-host.invalid", 8006, TlsTrust(), 1), TOKEN, SteppingClock())
     with pytest.raises(Unreachable, match="name is not known") as unknown:
         transport.call("POST", "/version")
     assert unknown.value.cure == "set NODE_HOST_n to its IP address"
@@ -127,7 +127,7 @@ def test_port_that_speaks_no_tls_is_unreachable_for_reads(monkeypatch: pytest.Mo
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = ApiAddress("127.0.0.1", silent.getsockname()[1], TlsTrust(), 1)
         with pytest.raises(Unreachable):
-            Api(address, TOKEN, SteppingClock()).call("GET", "/version", timeout_s=0.1)
+            ApiTransport(address, TOKEN, SteppingClock()).call("GET", "/version", timeout_s=0.1)
 
 
 def test_machine_that_never_takes_the_connection_is_unreachable() -> None:
@@ -136,7 +136,7 @@ def test_machine_that_never_takes_the_connection_is_unreachable() -> None:
             filler = stack.enter_context(socket.socket())
             filler.setblocking(False)
             filler.connect_ex(full.getsockname())
-        session = Session(ApiAddress("127.0.0.1", full.getsockname()[1], TlsTrust(), 1), TOKEN)
+        session = ApiSession(ApiAddress("127.0.0.1", full.getsockname()[1], TlsTrust(), 1), TOKEN)
         with pytest.raises(Unreachable, match=r"no answer within 0\.1 s"):
             session.request("POST", "/nodes/pve1/qemu", 30, send_timeout_s=0.1)
 
@@ -149,7 +149,7 @@ def test_machine_that_stays_silent_costs_the_second_try_only_once(monkeypatch: p
         raise TimeoutError
 
     monkeypatch.setattr("urllib3.util.connection.create_connection", time_out)
-    transport = Api(ApiAddress("127.0.0.1", 1, TlsTrust(), 1), TOKEN, SteppingClock())
+    transport = ApiTransport(ApiAddress("127.0.0.1", 1, TlsTrust(), 1), TOKEN, SteppingClock())
 
     for _ in range(3):
         with pytest.raises(Unreachable, match="no answer within 5 s"):
@@ -209,7 +209,7 @@ def test_busy_node_may_take_longer_for_its_part_of_the_handshake_than_for_the_co
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=answer, args=(listener,), daemon=True).start()
         trust = TlsTrust(fingerprint=issued.fingerprint)
-        session = Session(ApiAddress("127.0.0.1", listener.getsockname()[1], trust, 1), TOKEN)
+        session = ApiSession(ApiAddress("127.0.0.1", listener.getsockname()[1], trust, 1), TOKEN)
         assert session.request("GET", "/version", 5, send_timeout_s=0.1).json() == {"data": "late"}
 
 
@@ -232,7 +232,7 @@ def test_port_that_answers_the_handshake_with_something_else_is_unreachable_for_
         threading.Thread(target=answer, args=(listener,), daemon=True).start()
         address = ApiAddress("127.0.0.1", listener.getsockname()[1], TlsTrust(), 1)
         with pytest.raises(Unreachable, match="SSL routines::"):
-            Api(address, TOKEN, SteppingClock()).call("POST", "/nodes/pve1/qemu")
+            ApiTransport(address, TOKEN, SteppingClock()).call("POST", "/nodes/pve1/qemu")
 
 
 def test_half_an_answer_to_a_write_is_undecided(connect: Connect) -> None:
@@ -352,7 +352,7 @@ def upload(tmp_path: Path, **changes: object) -> Upload:
     values = {
         "source": source,
         "node": "pve1",
-        "place": Place("local", "import", "noble.qcow2"),
+        "place": StorageLocation("local", "import", "noble.qcow2"),
         "sha256": "00ff",
     } | changes
     return Upload(**values)  # type: ignore[arg-type]
@@ -395,6 +395,6 @@ def test_upload_without_a_task_is_misunderstood(connect: Connect, tmp_path: Path
 
 
 def test_upload_to_a_closed_port_is_unreachable(tmp_path: Path) -> None:
-    transport = Api(ApiAddress("127.0.0.1", 1, TlsTrust(), 1), TOKEN, SteppingClock())
+    transport = ApiTransport(ApiAddress("127.0.0.1", 1, TlsTrust(), 1), TOKEN, SteppingClock())
     with pytest.raises(Unreachable):
         transport.put_file(upload(tmp_path))

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link
-from homelab.clients.proxmox.transport import Place, Upload
+from homelab.clients.proxmox.connection import NodeConnection
+from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.errors import Misunderstood, NotThere, Refused, TaskFailed, TimedOut, Undecided, Unreachable
 from homelab.model.settings import Secret, Via
-from homelab.model.sizes import parse_size, show_size
+from homelab.model.sizes import format_size, parse_size
 from support.clock import SteppingClock
 from support.fake_shell import done
 from support.fake_transport import Answers, FakeTransport, Turns
@@ -38,7 +38,9 @@ ACTIVE = {"upid": UPID, "type": "qmstart", "id": "100", "user": "root@pam", "sta
 
 def proxmox(answers: Answers) -> tuple[Proxmox, FakeTransport]:
     transport = FakeTransport(answers)
-    return Proxmox({"pve1": Link("pve1", transport, transport, Via.API, lambda *_: None)}, SteppingClock()), transport
+    return Proxmox(
+        {"pve1": NodeConnection("pve1", transport, transport, Via.API, lambda *_: None)}, SteppingClock()
+    ), transport
 
 
 def writes(transport: FakeTransport) -> list[str]:
@@ -196,7 +198,7 @@ def test_growing_that_failed_silently_is_a_failure() -> None:
 @pytest.mark.parametrize(("text", "size"), [("512", 512), ("4K", 4096), ("1.5G", 3 << 29), ("2T", 2 << 40)])
 def test_sizes_as_proxmox_writes_them(text: str, size: int) -> None:
     assert parse_size(text) == size
-    assert parse_size(show_size(size)) == size
+    assert parse_size(format_size(size)) == size
     with pytest.raises(Misunderstood):
         parse_size("big")
 
@@ -297,7 +299,7 @@ LISTED = [{"volid": VOLUME, "content": "import", "size": 5}]
 def upload(tmp_path: Path) -> Upload:
     source = tmp_path / "x"
     source.write_bytes(b"12345")
-    return Upload(source, "pve1", Place("local", "import", "x.qcow2"), hashlib.sha256(b"12345").hexdigest())
+    return Upload(source, "pve1", StorageLocation("local", "import", "x.qcow2"), hashlib.sha256(b"12345").hexdigest())
 
 
 def test_upload_is_seen_in_the_storage(tmp_path: Path) -> None:
@@ -313,7 +315,7 @@ def test_upload_whose_answer_was_lost_is_decided_by_size(tmp_path: Path) -> None
 
 
 def fetch(pve: Proxmox) -> str:
-    return pve.download_url("pve1", Place("local", "import", "x.qcow2"), "http://x/y", "00")
+    return pve.download_url("pve1", StorageLocation("local", "import", "x.qcow2"), "http://x/y", "00")
 
 
 def test_download_by_the_node_is_checked_and_seen() -> None:
@@ -342,7 +344,8 @@ def test_pool_is_changed_by_the_first_node_that_is_reached() -> None:
     off = FakeTransport({"POST /pools": Unreachable("pve1", "off", "switch it on")})
     on = FakeTransport({"POST /pools": None})
     links = {
-        name: Link(name, transport, None, Via.API, lambda *_: None) for name, transport in (("pve1", off), ("pve2", on))
+        name: NodeConnection(name, transport, None, Via.API, lambda *_: None)
+        for name, transport in (("pve1", off), ("pve2", on))
     }
 
     Proxmox(links, SteppingClock()).create_pool("p", "c")

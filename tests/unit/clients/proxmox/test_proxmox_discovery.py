@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from homelab.clients import tcp_probe
-from homelab.clients.proxmox.discovery import FoundNodes, find_nodes
+from homelab.clients.proxmox.discovery import DiscoveredNodes, find_nodes
 from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import Result, Shell, Shells
+from homelab.clients.ssh.shell import CommandResult, Shell, SshPool
 from homelab.errors import Refused
 from homelab.model.settings import ApiConfig, ApiToken, Config, NodeConfig, Secret, Via
 from homelab.runtime.invocation import command
@@ -40,7 +40,7 @@ def status(members: Members, local: str) -> list[dict[str, object]]:
     ]
 
 
-class FakeShells(Shells):
+class FakeShells(SshPool):
     """Every machine is a fake one, named after its address."""
 
     def __init__(self, names: Mapping[str, str], members: Members) -> None:
@@ -53,7 +53,7 @@ class FakeShells(Shells):
         assert port
         name = self._names.get(host, "stranger")
 
-        def respond(line: str, _: bytes) -> Result:
+        def respond(line: str, _: bytes) -> CommandResult:
             self.asked.append(f"{name}: {line}")
             return done(json.dumps(status(self._members, name))) if "cluster/status" in line else done("[]")
 
@@ -69,7 +69,7 @@ class Strangers(FakeShells):
     def node(self, host: str, port: int) -> Shell:
         assert port
 
-        def respond(_: str, __: bytes) -> Result:
+        def respond(_: str, __: bytes) -> CommandResult:
             raise UnknownHostKey(f"SSH to {host}", "its host key is not in known_hosts", f"compare the key of {host}")
 
         return FakeShell(respond, host)
@@ -99,7 +99,7 @@ class Net:
 
     def find(
         self, *nodes: NodeConfig, server: HttpsServer | None, via: Via = Via.AUTO, **changes: object
-    ) -> FoundNodes:
+    ) -> DiscoveredNodes:
         port = server.port if server else self._free_port()
         config = replace(
             CONFIG,
@@ -386,7 +386,7 @@ def drain(end):
 def test_stranger_of_the_same_name_that_answers_first_is_not_taken_for_the_member_either(
     net: Net, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin = tcp_probe.begin_connecting
+    begin = tcp_probe.start_connecting
     is_asked = threading.Event()
 
     def late(address, port):
@@ -400,7 +400,7 @@ def test_stranger_of_the_same_name_that_answers_first_is_not_taken_for_the_membe
         is_asked.set()
         return json_reply(status({"pve1": "127.0.0.2"}, "pve1"))
 
-    monkeypatch.setattr(tcp_probe, "begin_connecting", late)
+    monkeypatch.setattr(tcp_probe, "start_connecting", late)
     server, api = strangers(net, stranger)
     found = net.find(named("pve1", "127.0.0.1"), named("127.0.0.2"), server=server, api=api)
     assert [member.address for member in found.status.members] == ["127.0.0.1"] if found.status else False
@@ -459,7 +459,7 @@ def test_doors_that_never_answer_end_after_the_time_for_all(net: Net, monkeypatc
         ends.append(never_writable())
         return ends[-1][0]
 
-    monkeypatch.setattr(tcp_probe, "begin_connecting", never)
+    monkeypatch.setattr(tcp_probe, "start_connecting", never)
     found = net.find(named("pve1", "192.0.2.1"), server=None)
     for _, other_end in ends:
         other_end.close()

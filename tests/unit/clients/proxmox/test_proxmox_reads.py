@@ -10,7 +10,7 @@ import pytest
 
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link
+from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.proxmox.transport import TargetUnreachable
 from homelab.errors import ChangedIdentity, Misunderstood, NotThere, Refused, Unreachable
@@ -18,7 +18,7 @@ from homelab.model import (
     MIB,
     BridgeState,
     HostStatus,
-    Member,
+    ProxmoxHost,
     StorageState,
     TaskRow,
     VmRow,
@@ -53,7 +53,9 @@ def recorded(file: str, case: str) -> Any:
 def proxmox(answers: Answers, via: Via = Via.API, **others: Answers) -> tuple[Proxmox, FakeTransport]:
     """Node pve1 with these answers on both transports, and perhaps others."""
     transports = {name: FakeTransport(them) for name, them in {"pve1": answers, **others}.items()}
-    links = {name: Link(name, transport, transport, via, lambda *_: None) for name, transport in transports.items()}
+    links = {
+        name: NodeConnection(name, transport, transport, via, lambda *_: None) for name, transport in transports.items()
+    }
     return Proxmox(links, SteppingClock()), transports["pve1"]
 
 
@@ -62,20 +64,20 @@ def read(path: str, data: Any) -> Proxmox:
 
 
 def test_status_of_a_single_node_counts_as_quorate() -> None:
-    status = parsers.cluster_status(recorded("cluster.jsonl", "cluster.status"))
-    assert status.members == (Member("pve1", "192.0.2.10", is_online=True, is_local=True),)
+    status = parsers.parse_cluster_status(recorded("cluster.jsonl", "cluster.status"))
+    assert status.members == (ProxmoxHost("pve1", "192.0.2.10", is_online=True, is_local=True),)
     assert status.is_quorate
 
 
 def test_cluster_without_quorum_says_so() -> None:
     data = [{"type": "cluster", "quorate": 0}, {"type": "node", "name": "pve1", "ip": "192.0.2.1", "online": 0}]
-    assert not parsers.cluster_status(data).is_quorate
+    assert not parsers.parse_cluster_status(data).is_quorate
 
 
 @pytest.mark.parametrize("data", [None, {}, ["x"], [{"type": "cluster"}]])
 def test_status_that_makes_no_sense_is_misunderstood(data: Any) -> None:
     with pytest.raises(Misunderstood):
-        parsers.cluster_status(data)
+        parsers.parse_cluster_status(data)
 
 
 def test_cluster_lists_vms_and_containers_and_nothing_else() -> None:
@@ -151,7 +153,7 @@ def test_what_this_proxmox_does_not_have_is_none() -> None:
             "GET /access/acl": NOT_IMPLEMENTED,
         }
     )
-    assert pve.own_firewall("pve1", 100) == ()
+    assert pve.firewall_settings("pve1", 100) == ()
     assert pve.replication_jobs("pve1", 100) == ()
     assert pve.vm_acl_paths(100) == ()
 
@@ -172,7 +174,7 @@ def test_rules_jobs_and_rights_of_this_vm_are_counted() -> None:
             "GET /access/acl": [{"path": "/vms/100"}, {"path": "/vms"}],
         }
     )
-    assert pve.own_firewall("pve1", 100) == ("rules", "IP sets", "enable", "policy_in")
+    assert pve.firewall_settings("pve1", 100) == ("rules", "IP sets", "enable", "policy_in")
     assert pve.replication_jobs("pve1", 100) == ("100-0",)
     assert pve.vm_acl_paths(100) == ("/vms/100",)
 
@@ -324,13 +326,13 @@ def test_memory_that_a_guest_has_from_boot() -> None:
     container = VmRow(102, "pve1", "ct", is_container=True, memory_bytes=5)
 
     def of_vm(**config: str) -> int:
-        return read("/nodes/pve1/qemu/101/config", config).memory_from_boot(VmRow(101, "pve1", "vm"))
+        return read("/nodes/pve1/qemu/101/config", config).autostart_memory_bytes(VmRow(101, "pve1", "vm"))
 
     assert of_vm(onboot="1", memory="4096") == 4096 * MIB
     assert of_vm(onboot="1", memory="current=2048") == 2048 * MIB
     assert of_vm(onboot="1") == 512 * MIB
     assert of_vm(memory="4096") == 0
     assert of_vm(onboot="1", memory="4096", template="1") == 0
-    assert read("/nodes/pve1/lxc/102/config", {"onboot": 1}).memory_from_boot(container) == 5
-    assert read("/nodes/pve1/lxc/102/config", {}).memory_from_boot(container) == 0
-    assert read("/nodes/pve1/lxc/102/config", {"onboot": 1, "template": 1}).memory_from_boot(container) == 0
+    assert read("/nodes/pve1/lxc/102/config", {"onboot": 1}).autostart_memory_bytes(container) == 5
+    assert read("/nodes/pve1/lxc/102/config", {}).autostart_memory_bytes(container) == 0
+    assert read("/nodes/pve1/lxc/102/config", {"onboot": 1, "template": 1}).autostart_memory_bytes(container) == 0

@@ -14,18 +14,18 @@ from typing import Any
 
 import pytest
 
-from homelab.clients.proxmox.ssh_transport import READS_AT_ONCE, Ssh
-from homelab.clients.proxmox.transport import Place, Upload
-from homelab.clients.ssh.shell import Result
+from homelab.clients.proxmox.ssh_transport import MAX_PARALLEL_READS, SshTransport
+from homelab.clients.proxmox.transport import StorageLocation, Upload
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import Misunderstood, NotThere, Refused, TimedOut, Undecided, Unreachable
 from support.fake_shell import FakeShell, FileShell, Respond, done
 
 RECORDINGS = Path(__file__).parents[3] / "data" / "recordings"
 
 
-def transport(respond: Respond, *, user: str = "root", node: str = "pve1") -> tuple[Ssh, FakeShell]:
+def transport(respond: Respond, *, user: str = "root", node: str = "pve1") -> tuple[SshTransport, FakeShell]:
     shell = FakeShell(respond)
-    return Ssh(node, shell, user), shell
+    return SshTransport(node, shell, user), shell
 
 
 def always(stdout: str = "", stderr: str = "", exit_code: int = 0) -> Respond:
@@ -63,9 +63,9 @@ def test_call_without_a_command_is_refused_by_name() -> None:
 
 
 def test_node_gets_only_a_few_reads_at_once() -> None:
-    running, counts, together = set(), [], threading.Barrier(READS_AT_ONCE, timeout=30)
+    running, counts, together = set(), [], threading.Barrier(MAX_PARALLEL_READS, timeout=30)
 
-    def respond(line: str, _typed: bytes) -> Result:
+    def respond(line: str, _typed: bytes) -> CommandResult:
         running.add(line)
         together.wait()
         counts.append(len(running))
@@ -73,10 +73,10 @@ def test_node_gets_only_a_few_reads_at_once() -> None:
         return done("{}")
 
     ssh, _ = transport(respond)
-    paths = [f"/nodes/pve1/qemu/{100 + number}/config" for number in range(READS_AT_ONCE * 10)]
+    paths = [f"/nodes/pve1/qemu/{100 + number}/config" for number in range(MAX_PARALLEL_READS * 10)]
     with ThreadPoolExecutor(len(paths)) as pool:
         list(pool.map(lambda path: ssh.call("GET", path), paths))
-    assert max(counts) == READS_AT_ONCE
+    assert max(counts) == MAX_PARALLEL_READS
 
 
 def test_password_is_typed_and_stands_in_no_command() -> None:
@@ -90,16 +90,16 @@ def test_password_is_typed_and_stands_in_no_command() -> None:
 KEYS = "/run/homelab-sshkeys"
 
 
-def node_with_files(respond: Callable[[str], Result | None]) -> tuple[Ssh, FileShell]:
+def node_with_files(respond: Callable[[str], CommandResult | None]) -> tuple[SshTransport, FileShell]:
     """A node that keeps files; what `respond` answers to does not come to them."""
     shell = FileShell(lambda line, _: respond(line))
-    return Ssh("pve1", shell, "root"), shell
+    return SshTransport("pve1", shell, "root"), shell
 
 
 def test_create_with_password_and_keys_uses_a_file_that_is_gone_afterwards() -> None:
     seen = []
 
-    def respond(line: str) -> Result | None:
+    def respond(line: str) -> CommandResult | None:
         if line.startswith("qm create"):
             seen.append((shell.files.read(KEYS), shell.files.entry(KEYS).mode))
         return done() if line.startswith("qm") else None
@@ -118,7 +118,7 @@ def test_create_with_password_and_keys_uses_a_file_that_is_gone_afterwards() -> 
 def test_key_file_is_removed_when_the_command_fails(caplog: pytest.LogCaptureFixture) -> None:
     is_cut = False
 
-    def respond(line: str) -> Result | None:
+    def respond(line: str) -> CommandResult | None:
         if line.startswith("rm") and is_cut:
             raise Unreachable("SSH", "gone", "wait")
         return done("", "storage 'x' does not exist\n", 255) if line.startswith("qm") else None
@@ -221,7 +221,7 @@ def test_machine_without_proxmox_is_named_as_such() -> None:
 def failing(*errors: Exception) -> Respond:
     left = list(errors)
 
-    def respond(_line: str, _typed: bytes) -> Result:
+    def respond(_line: str, _typed: bytes) -> CommandResult:
         if left:
             raise left.pop(0)
         return done("[]")
@@ -286,7 +286,7 @@ def test_other_user_goes_through_sudo() -> None:
 
 
 def test_root_whose_commands_fail_is_told_nothing_of_sudo() -> None:
-    ssh = Ssh("pve1", FakeShell(always("", "hostname: not found\n", 127), name=""), "root")
+    ssh = SshTransport("pve1", FakeShell(always("", "hostname: not found\n", 127), name=""), "root")
     with pytest.raises(Unreachable, match="`hostname` failed there: hostname: not found") as refused:
         ssh.run(["qm", "unlock", "100"])
     assert "sudo" not in refused.value.cure
@@ -303,10 +303,10 @@ def test_sudo_that_asks_for_a_password_is_its_own_trouble() -> None:
 IMAGE = "/var/lib/vz/template/iso/x.img"
 
 
-def storage(failures: Mapping[str, Result | Exception] = MappingProxyType({})) -> tuple[Ssh, FileShell]:
+def storage(failures: Mapping[str, CommandResult | Exception] = MappingProxyType({})) -> tuple[SshTransport, FileShell]:
     """A node with the storage `local`, on which the programs named in `failures` end so."""
 
-    def respond(line: str) -> Result | None:
+    def respond(line: str) -> CommandResult | None:
         if line.startswith("pvesm path"):
             return done(f"{IMAGE}\n") if "local:" in line else done("", "no storage\n", 255)
         failure = failures.get(line.split()[0])
@@ -322,7 +322,7 @@ def upload(tmp_path: Path, seen: list[tuple[int, int]] | None = None, storage: s
     source.write_bytes(b"image" * 1000)
     digest = hashlib.sha256(source.read_bytes()).hexdigest()
     told = [] if seen is None else seen
-    return Upload(source, "pve1", Place(storage, "iso", "x.img"), digest, lambda *at: told.append(at))
+    return Upload(source, "pve1", StorageLocation(storage, "iso", "x.img"), digest, lambda *at: told.append(at))
 
 
 def test_upload_arrives_checked_under_its_name_and_tells_its_progress(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ def stopped(exit_status: str) -> dict[str, str]:
 
 def wait(status: object, log: object = (), clock: SteppingClock | None = None) -> str:
     transport = FakeTransport({STATUS: status, LOG: log})
-    return tasks.wait(transport, UPID, clock=clock or SteppingClock(), timeout_s=60)
+    return tasks.wait_for_task(transport, UPID, clock=clock or SteppingClock(), timeout_s=60)
 
 
 def test_task_that_is_over_at_once_costs_no_waiting() -> None:
@@ -102,7 +102,7 @@ def test_trouble_that_stays_is_the_last_thing_seen() -> None:
 def test_long_task_whose_node_stays_silent_is_not_waited_for_until_its_own_limit() -> None:
     clock, transport = SteppingClock(), FakeTransport({STATUS: Turns(RUNNING, Unreachable("x", "down"))})
     with pytest.raises(TimedOut, match="could not be read for 15 minutes: x: down") as late:
-        tasks.wait(transport, UPID, clock=clock, timeout_s=7200)
+        tasks.wait_for_task(transport, UPID, clock=clock, timeout_s=7200)
     assert UPID in late.value.cure
     assert 900 <= clock.now() - START < 910
 
@@ -111,7 +111,7 @@ def test_long_task_may_be_unreadable_again_and_again() -> None:
     clock = SteppingClock()
     turns = [*[Unreachable("x", "down")] * 400, RUNNING] * 3
     transport = FakeTransport({STATUS: Turns(*turns, stopped("OK"))})
-    assert tasks.wait(transport, UPID, clock=clock, timeout_s=7200) == "OK"
+    assert tasks.wait_for_task(transport, UPID, clock=clock, timeout_s=7200) == "OK"
     assert clock.now() - START > 2000
 
 
@@ -124,9 +124,9 @@ def test_task_without_subject_is_named_by_kind_and_node() -> None:
     upid = UPID.replace(":100:", "::").replace("qmstart", "imgcopy")
     transport = FakeTransport({f"GET /nodes/pve1/tasks/{upid}/status": RUNNING})
     with pytest.raises(TimedOut, match="task imgcopy on pve1"):
-        tasks.wait(transport, upid, clock=SteppingClock(), timeout_s=1)
+        tasks.wait_for_task(transport, upid, clock=SteppingClock(), timeout_s=1)
 
 
 def test_text_that_is_no_task_id_is_misunderstood() -> None:
     with pytest.raises(Misunderstood):
-        tasks.wait(FakeTransport({}), "OK", clock=SteppingClock(), timeout_s=1)
+        tasks.wait_for_task(FakeTransport({}), "OK", clock=SteppingClock(), timeout_s=1)

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from homelab.clients.proxmox.connection import Link
-from homelab.clients.proxmox.transport import Busy, TargetUnreachable
+from homelab.clients.proxmox.connection import NodeConnection
+from homelab.clients.proxmox.transport import ApiBusy, TargetUnreachable
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.errors import Misunderstood, Refused, Undecided, Unreachable
 from homelab.model.settings import Via
@@ -24,7 +24,7 @@ class Node:
         self.said: list[tuple[str, str]] = []
         self.api = None if api is None else FakeTransport(api)
         self.ssh = None if ssh is None else FakeTransport(ssh)
-        self.link = Link("pve1", self.api, self.ssh, via, lambda *words: self.said.append(words))
+        self.link = NodeConnection("pve1", self.api, self.ssh, via, lambda *words: self.said.append(words))
 
 
 def test_api_is_used_while_it_answers() -> None:
@@ -115,7 +115,7 @@ def test_own_node_not_reached_by_its_proxy_is_one() -> None:
 
 def test_api_that_takes_too_long_for_a_read_is_left_only_when_that_happens_again() -> None:
     slow, quick = "GET /nodes/pve1/storage", "GET /nodes/pve1/qemu"
-    node = Node({slow: Busy("GET", "no answer in time", "wait"), quick: "api"}, {slow: "ssh", quick: "ssh"})
+    node = Node({slow: ApiBusy("GET", "no answer in time", "wait"), quick: "api"}, {slow: "ssh", quick: "ssh"})
 
     assert [node.link.call(*call.split()) for call in (slow, quick)] == ["ssh", "api"]
     assert (node.link.uses_ssh, node.link.trouble, node.said) == (False, None, [])

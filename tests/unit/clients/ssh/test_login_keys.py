@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from homelab.clients.ssh.private_keys import LoginKeys, login_keys
+from homelab.clients.ssh.private_keys import LoginKeys, find_login_keys
 from homelab.errors import NodeFailed
 from homelab.vm_manager.preflight.host import check_login, check_user
 from support.changes import replace
@@ -29,7 +29,7 @@ def made(path, *options, passphrase=""):
 
 
 def offered(key_path=None):
-    return login_keys("ubuntu", "192.168.4.50", key_path)
+    return find_login_keys("ubuntu", "192.168.4.50", key_path)
 
 
 @pytest.mark.parametrize(
@@ -60,13 +60,13 @@ def test_file_that_is_no_key_tells_nothing(home, content):
 
 def test_without_a_path_the_keys_count_that_ssh_would_offer_at_the_address(home):
     usual, named = made(home / ".ssh" / "id_ed25519"), made(home / ".ssh" / "lab")
-    assert login_keys("ubuntu", None, None) == LoginKeys(frozenset({usual}), (home / ".ssh/id_ed25519",), True)
+    assert find_login_keys("ubuntu", None, None) == LoginKeys(frozenset({usual}), (home / ".ssh/id_ed25519",), True)
 
     (home / ".ssh" / "config").write_text("Host 192.168.4.*\n  IdentityFile ~/.ssh/lab\n")
 
-    assert login_keys("ubuntu", "192.168.4.50", None) == LoginKeys(frozenset({named}), (home / ".ssh/lab",), True)
-    assert login_keys("ubuntu", "192.168.5.50", None).public == {usual}
-    assert not login_keys("ubuntu", None, None).is_complete, "the address from DHCP may be one of those"
+    assert find_login_keys("ubuntu", "192.168.4.50", None) == LoginKeys(frozenset({named}), (home / ".ssh/lab",), True)
+    assert find_login_keys("ubuntu", "192.168.5.50", None).public == {usual}
+    assert not find_login_keys("ubuntu", None, None).is_complete, "the address from DHCP may be one of those"
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # paramiko leaves a dead agent's socket

@@ -13,9 +13,9 @@ from pathlib import Path
 import asyncssh
 import pytest
 
-from homelab.clients.ssh.files import Target, put_file, put_private_file, remove_parts, sha256_of
+from homelab.clients.ssh.files import FileTarget, hash_remote_file, put_file, put_private_file, remove_parts
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import Shell, Shells
+from homelab.clients.ssh.shell import Shell, SshPool
 from homelab.errors import HomelabError, Misunderstood, Refused, Undecided, Unreachable
 from support.fake_shell import FakeShell, done
 from support.names import without_name_server
@@ -51,12 +51,12 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SshServe
 def shell(tmp_path: Path, server: SshServer) -> Iterator[Shell]:
     known_hosts = tmp_path / "known_hosts"
     known_hosts.write_text(server.known_hosts_line)
-    with Shells(SshSettings("root", tmp_path / "key", known_hosts, tmp_path)) as shells:
+    with SshPool(SshSettings("root", tmp_path / "key", known_hosts, tmp_path)) as shells:
         yield shells.node("127.0.0.1", server.port)
 
 
-def target(path: Path, content: bytes = CONTENT, mode: str = "0755") -> Target:
-    return Target(str(path), hashlib.sha256(content).hexdigest(), mode, 30)
+def target(path: Path, content: bytes = CONTENT, mode: str = "0755") -> FileTarget:
+    return FileTarget(str(path), hashlib.sha256(content).hexdigest(), mode, 30)
 
 
 def modes(*paths: Path) -> list[str]:
@@ -72,7 +72,7 @@ def test_file_arrives_whole_with_its_mode_and_nothing_beside_it(shell: Shell, tm
 
     assert [*path.parent.iterdir()] == [path]
     assert modes(path.parent, path) == ["755", "755"]
-    assert sha256_of(shell, str(path), 30) == hashlib.sha256(CONTENT[:1000]).hexdigest()
+    assert hash_remote_file(shell, str(path), 30) == hashlib.sha256(CONTENT[:1000]).hexdigest()
 
 
 def test_what_only_root_may_read_lies_in_a_folder_that_only_root_may_look_into(shell: Shell, tmp_path: Path) -> None:

@@ -18,19 +18,19 @@ import asyncssh
 import paramiko
 import pytest
 
-from homelab.clients.ssh.connect import Machine
+from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import (
     ChangedHostKey,
     ForwardingRefused,
     HostKey,
     KeyRefused,
-    LearnOnce,
     LoginRefused,
     PinnedKey,
+    TrustOnFirstUse,
     UnknownHostKey,
 )
 from homelab.clients.ssh.options import SshSettings
-from homelab.clients.ssh.shell import IN_ENGLISH, Shell, Shells, close
+from homelab.clients.ssh.shell import ENGLISH_LOCALE, Shell, SshPool, close
 from homelab.errors import TimedOut, Undecided, Unreachable
 from support.names import without_name_server
 from support.ssh_server import SshServer, ssh_server
@@ -40,7 +40,7 @@ BIG = 2_500_000
 
 async def answer(process: asyncssh.SSHServerProcess[bytes]) -> None:
     """The commands that the server knows."""
-    command = (process.command or "").removeprefix(f"{IN_ENGLISH} ")
+    command = (process.command or "").removeprefix(f"{ENGLISH_LOCALE} ")
     if command == "both":
         for _ in range(BIG // 1000):
             process.stderr.write(b"e" * 1000)
@@ -88,15 +88,15 @@ def server(key: Path) -> Iterator[SshServer]:
 
 
 @pytest.fixture
-def shells(tmp_path: Path, key: Path, server: SshServer) -> Iterator[Shells]:
+def shells(tmp_path: Path, key: Path, server: SshServer) -> Iterator[SshPool]:
     known_hosts = tmp_path / "known_hosts"
     known_hosts.write_text(server.known_hosts_line)
-    with Shells(SshSettings("root", key, known_hosts, tmp_path)) as opened:
+    with SshPool(SshSettings("root", key, known_hosts, tmp_path)) as opened:
         yield opened
 
 
 @pytest.fixture
-def shell(shells: Shells, server: SshServer) -> Shell:
+def shell(shells: SshPool, server: SshServer) -> Shell:
     return shells.node("127.0.0.1", server.port)
 
 
@@ -174,7 +174,7 @@ def test_server_that_lets_nobody_run_anything_is_named(
     with ssh_server(key, answer, refuses) as server:
         known_hosts = tmp_path / "known_hosts"
         known_hosts.write_text(server.known_hosts_line)
-        with Shells(SshSettings("root", key, known_hosts, tmp_path)) as shells:
+        with SshPool(SshSettings("root", key, known_hosts, tmp_path)) as shells:
             shell = shells.node("127.0.0.1", server.port)
             shell.connect()
             with pytest.raises(error):
@@ -224,12 +224,12 @@ def test_cipher_that_costs_least_is_agreed_on(shell: Shell, server: SshServer) -
     assert server.connections[0].get_extra_info("recv_cipher") == "aes256-gcm@openssh.com"
 
 
-def test_pool_gives_one_shell_per_machine(shells: Shells, server: SshServer) -> None:
+def test_pool_gives_one_shell_per_machine(shells: SshPool, server: SshServer) -> None:
     first = shells.server("127.0.0.1", server.port, "ubuntu")
     assert shells.server("127.0.0.1", server.port, "ubuntu") is first
 
 
-def test_refused_connection_says_so_and_which_key_names_the_port(shells: Shells) -> None:
+def test_refused_connection_says_so_and_which_key_names_the_port(shells: SshPool) -> None:
     with pytest.raises(Unreachable, match="connection refused") as of_node:
         shells.node("127.0.0.1", closed_port()).run(["x"])
     with pytest.raises(Unreachable, match="connection refused") as of_server:
@@ -238,18 +238,18 @@ def test_refused_connection_says_so_and_which_key_names_the_port(shells: Shells)
     assert "set VM_SSH_PORT" in of_server.value.cure
 
 
-def test_unknown_name_says_so(shells: Shells) -> None:
+def test_unknown_name_says_so(shells: SshPool) -> None:
     with pytest.raises(Unreachable, match=r"name no-such-host\.invalid could not be looked up"):
         shells.node("no-such-host.invalid", 22).run(["x"])
 
 
-def test_machine_that_accepts_and_stays_silent_is_unreachable(shells: Shells, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_that_accepts_and_stays_silent_is_unreachable(shells: SshPool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("homelab.clients.ssh.connect.HANDSHAKE_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(Unreachable, match="no SSH connection"):
         shells.node("127.0.0.1", silent.getsockname()[1]).run(["x"])
 
 
-def test_connect_time_out_is_named(shells: Shells, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connect_time_out_is_named(shells: SshPool, monkeypatch: pytest.MonkeyPatch) -> None:
     def time_out(*_args: object) -> socket.socket:
         raise TimeoutError
 
@@ -261,13 +261,13 @@ def test_connect_time_out_is_named(shells: Shells, monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("machine", "where", "login"),
     [
-        (Machine("pve1.maas", user="root"), "root@pve1.maas", "ssh root@pve1.maas"),
-        (Machine("pve1", 2222, "root"), "root@pve1:2222", "ssh -p 2222 root@pve1"),
-        (Machine("fd00::7", 2222, "ubuntu"), "ubuntu@fd00::7:2222", "ssh -p 2222 ubuntu@fd00::7"),
-        (Machine("pve1"), "pve1", "ssh pve1"),
+        (SshTarget("pve1.maas", user="root"), "root@pve1.maas", "ssh root@pve1.maas"),
+        (SshTarget("pve1", 2222, "root"), "root@pve1:2222", "ssh -p 2222 root@pve1"),
+        (SshTarget("fd00::7", 2222, "ubuntu"), "ubuntu@fd00::7:2222", "ssh -p 2222 ubuntu@fd00::7"),
+        (SshTarget("pve1"), "pve1", "ssh pve1"),
     ],
 )
-def test_machine_is_named_and_its_login_is_what_openssh_accepts(machine: Machine, where: str, login: str) -> None:
+def test_machine_is_named_and_its_login_is_what_openssh_accepts(machine: SshTarget, where: str, login: str) -> None:
     assert (machine.where, machine.login) == (where, login)
 
 
@@ -276,7 +276,7 @@ def test_wrong_key_is_a_refused_login_with_the_command_to_cure_it(tmp_path: Path
     other.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key())
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
     with (
-        Shells(SshSettings("root", other, None, tmp_path)) as shells,
+        SshPool(SshSettings("root", other, None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="authentication failed") as refused,
     ):
         shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
@@ -291,7 +291,7 @@ def test_key_is_copied_the_way_that_ssh_config_knows(tmp_path: Path, server: Ssh
     (tmp_path / ".ssh").mkdir()
     (tmp_path / ".ssh" / "config").write_text("Host home\n  HostName 127.0.0.1\n")
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
-    with Shells(SshSettings("root", other, None, tmp_path)) as shells, pytest.raises(KeyRefused) as refused:
+    with SshPool(SshSettings("root", other, None, tmp_path)) as shells, pytest.raises(KeyRefused) as refused:
         shells.guest("home", server.port, "root", pinned).run(["x"])
     assert f"-p {server.port} root@home;" in refused.value.cure
 
@@ -303,7 +303,7 @@ def test_refused_key_is_called_so_whatever_its_kind(tmp_path: Path, server: SshS
     other.write_bytes(asyncssh.generate_private_key(kind).export_private_key())
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
     with (
-        Shells(SshSettings("root", other, None, tmp_path)) as shells,
+        SshPool(SshSettings("root", other, None, tmp_path)) as shells,
         pytest.raises(KeyRefused, match="authentication failed"),
     ):
         shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
@@ -314,7 +314,7 @@ def test_key_in_an_older_format_is_written_anew(tmp_path: Path, server: SshServe
     other.write_bytes(asyncssh.generate_private_key("ssh-rsa").export_private_key("pkcs8-pem"))
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
     with (
-        Shells(SshSettings("root", other, None, tmp_path)) as shells,
+        SshPool(SshSettings("root", other, None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="the private key is not understood") as refused,
     ):
         shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
@@ -324,7 +324,7 @@ def test_key_in_an_older_format_is_written_anew(tmp_path: Path, server: SshServe
 def test_missing_key_file_names_the_setting(tmp_path: Path, server: SshServer) -> None:
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
     with (
-        Shells(SshSettings("root", tmp_path / "none", None, tmp_path)) as shells,
+        SshPool(SshSettings("root", tmp_path / "none", None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="cannot be read") as refused,
     ):
         shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
@@ -357,7 +357,7 @@ def test_key_with_a_passphrase_points_to_the_agent(
     locked.write_bytes(asyncssh.generate_private_key("ssh-ed25519").export_private_key(passphrase="secret"))
     pinned = PinnedKey((HostKey.parse(server.host_key_line),))
     with (
-        Shells(SshSettings("root", locked, None, tmp_path)) as shells,
+        SshPool(SshSettings("root", locked, None, tmp_path)) as shells,
         pytest.raises(LoginRefused, match="passphrase") as refused,
     ):
         shells.guest("127.0.0.1", server.port, "root", pinned).run(["x"])
@@ -367,7 +367,7 @@ def test_key_with_a_passphrase_points_to_the_agent(
 def test_unknown_host_key_is_refused_with_scan_and_compare(tmp_path: Path, key: Path, server: SshServer) -> None:
     known_hosts = tmp_path / "empty"
     with (
-        Shells(SshSettings("root", key, known_hosts, tmp_path)) as shells,
+        SshPool(SshSettings("root", key, known_hosts, tmp_path)) as shells,
         pytest.raises(UnknownHostKey, match="not in known_hosts") as refused,
     ):
         shells.node("127.0.0.1", server.port).run(["x"])
@@ -384,20 +384,20 @@ def test_changed_host_key_is_refused_with_the_file_that_holds_the_old_one(
     other = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode().split()[:2]
     known_hosts.write_text(f"[127.0.0.1]:{server.port} {' '.join(other)}\n")
     with (
-        Shells(SshSettings("root", key, known_hosts, tmp_path)) as shells,
+        SshPool(SshSettings("root", key, known_hosts, tmp_path)) as shells,
         pytest.raises(ChangedHostKey, match="has changed") as refused,
     ):
         shells.node("127.0.0.1", server.port).run(["x"])
     assert f"ssh-keygen -R '[127.0.0.1]:{server.port}' -f {known_hosts}" in refused.value.cure
 
 
-def test_guest_with_another_key_than_the_pinned_one_is_refused(shells: Shells, server: SshServer) -> None:
+def test_guest_with_another_key_than_the_pinned_one_is_refused(shells: SshPool, server: SshServer) -> None:
     with pytest.raises(ChangedHostKey, match="is pinned"):
         shells.guest("127.0.0.1", server.port, "ubuntu", PinnedKey((HostKey("ssh-ed25519", "AAAA"),))).run(["x"])
 
 
-def test_key_learned_once_is_kept(shells: Shells, server: SshServer) -> None:
-    trust = LearnOnce()
+def test_key_learned_once_is_kept(shells: SshPool, server: SshServer) -> None:
+    trust = TrustOnFirstUse()
     guest = shells.guest("127.0.0.1", server.port, "ubuntu", trust)
     guest.run(["x"])
     guest.close()
@@ -409,7 +409,7 @@ def test_key_learned_once_is_kept(shells: Shells, server: SshServer) -> None:
 
 def test_guest_behind_a_node_is_reached_through_its_connection(shells, server, tmp_path, key):
     with ssh_server(tmp_path / "other", answer) as inner:
-        node, trust = shells.node("127.0.0.1", server.port), LearnOnce()
+        node, trust = shells.node("127.0.0.1", server.port), TrustOnFirstUse()
         guest = shells.guest("127.0.0.1", inner.port, "ubuntu", trust, node)
         with pytest.raises(LoginRefused):
             guest.run(["x"])
@@ -422,7 +422,7 @@ def test_guest_behind_a_node_is_reached_through_its_connection(shells, server, t
 
 
 def test_guest_that_does_not_answer_its_node_is_unreachable(shells, server):
-    guest = shells.guest("127.0.0.1", closed_port(), "u", LearnOnce(), shells.node("127.0.0.1", server.port))
+    guest = shells.guest("127.0.0.1", closed_port(), "u", TrustOnFirstUse(), shells.node("127.0.0.1", server.port))
     with pytest.raises(Unreachable, match=f"through root@127.0.0.1:{server.port}: no connection"):
         guest.run(["x"])
 
@@ -430,8 +430,8 @@ def test_guest_that_does_not_answer_its_node_is_unreachable(shells, server):
 def test_node_that_forwards_nothing_is_told_from_a_guest_that_is_off(tmp_path, key):
     with ssh_server(key, answer, "forwarding") as server:
         (tmp_path / "known_hosts").write_text(server.known_hosts_line)
-        with Shells(SshSettings("root", key, tmp_path / "known_hosts", tmp_path)) as shells:
-            guest = shells.guest("fe80::1%vmbr0", 22, "u", LearnOnce(), shells.node("127.0.0.1", server.port))
+        with SshPool(SshSettings("root", key, tmp_path / "known_hosts", tmp_path)) as shells:
+            guest = shells.guest("fe80::1%vmbr0", 22, "u", TrustOnFirstUse(), shells.node("127.0.0.1", server.port))
             with pytest.raises(ForwardingRefused, match="fe80::1%vmbr0") as refused:
                 guest.run(["x"])
     assert "AllowTcpForwarding yes" in refused.value.cure
@@ -447,7 +447,7 @@ def test_proxy_command_of_ssh_config_is_used(tmp_path, key, server, monkeypatch)
     relay.write_text(RELAY)
     (tmp_path / ".ssh").mkdir()
     (tmp_path / ".ssh/config").write_text(f"Host pve1\n  ProxyCommand {sys.executable} {relay} 127.0.0.1 %p\n")
-    with Shells(SshSettings("root", key, known_hosts, tmp_path)) as shells:
+    with SshPool(SshSettings("root", key, known_hosts, tmp_path)) as shells:
         assert shells.node("pve1", server.port).run(["hello"]).stdout == "hello"
 
 
@@ -481,5 +481,5 @@ def test_key_that_only_the_agent_can_use_logs_in_where_ssh_config_names_it(
     subprocess.run(["ssh-add", "-q", str(key)], env=environment, check=True, timeout=10)
     public = subprocess.run(["ssh-keygen", "-y", "-f", str(key)], capture_output=True, check=True, timeout=10).stdout
     (tmp_path / "my.pub").write_bytes(public)
-    with Shells(SshSettings("root", None, tmp_path / "known_hosts", tmp_path)) as shells:
+    with SshPool(SshSettings("root", None, tmp_path / "known_hosts", tmp_path)) as shells:
         assert shells.node("127.0.0.1", server.port).run(["hello"]).stdout == "hello"

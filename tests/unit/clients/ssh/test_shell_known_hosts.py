@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from homelab.clients.ssh import shell as ssh_shell
-from homelab.clients.ssh.connect import Machine
+from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.host_keys import ChangedHostKey, HostKey, KnownHosts, LoginRefused, UnknownHostKey
-from homelab.clients.ssh.options import HostOptions, SshSettings, host_options
+from homelab.clients.ssh.options import HostOptions, SshSettings, resolve_host_options
 from homelab.errors import Unreachable
 
 KEY = HostKey("ssh-ed25519", "AAAA1111")
@@ -60,7 +60,7 @@ def known(tmp_path: Path, text: str, **options: object) -> KnownHosts:
 def test_line_for_the_host_vouches_for_its_key(tmp_path: Path, names: str, port: int) -> None:
     hosts = known(tmp_path, f"# comment\n\nbroken\n{names} {KEY} a comment\n")
     hosts.check("pve1", port, KEY)
-    assert hosts.key_kinds("pve1", port) == ("ssh-ed25519",)
+    assert hosts.preferred_key_types("pve1", port) == ("ssh-ed25519",)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_known_hosts_file_may_have_a_space_in_its_name(tmp_path: Path) -> None:
     file = tmp_path / "My Keys" / "known_hosts"
     file.write_text(f"pve1 {KEY}\n")
 
-    options = host_options("pve1", 22, wanted(tmp_path, f'UserKnownHostsFile "{file}"\n'))
+    options = resolve_host_options("pve1", 22, wanted(tmp_path, f'UserKnownHostsFile "{file}"\n'))
 
     options.known_hosts.check("pve1", 22, KEY)
 
@@ -154,9 +154,9 @@ def test_ssh_config_gives_address_port_user_key_and_host_key_options(tmp_path: P
           UserKnownHostsFile ~/kh {tmp_path}/kh2
           GlobalKnownHostsFile /dev/null
     """
-    options = host_options("pve1", 22, wanted(tmp_path, config))
+    options = resolve_host_options("pve1", 22, wanted(tmp_path, config))
     assert (options.host, options.port, options.user) == ("192.0.2.9", 2200, "admin")
-    assert (options.key_files, options.asks_agent) == ((tmp_path / "id",), False)
+    assert (options.key_files, options.uses_all_agent_keys) == ((tmp_path / "id",), False)
     assert options.known_hosts == KnownHosts(
         (tmp_path / "kh", tmp_path / "kh2", Path("/dev/null")), tmp_path / "kh", "home", accepts_new=True
     )
@@ -165,8 +165,8 @@ def test_ssh_config_gives_address_port_user_key_and_host_key_options(tmp_path: P
 def test_own_settings_win_over_ssh_config(tmp_path: Path) -> None:
     config = "Host *\n User admin\n Port 2200\n IdentityFile ~/.ssh/other\n"
     own = {"user": "root", "key_path": tmp_path / "key", "known_hosts": tmp_path / "known"}
-    options = host_options("pve1", 2222, wanted(tmp_path, config, **own))
-    assert (options.user, options.port, options.key_files, options.asks_agent) == (
+    options = resolve_host_options("pve1", 2222, wanted(tmp_path, config, **own))
+    assert (options.user, options.port, options.key_files, options.uses_all_agent_keys) == (
         "root",
         2222,
         (tmp_path / "key",),
@@ -179,8 +179,8 @@ def test_own_settings_win_over_ssh_config(tmp_path: Path) -> None:
 def test_without_ssh_config_the_usual_keys_and_the_agent_are_tried(tmp_path: Path) -> None:
     settings = wanted(tmp_path, "", user="root")
     (tmp_path / ".ssh/id_rsa").write_text("key")
-    options = host_options("pve1", 22, settings)
-    assert (options.user, options.key_files, options.asks_agent) == ("root", (tmp_path / ".ssh/id_rsa",), True)
+    options = resolve_host_options("pve1", 22, settings)
+    assert (options.user, options.key_files, options.uses_all_agent_keys) == ("root", (tmp_path / ".ssh/id_rsa",), True)
     assert not options.known_hosts.accepts_new
 
 
@@ -193,7 +193,7 @@ def test_key_that_may_not_be_read_does_not_keep_the_others_from_being_offered(
         (tmp_path / ".ssh" / name).write_text("key")
     monkeypatch.setattr("os.access", lambda path, _: path.name != "id_ed25519")  # root may read everything
 
-    options = host_options("pve1", 22, settings)
+    options = resolve_host_options("pve1", 22, settings)
 
     assert (options.key_files, options.unreadable) == ((tmp_path / ".ssh/id_rsa",), (tmp_path / ".ssh/id_ed25519",))
 
@@ -205,7 +205,7 @@ def test_included_files_count_and_end_with_their_own_blocks(tmp_path: Path) -> N
     (tmp_path / "conf.d/a").write_text("Host pve9\n Port 99\n")
     (tmp_path / "conf.d/b").write_text("Host pve1\n Port 2201\n")
     (tmp_path / "more").write_text("Host pve9\n User wrong\n")
-    options = host_options("pve1", 22, settings)
+    options = resolve_host_options("pve1", 22, settings)
     assert (options.port, options.user) == (2201, "late")
 
 
@@ -223,12 +223,12 @@ def test_included_files_count_and_end_with_their_own_blocks(tmp_path: Path) -> N
     ],
 )
 def test_proxies_become_the_command_that_openssh_would_run(tmp_path: Path, line: str, command: str) -> None:
-    assert host_options("pve1", 2222, wanted(tmp_path, f"Host *\n {line}\n")).proxy == command
+    assert resolve_host_options("pve1", 2222, wanted(tmp_path, f"Host *\n {line}\n")).proxy == command
 
 
 def test_unusable_ssh_config_is_named(tmp_path: Path) -> None:
     with pytest.raises(Unreachable, match="ssh_config") as bad:
-        host_options("pve1", 22, wanted(tmp_path, "Host pve1\n  nonsense\n"))
+        resolve_host_options("pve1", 22, wanted(tmp_path, "Host pve1\n  nonsense\n"))
     assert ".ssh/config" in bad.value.cure
 
 
@@ -242,7 +242,7 @@ def test_ssh_config_that_others_may_write_comes_with_the_command_that_forbids_it
     monkeypatch.setenv("PATH", str(tmp_path))
 
     with pytest.raises(Unreachable, match="Bad owner or permissions") as bad:
-        host_options("pve1", 22, wanted(tmp_path, ""))
+        resolve_host_options("pve1", 22, wanted(tmp_path, ""))
 
     assert bad.value.cure.startswith("chmod go-w /home/me/.ssh/config;")
 
@@ -252,7 +252,7 @@ def test_ssh_config_that_others_may_write_comes_with_the_command_that_forbids_it
     [("no", True), ("No", True), ("off", True), ("accept-new", True), ("ask", False), ("yes", False)],
 )
 def test_checking_values_of_openssh_are_understood(tmp_path: Path, value: str, accepts_new: bool) -> None:
-    options = host_options("pve1", 22, wanted(tmp_path, f"Host *\n  StrictHostKeyChecking {value}\n"))
+    options = resolve_host_options("pve1", 22, wanted(tmp_path, f"Host *\n  StrictHostKeyChecking {value}\n"))
 
     assert options.known_hosts.accepts_new is accepts_new
 
@@ -269,7 +269,7 @@ def test_checking_values_of_openssh_are_understood(tmp_path: Path, value: str, a
 def test_blocks_are_for_the_machines_for_which_ssh_uses_them(tmp_path: Path, config: str) -> None:
     (tmp_path / "nodes").write_text("Host 192.0.2.*\n  Port 99\n")
 
-    assert host_options("192.0.2.11", 22, wanted(tmp_path, config.format(home=tmp_path))).port == 2222
+    assert resolve_host_options("192.0.2.11", 22, wanted(tmp_path, config.format(home=tmp_path))).port == 2222
 
 
 def test_names_of_keys_may_depend_on_the_machine(tmp_path: Path) -> None:
@@ -279,7 +279,7 @@ def test_names_of_keys_may_depend_on_the_machine(tmp_path: Path) -> None:
     for key in keys:
         key.write_text("key")
 
-    assert host_options("pve1", 22, settings).key_files == tuple(keys)
+    assert resolve_host_options("pve1", 22, settings).key_files == tuple(keys)
 
 
 def test_without_ssh_its_configuration_is_left_out_with_a_warning(
@@ -287,7 +287,7 @@ def test_without_ssh_its_configuration_is_left_out_with_a_warning(
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    options = host_options("pve1", 2222, wanted(tmp_path, "Host *\n  HostName pve9\n", user="root"))
+    options = resolve_host_options("pve1", 2222, wanted(tmp_path, "Host *\n  HostName pve9\n", user="root"))
 
     assert (options.host, options.port, options.user) == ("pve1", 2222, "root")
     assert options.known_hosts.writable == tmp_path / ".ssh" / "known_hosts"
@@ -312,9 +312,9 @@ def test_agent_is_named_as_openssh_allows(
     for name, value in {"SSH_AUTH_SOCK": "/run/usual", "OTHER": "/run/other", "HOME": str(tmp_path)}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.delenv("UNKNOWN", raising=False)
-    assert host_options("pve1", 22, wanted(tmp_path, f"Host *\n IdentityAgent {named}\n")).agent == agent.replace(
-        "~", str(tmp_path)
-    )
+    assert resolve_host_options(
+        "pve1", 22, wanted(tmp_path, f"Host *\n IdentityAgent {named}\n")
+    ).agent == agent.replace("~", str(tmp_path))
 
 
 def test_machine_with_an_unknown_key_is_not_connected_to_again_until_that_is_trusted(
@@ -329,7 +329,7 @@ def test_machine_with_an_unknown_key_is_not_connected_to_again_until_that_is_tru
         raise LoginRefused("SSH to pve1")
 
     monkeypatch.setattr(ssh_shell, "log_in", log_in)
-    shell = ssh_shell.Shell(lambda: HostOptions("pve1", 22, "root", (), False, "", "", hosts), Machine("pve1"))
+    shell = ssh_shell.Shell(lambda: HostOptions("pve1", 22, "root", (), False, "", "", hosts), SshTarget("pve1"))
     for _ in range(3):
         with pytest.raises(UnknownHostKey):
             shell.connect()

@@ -11,13 +11,13 @@ import tarfile
 import pytest
 
 from homelab.k3s_manager.backup import archive
-from homelab.k3s_manager.backup.manifest import Backup, Manifest, Member, ServerFiles, Vm, Volume
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm, ServerFiles, VolumeRecord
 from homelab.k3s_manager.cluster.shared_config import CopiedFile
 from homelab.model.settings import Secret
 
 PAGES = random.Random(1).randbytes(2 << 20)
 SNAPSHOT = PAGES + hashlib.sha256(PAGES).digest()
-VM = Vm(1, "pve1", 100, {"name": "one", "net0": "virtio=BC:24:11:00:00:01,bridge=vmbr0"})
+VM = SavedVm(1, "pve1", 100, {"name": "one", "net0": "virtio=BC:24:11:00:00:01,bridge=vmbr0"})
 MANIFEST = Manifest(
     made_at=1_790_000_000,
     taken_on="one",
@@ -25,8 +25,8 @@ MANIFEST = Manifest(
     etcd_version="3.5.21",
     authorities=("ab" * 32,),
     cluster_uid="uid",
-    members=(Member("one", True, ("192.0.2.5",), "uuid-1", VM), Member("pi", False, ("192.0.2.6",), "uuid-2")),
-    volumes=(Volume("pvc-1", "media/films", "hostPath", "one", "/data/pvc-1", "2Gi", 4096),),
+    members=(SavedNode("one", True, ("192.0.2.5",), "uuid-1", VM), SavedNode("pi", False, ("192.0.2.6",), "uuid-2")),
+    volumes=(VolumeRecord("pvc-1", "media/films", "hostPath", "one", "/data/pvc-1", "2Gi", 4096),),
 )
 FILES = (
     CopiedFile("/etc/rancher/k3s/config.yaml", "600", b"disable: [traefik]\n"),
@@ -160,7 +160,7 @@ def test_only_files_that_settings_lead_to_are_written_to_a_server(path):
     settings = b"kube-apiserver-arg: [audit-policy-file=/etc//audit.yaml]\ndata-dir: /srv/k3s"
     repack(path, with_files({**named, FILES[0].path: settings, "/srv/k3s/server/manifests/traefik.yaml.skip": b""}))
 
-    written = archive.read(path).servers[0].to_write("/data")
+    written = archive.read(path).servers[0].files_to_restore("/data")
 
     assert {file.path for file in written} == {*named, "/data/server/manifests/traefik.yaml.skip"}
 
@@ -172,7 +172,7 @@ def test_keys_of_a_later_version_are_ignored(path):
 
 
 def test_other_files_are_refused(path, monkeypatch):
-    monkeypatch.setattr(archive, "LARGEST_DATABASE_BYTES", 1000)
+    monkeypatch.setattr(archive, "MAX_DATABASE_BYTES", 1000)
     assert refusal(path) == "is no backup of homelab: 'etcd.snapshot' in it is larger than a backup may have it"
     path.write_text("NODE_1=pve1\n")
     assert refusal(path) == "is no backup of homelab: it is not a .tar.gz"

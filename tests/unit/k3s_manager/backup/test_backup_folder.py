@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from homelab.cli.commands.backup import warnings_of_place
-from homelab.config.build import Texts, build
+from homelab.cli.commands.backup import check_backup_location
+from homelab.config.build import RawValues, build
 from homelab.errors import ConfigError, HomelabError
 from homelab.k3s_manager.backup import directory
 from homelab.model.settings import Via
@@ -16,7 +16,7 @@ MAC = "BC:24:11:00:00:07"
 
 
 def settings(place):
-    return build(Texts({"NODE_1": "pve1", "STORAGE_1": "local", "BACKUP_DIR": str(place)}), Via.SSH)
+    return build(RawValues({"NODE_1": "pve1", "STORAGE_1": "local", "BACKUP_DIR": str(place)}), Via.SSH)
 
 
 def test_mount_point_is_refused_while_it_is_not_mounted(tmp_path, monkeypatch):
@@ -44,10 +44,10 @@ def test_machine_without_tables_of_mounts_takes_any_folder_that_is_there(tmp_pat
 
 def test_share_that_never_answers_does_not_hold_the_run(monkeypatch):
     is_back = threading.Event()
-    monkeypatch.setattr(directory, "ANSWER_TIMEOUT_S", 0)
+    monkeypatch.setattr(directory, "LIST_TIMEOUT_S", 0)
 
     with pytest.raises(HomelabError, match="no answer within"):
-        directory.listed(SimpleNamespace(iterdir=lambda: is_back.wait() and []))
+        directory.list_entries(SimpleNamespace(iterdir=lambda: is_back.wait() and []))
     is_back.set()
 
 
@@ -68,13 +68,13 @@ def test_relative_folder_is_refused():
     ],
 )
 def test_backups_on_the_proxmox_that_they_save(tmp_path, monkeypatch, node, mac, kind, said):
-    monkeypatch.setattr(directory, "OF_A_NODE", tmp_path / "local")
+    monkeypatch.setattr(directory, "PVE_LOCAL_LINK", tmp_path / "local")
     monkeypatch.setattr(directory, "MOUNTS", tmp_path / "mounts")
     (tmp_path / "mounts").write_text(f"/dev/sda1 / ext4 rw 0 0\nsource {tmp_path} {kind} rw 0 0\n")
     if node:
         (tmp_path / "local").symlink_to(f"nodes/{node}")
     context = SimpleNamespace(config=settings(tmp_path), cluster=None, own_macs=frozenset({mac} - {""}))
 
-    warnings = warnings_of_place(context, tmp_path, [vm({"net0": f"virtio={MAC},bridge=vmbr0"})])
+    warnings = check_backup_location(context, tmp_path, [vm({"net0": f"virtio={MAC},bridge=vmbr0"})])
 
     assert [said in one for one in warnings] == ([True] if said else [])

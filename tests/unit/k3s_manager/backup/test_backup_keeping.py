@@ -2,22 +2,22 @@
 
 from pathlib import Path
 
-from homelab.k3s_manager.backup.retention import Kept, Series, expired, is_due
+from homelab.k3s_manager.backup.retention import BackupFile, BackupSeries, find_expired, is_due
 
 DAY = 86_400
 NOW = 20_000 * DAY + 3600
 
 
 def ago(*days):
-    return [Kept(NOW - one * DAY, Path(str(one))) for one in days]
+    return [BackupFile(NOW - one * DAY, Path(str(one))) for one in days]
 
 
 def test_a_year_of_daily_backups_leaves_7_days_and_one_of_each_of_4_weeks():
     files = []
     for day in range(365):
         now = NOW + day * DAY
-        files.append(Kept(now, Path(str(day))))
-        files = [one for one in files if one not in expired(files, now)]
+        files.append(BackupFile(now, Path(str(day))))
+        files = [one for one in files if one not in find_expired(files, now)]
 
     ages = [round((now - one.made_at) / DAY) for one in reversed(files)]
     assert ages[:8] == [0, 1, 2, 3, 4, 5, 6, 7]
@@ -25,18 +25,18 @@ def test_a_year_of_daily_backups_leaves_7_days_and_one_of_each_of_4_weeks():
 
 
 def test_backups_by_hand_do_not_push_out_others():
-    assert expired(ago(*(minute / 1440 for minute in range(30)), 1, 2, 3, 4, 5, 6), NOW) == []
+    assert find_expired(ago(*(minute / 1440 for minute in range(30)), 1, 2, 3, 4, 5, 6), NOW) == []
 
 
 def test_a_long_pause_deletes_nothing():
-    assert expired(ago(0, 300, 301, 302, 303, 304, 305), NOW) == []
+    assert find_expired(ago(0, 300, 301, 302, 303, 304, 305), NOW) == []
 
 
 def test_files_from_the_future_neither_count_nor_go(tmp_path):
-    series = Series(tmp_path, "0123abcd")
+    series = BackupSeries(tmp_path, "0123abcd")
     for day in (-1, *range(1, 20)):
         series.path_at(NOW + day * DAY).touch()
 
     assert series.last(NOW).made_at == NOW - DAY
     assert is_due(series.last(NOW), NOW)
-    assert expired(series.files(), NOW) == []
+    assert find_expired(series.files(), NOW) == []

@@ -9,12 +9,18 @@ from typing import Any
 import pytest
 
 from homelab.errors import Misunderstood
-from homelab.guest.host_path_rules import outermost
-from homelab.guest.path_inspection import Finding
-from homelab.k3s_manager.cluster.local_data import LocalData, assess, confirmed, local_data, placed_pods
-from homelab.k3s_manager.cluster.parsers import parse_items, understanding
+from homelab.guest.host_path_rules import select_outermost
+from homelab.guest.path_inspection import PathKind
+from homelab.k3s_manager.cluster.local_data import (
+    LocalData,
+    assess_data_loss,
+    filter_confirmed,
+    find_local_data,
+    place_pods,
+)
+from homelab.k3s_manager.cluster.parsers import parse_errors_for, parse_items
 from homelab.model import DeletionRisks
-from homelab.planning.data_disk import FOLDERS
+from homelab.planning.data_disk import MOUNTED_DIRS
 
 HOST = "kubernetes.io/hostname"
 NODES = {"a": {HOST: "a", "zone": "pve1"}, "b": {HOST: "b", "zone": "pve2"}, "c": {HOST: "c", "zone": "pve2"}}
@@ -25,20 +31,20 @@ Documents = Sequence[dict[str, Any]]
 
 def data_on(name: str, nodes: Any, volumes: Documents, pods: Documents, workloads: Documents = ()) -> list[LocalData]:
     nodes = {name: {HOST: name}} | nodes
-    with understanding(f"{name}: what is bound to it"):
-        return local_data(name, nodes, volumes, placed_pods(nodes, pods, volumes, workloads))
+    with parse_errors_for(f"{name}: what is bound to it"):
+        return find_local_data(name, nodes, volumes, place_pods(nodes, pods, volumes, workloads))
 
 
 def bound_to(*arguments: Any) -> tuple[str, ...] | None:
-    return assess(data_on(*arguments), (), may_move=False, is_drained=True).data
+    return assess_data_loss(data_on(*arguments), (), may_move=False, is_drained=True).data
 
 
 def rebuilding(*arguments: Any, is_drained: bool = True) -> DeletionRisks:
-    return assess(data_on(*arguments), FOLDERS, may_move=True, is_drained=is_drained)
+    return assess_data_loss(data_on(*arguments), MOUNTED_DIRS, may_move=True, is_drained=is_drained)
 
 
 def movable_folders(*arguments: Any) -> tuple[str, ...]:
-    return outermost(rebuilding(*arguments).movable)
+    return select_outermost(rebuilding(*arguments).movable)
 
 
 def affinity(*expressions: dict[str, Any], **more: Any) -> dict[str, Any]:
@@ -274,7 +280,7 @@ def test_gt_and_lt_compare_integers_and_never_match_other_labels(operator: str, 
     nodes = {"a": {"cores": "16"}, "b": {"cores": "8"}, "c": {"cores": "many"}, "d": {}}
     terms = affinity({"key": "cores", "operator": operator, "values": [value]})
 
-    placed = placed_pods(nodes, [pod(node="", affinity=node_affinity(terms))])
+    placed = place_pods(nodes, [pod(node="", affinity=node_affinity(terms))])
 
     assert "".join(one.node for one in placed) == node
 
@@ -291,26 +297,28 @@ def test_gt_and_lt_compare_integers_and_never_match_other_labels(operator: str, 
 def test_only_writable_mounts_hold_data(path: str, mounts: list[dict[str, Any]], folders: tuple[str, ...]) -> None:
     containers = [{"volumeMounts": [{"name": "files", **mount}]} for mount in mounts]
 
-    assert placed_pods(NODES, [pod(at(path), containers=containers)])[0].folders == folders
+    assert place_pods(NODES, [pod(at(path), containers=containers)])[0].folders == folders
 
 
 @pytest.mark.parametrize(
     ("finding", "of_pod", "of_template"),
     [
         (None, True, True),
-        (Finding.DIRECTORY, True, True),
-        (Finding.USER_MOUNT, True, True),
-        (Finding.MISSING, True, False),
-        (Finding.FILE, False, False),
-        (Finding.SYSTEM, False, False),
-        (Finding.NETWORK_SHARE, False, False),
+        (PathKind.DIRECTORY, True, True),
+        (PathKind.USER_MOUNT, True, True),
+        (PathKind.MISSING, True, False),
+        (PathKind.FILE, False, False),
+        (PathKind.SYSTEM, False, False),
+        (PathKind.NETWORK_SHARE, False, False),
     ],
 )
-def test_disk_decides_whether_a_host_path_is_data(finding: Finding | None, of_pod: bool, of_template: bool) -> None:
+def test_disk_decides_whether_a_host_path_is_data(finding: PathKind | None, of_pod: bool, of_template: bool) -> None:
     findings = {"/srv": finding} if finding else {}
 
-    assert bool(confirmed(data_on("a", NODES, [], [pod(at("/srv"))]), findings)) is of_pod
-    assert bool(confirmed(data_on("a", NODES, [], [], [workload("CronJob", at("/srv"))]), findings)) is of_template
+    assert bool(filter_confirmed(data_on("a", NODES, [], [pod(at("/srv"))]), findings)) is of_pod
+    assert (
+        bool(filter_confirmed(data_on("a", NODES, [], [], [workload("CronJob", at("/srv"))]), findings)) is of_template
+    )
 
 
 # The host paths in the manifests of these projects (all Apache-2.0), with their default values. ":ro" is readOnly.
@@ -336,5 +344,5 @@ def test_add_on_needs_no_move_and_no_look_at_the_disk_of_a_stopped_vm(name: str,
 
     data = data_on("a", NODES, [], pods, [workload("DaemonSet", *volumes, containers=containers)])
 
-    assert assess(data, FOLDERS, may_move=False, is_drained=True) == DeletionRisks()
+    assert assess_data_loss(data, MOUNTED_DIRS, may_move=False, is_drained=True) == DeletionRisks()
     assert [one.path for one in data] == (["/var/lib/longhorn"] if name == "longhorn-manager" else [])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from homelab.k3s_manager.cluster.budgets import blocking_budgets, budgets_of, refuses
+from homelab.k3s_manager.cluster.budgets import budgets_of, describe_blocking_budgets, refuses_eviction
 
 Document = dict[str, Any]
 NODE = "k3s-vm-pve3"
@@ -63,8 +63,8 @@ def test_waits_only_if_the_api_refuses_and_a_ready_pod_would_change_that(
 ) -> None:
     own = budgets_of(pods[0], budgets)
 
-    assert code == (500 if len(own) > 1 else 429 if own and refuses(own[0], pods[0]) else 201)
-    assert bool(blocking_budgets(NODE, budgets, pods)) == waits
+    assert code == (500 if len(own) > 1 else 429 if own and refuses_eviction(own[0], pods[0]) else 201)
+    assert bool(describe_blocking_budgets(NODE, budgets, pods)) == waits
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_waits_only_if_the_api_refuses_and_a_ready_pod_would_change_that(
     ids=["starting", "restarting", "scaled down", "all are required", "more than exist are required"],
 )
 def test_waits_for_a_second_pod_that_can_become_ready(numbers: Any, other: Document, waits: bool) -> None:
-    reasons = blocking_budgets(NODE, [budget(numbers, minAvailable=numbers[1])], [pod(), other])
+    reasons = describe_blocking_budgets(NODE, [budget(numbers, minAvailable=numbers[1])], [pod(), other])
 
     expected = "the disruption budget default/web allows no eviction while these pods are not ready: default/web-1"
     assert reasons == ((expected,) if waits else ())
@@ -89,8 +89,8 @@ def test_node_with_only_the_unready_pod_of_a_met_budget_may_be_drained() -> None
     pods = [pod(state="Unready"), pod("web-1", node="other")]
     budgets = [budget((2, 1, 1, 0), **MIN)]
 
-    assert not blocking_budgets(NODE, budgets, pods)
-    assert blocking_budgets("other", budgets, pods)
+    assert not describe_blocking_budgets(NODE, budgets, pods)
+    assert describe_blocking_budgets("other", budgets, pods)
 
 
 @pytest.mark.parametrize(
@@ -112,4 +112,4 @@ def test_budget_counts_for_the_pods_that_it_selects_and_a_drain_evicts(
 ) -> None:
     budgets = [budget((2, 1, 1, 0), selector=selector, **MAX)]
 
-    assert bool(blocking_budgets(NODE, budgets, [pod(**metadata)])) == is_covered
+    assert bool(describe_blocking_budgets(NODE, budgets, [pod(**metadata)])) == is_covered

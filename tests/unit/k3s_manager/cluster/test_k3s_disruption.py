@@ -6,7 +6,12 @@ from typing import Any
 
 import pytest
 
-from homelab.k3s_manager.cluster.disruption import lost_pods, ready_pods, unsafe_volumes, what_is_missing
+from homelab.k3s_manager.cluster.disruption import (
+    count_ready_pods,
+    describe_lost_pods,
+    describe_unhealthy,
+    describe_unsafe_volumes,
+)
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from unit.builders import agent_node, k3s_node
 
@@ -32,14 +37,14 @@ def item(kind: str, name: str = "web", **fields: Any) -> dict[str, Any]:
 def test_members_that_are_not_well_are_named(changes: dict[str, Any], members: list[str], missing: str) -> None:
     nodes = [k3s_node("one"), k3s_node("two", **changes), agent_node("agent")]
 
-    assert what_is_missing(nodes, [EtcdMember(name) for name in members]) == missing
+    assert describe_unhealthy(nodes, [EtcdMember(name) for name in members]) == missing
 
 
 def test_a_learner_is_waited_for_and_the_machine_in_question_is_not() -> None:
     nodes = [k3s_node("one", is_ready=False), k3s_node("two")]
     members = [EtcdMember("one-1"), EtcdMember("two-2", is_learner=True)]
 
-    assert what_is_missing(nodes, members, except_name="one") == "in etcd without a vote: two-2"
+    assert describe_unhealthy(nodes, members, except_name="one") == "in etcd without a vote: two-2"
 
 
 # --- pods ---------------------------------------------------------------------------------------------------------
@@ -71,7 +76,10 @@ def test_a_learner_is_waited_for_and_the_machine_in_question_is_not() -> None:
 def test_pods_are_waited_for_if_there_were_more_and_are_still_wanted(
     before: int, spec: dict[str, Any], status: dict[str, Any], reasons: tuple[str, ...]
 ) -> None:
-    assert lost_pods([item("Deployment", spec=spec, status=status)], {"deployment default/web": before}) == reasons
+    assert (
+        describe_lost_pods([item("Deployment", spec=spec, status=status)], {"deployment default/web": before})
+        == reasons
+    )
 
 
 def test_only_workloads_are_counted_and_one_that_a_person_has_deleted_is_not_waited_for() -> None:
@@ -80,10 +88,10 @@ def test_only_workloads_are_counted_and_one_that_a_person_has_deleted_is_not_wai
         item("Deployment", spec={"replicas": 1}),
         item("PodDisruptionBudget", spec={}, status={}),
     ]
-    before = ready_pods(found)
+    before = count_ready_pods(found)
 
     assert before == {"statefulset default/db": 1, "deployment default/web": 0}
-    assert lost_pods(found[1:], before) == ()
+    assert describe_lost_pods(found[1:], before) == ()
 
 
 # --- Longhorn -----------------------------------------------------------------------------------------------------
@@ -151,11 +159,11 @@ REBUILDS = ("Longhorn rebuilds 1 volume (pvc-1)",)
 def test_volume_is_waited_for_if_it_is_in_use_and_gets_better(
     nodes: set[str], found: list[dict[str, Any]], reasons: tuple[str, ...]
 ) -> None:
-    assert unsafe_volumes(found, nodes) == reasons
+    assert describe_unsafe_volumes(found, nodes) == reasons
 
 
 def test_volumes_are_named_by_their_claims_and_not_all_of_many() -> None:
     known = {"kubernetesStatus": {"namespace": "media", "pvcName": "films"}}
 
-    assert unsafe_volumes([volume(**known)], TWO) == ("Longhorn rebuilds 1 volume (media/films)",)
-    assert unsafe_volumes([volume()] * 4, TWO) == ("Longhorn rebuilds 4 volumes (pvc-1, pvc-1, pvc-1, ...)",)
+    assert describe_unsafe_volumes([volume(**known)], TWO) == ("Longhorn rebuilds 1 volume (media/films)",)
+    assert describe_unsafe_volumes([volume()] * 4, TWO) == ("Longhorn rebuilds 4 volumes (pvc-1, pvc-1, pvc-1, ...)",)

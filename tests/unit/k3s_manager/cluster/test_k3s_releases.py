@@ -8,13 +8,13 @@ from homelab.errors import NodeFailed
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.cluster.versions import (
     ETCD,
-    etcd_in,
-    goal_of,
-    line_of,
-    may_join,
-    may_return,
-    offers,
-    upgrade_path,
+    can_roll_back,
+    etcd_version_of,
+    find_available_upgrades,
+    find_upgrade_path,
+    is_etcd_compatible,
+    minor_version_of,
+    resolve_target_release,
 )
 
 
@@ -34,7 +34,7 @@ from homelab.k3s_manager.cluster.versions import (
     ],
 )
 def test_release_is_known_by_its_etcd(release, etcd):
-    assert etcd_in(release) == etcd
+    assert etcd_version_of(release) == etcd
 
 
 @pytest.mark.parametrize(
@@ -51,12 +51,12 @@ def test_release_is_known_by_its_etcd(release, etcd):
     ],
 )
 def test_newer_etcd_waits_until_the_others_are_new_enough(release, other, is_allowed):
-    assert may_join(release, other) == is_allowed
+    assert is_etcd_compatible(release, other) == is_allowed
 
 
 def test_new_server_with_the_lowest_release_of_the_servers_may_always_join():
     for servers in product(ETCD, ETCD):
-        assert all(may_join(min(servers, key=parse_version), other) for other in servers)
+        assert all(is_etcd_compatible(min(servers, key=parse_version), other) for other in servers)
 
 
 @pytest.mark.parametrize(
@@ -73,13 +73,13 @@ def test_new_server_with_the_lowest_release_of_the_servers_may_always_join():
 def test_server_may_return_to_an_older_release_until_all_have_a_newer_minor_version_of_etcd(
     before, servers, is_allowed
 ):
-    assert may_return(before, servers) == is_allowed
+    assert can_roll_back(before, servers) == is_allowed
 
 
 # --- the path to a newer release -----------------------------------------------------------------------------------
 
 RELEASES = [f"v1.{one}" for one in ("31.14+k3s1", "32.13+k3s1", "33.13+k3s1", "34.9+k3s1", "35.6+k3s1", "36.3+k3s1")]
-NEWEST = {line_of(release): release for release in [*RELEASES, "v1.37.1+k3s1"]}
+NEWEST = {minor_version_of(release): release for release in [*RELEASES, "v1.37.1+k3s1"]}
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,9 @@ NEWEST = {line_of(release): release for release in [*RELEASES, "v1.37.1+k3s1"]}
 def test_upgrade_goes_by_these_releases(servers, line, stops):
     running = [f"v1.{one}" for one in servers.split()]
 
-    assert upgrade_path(running, goal_of(running, NEWEST, line), NEWEST) == tuple(f"v1.{one}" for one in stops.split())
+    assert find_upgrade_path(running, resolve_target_release(running, NEWEST, line), NEWEST) == tuple(
+        f"v1.{one}" for one in stops.split()
+    )
 
 
 @pytest.mark.parametrize(
@@ -126,12 +128,12 @@ def test_upgrade_goes_by_these_releases(servers, line, stops):
 )
 def test_release_that_is_older_or_not_there_is_refused(running, line, said):
     with pytest.raises(NodeFailed, match=said):
-        goal_of([running], NEWEST, line)
+        resolve_target_release([running], NEWEST, line)
 
 
 def test_list_that_lacks_a_release_on_the_way_is_named():
     with pytest.raises(NodeFailed, match=r"lacks one of v1\.33 or v1\.34"):
-        upgrade_path(["v1.33.5+k3s1"], "v1.35.6+k3s1", {"v1.33": "v1.33.10+k3s1", "v1.35": "v1.35.6+k3s1"})
+        find_upgrade_path(["v1.33.5+k3s1"], "v1.35.6+k3s1", {"v1.33": "v1.33.10+k3s1", "v1.35": "v1.35.6+k3s1"})
 
 
 @pytest.mark.parametrize(
@@ -146,4 +148,4 @@ def test_list_that_lacks_a_release_on_the_way_is_named():
     ],
 )
 def test_newer_releases_are_offered_with_the_command_that_brings_them(members, offered):
-    assert offers(members, members, NEWEST) == offered
+    assert find_available_upgrades(members, members, NEWEST) == offered

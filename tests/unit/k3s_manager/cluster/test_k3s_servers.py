@@ -13,12 +13,12 @@ import pytest
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.ssh.host_keys import ChangedHostKey, UnknownHostKey
-from homelab.clients.ssh.shell import Result, Shell
+from homelab.clients.ssh.shell import CommandResult, Shell
 from homelab.errors import HomelabError, Misunderstood, NodeFailed, Refused, TimedOut, Unreachable
 from homelab.k3s_manager.cluster import ca
-from homelab.k3s_manager.cluster.agent_discovery import GuestServers
-from homelab.k3s_manager.cluster.server import Answer, K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
+from homelab.k3s_manager.cluster.server import K3sServer, ServerState
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.cluster.tokens import delete_token
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, VmMembership, is_cluster_of_vms
 from homelab.k3s_manager.membership.leave import remove_leftovers
@@ -35,8 +35,8 @@ def pem(name: str) -> str:
     return f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
 
 
-def shown_by(ca: str, uid: str = "") -> Answer:
-    return Answer("", pem(ca), (), uid)
+def shown_by(ca: str, uid: str = "") -> ServerState:
+    return ServerState("", pem(ca), (), uid)
 
 
 class Machine(FakeShell):
@@ -60,7 +60,7 @@ class Machine(FakeShell):
         self.name = name
         self.failure = failure
 
-    def _answer(self, line: str, _: bytes) -> Result:
+    def _answer(self, line: str, _: bytes) -> CommandResult:
         if self.failure:
             raise self.failure
         nodes, shown = json.dumps({"items": self.nodes}), pem(self.ca) if self.ca else ""
@@ -85,17 +85,17 @@ class NoMemberships:
 
 def servers(
     machines: dict[str, Machine], warn: Callable[[str], None] = lambda _: None, known: KnownCluster | None = None
-) -> Servers:
+) -> ServerPool:
     def connect(address: str) -> Shell:
         if address not in machines:
             raise Unreachable(f"SSH to {address}", "connection refused", "look")
         return machines[address]
 
     config = K3sConfig((ONE, TWO), None, "https://k3s.example/install.sh", None)
-    return Servers(
+    return ServerPool(
         config,
         _connecting(connect),
-        cast(GuestServers, NoGuests()),
+        cast(GuestAgentDiscovery, NoGuests()),
         known,
         cast(MembershipReader, NoMemberships()),
         warn,
@@ -278,7 +278,7 @@ def test_addresses_that_lead_to_two_clusters_are_refused() -> None:
     asked = servers({ONE: Machine("one"), TWO: Machine("two", ca="another CA")})
 
     with pytest.raises(NodeFailed) as refused:
-        asked.check_agreement()
+        asked.check_single_cluster()
 
     assert refused.value.why == f"{ONE} and {TWO} show different CAs"
     assert "K3S_EXISTING_NODE_IP" in refused.value.cure
@@ -288,7 +288,7 @@ def test_server_that_began_anew_with_the_old_ca_is_not_taken_for_one_of_the_clus
     asked = servers({ONE: Machine("one", uid="new"), TWO: Machine("two")})
 
     with pytest.raises(NodeFailed) as refused:
-        asked.check_agreement()
+        asked.check_single_cluster()
 
     assert refused.value.what == f"the k3s server at {ONE} or {TWO} has the CA of the VMs' cluster, but other data"
 
@@ -297,7 +297,7 @@ def test_server_that_began_anew_is_left_out_where_the_cluster_is_known() -> None
     said: list[str] = []
     known = KnownCluster(ca.cluster_ids(pem("the CA")), uid="uid of the CA")
 
-    servers({ONE: Machine("one"), TWO: Machine("two", uid="new")}, said.append, known).check_agreement()
+    servers({ONE: Machine("one"), TWO: Machine("two", uid="new")}, said.append, known).check_single_cluster()
 
     assert f"K3S_EXISTING_NODE_IP: {TWO} is not used" in said[0]
     assert "but other data" in said[0]
@@ -311,7 +311,7 @@ def test_server_that_began_anew_is_left_out_where_the_cluster_is_known() -> None
     ],
 )
 def test_server_whose_certificates_have_expired_is_to_be_restarted(said: str) -> None:
-    asked = K3sServer(FakeShell(lambda _line, _: Result(1, "", said)), ONE)
+    asked = K3sServer(FakeShell(lambda _line, _: CommandResult(1, "", said)), ONE)
 
     with pytest.raises(Refused) as refused:
         asked.nodes()
@@ -352,9 +352,9 @@ def test_server_that_shows_no_ca_is_not_believed_and_the_next_is_asked() -> None
 
 def test_while_the_cluster_of_the_last_run_is_unknown_no_server_is_believed() -> None:
     asked = servers({ONE: Machine("one")})
-    asked.memory_error = Misunderstood("the k3s cluster of the last run is unknown")
+    asked.store_error = Misunderstood("the k3s cluster of the last run is unknown")
 
-    assert asked.wrong_cluster_error(ONE, shown_by("the CA")) is asked.memory_error
+    assert asked.wrong_cluster_error(ONE, shown_by("the CA")) is asked.store_error
     with pytest.raises(Misunderstood, match="the last run is unknown"):
         asked.look()
 
@@ -368,7 +368,7 @@ ALIKE = [
 
 @pytest.mark.parametrize("machines", ALIKE)
 def test_servers_of_one_cluster_agree_and_who_does_not_answer_says_nothing(machines: dict[str, Machine]) -> None:
-    servers(machines).check_agreement()
+    servers(machines).check_single_cluster()
 
 
 def test_a_warning_is_said_once() -> None:
@@ -459,7 +459,7 @@ def test_only_the_tokens_that_were_made_for_the_machine_are_taken_back() -> None
 
 def test_k3s_that_makes_no_tokens_has_none_to_take_back_and_is_not_called_broken() -> None:
     """The answer is that of v1.22.4."""
-    machine = FakeShell(lambda *_: Result(3, "", "No help topic for 'token'\n"))
+    machine = FakeShell(lambda *_: CommandResult(3, "", "No help topic for 'token'\n"))
 
     delete_token(K3sServer(machine, ONE), "a")
 
@@ -486,9 +486,9 @@ def test_password_goes_only_where_nobody_has_the_name(nodes: tuple[object, ...],
 def test_a_bundle_is_known_in_tokens_by_its_root() -> None:
     first, root = pem("intermediate"), pem("root")
 
-    assert ca.hashes(first + root) == ca.fingerprints(root)
-    assert len(ca.hashes(root)) == 1
-    assert ca.hashes(root) != ca.fingerprints(root)
+    assert ca.token_hashes(first + root) == ca.fingerprints(root)
+    assert len(ca.token_hashes(root)) == 1
+    assert ca.token_hashes(root) != ca.fingerprints(root)
 
 
 def test_cluster_is_named_by_the_hash_of_its_tokens_however_the_ca_is_broken_into_lines() -> None:
@@ -496,15 +496,15 @@ def test_cluster_is_named_by_the_hash_of_its_tokens_however_the_ca_is_broken_int
     body = root.splitlines()[1]
     as_k3s_writes_it = root.replace(body, "\n".join(textwrap.wrap(body, 64)))
 
-    assert {ca.cluster_ids(root)[0]} == ca.hashes(as_k3s_writes_it)
-    assert ca.cluster_ids(pem("intermediate") + root)[0] in ca.hashes(pem("intermediate") + root)
+    assert {ca.cluster_ids(root)[0]} == ca.token_hashes(as_k3s_writes_it)
+    assert ca.cluster_ids(pem("intermediate") + root)[0] in ca.token_hashes(pem("intermediate") + root)
 
 
 def test_what_is_no_certificate_has_no_hash() -> None:
     broken = "-----BEGIN CERTIFICATE-----\nA\n-----END CERTIFICATE-----\n"
 
     assert ca.cluster_ids(broken) == ()
-    assert ca.hashes("") == ca.hashes(broken) == frozenset()
+    assert ca.token_hashes("") == ca.token_hashes(broken) == frozenset()
 
 
 # --- servers that are VMs ----------------------------------------------------------------------------------------
@@ -533,7 +533,7 @@ class Guests:
 
 def found(guests: Guests, addresses: set[str], uuids: set[str]) -> list[tuple[str, str]]:
     pve = cast(Proxmox, guests)
-    return [(server.where, server.address) for server in GuestServers(pve).find(addresses, uuids)]
+    return [(server.where, server.address) for server in GuestAgentDiscovery(pve).find(addresses, uuids)]
 
 
 def test_vm_that_holds_the_address_is_found() -> None:

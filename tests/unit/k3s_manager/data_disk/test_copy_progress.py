@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
-from homelab.k3s_manager.data_disk.migrate import Mover
+from homelab.clients.ssh.shell import CommandResult
+from homelab.k3s_manager.data_disk.migrate import DataMigrator
 from homelab.model import GIB, MIB
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
@@ -15,7 +15,7 @@ from support.fake_shell import FakeShell, done
 def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: int, text: str) -> None:
     used, said = 20, list[str]()
 
-    def respond(line: str, _: bytes) -> Result:
+    def respond(line: str, _: bytes) -> CommandResult:
         nonlocal used
         if "is-active" in line and any("systemd-run" in one for one in shell.commands) and used == 20:
             used += copied
@@ -24,6 +24,6 @@ def test_what_the_disk_had_before_does_not_count_as_copied(unit: int, copied: in
 
     shell = FakeShell(respond)
 
-    Mover(shell, "VM", SteppingClock(), said.append).run_all(["true"], 2 * unit)
+    DataMigrator(shell, "VM", SteppingClock(), said.append).run_all(["true"], 2 * unit)
 
     assert said == [f"VM: {text} copied"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.data_disk import old_disk
 from support.fake_shell import FakeShell, done
@@ -18,7 +18,7 @@ def guest(*listings: str) -> FakeShell:
     """Lists the partitions in these ways, one after the other; only /dev/sdc1 has the data of k3s."""
     left = list(listings)
 
-    def respond(line: str, _typed: bytes) -> Result:
+    def respond(line: str, _typed: bytes) -> CommandResult:
         if "NAME,SERIAL" in line:
             return done("/dev/sda \n/dev/sdc homelab-old\n")
         if "NAME,FSTYPE" in line:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.k3s_manager.membership.bootstrap import OTHER_RANGES, ranges_beside
+from homelab.k3s_manager.membership.bootstrap import ALTERNATIVE_CIDRS, choose_cidrs
 
 
 @pytest.mark.parametrize(
@@ -11,9 +11,9 @@ from homelab.k3s_manager.membership.bootstrap import OTHER_RANGES, ranges_beside
         ("default via 192.168.4.1 dev eth0 proto dhcp src 192.168.4.50 metric 100", {}),
         ("default via 10.41.0.1 dev eth0", {}),
         ("", {}),
-        ("default via 10.42.0.1 dev eth0 proto dhcp src 10.42.0.50 metric 100", OTHER_RANGES),
-        ("default via 10.43.7.1 dev eth0 onlink", OTHER_RANGES),
+        ("default via 10.42.0.1 dev eth0 proto dhcp src 10.42.0.50 metric 100", ALTERNATIVE_CIDRS),
+        ("default via 10.43.7.1 dev eth0 onlink", ALTERNATIVE_CIDRS),
     ],
 )
 def test_home_in_the_range_that_k3s_gives_its_pods_keeps_it(route, ranges):
-    assert ranges_beside(route) == ranges
+    assert choose_cidrs(route) == ranges

@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import StillMember
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
-from homelab.k3s_manager.membership.drain import Drained, drain
+from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.membership.drain import DrainResult, drain
 from homelab.model import K3sNode
 from unit.builders import agent_node
 from unit.k3s_manager.cluster.test_k3s_budgets import MIN, NODE, Document, budget, pod
@@ -66,20 +66,20 @@ class Cluster:
     def ask(self, request: Any) -> Any:
         return request(K3sServer(cast(Any, self), "192.0.2.10"))
 
-    def run(self, command: list[str], **_options: Any) -> Result:
+    def run(self, command: list[str], **_options: Any) -> CommandResult:
         line = " ".join(command[command.index("kubectl") + 1 :])
         self.ran.append(line)
         if self.failing and self.failing[0] in line:
-            return Result(1, "", self.failing[1])
+            return CommandResult(1, "", self.failing[1])
         if line.startswith("drain"):
             self.pods = self.after
-            return Result(int(bool(self.stderr)), "", self.stderr)
+            return CommandResult(int(bool(self.stderr)), "", self.stderr)
         answers = {"get pods ": self.pods, "poddisruptionbudgets": self.budgets, "get pv": self.volumes}
         text = json.dumps({"items": next((items for part, items in answers.items() if part in line), [])})
-        return Result(0, "" if "get crd" in line else text, "", text.encode())
+        return CommandResult(0, "" if "get crd" in line else text, "", text.encode())
 
-    def drain(self, *, comes_back: bool = True) -> Drained:
-        return drain(cast(Servers, self), NODE, comes_back=comes_back)
+    def drain(self, *, comes_back: bool = True) -> DrainResult:
+        return drain(cast(ServerPool, self), NODE, comes_back=comes_back)
 
 
 def with_host_path(path: str, **spec: Any) -> Document:
@@ -147,7 +147,7 @@ def test_failed_drain_is_explained_by_the_pods_that_remain(cluster: Cluster, why
 def test_pod_whose_budget_never_allows_eviction_stays_only_on_a_node_that_comes_back() -> None:
     cluster = Cluster([pod()], [pod()], [NEVER], BUDGET)
 
-    assert cluster.drain() == Drained(held_by_budget=("default/web-0",))
+    assert cluster.drain() == DrainResult(held_by_budget=("default/web-0",))
     with pytest.raises(StillMember, match="budget forbids evicting default/web-0"):
         cluster.drain(comes_back=False)
 
@@ -156,7 +156,7 @@ def test_drain_succeeds_if_the_last_pod_stops_just_after_kubectl_gave_up() -> No
     harmless = [pod("daemon", owner="DaemonSet"), pod("static", owner="Node"), pod("hook", "Succeeded", "Job")]
     replacement = pod("db-0", uid="new")
 
-    assert Cluster([DB, *harmless], [replacement, *harmless], [], SLOW).drain() == Drained()
+    assert Cluster([DB, *harmless], [replacement, *harmless], [], SLOW).drain() == DrainResult()
 
 
 @pytest.mark.parametrize(

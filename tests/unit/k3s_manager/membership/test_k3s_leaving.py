@@ -10,12 +10,12 @@ from typing import Any, cast
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import NodeFailed, Refused, StillMember, TimedOut, Unreachable
 from homelab.k3s_manager.cluster.local_data import members_without_node, read_deletion_risks
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.server_pool import Servers
+from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.k3s_manager.membership.leave import MARGIN_S, MembershipChanges
 from homelab.model import DeletionRisks, K3sNode
 from homelab.state.journal import Journal, is_cordoned_by_us
@@ -29,15 +29,15 @@ MUTE = Unreachable("no server answers", "connection refused", "check K3S_EXISTIN
 class Remote:
     """Runs nothing, and remembers what it was to run. `answers` are by a part of the command."""
 
-    answers: dict[str, Result | Exception] = field(default_factory=dict)
+    answers: dict[str, CommandResult | Exception] = field(default_factory=dict)
     ran: list[str] = field(default_factory=list)
     where: str = "ubuntu@192.0.2.10"
     login: str = "ssh ubuntu@192.0.2.10"
 
-    def run(self, command: list[str], **_more: Any) -> Result:
+    def run(self, command: list[str], **_more: Any) -> CommandResult:
         line = " ".join(command)
         self.ran.append(line)
-        answer = next((found for part, found in self.answers.items() if part in line), Result(0, "", ""))
+        answer = next((found for part, found in self.answers.items() if part in line), CommandResult(0, "", ""))
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -61,11 +61,11 @@ class OneServer:
         return question(K3sServer(cast(Any, self.remote), "192.0.2.10"))
 
 
-def said(text: str) -> Result:
-    return Result(0, text, "", text.encode())
+def said(text: str) -> CommandResult:
+    return CommandResult(0, text, "", text.encode())
 
 
-def members(*names: str) -> Result:
+def members(*names: str) -> CommandResult:
     listed = ", ".join(f'{{"ID": 1, "name": "{name}-0a1b2c3d"}}' for name in names)
     return said(f'{{"members": [{listed}]}}')
 
@@ -79,7 +79,7 @@ def changes_of(
 ) -> MembershipChanges:
     clock = clock or SteppingClock()
     journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
-    return MembershipChanges(cast(Servers, cluster), clock, say, journal)
+    return MembershipChanges(cast(ServerPool, cluster), clock, say, journal)
 
 
 # --- one at a time ------------------------------------------------------------------------------------------------
@@ -215,7 +215,7 @@ def test_a_server_that_is_off_is_not_drained_but_etcd_is_saved() -> None:
 
 @pytest.mark.parametrize("words", ["No help topic for 'etcd-snapshot'", "flag provided but not defined: -name"])
 def test_a_release_that_cannot_save_etcd_is_no_hindrance_and_said(words: str) -> None:
-    cluster = OneServer([THREE], Remote({"etcd-snapshot": Result(3, "", words)}))
+    cluster = OneServer([THREE], Remote({"etcd-snapshot": CommandResult(3, "", words)}))
     said: list[str] = []
 
     with changes_of(cluster, say=said.append).prepared(UUID, is_running=False):
@@ -227,12 +227,12 @@ def test_a_release_that_cannot_save_etcd_is_no_hindrance_and_said(words: str) ->
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        (Result(1, "", "level=fatal\nno space left on device\n"), "ubuntu@192.0.2.10: no space left on device"),
-        (Result(1, "", ""), "no message"),
+        (CommandResult(1, "", "level=fatal\nno space left on device\n"), "ubuntu@192.0.2.10: no space left on device"),
+        (CommandResult(1, "", ""), "no message"),
         (TimedOut("k3s etcd-snapshot", "no end after 180 s"), "no end after 180 s"),
     ],
 )
-def test_a_server_does_not_go_before_etcd_is_saved(answer: Result | Exception, why: str) -> None:
+def test_a_server_does_not_go_before_etcd_is_saved(answer: CommandResult | Exception, why: str) -> None:
     cluster = OneServer([THREE], Remote({"etcd-snapshot": answer}))
 
     with pytest.raises(StillMember) as error, changes_of(cluster).prepared(UUID, is_running=True):
@@ -252,7 +252,7 @@ def test_a_cluster_that_cannot_be_asked_lets_nobody_go() -> None:
 
 
 DRAIN = "kubectl drain worker --ignore-daemonsets --delete-emptydir-data --timeout=300s"
-NO_PODS: dict[str, Result | Exception] = {"get pods": said('{"items": []}')}
+NO_PODS: dict[str, CommandResult | Exception] = {"get pods": said('{"items": []}')}
 
 
 @pytest.mark.parametrize("was_cordoned", [False, True])
@@ -295,7 +295,9 @@ def test_drain_that_cannot_be_told_to_have_ended_lets_nobody_go() -> None:
     ],
     ids=["another-down", "another-unhealthy", "one-of-two", "nodeless_members"],
 )
-def test_nobody_is_taken_out_without_whom_the_others_have_no_quorum(nodes: list[K3sNode], listed: Result) -> None:
+def test_nobody_is_taken_out_without_whom_the_others_have_no_quorum(
+    nodes: list[K3sNode], listed: CommandResult
+) -> None:
     cluster = OneServer([nodes], Remote({"db/info": listed}))
 
     with pytest.raises(StillMember) as error:
@@ -372,7 +374,7 @@ def test_only_what_can_matter_is_asked(tags: str, node: K3sNode | None, asks_for
     cluster = OneServer([[]], Remote({"get": NOTHING, "db/info": members("k3s-vm-pve1", "last", "renamed")}))
     facts = k3s_cluster(*([node] if node else []), *servers(1))
 
-    read_deletion_risks(cast(Servers, cluster), vm({"tags": tags}), facts)
+    read_deletion_risks(cast(ServerPool, cluster), vm({"tags": tags}), facts)
 
     asked = [
         word
@@ -386,6 +388,6 @@ def test_only_what_can_matter_is_asked(tags: str, node: K3sNode | None, asks_for
 def test_what_cannot_be_read_is_told_from_nothing() -> None:
     facts = k3s_cluster(*THREE)
 
-    assert read_deletion_risks(cast(Servers, OneServer([[]], Remote({"": MUTE}))), vm(), facts) == DeletionRisks(
+    assert read_deletion_risks(cast(ServerPool, OneServer([[]], Remote({"": MUTE}))), vm(), facts) == DeletionRisks(
         data=None, nodeless_members=None
     )

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.cluster import ca
-from homelab.k3s_manager.membership.join_checks import BOOT_TIMEOUT_S, Expected, check_vm
+from homelab.k3s_manager.membership.join_checks import BOOT_TIMEOUT_S, ExpectedIdentity, check_vm
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
 
@@ -27,7 +27,7 @@ def certificate(text: str) -> str:
 
 
 OURS = certificate("ours")
-WANTED = Expected(NAME, URL, ca.fingerprints(OURS))
+WANTED = ExpectedIdentity(NAME, URL, ca.fingerprints(OURS))
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class Said:
     pem: str = OURS
     code: int = 0
 
-    def answers(self) -> dict[str, Result]:
+    def answers(self) -> dict[str, CommandResult]:
         """By program; `date` is run before curl and after it."""
         head = f"HTTP/2 200 \r\ndate: {self.date}\r\n\r\n" if self.date else ""
         return {
@@ -61,11 +61,11 @@ class Vm(FakeShell):
         super().__init__(self._answer)
         self._left = list(said)
 
-    def run(self, command: Sequence[str], *, stdin: object = None, timeout_s: float = 30) -> Result:  # noqa: ARG002
+    def run(self, command: Sequence[str], *, stdin: object = None, timeout_s: float = 30) -> CommandResult:  # noqa: ARG002
         self.commands.append(shlex.join(command))
         return self._answer(self.commands[-1], b"")
 
-    def _answer(self, line: str, _: bytes) -> Result:
+    def _answer(self, line: str, _: bytes) -> CommandResult:
         answers, (program, *words) = self._left[0].answers(), shlex.split(line)
         if program == "curl":
             assert words[-1] == f"{URL}/cacerts"

@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from homelab.k3s_manager.cluster.server_pool import Servers
-from homelab.k3s_manager.membership.live_servers import find_survivors
+from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.membership.live_servers import find_live_servers
 from homelab.model import KnownCluster, KnownServer
 from support.fake_shell import FakeShell, done
 
@@ -31,7 +31,7 @@ def test_server_that_accepts_connections_and_gives_no_answer_may_live(
         connect=lambda _: machine,
     )
 
-    found = find_survivors(cast(Servers, servers), KNOWN, None)
+    found = find_live_servers(cast(ServerPool, servers), KNOWN, None)
 
     assert (found.living, found.silent) == ({}, set() if is_unclear else {"k3s-server"})
     assert set(found.unclear) == ({ADDRESS} if is_unclear else set())

@@ -6,7 +6,7 @@ from itertools import chain, repeat
 
 import pytest
 
-from homelab.k3s_manager.service.first_start import Service, keeps_exiting, os_failure
+from homelab.k3s_manager.service.first_start import ServiceState, find_os_failure, keeps_exiting
 from homelab.k3s_manager.service.known_errors import diagnose
 from support.clock import SteppingClock
 
@@ -37,7 +37,7 @@ def journal(reason: str) -> str:
 def test_exit_that_the_os_may_cause_is_a_failure(form: str, reason: str) -> None:
     log = journal(form.format(reason))
 
-    assert os_failure(log + NOISE).endswith(reason)
+    assert find_os_failure(log + NOISE).endswith(reason)
     assert diagnose("k3s-vm-a", log) is not None
 
 
@@ -55,32 +55,32 @@ def test_exit_that_the_os_may_cause_is_a_failure(form: str, reason: str) -> None
     ],
 )
 def test_exit_that_the_cluster_or_its_data_causes_is_not(form: str, reason: str) -> None:
-    assert os_failure(journal(form.format(reason))) == ""
+    assert find_os_failure(journal(form.format(reason))) == ""
 
 
 def test_log_that_cannot_be_read_is_no_failure() -> None:
-    assert os_failure("-- No entries --\n") == ""
+    assert find_os_failure("-- No entries --\n") == ""
 
 
-def restarting(state: str) -> list[Service]:
-    return [Service(state, str(number), number) for number in range(4)]
+def restarting(state: str) -> list[ServiceState]:
+    return [ServiceState(state, str(number), number) for number in range(4)]
 
 
 @pytest.mark.parametrize(
     ("states", "is_exiting"),
     [
-        ([Service("activating", "a", 0), Service("active", "a", 0)], False),
-        ([Service("activating", "a", 0)], False),
-        ([Service("activating", "a", 7)], False),
-        ([*restarting("activating")[:3], Service("active", "2", 2)], False),
+        ([ServiceState("activating", "a", 0), ServiceState("active", "a", 0)], False),
+        ([ServiceState("activating", "a", 0)], False),
+        ([ServiceState("activating", "a", 7)], False),
+        ([*restarting("activating")[:3], ServiceState("active", "2", 2)], False),
         ([None], False),
         (restarting("activating"), True),
         (restarting("active"), True),
-        ([Service("failed", "a", 0)], True),
+        ([ServiceState("failed", "a", 0)], True),
     ],
     ids=["up", "waiting", "exited-earlier", "up-at-last", "unknown", "never-up", "up-briefly", "given-up"],
 )
-def test_only_repeated_exits_count(states: list[Service | None], is_exiting: bool) -> None:
+def test_only_repeated_exits_count(states: list[ServiceState | None], is_exiting: bool) -> None:
     readings = chain(states, repeat(states[-1]))
 
     assert keeps_exiting(lambda: next(readings), SteppingClock()) is is_exiting

@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from homelab.errors import NodeFailed, Refused
-from homelab.k3s_manager.service.download import BINARY, Releases
-from homelab.k3s_manager.service.install import CONFIG, JoinOrder, install_k3s, renew_token
+from homelab.k3s_manager.service.download import BINARY, ReleaseDownloader
+from homelab.k3s_manager.service.install import CONFIG, JoinConfig, install_k3s, renew_token
 from homelab.k3s_manager.service.install import SCRIPT as INSTALL_SCRIPT
 from homelab.model.settings import K3sConfig, Role, Secret
 from support.fake_shell import FakeShell, FileShell, done
@@ -21,7 +21,7 @@ from support.fake_shell import FakeShell, FileShell, done
 VERSION = "v1.33.5+k3s1"
 IMAGES = "k3s-airgap-images-amd64.tar.zst"
 SCRIPT = "#!/bin/sh\n# INSTALL_K3S_EXEC\n"
-ORDER = JoinOrder("a", Role.AGENT, "https://192.0.2.1:6443", Secret("K10x::y"), VERSION, SCRIPT, {})
+ORDER = JoinConfig("a", Role.AGENT, "https://192.0.2.1:6443", Secret("K10x::y"), VERSION, SCRIPT, {})
 
 
 FILE = b"file"
@@ -33,7 +33,7 @@ class OneFile:
     def text(self, _):
         return ""
 
-    def keep_text(self, *_):
+    def save_text(self, *_):
         pass
 
     def downloaded(self, *_: str) -> BinaryIO:
@@ -61,7 +61,9 @@ def installed():
         config = K3sConfig((), None, "https://k3s.example/i.sh", None, is_airgapped=is_airgapped)
         sha256 = hashlib.sha256(FILE).hexdigest()
         sums = f"{sha256}  k3s\n{sha256}  {IMAGES}\n"
-        releases = Releases(config, OneFile(), lambda *_: sums, lambda _: None, lambda _: None, threading.Semaphore(1))
+        releases = ReleaseDownloader(
+            config, OneFile(), lambda *_: sums, lambda _: None, lambda _: None, threading.Semaphore(1)
+        )
         install_k3s(shell, ORDER, releases)
         return shell
 

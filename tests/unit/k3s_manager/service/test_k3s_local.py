@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.clients.ssh.shell import Result
+from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import NodeFailed
 from homelab.k3s_manager.service import install
 from support.fake_shell import FakeShell, done
@@ -12,14 +12,14 @@ from support.fake_shell import FakeShell, done
 SHOWN = "Id=k3s.service\nLoadState=not-found\nActiveState=inactive\n\n"
 
 
-def vm(answer: Result) -> FakeShell:
+def vm(answer: CommandResult) -> FakeShell:
     return FakeShell(lambda line, _: answer if line.startswith("systemctl") else done(exit_code=1))
 
 
 def test_words_of_a_login_between_the_answers_are_no_unit() -> None:
     said = f"Welcome\n\n{SHOWN}Id=k3s-agent.service\nLoadState=loaded\nActiveState=failed\n"
 
-    found = install.look_at_k3s(vm(done(said)), "a")
+    found = install.inspect_k3s(vm(done(said)), "a")
 
     assert (found.unit, found.state, found.is_running) == ("k3s-agent", "failed", False)
 
@@ -29,6 +29,6 @@ def test_words_of_a_login_between_the_answers_are_no_unit() -> None:
 )
 def test_systemd_that_does_not_answer_is_not_taken_for_a_vm_without_k3s(stderr: str, why: str) -> None:
     with pytest.raises(NodeFailed) as error:
-        install.look_at_k3s(vm(done(stderr=stderr, exit_code=1)), "a")
+        install.inspect_k3s(vm(done(stderr=stderr, exit_code=1)), "a")
 
     assert error.value.why == why

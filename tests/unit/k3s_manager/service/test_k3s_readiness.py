@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from homelab.k3s_manager.service.readiness import Awaited, NotReady, wait_until_member
+from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
 from support.clock import SteppingClock
 from unit.builders import vm
 
@@ -36,7 +36,7 @@ from unit.builders import vm
 )
 def test_machine_that_does_not_come_is_told_with_its_log(journal: str, what: str, why: str) -> None:
     with pytest.raises(NotReady) as ended:
-        wait_until_member(lambda: None, Awaited("a", vm(), lambda: journal), SteppingClock(), 60)
+        wait_until_ready(lambda: None, WaitTarget("a", vm(), lambda: journal), SteppingClock(), 60)
     assert (ended.value.what, ended.value.why) == (what, why)
     assert ended.value.cure
 
@@ -59,10 +59,10 @@ def waiting(now: int) -> str:
 def test_first_start_of_k3s_is_waited_for_as_long_as_it_makes_progress(log: Callable[[int], str], ends_s: int) -> None:
     clock, told = SteppingClock(), list[str]()
     began = clock.now()
-    awaited = Awaited("a", vm(), lambda: log(int(clock.now() - began)), goes_on=told.append)
+    awaited = WaitTarget("a", vm(), lambda: log(int(clock.now() - began)), report_progress=told.append)
 
     with pytest.raises(NotReady):
-        wait_until_member(lambda: None, awaited, clock, 600)
+        wait_until_ready(lambda: None, awaited, clock, 600)
 
     assert clock.now() - began == pytest.approx(ends_s, abs=15)
     assert bool(told) is (ends_s > 600)

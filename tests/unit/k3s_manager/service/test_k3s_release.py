@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from homelab.clients.http import DownloadCache, NotFetched
+from homelab.clients.http import DownloadCache, DownloadFailed
 from homelab.errors import HomelabError, NodeFailed, Unreachable
-from homelab.k3s_manager.service.download import Releases, parse_checksums, release_files
+from homelab.k3s_manager.service.download import ReleaseDownloader, parse_checksums, release_files
 from homelab.model.settings import K3sConfig
 from support.fake_shell import FileShell, done
 
@@ -31,7 +31,7 @@ class Source:
         self.lacks, self.sums = lacks, sums
         config = K3sConfig((), None, "https://k3s.example/i.sh", "https://k3s.example/r", is_airgapped=is_airgapped)
         slots = threading.Semaphore(1)
-        self.releases = Releases(
+        self.releases = ReleaseDownloader(
             config, DownloadCache(cache, self._download), self._fetch, lambda _: None, self.said.append, slots
         )
 
@@ -49,7 +49,7 @@ class Source:
 
     def _check(self, url):
         if self.lacks in url:
-            raise NotFetched(f"download of {url}", "no connection", "set K3S_ARTIFACT_URL")
+            raise DownloadFailed(f"download of {url}", "no connection", "set K3S_ARTIFACT_URL")
 
 
 @pytest.fixture
@@ -133,7 +133,7 @@ def test_release_of_an_earlier_run_is_copied_without_any_way_to_the_internet(tmp
 
 @pytest.mark.parametrize("lacks", ["sha256sum", "%2Bk3s1/k3s"])
 def test_release_that_was_never_downloaded_is_missed(tmp_path, machine, lacks):
-    with pytest.raises(NotFetched, match="no connection"):
+    with pytest.raises(DownloadFailed, match="no connection"):
         Source(tmp_path, lacks=lacks).releases.copy_to(machine("x86_64"), "a", VERSION)
 
 
@@ -147,7 +147,7 @@ def script_source(folder, answers, said):
 
     config = K3sConfig((), None, "https://k3s.example/i.sh", None)
     cache = DownloadCache(folder, lambda *_: None)
-    return Releases(config, cache, fetch, lambda _: None, said.append, threading.Semaphore(1))
+    return ReleaseDownloader(config, cache, fetch, lambda _: None, said.append, threading.Semaphore(1))
 
 
 def test_install_script_of_an_earlier_run_is_used_where_it_cannot_be_fetched(tmp_path):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from homelab.k3s_manager.upgrade.removed_flags import refused_settings, unchecked_lines
+from homelab.k3s_manager.upgrade.removed_flags import find_removed_settings, unchecked_minor_versions
 
 LATE = "v1.30.14+k3s1"
 KUBELET = {"kubelet-arg": ["max-pods=200", "pod-infra-container-image=pause:3.9", "--boot-id-file=/run/id"]}
@@ -60,7 +60,7 @@ KUBELET = {"kubelet-arg": ["max-pods=200", "pod-infra-container-image=pause:3.9"
     ],
 )
 def test_settings_that_were_removed_on_the_way_are_named(settings, running, goal, refused):
-    assert refused_settings(settings, running, goal) == refused
+    assert find_removed_settings(settings, running, goal) == refused
 
 
 @pytest.mark.parametrize(
@@ -73,4 +73,4 @@ def test_settings_that_were_removed_on_the_way_are_named(settings, running, goal
     ],
 )
 def test_lines_whose_removals_are_not_known_are_named(running, goal, lines):
-    assert unchecked_lines(running, goal) == lines
+    assert unchecked_minor_versions(running, goal) == lines

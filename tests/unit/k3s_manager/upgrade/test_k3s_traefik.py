@@ -5,7 +5,12 @@ import subprocess
 import pytest
 import yaml
 
-from homelab.k3s_manager.upgrade.traefik import Traefik2Objects, becomes_traefik_3, old_matchers, refusals_of_traefik_3
+from homelab.k3s_manager.upgrade.traefik import (
+    Traefik2Objects,
+    check_traefik_3,
+    find_v2_matchers,
+    upgrades_to_traefik_3,
+)
 
 ROUTES = Traefik2Objects(("ingressroutes.traefik.containo.us",), ("IngressRoute web/photos",))
 LISTED = """\
@@ -39,7 +44,7 @@ metadata:
     ],
 )
 def test_traefik_3_comes_with_one_release(running, goal, is_so):
-    assert becomes_traefik_3(running, goal) == is_so
+    assert upgrades_to_traefik_3(running, goal) == is_so
 
 
 @pytest.mark.parametrize(("tag", "is_refused"), [("", False), ("v2.11.8", True), ("2.10", True), ("v3.3.2", False)])
@@ -48,7 +53,7 @@ def test_image_of_traefik_2_is_refused(tag, is_refused):
 
 
 def refusals_with(values, old_rules=()):
-    return refusals_of_traefik_3(Traefik2Objects(old_rules=old_rules, values=values), "v1.31.14+k3s1", "v1.32.9+k3s1")
+    return check_traefik_3(Traefik2Objects(old_rules=old_rules, values=values), "v1.31.14+k3s1", "v1.32.9+k3s1")
 
 
 @pytest.mark.parametrize(
@@ -81,7 +86,7 @@ def test_values_with_which_the_new_chart_is_not_installed_are_named(values, name
     ],
 )
 def test_parts_of_a_rule_that_only_traefik_2_reads_are_found(rule, old):
-    assert list(old_matchers(rule)) == old
+    assert list(find_v2_matchers(rule)) == old
 
 
 @pytest.mark.parametrize(
@@ -95,7 +100,7 @@ def test_old_rules_pass_once_the_chart_is_told_to_keep_their_syntax(values, cure
 
 
 def test_objects_are_copied_by_the_command_in_the_message():
-    (problem,) = refusals_of_traefik_3(ROUTES, "v1.31.14+k3s1", "v1.32.9+k3s1")
+    (problem,) = check_traefik_3(ROUTES, "v1.31.14+k3s1", "v1.32.9+k3s1")
     edit = problem.cure.partition(" | ")[2].partition(" | ")[0]
 
     copied = subprocess.run(["sh", "-c", edit], input=LISTED, capture_output=True, text=True, check=True).stdout
@@ -106,6 +111,6 @@ def test_objects_are_copied_by_the_command_in_the_message():
 
 
 def test_much_older_cluster_goes_first_to_a_release_whose_traefik_reads_both_groups():
-    (problem,) = refusals_of_traefik_3(ROUTES, "v1.25.4+k3s1", "v1.32.9+k3s1")
+    (problem,) = check_traefik_3(ROUTES, "v1.25.4+k3s1", "v1.32.9+k3s1")
 
     assert "upgrade --to v1.31, whose Traefik reads both groups" in problem.cure

@@ -8,15 +8,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from homelab.clients.proxmox import api_token
-from homelab.clients.proxmox.parsers import rows, text
-from homelab.clients.proxmox.ssh_transport import output
+from homelab.clients.proxmox.parsers import expect_list, get_text
+from homelab.clients.proxmox.ssh_transport import run_checked
 from homelab.config import files
 from homelab.context import Context
 from homelab.errors import HomelabError
 from homelab.model.settings import ApiToken, Config
 
 
-def is_made_by_init(config: Config) -> bool:
+def is_created_by_init(config: Config) -> bool:
     """Return whether the comment in `.env` says that `init` created its token."""
     token = config.api.token
     if token is None or config.file is None:
@@ -25,7 +25,9 @@ def is_made_by_init(config: Config) -> bool:
         lines = files.read_text(config.file).splitlines()
     except (OSError, UnicodeDecodeError):
         return False
-    marker = f"made for this file; to remove it, on a node: {shlex.join(api_token.removal(token.token_id))}"
+    marker = (
+        f"made for this file; to remove it, on a node: {shlex.join(api_token.build_remove_command(token.token_id))}"
+    )
     return any(
         previous_line.startswith("#")
         and previous_line.endswith(marker)
@@ -34,39 +36,42 @@ def is_made_by_init(config: Config) -> bool:
     )
 
 
-def to_delete(context: Context) -> ApiToken | None:
+def find_token_to_delete(context: Context) -> ApiToken | None:
     """Return the token in `.env` if `init` created it and it still exists in Proxmox."""
     token = context.config.api.token
-    if token and is_made_by_init(context.config) and token.token_id in _list_token_ids(context, token.user):
+    if token and is_created_by_init(context.config) and token.token_id in _list_token_ids(context, token.user):
         return token
     return None
 
 
-def texts_of_others(context: Context) -> Iterator[str]:
+def describe_other_tokens(context: Context) -> Iterator[str]:
     """Yield a line for each other token that `init` may have created. They are kept, as another `.env` may use them."""
     configured = context.config.api.token
     names = []
     with suppress(HomelabError):  # only root may list them
-        names = sorted(filter(api_token.is_of_init, _list_token_ids(context, api_token.USER)))
+        names = sorted(filter(api_token.is_generated_name, _list_token_ids(context, api_token.USER)))
     for name in names:
         if configured is None or (configured.user, configured.token_id) != (api_token.USER, name):
-            remove = shlex.join(api_token.removal(name))
+            remove = shlex.join(api_token.build_remove_command(name))
             yield f"STAYS: the API token {api_token.USER}!{name}, perhaps of another .env; if not, on a node: {remove}"
 
 
 def _list_token_ids(context: Context, user: str) -> list[str]:
     """Return the IDs of this user's tokens in Proxmox. Raise HomelabError on failure."""
     link = next(iter(context.pve.links.values()))
-    return [text(row, "tokenid") for row in rows(link.call("GET", f"/access/users/{user}/token"), "list of API tokens")]
+    return [
+        get_text(row, "tokenid")
+        for row in expect_list(link.call("GET", f"/access/users/{user}/token"), "list of API tokens")
+    ]
 
 
 def delete(context: Context, token: ApiToken) -> None:
     """Delete a token that `init` created, as root over SSH or with the token itself. Raise HomelabError on failure."""
     link = next(iter(context.pve.links.values()))
-    removal = api_token.removal(token.token_id)
+    removal = api_token.build_remove_command(token.token_id)
     try:
         if link.uses_ssh:
-            output(link.root, removal)
+            run_checked(link.root, removal)
         else:
             link.call("DELETE", f"/access/users/{token.user}/token/{token.token_id}")
     except HomelabError as error:

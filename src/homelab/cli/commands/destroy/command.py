@@ -9,29 +9,34 @@ from functools import partial
 
 from homelab import config, context
 from homelab.cli.commands import kubeconfig
-from homelab.cli.commands.create_cluster import KEY
+from homelab.cli.commands.create_cluster import SERVERS_KEY
 from homelab.cli.commands.destroy import api_token, local_files, messages, storage_files
-from homelab.cli.commands.destroy.inventory import Inventory, take_inventory, with_known_servers
-from homelab.cli.commands.destroy.plan import without_marks
+from homelab.cli.commands.destroy.inventory import DestroyInventory, take_inventory, with_known_servers
+from homelab.cli.commands.destroy.plan import changes_to_unmark
 from homelab.cli.commands.schedule.command import is_scheduled
-from homelab.cli.common import NO_TERMINAL, App, Ask, typed
-from homelab.cli.options import CommandParser, add_usual_options
+from homelab.cli.common import NO_TERMINAL, App, Ask, prompt_text
+from homelab.cli.options import CommandParser, add_connection_options
 from homelab.config.writer import is_in_environment
 from homelab.context import Context
-from homelab.context.lifecycle import cache_folder
+from homelab.context.lifecycle import cache_root
 from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Refused
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.cluster.rolling import Turn, take_turns
+from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.model import VmFacts
 from homelab.model.settings import ApiToken, Via
-from homelab.runtime.clock import ended_like_ctrl_c
+from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
-from homelab.state.journal import end_destroying, is_being_destroyed, note_destroying, vms_of_ending_cluster
-from homelab.state.vm_notes import stamp
+from homelab.state.journal import (
+    is_being_destroyed,
+    list_uuids_being_destroyed,
+    record_destroy_end,
+    record_destroy_start,
+)
+from homelab.state.vm_notes import format_time
 from homelab.vm_manager import recovery
-from homelab.vm_manager.decommission import Membership, delete_member, read_membership
-from homelab.vm_manager.delete import next_steps, refuse_if_guarded, users_of_disks
+from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
+from homelab.vm_manager.delete import advise_on_leftover_disks, find_disk_users, refuse_if_guarded
 
 UNAUTHORIZED = 401
 """The HTTP status with which Proxmox rejects an unknown token."""
@@ -52,7 +57,7 @@ def add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--keep-rest", action="store_true", help="delete nothing more, after a destroy that was broken off"
     )
-    add_usual_options(parser)
+    add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
@@ -63,12 +68,12 @@ def run(args: argparse.Namespace, app: App) -> int:
         with context.opened(settings, via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
             return destroy(opened, args, app.ask)
 
-    with ended_like_ctrl_c():
+    with handle_termination_signals():
         try:
             return destroy_via(app.via)
         except Refused as refused:
             is_unknown = refused.status == UNAUTHORIZED and app.via is Via.AUTO
-            if not (is_unknown and api_token.is_made_by_init(config.load(args.env, app.via))):
+            if not (is_unknown and api_token.is_created_by_init(config.load(args.env, app.via))):
                 raise
         app.report.note("The API token that init had made is gone, as after an earlier destroy: going on by SSH")
         return destroy_via(Via.SSH)
@@ -84,22 +89,22 @@ def destroy(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
         recovery.finish_earlier_writes(context)
     with report.at_work(text="looking for what homelab has made"):
         inventory = take_inventory(context, k3s)
-        token = api_token.to_delete(context)
+        token = api_token.find_token_to_delete(context)
     if inventory.is_empty and token is None:
         report.say("Nothing that homelab has made is left in Proxmox.")
-        for line in (*api_token.texts_of_others(context), *local_files.kept_backups(context.config)):
+        for line in (*api_token.describe_other_tokens(context), *local_files.describe_kept_backups(context.config)):
             report.say(line)
         if args.dry_run:
             return ExitCode.OK
-        local_files.end_schedule(context.config.file, report)
-        destroyed.note(context.folder)
+        local_files.remove_schedule(context.config.file, report)
+        destroyed.write_marker(context.folder)
         if local_files.has_snapshots(context.folder):
             remove_command = f"rm -r {shlex.quote(str(context.folder))}"
             report.say(f"STAYS: {context.folder}, with copies of etcd; to delete it: {remove_command}")
         else:
             _delete_local_state(context)
         return ExitCode.OK
-    summary = list(messages.of_inventory(inventory))
+    summary = list(messages.describe_inventory(inventory))
     for line in (*summary, *_describe_tokens_and_local_files(context, inventory, token)):
         report.say(line)
     for problem in inventory.unread:
@@ -114,7 +119,7 @@ def destroy(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
         return ExitCode.FAILED
     if args.yes is None:  # the prompt may have been open for a long time
         inventory = take_inventory(context, k3s)
-        if list(messages.of_inventory(inventory)) != summary:
+        if list(messages.describe_inventory(inventory)) != summary:
             raise HomelabError("nothing was deleted", "what is there has changed since it was shown", "run again")
     return _delete_all(context, k3s, inventory, token)
 
@@ -129,21 +134,22 @@ def _keep_rest(context: Context, k3s: K3sManager) -> int:
         return ExitCode.OK
     if problem := k3s.observe().problem:
         cure = problem.cure
-        if vms_of_ending_cluster(context.journal):
-            cure += f"; only if k3s has lost its quorum for good, on one of its servers that is left: {ALONE}; "
+        if list_uuids_being_destroyed(context.journal):
+            cure += "; only if k3s has lost its quorum for good, on one of its servers that is left: "
+            cure += f"{CLUSTER_RESET_COMMAND}; "
             cure += f"then the same command again; if none is left: {command('destroy')}"
         raise HomelabError("new VMs could not join what is left", problem.why, cure)
     if context.is_dry_run:
         context.report.say("What is left would stay")
         return ExitCode.OK
-    destroyed.forget(context.folder)
-    end_destroying(context.journal)
+    destroyed.remove_marker(context.folder)
+    record_destroy_end(context.journal)
     context.report.say(f"What is left stays. To have what is missing made anew: {command()}")
     context.report.say(f"To have that done by itself again: {command('schedule')}")
     return ExitCode.OK
 
 
-ALONE = (
+CLUSTER_RESET_COMMAND = (
     "sudo systemctl stop k3s && sudo sed -i '/^server:/d' /etc/rancher/k3s/config.yaml && "
     "sudo k3s server --cluster-reset && sudo systemctl start k3s"
 )
@@ -162,28 +168,28 @@ def _is_confirmed(expected: str, yes_value: str | None, ask: Ask | None) -> bool
         return True
     cure = f"to delete it without a question: {command(f'destroy --yes {expected}')}"
     no_terminal_error = CannotBegin("nothing was deleted", NO_TERMINAL, cure)
-    return typed(f"This cannot be undone. To delete it, type {expected}: ", ask, no_terminal_error) == expected
+    return prompt_text(f"This cannot be undone. To delete it, type {expected}: ", ask, no_terminal_error) == expected
 
 
 # --- deleting ---------------------------------------------------------------------------------------------------------
 
 
-def _delete_all(context: Context, k3s: K3sManager, inventory: Inventory, token: ApiToken | None) -> int:
+def _delete_all(context: Context, k3s: K3sManager, inventory: DestroyInventory, token: ApiToken | None) -> int:
     """Delete the VMs and files one at a time, continuing after failures, and return the exit code."""
     report = context.report
     interruption = context.journal.interruption
     context.marker.acquire()
-    local_files.end_schedule(context.config.file, report)
-    destroyed.note(context.folder)  # stops manual runs, and schedules that homelab cannot see
+    local_files.remove_schedule(context.config.file, report)
+    destroyed.write_marker(context.folder)  # stops manual runs, and schedules that homelab cannot see
     ending_uuids = (
         [managed.vm.config.uuid for managed in inventory.going] if inventory.member_removal.is_whole_cluster else []
     )
-    note_destroying(context.journal, ending_uuids)
+    record_destroy_start(context.journal, ending_uuids)
     steps = [(managed.vm.node, partial(_delete_vm, context, k3s, managed.vm, inventory)) for managed in inventory.going]
     steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in inventory.files]
     succeeded = _run_steps(context, steps)
     if succeeded == len(steps) and not inventory.member_removal.is_whole_cluster:
-        end_destroying(context.journal)  # the remaining cluster keeps running
+        record_destroy_end(context.journal)  # the remaining cluster keeps running
     is_complete = inventory.is_complete and succeeded == len(steps)
     if is_complete:  # until then, a user's VM may still be a Node of homelab's cluster
         unmark_steps = [(vm.node, partial(_remove_marks, context, vm)) for vm in inventory.marked]
@@ -213,61 +219,65 @@ def _run_steps(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]
                 report.problem(error.problem)
         return True
 
-    turns = [Turn(node, partial(run_step, node, step)) for node, step in steps]
-    context.journal.interruption.run_to_its_end(partial(take_turns, context, turns), report.on_interrupt)
+    turns = [RollingStep(node, partial(run_step, node, step)) for node, step in steps]
+    context.journal.interruption.run_to_completion(partial(run_rolling, context, turns), report.on_interrupt)
     return len(succeeded)
 
 
-def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, inventory: Inventory) -> None:
+def _delete_vm(context: Context, k3s: K3sManager, vm: VmFacts, inventory: DestroyInventory) -> None:
     """Delete a VM as `delete-vm` does, but keep user-added disks, and do not leave a cluster that is ending."""
 
-    def check_guards() -> Membership | None:
+    def check_guards() -> DeletionImpact | None:
         if inventory.member_removal.is_whole_cluster or not inventory.k3s.is_known:
             return None
-        membership = read_membership(context, k3s, vm, [*(managed.vm for managed in inventory.own), *inventory.others])
+        membership = read_deletion_impact(
+            context, k3s, vm, [*(managed.vm for managed in inventory.own), *inventory.others]
+        )
         refuse_if_guarded(vm, membership.guards)
         return membership
 
-    remainder = delete_member(context, vm, check_guards(), check_guards, keeps_added_disks=True)
+    remainder = decommission_vm(context, vm, check_guards(), check_guards, keeps_added_disks=True)
     if remainder is None:
-        context.report.say(f"{messages.title(vm)} is deleted")
+        context.report.say(f"{messages.format_vm_title(vm)} is deleted")
         return
     disks = ", ".join(drive.volume for drive in remainder.unused_drives)
-    users = users_of_disks(context.pve, remainder, vm.vmid)
+    users = find_disk_users(context.pve, remainder, vm.vmid)
     for line in (
-        f"{messages.title(vm)} is deleted but for {disks}, now in {remainder.name}",
-        *next_steps(vm, remainder, users),
+        f"{messages.format_vm_title(vm)} is deleted but for {disks}, now in {remainder.name}",
+        *advise_on_leftover_disks(vm, remainder, users),
     ):
         context.report.say(line)
 
 
 def _remove_marks(context: Context, vm: VmFacts) -> None:
     """Remove homelab's tags and notes from a VM that a user created."""
-    context.pve.set_vm(vm.node, vm.vmid, without_marks(vm.config), digest=vm.config.digest)
+    context.pve.set_vm(vm.node, vm.vmid, changes_to_unmark(vm.config), digest=vm.config.digest)
 
 
 # --- final cleanup ----------------------------------------------------------------------------------------------------
 
 
-def _finish(context: Context, inventory: Inventory, token: ApiToken | None) -> int:
+def _finish(context: Context, inventory: DestroyInventory, token: ApiToken | None) -> int:
     """Release the cluster lock and clean up this machine. Delete the API token last, because the rest needs it."""
     report = context.report
     env_file = context.config.file
     servers = context.config.k3s.existing_servers
-    if inventory.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(KEY):
+    if inventory.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(SERVERS_KEY):
         try:
-            backup = local_files.without_servers(env_file, stamp(context.clock.now()))
+            backup = local_files.clear_servers(env_file, format_time(context.clock.now()))
             report.say(f"{env_file} names no k3s server any more, and is kept as it was in {backup.name}")
         except HomelabError as error:
             report.problem(error.problem, "warning")
-    if inventory.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).remove():
+    if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).remove():
         report.say(f"{kubeconfig.KUBECTL_FILE}, which homelab wrote, is deleted")
     _delete_local_state(context)
     if token:
         api_token.delete(context, token)
         report.say(f"The API token {token.user}!{token.token_id} is deleted")
     report.say("All that homelab has made is deleted.")
-    for line in local_files.kept(context.config, is_cluster_gone=inventory.member_removal.is_whole_cluster):
+    for line in local_files.describe_kept_files(
+        context.config, is_cluster_gone=inventory.member_removal.is_whole_cluster
+    ):
         report.say(line)
     with_token = ", with a new API token" if token else ""
     report.say(f"Runs make nothing from now on. To begin anew{with_token}: {command('init')}")
@@ -277,22 +287,24 @@ def _finish(context: Context, inventory: Inventory, token: ApiToken | None) -> i
 def _delete_local_state(context: Context) -> None:
     """Release the cluster lock, and delete the cache and all state except the marker of this `destroy`."""
     context.marker.release()
-    local_files.remove_folder(cache_folder())
-    local_files.remove_folder(context.folder, but_for=destroyed.KEPT)
+    local_files.remove_directory(cache_root())
+    local_files.remove_directory(context.folder, except_names=destroyed.KEPT_FILES)
 
 
-def _describe_tokens_and_local_files(context: Context, inventory: Inventory, token: ApiToken | None) -> Iterator[str]:
+def _describe_tokens_and_local_files(
+    context: Context, inventory: DestroyInventory, token: ApiToken | None
+) -> Iterator[str]:
     """Yield the summary lines for the API tokens and the files on this machine."""
     configured = context.config.api.token
     if token:
         yield f"API token {token.user}!{token.token_id}, which init has made"
-    elif configured and not api_token.is_made_by_init(context.config):
+    elif configured and not api_token.is_created_by_init(context.config):
         yield f"STAYS: the API token {configured.user}!{configured.token_id}, which init has not made"
-    yield from api_token.texts_of_others(context)
+    yield from api_token.describe_other_tokens(context)
     if is_scheduled(context.config.file):
         yield "On this machine: the schedule of homelab"
-    if inventory.member_removal.is_whole_cluster and kubeconfig.default_file(context.config).is_ours():
+    if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).is_ours():
         yield f"On this machine: {kubeconfig.KUBECTL_FILE}, which homelab wrote"
     snapshot_note = " with its copies of etcd" if local_files.has_snapshots(context.folder) else ""
-    yield f"On this machine: {context.folder}{snapshot_note}, {cache_folder()}"
-    yield from local_files.kept_backups(context.config)
+    yield f"On this machine: {context.folder}{snapshot_note}, {cache_root()}"
+    yield from local_files.describe_kept_backups(context.config)

@@ -9,57 +9,57 @@ from functools import partial
 from typing import NamedTuple
 
 from homelab.cli.commands.destroy import plan, storage_files
-from homelab.cli.commands.destroy.plan import MemberRemoval, OwnVm
-from homelab.cli.commands.destroy.storage_files import File
-from homelab.clients.proxmox.errors import cure_for_token
+from homelab.cli.commands.destroy.plan import ClusterRemoval, ManagedVm
+from homelab.cli.commands.destroy.storage_files import StorageFile
+from homelab.clients.proxmox.errors import cure_for_missing_privileges
 from homelab.context import Context
 from homelab.context.cluster_lock import POOL
 from homelab.errors import HomelabError, NotThere, Problem
 from homelab.health_checker.checker import power_verdict
-from homelab.health_checker.power_history import PAST_TASKS
-from homelab.health_checker.risks import StakesReader
+from homelab.health_checker.power_history import TASK_HISTORY_LIMIT
+from homelab.health_checker.risks import RiskAssessor
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmFacts, VmRow
 from homelab.model.settings import is_address
 from homelab.planning import guards
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
-from homelab.state.journal import vms_of_ending_cluster
-from homelab.state.trust_store import ClusterMemory
-from homelab.vm_manager.decommission import with_machines_off
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.journal import list_uuids_being_destroyed
+from homelab.state.trust_store import ClusterStore
+from homelab.vm_manager.decommission import mark_down_nodes
 from homelab.vm_manager.rebuild import os_changes
 
 
-class Inventory(NamedTuple):
+class DestroyInventory(NamedTuple):
     """Everything that homelab has created."""
 
-    own: tuple[OwnVm, ...]
+    own: tuple[ManagedVm, ...]
     others: tuple[VmFacts, ...]
     """VMs that look managed because of their tag, notes or name, but are not."""
     copies: tuple[VmFacts, ...]
     """VMs that a user restored from backups of managed VMs. They are left unchanged."""
     hidden: tuple[VmRow, ...]
     """VMs on unreachable nodes that have a name from `.env`."""
-    files: tuple[File, ...]
+    files: tuple[StorageFile, ...]
     k3s: K3sFacts
-    member_removal: MemberRemoval
+    member_removal: ClusterRemoval
     has_pool: bool
     unread: tuple[Problem, ...]
     """What could not be inspected, and so may still contain something."""
 
     @property
-    def going(self) -> tuple[OwnVm, ...]:
+    def going(self) -> tuple[ManagedVm, ...]:
         return tuple(managed for managed in self.own if not managed.reasons)
 
     @property
-    def staying(self) -> tuple[OwnVm, ...]:
+    def staying(self) -> tuple[ManagedVm, ...]:
         return tuple(managed for managed in self.own if managed.reasons)
 
     @property
     def marked(self) -> tuple[VmFacts, ...]:
         """Users' VMs that have homelab's tags or notes."""
-        return tuple(vm for vm in self.others if plan.without_marks(vm.config))
+        return tuple(vm for vm in self.others if plan.changes_to_unmark(vm.config))
 
     @property
     def is_complete(self) -> bool:
@@ -71,41 +71,41 @@ class Inventory(NamedTuple):
         return self.is_complete and not (self.own or self.marked or self.files or self.has_pool)
 
 
-def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
+def take_inventory(context: Context, k3s: K3sManager) -> DestroyInventory:
     """Inspect all VMs, the storages and the k3s cluster. Raise HomelabError if the VMs cannot be listed."""
     pve = context.pve
     names = {node.vm_name for node in context.config.nodes}
     resources = pve.resources()
     rows = [row for row in resources.guests if not row.is_container]
     nodes = sorted(pve.links)
-    with Workers() as pool:
+    with ThreadPool() as pool:
         k3s_future = pool.submit(k3s.observe)
         vm_results = list(pool.map(lambda row: _read_vm(context, row), rows))
         storage_results = dict(
-            zip(nodes, pool.map(lambda node: storage_files.usable(context, node), nodes), strict=True)
+            zip(nodes, pool.map(lambda node: storage_files.list_usable_storages(context, node), nodes), strict=True)
         )
         usable = {node: states for node, states in storage_results.items() if not isinstance(states, Problem)}
-        files = list(storage_files.files(context, usable))
+        files = list(storage_files.find_files(context, usable))
         facts = k3s_future.result()
         all_vms = [result for result in vm_results if isinstance(result, VmFacts)]
-        managed_vms = [vm for vm in all_vms if plan.is_made_by_homelab(vm.config, names)]
+        managed_vms = [vm for vm in all_vms if plan.is_created_by_homelab(vm.config, names)]
         copy_results = list(pool.map(partial(_is_copy, context, all_vms), managed_vms))
         copies = [vm for vm, is_copy in zip(managed_vms, copy_results, strict=True) if is_copy]
         vms = [vm for vm in all_vms if vm not in copies]
         managed_vms = [vm for vm in managed_vms if vm not in copies]
         assessed = list(pool.map(partial(_assess_vm, context, k3s, facts, all_vms), managed_vms))
-    member_removal, assessed = _apply_cluster_guards(context, facts, plan.in_order(assessed, facts), vms)
+    member_removal, assessed = _apply_cluster_guards(context, facts, plan.sort_for_deletion(assessed, facts), vms)
     problems = [
         result
         for result in (*vm_results, *copy_results, *storage_results.values(), *files)
         if isinstance(result, Problem)
     ]
-    return Inventory(
+    return DestroyInventory(
         own=tuple(assessed),
         others=tuple(vm for vm in vms if vm not in managed_vms and plan.looks_like_homelab(vm.config, names)),
         copies=tuple(copies),
         hidden=tuple(result for result in vm_results if isinstance(result, VmRow) and result.name.lower() in names),
-        files=tuple(file for file in files if isinstance(file, File)),
+        files=tuple(file for file in files if isinstance(file, StorageFile)),
         k3s=facts,
         member_removal=member_removal,
         has_pool=POOL in resources.pools,
@@ -114,30 +114,30 @@ def take_inventory(context: Context, k3s: K3sManager) -> Inventory:
 
 
 def _apply_cluster_guards(
-    context: Context, facts: K3sFacts, managed_vms: Sequence[OwnVm], vms: Sequence[VmFacts]
-) -> tuple[MemberRemoval, list[OwnVm]]:
+    context: Context, facts: K3sFacts, managed_vms: Sequence[ManagedVm], vms: Sequence[VmFacts]
+) -> tuple[ClusterRemoval, list[ManagedVm]]:
     """Decide whether the k3s cluster ends, and return that with the managed VMs and the guards that follow from it.
 
     `vms` are all VMs except restored copies.
     """
-    cluster_facts = with_machines_off(context, facts, vms) if facts.is_known else facts
+    cluster_facts = mark_down_nodes(context, facts, vms) if facts.is_known else facts
     known = _known_cluster(context)
     to_delete = [managed.vm for managed in managed_vms if not managed.reasons]
     kept = {managed.vm.config.uuid for managed in managed_vms if managed.reasons}
     staying = {vm.config.name.lower() for vm in vms} - {vm.config.name.lower() for vm in to_delete}
-    pending_uuids = vms_of_ending_cluster(context.journal)
-    removal = plan.member_removal(
+    pending_uuids = list_uuids_being_destroyed(context.journal)
+    removal = plan.plan_cluster_removal(
         cluster_facts,
         {*(vm.config.uuid for vm in to_delete), *set(pending_uuids) - kept},  # a VM may have become blocked since
         silent={node.vm_name for node in context.config.nodes_in_run if node.name in context.unreached} - staying,
-        servers_off=plan.starting(vms, known.servers if known else ()),
-        has_begun=bool(pending_uuids),
+        start_commands=plan.server_start_commands(vms, known.servers if known else ()),
+        is_resumed=bool(pending_uuids),
     )
     assessed = [
-        plan.with_obstacle(_guard_unreachable_node(context, managed), removal, facts) for managed in managed_vms
+        plan.apply_cluster_blocker(_guard_unreachable_node(context, managed), removal, facts) for managed in managed_vms
     ]
     if facts.is_known and not removal.is_whole_cluster:
-        assessed = list(plan.as_far_as_quorum_lasts(assessed, cluster_facts))
+        assessed = list(plan.apply_quorum_guards(assessed, cluster_facts))
     return removal, assessed
 
 
@@ -168,13 +168,13 @@ def _is_copy(context: Context, vms: Sequence[VmFacts], vm: VmFacts) -> bool | Pr
         return False
     has_twin = any(other.config.uuid == vm.config.uuid != "" for other in vms if other.vmid != vm.vmid)
     try:
-        tasks = context.pve.tasks(vm.node, vmid=vm.vmid, limit=PAST_TASKS)
+        tasks = context.pve.tasks(vm.node, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT)
     except HomelabError as error:
         return Problem(f"{vm.title} may be a copy of another one", str(error), error.cure or "run again")
     return plan.is_restored_copy(vm, tasks, has_twin=has_twin)
 
 
-def _guard_unreachable_node(context: Context, managed: OwnVm) -> OwnVm:
+def _guard_unreachable_node(context: Context, managed: ManagedVm) -> ManagedVm:
     """Add a guard if the VM's node is unreachable, even if other nodes can report on the VM."""
     problem = context.unreached.get(managed.vm.node)
     return managed._replace(reasons=(*managed.reasons, Guard(str(problem), problem.cure))) if problem else managed
@@ -187,40 +187,42 @@ def _find_visibility_problems(context: Context) -> Iterator[Problem]:
         yield Problem(f"{name}: what is there cannot be examined", str(problem), cure)
     token = context.config.api.token
     if token and not context.pve.sees_all_vms():
-        cure = cure_for_token(token.user, token.token_id)
+        cure = cure_for_missing_privileges(token.user, token.token_id)
         yield Problem("some VMs may be hidden", "the API token may not see all of them (VM.Audit on /vms)", cure)
 
 
-def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> OwnVm:
+def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> ManagedVm:
     """Return the VM with its volumes, its newest backup, and all guards except those for the cluster as a whole."""
     verdict, why, cure = power_verdict(vm)
     known = _known_cluster(context)
-    vm_guards = [*plan.left_alone(vm, context.config.nodes), *plan.reasons_to_keep(vm)]
+    vm_guards = [*plan.disabled_node_guards(vm, context.config.nodes), *plan.config_guards(vm)]
     if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock has its own guard
         vm_guards.append(Guard(why, cure))
-    proxmox_guards = StakesReader(context, k3s).reasons_against_deleting(
+    proxmox_guards = RiskAssessor(context, k3s).reasons_against_deleting(
         vm, vm.config.name.lower(), K3sFacts(is_wanted=False)
     )
     force_command = command(f"delete-vm {vm.node} {vm.vmid} --force")
-    added = guards.additions(vm, None).values()  # these are kept, so they do not block deletion
+    added = guards.describe_user_hardware(vm, None).values()  # these are kept, so they do not block deletion
     for guard in proxmox_guards:
-        if not guard.is_of_k3s and guard.sentence not in added:
-            may_force = not (guard.is_absolute or guards.data_drives(vm.config))  # --force deletes added disks
+        if not guard.protects_k3s and guard.sentence not in added:
+            may_force = not (guard.is_absolute or guards.find_user_drives(vm.config))  # --force deletes added disks
             cure = f"{guard.cure}; or delete it all the same: {force_command}" if may_force else guard.cure
             vm_guards.append(guard._replace(cure=cure))
-    risks = k3s.risks.of_deleting(vm, facts)
+    risks = k3s.risks.assess_deletion(vm, facts)
     membership = membership_of(vm.config)
     is_in_other_cluster = risks.other_cluster != "" or (
-        known and membership.ca_hash and not known.is_called(membership.ca_hash)
+        known and membership.ca_hash and not known.has_ca_prefix(membership.ca_hash)
     )
     if is_in_other_cluster:
         cure = f"destroy it with its own .env ({command('--env FILE destroy')}); if that cluster is gone for good: "
         cure += f"{command('forget-cluster')}; then run again"
         vm_guards.append(Guard(f"it is a member of another k3s cluster ({membership.ca_hash or 'unknown'})", cure))
     data = risks.data if facts.is_known or not membership.is_member else None
-    reasons = (*vm_guards, *plan.shared_disks(vm, vms))
+    reasons = (*vm_guards, *plan.shared_disk_guards(vm, vms))
     local_files = "" if reasons else os_changes.describe_local_files(context, k3s, vm)
-    return OwnVm(vm, reasons, data, storage_files.newest_backup(context, vm), risks.nodeless_members, local_files)
+    return ManagedVm(
+        vm, reasons, data, storage_files.find_newest_backup(context, vm), risks.nodeless_members, local_files
+    )
 
 
 def with_known_servers(context: Context) -> Context:
@@ -235,5 +237,5 @@ def with_known_servers(context: Context) -> Context:
 
 def _known_cluster(context: Context) -> KnownCluster | None:
     with suppress(HomelabError):
-        return ClusterMemory(context.folder).recall()
+        return ClusterStore(context.folder).load()
     return None

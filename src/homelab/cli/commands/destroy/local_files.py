@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from homelab.cli.commands import kubeconfig
-from homelab.cli.commands.create_cluster import KEY
+from homelab.cli.commands.create_cluster import SERVERS_KEY
 from homelab.cli.commands.schedule import command as schedule_command
-from homelab.clients.kubeconfig import CONTEXT
+from homelab.clients.kubeconfig import CONTEXT_NAME
 from homelab.config import files
 from homelab.config.writer import set_key
 from homelab.context.lifecycle import state_root
@@ -23,11 +23,11 @@ from homelab.report import Report
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
 
-NOT_OF_A_CLUSTER = frozenset({"trust", "messages"})
+SHARED_STATE_ENTRIES = frozenset({"trust", "messages"})
 """The entries of the state root that are not the state directory of a Proxmox cluster."""
 
 
-def end_schedule(env_file: Path | None, report: Report) -> None:
+def remove_schedule(env_file: Path | None, report: Report) -> None:
     """Remove the schedule for this `.env`. Raise HomelabError if only the user or root can remove it."""
     if schedule_command.is_scheduled(env_file) and schedule_command.remove(env_file, report):
         raise HomelabError("nothing is deleted", "scheduled runs would go on", "end them first, as said above")
@@ -38,18 +38,22 @@ def has_snapshots(state_dir: Path) -> bool:
     return (state_dir / "snapshots").exists()
 
 
-def kept_backups(config: Config) -> Iterator[str]:
+def describe_kept_backups(config: Config) -> Iterator[str]:
     """Yield a line with the backup directory if it has backups of any cluster. `destroy` never deletes them."""
-    backup_dir = directory.of(config)
+    backup_dir = directory.locate(config)
     with suppress(HomelabError):
-        if any(retention.NAME.fullmatch(path.name) for path in directory.listed(backup_dir)):
+        if any(retention.NAME.fullmatch(path.name) for path in directory.list_entries(backup_dir)):
             yield f"STAYS: the backups in {backup_dir}"
 
 
-def remove_folder(target_dir: Path, but_for: Collection[str] = ()) -> None:
+def remove_directory(target_dir: Path, except_names: Collection[str] = ()) -> None:
     """Delete the directory, or everything in it except the named files. Raise HomelabError on failure."""
     try:
-        paths = [entry for entry in target_dir.iterdir() if entry.name not in but_for] if but_for else [target_dir]
+        paths = (
+            [entry for entry in target_dir.iterdir() if entry.name not in except_names]
+            if except_names
+            else [target_dir]
+        )
         for path in paths:
             if path.is_dir():
                 shutil.rmtree(path)
@@ -60,41 +64,41 @@ def remove_folder(target_dir: Path, but_for: Collection[str] = ()) -> None:
         raise HomelabError(f"{target_dir} is not deleted", why, f"rm -r {shlex.quote(str(target_dir))}") from error
 
 
-def without_servers(env_file: Path, now: str) -> Path:
+def clear_servers(env_file: Path, now: str) -> Path:
     """Clear K3S_EXISTING_NODE_IP in `.env` and return the backup of the old file. Raise HomelabError on failure."""
     try:
-        return set_key(env_file, KEY, "", now.replace(":", "-"))
+        return set_key(env_file, SERVERS_KEY, "", now.replace(":", "-"))
     except (OSError, UnicodeDecodeError) as error:
-        cure = f"set {KEY}= there by hand: the servers that it names are deleted"
+        cure = f"set {SERVERS_KEY}= there by hand: the servers that it names are deleted"
         raise HomelabError(f"{env_file} cannot be changed", str(error), cure) from error
 
 
-COPY = re.compile(r"\.\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ")
+ENV_BACKUP_SUFFIX = re.compile(r"\.\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ")
 
 
-def copies(env_file: Path) -> list[Path]:
+def list_env_backups(env_file: Path) -> list[Path]:
     """Return the backups of `.env` that commands saved next to it. They contain the same secrets."""
     candidates = (path for path in env_file.parent.iterdir() if path.name.startswith(env_file.name))
-    return sorted(path for path in candidates if COPY.fullmatch(path.name.removeprefix(env_file.name)))
+    return sorted(path for path in candidates if ENV_BACKUP_SUFFIX.fullmatch(path.name.removeprefix(env_file.name)))
 
 
-def kept(config: Config, *, is_cluster_gone: bool) -> Iterator[str]:
+def describe_kept_files(config: Config, *, is_cluster_gone: bool) -> Iterator[str]:
     """Yield a line for each of the user's files that is kept, with the command that deletes it."""
     if config.file:
-        env_files = " ".join(map(files.as_typed, [config.file, *copies(config.file)]))
+        env_files = " ".join(map(files.format_for_shell, [config.file, *list_env_backups(config.file)]))
         yield f"Your settings are kept; to delete them, and have {command('init')} write new ones: rm {env_files}"
-    path = files.file_path(kubeconfig.FILE)
+    path = files.file_path(kubeconfig.DEFAULT_OUTPUT)
     if is_cluster_gone and files.is_file(path):
-        delete_hint = f"; to delete it: rm {files.as_typed(path)}" if _has_only_our_context(path) else ""
-        yield f"Your kubeconfig {files.as_typed(path)} is kept{delete_hint}"
+        delete_hint = f"; to delete it: rm {files.format_for_shell(path)}" if _has_only_our_context(path) else ""
+        yield f"Your kubeconfig {files.format_for_shell(path)} is kept{delete_hint}"
     root = state_root()
-    if all(entry.name in NOT_OF_A_CLUSTER or _has_only_destroy_marker(entry) for entry in root.iterdir()):
+    if all(entry.name in SHARED_STATE_ENTRIES or _has_only_destroy_marker(entry) for entry in root.iterdir()):
         what = "Host keys and certificates that you trust are kept, and the note that runs are to make nothing"
-        yield f"{what}; to delete them: rm -r {files.as_typed(root)}"
+        yield f"{what}; to delete them: rm -r {files.format_for_shell(root)}"
 
 
 def _has_only_destroy_marker(state_dir: Path) -> bool:
-    return destroyed.is_noted(state_dir) and {entry.name for entry in state_dir.iterdir()} <= destroyed.KEPT
+    return destroyed.has_marker(state_dir) and {entry.name for entry in state_dir.iterdir()} <= destroyed.KEPT_FILES
 
 
 def _has_only_our_context(path: Path) -> bool:
@@ -102,7 +106,7 @@ def _has_only_our_context(path: Path) -> bool:
 
     try:
         return [context["name"] for context in yaml.safe_load(path.read_text(encoding="utf-8"))["contexts"]] == [
-            CONTEXT
+            CONTEXT_NAME
         ]
     except (OSError, ValueError, yaml.YAMLError, KeyError, TypeError):
         return False

@@ -6,16 +6,16 @@ import re
 from collections.abc import Iterator
 from itertools import groupby
 
-from homelab.cli.commands.destroy.inventory import Inventory
-from homelab.cli.commands.destroy.plan import OwnVm, earlier_systems, is_called_made, lost_tolerance
+from homelab.cli.commands.destroy.inventory import DestroyInventory
+from homelab.cli.commands.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
 from homelab.context.cluster_lock import POOL
 from homelab.model import MIB, Drive, VmFacts
 from homelab.planning import guards
 from homelab.runtime.invocation import command
-from homelab.vm_manager.delete import DISKS_OF
+from homelab.vm_manager.delete import LEFTOVER_VM_PREFIX
 
 
-def of_inventory(inventory: Inventory) -> Iterator[str]:
+def describe_inventory(inventory: DestroyInventory) -> Iterator[str]:
     """Yield the VMs, k3s cluster and files that will be deleted, followed by what is kept."""
     yield "To be deleted, but for what is marked as STAYS:"
     for managed in inventory.going:
@@ -26,7 +26,7 @@ def of_inventory(inventory: Inventory) -> Iterator[str]:
         yield what if inventory.k3s.is_known else f"{what}, as an earlier destroy has begun"
     elif {managed.vm.config.uuid for managed in inventory.going} & {node.system_uuid for node in inventory.k3s.nodes}:
         yield "The k3s cluster goes on without them: they leave it one after the other"
-        if lost := lost_tolerance(inventory.k3s, [managed.vm.config.uuid for managed in inventory.going]):
+        if lost := describe_lost_tolerance(inventory.k3s, [managed.vm.config.uuid for managed in inventory.going]):
             yield f"WARNING: {lost}"
     for volume in dict.fromkeys(file.volume for file in inventory.files):
         copies = [file for file in inventory.files if file.volume == volume]
@@ -34,36 +34,38 @@ def of_inventory(inventory: Inventory) -> Iterator[str]:
     if inventory.has_pool:
         yield f"Pool {POOL}"
     for reasons, group in groupby(inventory.staying, lambda managed: managed.reasons):
-        why, cure = guards.combined(reasons)
-        titles = [title(managed.vm) for managed in group]
+        why, cure = guards.combine_guards(reasons)
+        titles = [format_vm_title(managed.vm) for managed in group]
         yield from (f"STAYS: {vm_title}: {why}" for vm_title in titles)
         yield f"  to have {'it' if len(titles) == 1 else 'them'} deleted too: {cure}"
     for row in inventory.hidden:
         yield f"STAYS: VM {row.name} (vmid={row.vmid}) on {row.node}: that node is not reached"
     for vm in inventory.copies:
-        yield f"STAYS: {title(vm)}: somebody has restored it from a backup of another VM"
+        yield f"STAYS: {format_vm_title(vm)}: somebody has restored it from a backup of another VM"
     for vm in inventory.others:
         why = "its notes do not say that homelab has made it"
-        if is_called_made(vm.config):  # a clone has the same notes
+        if has_creation_note(vm.config):  # a clone has the same notes
             why = "somebody else may have made it"
         removed = "; what homelab has added to its tags and notes is removed" if vm in inventory.marked else ""
-        yield f"STAYS: {title(vm)}: {why}{removed}"
-        for old_os in earlier_systems(vm.config)[:1]:
+        yield f"STAYS: {format_vm_title(vm)}: {why}{removed}"
+        for old_os in list_old_os_disks(vm.config)[:1]:
             undo_command = command(f"undo {vm.config.name.lower()}")
             yield f"  the system that it had before is on {old_os.volume}; to have it back first: {undo_command}"
 
 
-def title(vm: VmFacts) -> str:
+def format_vm_title(vm: VmFacts) -> str:
     """Return the VM's title and node, by which the user can find it in Proxmox."""
     return f"{vm.title} on {vm.node}"
 
 
-def _describe_vm(managed: OwnVm) -> Iterator[str]:
+def _describe_vm(managed: ManagedVm) -> Iterator[str]:
     vm = managed.vm
-    added = guards.data_drives(managed.vm.config)
+    added = guards.find_user_drives(managed.vm.config)
     backup = "its backups cannot be read" if managed.backup is None else "no backup"
-    yield f"{title(vm)}, {vm.status.qmpstatus}; {f'newest backup: {managed.backup}' if managed.backup else backup}"
-    pod_drives = [drive for drive in vm.config.drives if guards.OF_KUBERNETES.search(drive.volume)]
+    if managed.backup:
+        backup = f"newest backup: {managed.backup}"
+    yield f"{format_vm_title(vm)}, {vm.status.qmpstatus}; {backup}"
+    pod_drives = [drive for drive in vm.config.drives if guards.CSI_VOLUME.search(drive.volume)]
     disks = [drive for drive in vm.config.drives if drive not in (*added, *pod_drives) and not drive.is_cdrom]
     yield f"  disks: {', '.join(map(_describe_disk, disks)) or 'none'}"
     if managed.data:
@@ -75,7 +77,7 @@ def _describe_vm(managed: OwnVm) -> Iterator[str]:
     for drive in pod_drives:
         yield f"  STAYS: {_describe_disk(drive)}, a volume of k3s, where it is"
     for drive in added:
-        kept = f"in VM {vm.vmid}, which is then called {DISKS_OF}{vm.config.name}"
+        kept = f"in VM {vm.vmid}, which is then called {LEFTOVER_VM_PREFIX}{vm.config.name}"
         yield f"  STAYS: {_describe_disk(drive)}, unplugged, {kept if _belongs_to(vm, drive) else 'where it is'}"
 
 

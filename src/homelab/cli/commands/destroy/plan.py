@@ -18,7 +18,7 @@ from homelab.model import (
     Guard,
     K3sFacts,
     KnownServer,
-    OldSystem,
+    PreviousOs,
     TaskRow,
     VmConfig,
     VmFacts,
@@ -28,13 +28,13 @@ from homelab.planning import guards
 from homelab.planning.vm_spec import DESCRIPTION
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
-from homelab.vm_manager.delete import without_own_notes
+from homelab.vm_manager.delete import strip_managed_notes
 
-SYSTEM_SLOT = "scsi0"
+OS_DISK_SLOT = "scsi0"
 """The slot of the OS disk in every VM that homelab creates."""
 
 
-class OwnVm(NamedTuple):
+class ManagedVm(NamedTuple):
     """A VM that homelab created."""
 
     vm: VmFacts
@@ -53,7 +53,7 @@ class OwnVm(NamedTuple):
 # --- VM ownership -----------------------------------------------------------------------------------------------------
 
 
-def is_made_by_homelab(config: VmConfig, names: Collection[str]) -> bool:
+def is_created_by_homelab(config: VmConfig, names: Collection[str]) -> bool:
     """Return whether homelab created this VM. `names` are the VM names in `.env`.
 
     The tag `homelab` alone is not enough: people use it too, and a clone has the tags and notes of its source.
@@ -62,10 +62,10 @@ def is_made_by_homelab(config: VmConfig, names: Collection[str]) -> bool:
         return True
     record = vm_notes.read(config)
     has_managed_notes = record.is_key_unseen or record.host_key != ""
-    return TAG in config.tags and is_called_made(config) and (config.name.lower() in names or has_managed_notes)
+    return TAG in config.tags and has_creation_note(config) and (config.name.lower() in names or has_managed_notes)
 
 
-def is_called_made(config: VmConfig) -> bool:
+def has_creation_note(config: VmConfig) -> bool:
     """Return whether the VM's notes say that homelab created it. homelab writes that only at creation."""
     return DESCRIPTION in config.notes
 
@@ -77,76 +77,76 @@ def is_restored_copy(vm: VmFacts, tasks: Iterable[TaskRow], *, has_twin: bool = 
     the same UUID may be the copy.
     """
     data_disk = vm_notes.read(vm.config).data_disk
-    if data_disk and (owner := guards.OWNER.search(data_disk.volume)):
+    if data_disk and (owner := guards.VOLUME_OWNER.search(data_disk.volume)):
         return int(owner[1]) != vm.vmid
     kinds = {task.kind for task in tasks if task.kind == RESTORE_TASK or is_creation_of(vm, task)}
     return kinds == {RESTORE_TASK} or (has_twin and not kinds)
 
 
-def has_replaced_system_of_owner(config: VmConfig) -> bool:
+def is_rebuilt_user_vm(config: VmConfig) -> bool:
     """Return whether homelab rebuilt a VM that a user may have created. The rebuild added the tag `homelab`."""
-    return not is_called_made(config) and bool(vm_notes.read(config).old_systems)
+    return not has_creation_note(config) and bool(vm_notes.read(config).old_systems)
 
 
 def looks_like_homelab(config: VmConfig, names: Collection[str]) -> bool:
     """Return whether this VM could be mistaken for one that homelab created."""
-    return TAG in config.tags or config.name.lower() in names or bool(without_marks(config))
+    return TAG in config.tags or config.name.lower() in names or bool(changes_to_unmark(config))
 
 
-def without_marks(config: VmConfig) -> dict[str, str]:
+def changes_to_unmark(config: VmConfig) -> dict[str, str]:
     """Return the config changes that remove homelab's tags and notes from a user's VM. Empty if it has none.
 
     The location of each earlier OS disk stays in the notes as a plain sentence.
     """
     notes = config.notes
     managed_tags = MEMBER_TAGS
-    new_notes = without_own_notes(notes)
-    if has_replaced_system_of_owner(config):
+    new_notes = strip_managed_notes(notes)
+    if is_rebuilt_user_vm(config):
         managed_tags |= {TAG}
-        new_notes = "\n\n".join(filter(None, [new_notes, *map(_describe_old_os, earlier_systems(config))]))
+        new_notes = "\n\n".join(filter(None, [new_notes, *map(_describe_old_os, list_old_os_disks(config))]))
     tags = config.tags - managed_tags
     changes = {} if tags == config.tags else {"tags": ";".join(sorted(tags))}
     return changes if new_notes == notes.strip() else {**changes, "description": new_notes}
 
 
-def earlier_systems(config: VmConfig) -> list[OldSystem]:
+def list_old_os_disks(config: VmConfig) -> list[PreviousOs]:
     """Return the VM's earlier OS disks that still exist as unused disks, oldest first."""
     unused = {drive.volume for drive in config.unused_drives}
     systems = vm_notes.read(config).old_systems
     return [system for system in reversed(systems) if system.volume in unused]
 
 
-def _describe_old_os(system: OldSystem) -> str:
-    return f"The system that this VM had until {vm_notes.stamp(system.replaced_at)} is on {system.volume}."
+def _describe_old_os(system: PreviousOs) -> str:
+    return f"The system that this VM had until {vm_notes.format_time(system.replaced_at)} is on {system.volume}."
 
 
-def reasons_to_keep(vm: VmFacts) -> tuple[Guard, ...]:
+def config_guards(vm: VmFacts) -> tuple[Guard, ...]:
     """Return the guards that follow from the VM's config, in addition to those of `guards.proxmox_guards`."""
     reasons = []
     if TAG_KEEP in vm.config.tags:
         tags = ";".join(sorted(vm.config.tags - {TAG_KEEP}))
         reasons.append(Guard(f"it is tagged {TAG_KEEP}", f"on {vm.node}: qm set {vm.vmid} --tags '{tags}'"))
-    if TAG_UNFINISHED in vm.config.tags and has_replaced_system_of_owner(vm.config):
+    if TAG_UNFINISHED in vm.config.tags and is_rebuilt_user_vm(vm.config):
         reasons.append(
             Guard("somebody else may have made it, and its new system is not finished", f"finish that: {command()}")
         )
     os_drive = vm.config.system_drive
-    if os_drive and os_drive.key != SYSTEM_SLOT:
-        why = f"it boots from {os_drive.key}, and homelab made its system disk as {SYSTEM_SLOT}"
+    if os_drive and os_drive.key != OS_DISK_SLOT:
+        why = f"it boots from {os_drive.key}, and homelab made its system disk as {OS_DISK_SLOT}"
         reasons.append(Guard(why, f"look which disks are yours: on {vm.node}, qm config {vm.vmid}"))
     return tuple(reasons)
 
 
-def left_alone(vm: VmFacts, nodes: Iterable[NodeConfig]) -> Iterator[Guard]:
+def disabled_node_guards(vm: VmFacts, nodes: Iterable[NodeConfig]) -> Iterator[Guard]:
     """Yield a guard if the VM's node is disabled in `.env`."""
     for node in nodes:
         if node.name == vm.node and not node.is_enabled:
             yield Guard(f"{node.key('NODE_ENABLED')}=0", f"set {node.key('NODE_ENABLED')}=1, and run again")
 
 
-def shared_disks(vm: VmFacts, others: Iterable[VmFacts]) -> Iterator[Guard]:
+def shared_disk_guards(vm: VmFacts, others: Iterable[VmFacts]) -> Iterator[Guard]:
     """Yield a guard for each disk that would be deleted with this VM although another VM uses it."""
-    added = guards.data_drives(vm.config)
+    added = guards.find_user_drives(vm.config)
     deleted_drives = {drive.volume: drive for drive in vm.config.drives if drive not in added and not drive.is_cdrom}
     for other in others:
         if other.vmid == vm.vmid:
@@ -157,7 +157,7 @@ def shared_disks(vm: VmFacts, others: Iterable[VmFacts]) -> Iterator[Guard]:
             yield Guard(f"{user} uses its disk {volume}", cure)
 
 
-def newest_backup(volumes: Iterable[str]) -> str:
+def describe_newest_backup(volumes: Iterable[str]) -> str:
     """Describe the newest backup by the time in its name, such as `2026-12-20 03:00 on nas`. Empty if there is none."""
     matches = ((BACKUP_TIME.search(volume), volume.partition(":")[0]) for volume in volumes)
     times = [("{}-{}-{} {}:{}".format(*match.groups()), storage) for match, storage in matches if match]
@@ -171,7 +171,7 @@ BACKUP_TIME = re.compile(r"(\d{4})[-_](\d\d)[-_](\d\d)[-T](\d\d)[_:](\d\d)[_:]\d
 # --- the k3s cluster --------------------------------------------------------------------------------------------------
 
 
-class MemberRemoval(NamedTuple):
+class ClusterRemoval(NamedTuple):
     """How the VMs leave the k3s cluster."""
 
     is_whole_cluster: bool
@@ -182,50 +182,50 @@ class MemberRemoval(NamedTuple):
     """The Nodes of an ending cluster whose VMs cannot be deleted yet."""
 
 
-def member_removal(
+def plan_cluster_removal(
     k3s: K3sFacts,
     going: Collection[str],
     silent: Collection[str] = (),
     *,
-    servers_off: str = "",
-    has_begun: bool = False,
-) -> MemberRemoval:
+    start_commands: str = "",
+    is_resumed: bool = False,
+) -> ClusterRemoval:
     """Decide whether the k3s cluster ends, continues without the VMs, or blocks their deletion.
 
     `going` has the system UUIDs of the VMs that will be or have been deleted. `silent` has the names of the VMs in
-    `.env` whose nodes do not respond, and which will be deleted later. `servers_off` has the commands that start the
-    cluster's stopped server VMs. `has_begun` means that an earlier `destroy` could query the cluster and started to
+    `.env` whose nodes do not respond, and which will be deleted later. `start_commands` has the commands that start the
+    cluster's stopped server VMs. `is_resumed` means that an earlier `destroy` could query the cluster and started to
     delete it.
     """
     if k3s.is_known:
         remaining = [node for node in k3s.nodes if node.system_uuid not in going]
         others = [node for node in remaining if node.name not in silent]
         if not others:
-            return MemberRemoval(is_whole_cluster=True, later=tuple(node.name for node in remaining))
+            return ClusterRemoval(is_whole_cluster=True, later=tuple(node.name for node in remaining))
         if any(node.is_server and node.is_ready for node in others):
-            return MemberRemoval(is_whole_cluster=False)
+            return ClusterRemoval(is_whole_cluster=False)
         names = " ".join(node.name for node in others)
         why = f"the k3s cluster has other members too, and no server besides these VMs that is Ready: {names}"
         cure = f"if it may end: kubectl delete node {names}; then run again"
-        return MemberRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, is_of_k3s=True))
-    if has_begun:
-        return MemberRemoval(is_whole_cluster=True)
+        return ClusterRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, protects_k3s=True))
+    if is_resumed:
+        return ClusterRemoval(is_whole_cluster=True)
     why = k3s.problem.why if k3s.problem else "K3S_EXISTING_NODE_IP is not set"
     cure = k3s.problem.cure if k3s.problem else "set it to a server of that cluster"
-    cure = f"start its servers: {servers_off}" if servers_off else cure
+    cure = f"start its servers: {start_commands}" if start_commands else cure
     cure += f"; then run again; if its servers are lost for good: {command('forget-cluster')}; then run again"
     why = f"it is a member of k3s, which cannot be asked whether it has other members: {why}"
-    return MemberRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, is_of_k3s=True))
+    return ClusterRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, protects_k3s=True))
 
 
-def starting(vms: Iterable[VmFacts], known: Collection[KnownServer]) -> str:
+def server_start_commands(vms: Iterable[VmFacts], known: Collection[KnownServer]) -> str:
     """Return the commands that start the cluster's known servers that are off."""
     servers = {server.uuid for server in known}
     stopped = [vm for vm in vms if vm.config.uuid in servers and not vm.is_running]
     return "; ".join(f"on {vm.node}: qm start {vm.vmid}" for vm in stopped)
 
 
-def with_obstacle(managed: OwnVm, removal: MemberRemoval, k3s: K3sFacts) -> OwnVm:
+def apply_cluster_blocker(managed: ManagedVm, removal: ClusterRemoval, k3s: K3sFacts) -> ManagedVm:
     """Add the cluster's blocker as a guard if the VM is a Node and has no other guard."""
     node_uuids = {node.system_uuid for node in k3s.nodes}
     is_member = membership_of(managed.vm.config).is_member or managed.vm.config.uuid in node_uuids
@@ -234,7 +234,7 @@ def with_obstacle(managed: OwnVm, removal: MemberRemoval, k3s: K3sFacts) -> OwnV
     return managed
 
 
-def lost_tolerance(k3s: K3sFacts, going: Collection[str]) -> str:
+def describe_lost_tolerance(k3s: K3sFacts, going: Collection[str]) -> str:
     """Return a warning if the cluster will tolerate fewer server failures than now, otherwise an empty string."""
     before = len(k3s.voters)
     after = sum(node.system_uuid not in going for node in k3s.voters)
@@ -250,7 +250,7 @@ def lost_tolerance(k3s: K3sFacts, going: Collection[str]) -> str:
     return f"the k3s cluster will have {after} voting server{'' if after == 1 else 's'} instead of {before}, {result}"
 
 
-def as_far_as_quorum_lasts(vms: Iterable[OwnVm], k3s: K3sFacts) -> Iterator[OwnVm]:
+def apply_quorum_guards(vms: Iterable[ManagedVm], k3s: K3sFacts) -> Iterator[ManagedVm]:
     """Simulate the VMs leaving one at a time, and yield each with a guard if its removal would break the cluster."""
     for managed in vms:
         loss_guards = guards.loss_guards(managed.vm, k3s, DeletionRisks(nodeless_members=managed.extra_voters))
@@ -261,7 +261,7 @@ def as_far_as_quorum_lasts(vms: Iterable[OwnVm], k3s: K3sFacts) -> Iterator[OwnV
         yield managed
 
 
-def in_order(vms: Iterable[OwnVm], k3s: K3sFacts) -> list[OwnVm]:
+def sort_for_deletion(vms: Iterable[ManagedVm], k3s: K3sFacts) -> list[ManagedVm]:
     """Sort the VMs for deletion: agents first, then servers."""
     servers = {node.system_uuid for node in k3s.nodes if node.is_server}
     return sorted(vms, key=lambda managed: (managed.vm.config.uuid in servers, managed.vm.config.name))

@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from homelab.cli.commands.destroy import plan
-from homelab.clients.proxmox.backups import last_backup
+from homelab.clients.proxmox.backups import find_last_backup
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem
 from homelab.model import StorageState, VmFacts
@@ -17,10 +17,10 @@ from homelab.state.legacy.snippets import SNIPPET
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")
 UBUNTU = "cloudimg"
 """Part of the name of every Ubuntu cloud image, including any that an earlier ISO_URL named."""
-OF_FILES = frozenset({"import", "iso", "snippets"})
+FILE_CONTENT_TYPES = frozenset({"import", "iso", "snippets"})
 
 
-class File(NamedTuple):
+class StorageFile(NamedTuple):
     """An image or a snippet on a node's storage."""
 
     node: str
@@ -30,7 +30,7 @@ class File(NamedTuple):
     """The start of an image's checksum, taken from its file name."""
 
 
-def usable(context: Context, node: str) -> tuple[StorageState, ...] | Problem:
+def list_usable_storages(context: Context, node: str) -> tuple[StorageState, ...] | Problem:
     """Return the storages that the node can read now, or the problem if they cannot be listed."""
     try:
         return tuple(storage for storage in context.pve.storages(node) if storage.is_active and storage.is_enabled)
@@ -38,13 +38,13 @@ def usable(context: Context, node: str) -> tuple[StorageState, ...] | Problem:
         return _unreadable_problem(node, error)
 
 
-def files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> Iterator[File | Problem]:
+def find_files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> Iterator[StorageFile | Problem]:
     """Yield homelab's images and snippets, and a problem for each unreadable storage. Shared ones are read once."""
     configured_image = re.sub(r"[^\w.-]", "_", PurePosixPath(context.config.image.name).stem, flags=re.ASCII)
     visited_shared = set()
     for node, states in storages.items():
         for state in states:
-            if state.name in visited_shared or not OF_FILES & state.content:
+            if state.name in visited_shared or not FILE_CONTENT_TYPES & state.content:
                 continue
             if state.is_shared:
                 visited_shared.add(state.name)
@@ -56,12 +56,12 @@ def files(context: Context, storages: Mapping[str, Sequence[StorageState]]) -> I
             for row in rows:
                 image = IMAGE.fullmatch(row.volume)
                 if image and (image["name"] == configured_image or UBUNTU in image["name"]):
-                    yield File(node, row.volume, row.size_bytes, image["sum"])
+                    yield StorageFile(node, row.volume, row.size_bytes, image["sum"])
                 elif SNIPPET.fullmatch(row.volume):
-                    yield File(node, row.volume, row.size_bytes)
+                    yield StorageFile(node, row.volume, row.size_bytes)
 
 
-def delete_file(context: Context, file: File) -> None:
+def delete_file(context: Context, file: StorageFile) -> None:
     """Delete an image or a snippet. Raise HomelabError if a VM uses it or its content is not homelab's."""
     pve = context.pve
     cure = f"if nobody needs it, on {file.node}: pvesm free {file.volume}"
@@ -73,17 +73,17 @@ def delete_file(context: Context, file: File) -> None:
             raise NodeFailed(f"{file.volume} stays", "its checksum is not the one in its name", cure)
     elif ":import/" not in file.volume:  # VMs are created from import files, but never use them
         raise NodeFailed(f"{file.volume} stays", f"without SSH to {file.node} nobody knows whether a VM uses it", cure)
-    pve.free_volume(file.node, file.volume, as_root=has_root)
+    pve.delete_volume(file.node, file.volume, as_root=has_root)
     context.report.say(f"{file.volume} on {file.node} is deleted")
 
 
-def newest_backup(context: Context, vm: VmFacts) -> str | None:
+def find_newest_backup(context: Context, vm: VmFacts) -> str | None:
     """Describe the VM's newest backup, as `plan.newest_backup` does.
 
     Return None if one may exist but is not visible.
     """
-    last = last_backup(context.pve, vm)
-    return plan.newest_backup([last.volume]) or last.volume or (None if last.doubt else "")
+    last = find_last_backup(context.pve, vm)
+    return plan.describe_newest_backup([last.volume]) or last.volume or (None if last.doubt else "")
 
 
 def _unreadable_problem(node: str, error: HomelabError) -> Problem:

@@ -12,40 +12,40 @@ from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import api_token
-from homelab.cli.commands.init.connection import UNAUTHORIZED, Connection, FirstNode, given_address
-from homelab.cli.commands.init.defaults import Block, env_lines
-from homelab.cli.commands.init.discovery import Inventory
-from homelab.cli.commands.init.node_keys import OtherNodes
-from homelab.cli.commands.init.prompts import NotWanted, Prompts
-from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS
+from homelab.cli.commands.init.connection import UNAUTHORIZED, FirstNode, FirstNodeConnector, parse_address_argument
+from homelab.cli.commands.init.defaults import EnvBlock, render_block
+from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.node_keys import ExistingNodes
+from homelab.cli.commands.init.prompts import Declined, Prompts
+from homelab.cli.commands.init.write_env import CONNECTION_KEYS, SERVERS_KEY
 from homelab.clients.proxmox.api_transport import UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import FoundNodes, find_nodes, is_in
+from homelab.clients.proxmox.discovery import DiscoveredNodes, find_nodes, is_cluster_member
 from homelab.clients.ssh.host_keys import UnknownHostKey
-from homelab.clients.ssh.shell import Shells
+from homelab.clients.ssh.shell import SshPool
 from homelab.config import writer
 from homelab.config.build import TOKEN_KEYS
 from homelab.config.parsers import host_and_port
 from homelab.context import lifecycle
-from homelab.context.trust import Identities
+from homelab.context.trust import TrustManager
 from homelab.errors import CannotBegin, ChangedIdentity, HomelabError, NodeFailed, Refused, Unreachable
-from homelab.model import Member
+from homelab.model import ProxmoxHost
 from homelab.model.settings import Config, Via, is_address
-from homelab.runtime.clock import Clock, day_of
+from homelab.runtime.clock import Clock, format_date
 from homelab.runtime.invocation import command
-from homelab.state.vm_notes import stamp
+from homelab.state.vm_notes import format_time
 
-SHARED_WITH_OTHERS = (SERVERS, *(key for key in CONNECTION_KEYS if key != "PROXMOX_CA_BUNDLE"))
+CLUSTER_INDEPENDENT_KEYS = (SERVERS_KEY, *(key for key in CONNECTION_KEYS if key != "PROXMOX_CA_BUNDLE"))
 """Settings that also apply to a machine outside the Proxmox cluster, which has a different CA."""
 
 
 @dataclass(frozen=True, slots=True)
-class ExistingFile:
+class CurrentEnvFile:
     """The existing settings."""
 
     path: Path | None
     """None if all settings come from the environment."""
-    written: writer.Written
+    written: writer.ExistingSettings
     config: Config
     via: Via
 
@@ -54,7 +54,7 @@ class ExistingFile:
         return str(self.path or "your environment")
 
     @property
-    def command_of_run(self) -> str:
+    def run_command_line(self) -> str:
         """The command that starts a run with these settings."""
         return command(*(("--via", "ssh") if self.via is Via.SSH else ()))
 
@@ -65,36 +65,36 @@ class ExistingFile:
         return None if uses_environment else self.path
 
 
-def read_existing(env_file: Path | None) -> ExistingFile | None:
+def load_current_env(env_file: Path | None) -> CurrentEnvFile | None:
     """Return the settings that a run would use, or None if they name no node.
 
     Settings without an API token are loaded for --via ssh. Raise ConfigError if the settings are invalid.
     """
-    path = writer.existing_file(env_file)
+    path = writer.find_existing_file(env_file)
     if path is None and env_file:
         return None
-    written = writer.written(path)
+    written = writer.read_existing_settings(path)
     if not any(key.startswith("NODE_") and key.removeprefix("NODE_").isdigit() for key in written.values):
         return None
     via = Via.AUTO if written.values.keys() & {*TOKEN_KEYS} else Via.SSH
-    return ExistingFile(path, written, config.load(path, via), via)
+    return CurrentEnvFile(path, written, config.load(path, via), via)
 
 
-def add_new_nodes(file: ExistingFile, address: str, prompts: Prompts, clock: Clock) -> list[str]:
+def add_new_nodes(file: CurrentEnvFile, address: str, prompts: Prompts, clock: Clock) -> list[str]:
     """Show the settings for new Proxmox hosts, append them if the user agrees, and return the hosts' names.
 
     `address` is a machine that the user expects to be new, or empty. A deleted API token is recreated first, after
     confirmation. Raise NotWanted if there are new nodes and nothing was written, or another HomelabError on failure.
     """
     report = prompts.questions.report
-    report.secrets = lifecycle.secrets_in(file.config, report)
+    report.secrets = lifecycle.collect_secrets(file.config, report)
     for warning in file.config.warnings:
         report.warn(warning)
-    identities = Identities(lifecycle.trust_store(report), None if prompts.takes_defaults else prompts.questions)
-    with lifecycle.shells_for(file.config, identities) as shells:
+    identities = TrustManager(lifecycle.open_trust_store(report), None if prompts.uses_defaults else prompts.questions)
+    with lifecycle.create_ssh_pool(file.config, identities) as shells:
         search = partial(find_nodes, shells=shells, on_fallback=report.fallback, clock=clock, certificates=identities)
-        if lost_token := api_token.find_lost(file.config, lambda: search(file.config, via=Via.SSH)):
-            api_token.make_again(lost_token, prompts, backup_suffix(clock))
+        if lost_token := api_token.find_deleted(file.config, lambda: search(file.config, via=Via.SSH)):
+            api_token.recreate(lost_token, prompts, backup_suffix(clock))
             file = replace(file, config=config.load(file.path, file.via))
         discovery = search(file.config, via=file.via)
         if discovery.status is None or not discovery.links:
@@ -104,7 +104,10 @@ def add_new_nodes(file: ExistingFile, address: str, prompts: Prompts, clock: Clo
             )
             raise NodeFailed(f"{file.place} leads to no Proxmox node: {what}", why, f"{cure}; {alternative}")
         host_overrides = _resolve_requested_host(
-            file, address, discovery, Connection(_non_interactive(prompts), file.config, shells, identities, clock)
+            file,
+            address,
+            discovery,
+            FirstNodeConnector(_non_interactive(prompts), file.config, shells, identities, clock),
         )
         blocks = _propose_blocks(file, discovery, host_overrides, prompts, shells, clock)
     if not blocks:
@@ -114,19 +117,19 @@ def add_new_nodes(file: ExistingFile, address: str, prompts: Prompts, clock: Clo
 
 
 def backup_suffix(clock: Clock) -> str:
-    return stamp(clock.now()).replace(":", "-")
+    return format_time(clock.now()).replace(":", "-")
 
 
 def _non_interactive(prompts: Prompts) -> Prompts:
     """Return non-interactive prompts, so that a failed connection does not prompt for another address."""
-    return Prompts(prompts.questions, takes_defaults=True)
+    return Prompts(prompts.questions, uses_defaults=True)
 
 
 # --- the machine that the user names ----------------------------------------------------------------------------------
 
 
 def _resolve_requested_host(
-    file: ExistingFile, address: str, discovery: FoundNodes, connection: Connection
+    file: CurrentEnvFile, address: str, discovery: DiscoveredNodes, connection: FirstNodeConnector
 ) -> dict[str, str]:
     """Return {node name: host} for the user's address, or {} if the cluster already lists that address.
 
@@ -134,7 +137,7 @@ def _resolve_requested_host(
     """
     if not address or discovery.status is None:
         return {}
-    host, _ = host_and_port(given_address(address))
+    host, _ = host_and_port(parse_address_argument(address))
     members = discovery.status.members
     if any(host == member.address for member in members):
         return {}
@@ -152,19 +155,19 @@ def _resolve_requested_host(
             return {}
         cure = f"correct the address; or leave it out, which finds all nodes of your cluster: {command('init')}"
         raise NodeFailed(f"no Proxmox node answers at {address}", error.why, cure) from error
-    if not is_in(discovery.status, next((member for member in node.members if member.is_local), None)):
+    if not is_cluster_member(discovery.status, next((member for member in node.members if member.is_local), None)):
         raise _outside_cluster_error(file, address, node.name, discovery)
     return {node.name: node.host}
 
 
-def _outside_cluster_error(file: ExistingFile, address: str, name: str, discovery: FoundNodes) -> CannotBegin:
+def _outside_cluster_error(file: CurrentEnvFile, address: str, name: str, discovery: DiscoveredNodes) -> CannotBegin:
     """Build the error for a machine that is standalone or in a different cluster than the nodes in `.env`.
 
     `name` is empty if the machine did not report its name.
     """
     members = ", ".join(sorted(member.name for member in discovery.status.members)) if discovery.status else ""
     new_file = (file.path or Path(".env")).with_name(f".env.{name or 'other'}")
-    shared = {key: file.written.values[key] for key in SHARED_WITH_OTHERS if key in file.written.values}
+    shared = {key: file.written.values[key] for key in CLUSTER_INDEPENDENT_KEYS if key in file.written.values}
     own_command = [
         *(f"{key}={shlex.quote(value)}" for key, value in shared.items()),
         command("--env", shlex.quote(str(new_file)), "init", shlex.quote(address)),
@@ -180,15 +183,17 @@ def _outside_cluster_error(file: ExistingFile, address: str, name: str, discover
 # --- new settings -----------------------------------------------------------------------------------------------------
 
 
-class NewMembers(NamedTuple):
+class NewHosts(NamedTuple):
     """The hosts of the Proxmox cluster that are not in `.env`."""
 
-    members: tuple[Member, ...]
+    members: tuple[ProxmoxHost, ...]
     commented_out: Mapping[str, str]
     """The key of each host that is commented out, by host name."""
 
 
-def new_members(members: Iterable[Member], known: Collection[str], commented_out: Mapping[str, str]) -> NewMembers:
+def find_new_hosts(
+    members: Iterable[ProxmoxHost], known: Collection[str], commented_out: Mapping[str, str]
+) -> NewHosts:
     """Return the hosts that are missing from `.env`, separating those that are commented out.
 
     `known` has the names or addresses of the nodes in `.env`. `commented_out` has the commented-out values by key.
@@ -208,7 +213,7 @@ def new_members(members: Iterable[Member], known: Collection[str], commented_out
         member.name: commented_keys.get(member.name.lower()) or commented_keys.get(member.address, "")
         for member in unknown
     }
-    return NewMembers(
+    return NewHosts(
         tuple(member for member in unknown if not key_by_host[member.name]),
         {name: key for name, key in key_by_host.items() if key},
     )
@@ -221,8 +226,13 @@ def _name_variants(text: str) -> set[str]:
 
 
 def _propose_blocks(
-    file: ExistingFile, discovery: FoundNodes, hosts: dict[str, str], prompts: Prompts, shells: Shells, clock: Clock
-) -> list[Block]:
+    file: CurrentEnvFile,
+    discovery: DiscoveredNodes,
+    hosts: dict[str, str],
+    prompts: Prompts,
+    shells: SshPool,
+    clock: Clock,
+) -> list[EnvBlock]:
     """Return a block of settings for each new node, using the next free numbers.
 
     Raise NotWanted if none of the new nodes is usable yet.
@@ -232,7 +242,7 @@ def _propose_blocks(
         for member in (discovery.status.members if discovery.status else ())
     ]
     known = {node.name for node in discovery.config.nodes} | {node.name for node in discovery.config.dropped}
-    new = new_members(members, known, file.written.commented_out)
+    new = find_new_hosts(members, known, file.written.commented_out)
     for name, key in new.commented_out.items():
         prompts.say(f"{name} is left out: its line {key} in {file.place} begins with #.")
     if not new.members:
@@ -241,26 +251,28 @@ def _propose_blocks(
     name, link = next(iter(discovery.links.items()))
     pve = Proxmox(discovery.links, clock)
     root = link.root if pve.has_root(name) else None
-    inventory = Inventory(prompts, file.config, shells, FirstNode(name, "", tuple(members), pve, root))
+    inventory = ClusterDiscovery(prompts, file.config, shells, FirstNode(name, "", tuple(members), pve, root))
     nodes = [node._replace(host=hosts.get(node.name, node.host)) for node in inventory.examined(new.members)]
     if not nodes:
-        raise NotWanted(f"{file.place} stays as it is")
-    return inventory.blocks(nodes, OtherNodes(discovery.config, file.written.values, file.written.commented_out))
+        raise Declined(f"{file.place} stays as it is")
+    return inventory.blocks(nodes, ExistingNodes(discovery.config, file.written.values, file.written.commented_out))
 
 
-def _show_and_write(file: ExistingFile, blocks: Sequence[Block], address: str, prompts: Prompts, clock: Clock) -> None:
+def _show_and_write(
+    file: CurrentEnvFile, blocks: Sequence[EnvBlock], address: str, prompts: Prompts, clock: Clock
+) -> None:
     """Show the new lines and append them to `.env` after confirmation. Raise NotWanted if they are not written."""
     report = prompts.questions.report
-    lines = [f"# Added by homelab init on {day_of(clock.now())}"]
-    lines += [line for block in blocks for line in ("", *env_lines(block))][1:]
+    lines = [f"# Added by homelab init on {format_date(clock.now())}"]
+    lines += [line for block in blocks for line in ("", *render_block(block))][1:]
     path = file.path_for_nodes
-    if path is None or not prompts.can_go_on:
+    if path is None or not prompts.can_answer:
         for line in lines:
             report.say(line)
         if path is None:
-            raise NotWanted("Your nodes are set in the environment: add these settings there, too.")
+            raise Declined("Your nodes are set in the environment: add these settings there, too.")
         argv = ["init", *([shlex.quote(address)] if address else []), "--yes"]
-        raise NotWanted(f"{file.place} is as it was. To have these lines added at its end: {command(*argv)}")
+        raise Declined(f"{file.place} is as it was. To have these lines added at its end: {command(*argv)}")
     prompts.show(f"At the end of {file.place} there will be:", lines)
     prompts.confirm("Add these lines?")
     try:

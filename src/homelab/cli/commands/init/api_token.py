@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.cli.commands.destroy.api_token import is_made_by_init
-from homelab.cli.commands.init.prompts import NotWanted, Prompts
+from homelab.cli.commands.destroy.api_token import is_created_by_init
+from homelab.cli.commands.init.prompts import Declined, Prompts
 from homelab.clients.proxmox import api_token
-from homelab.clients.proxmox.discovery import FoundNodes
-from homelab.clients.proxmox.ssh_transport import output
-from homelab.clients.ssh.files import Root
+from homelab.clients.proxmox.discovery import DiscoveredNodes
+from homelab.clients.proxmox.ssh_transport import run_checked
+from homelab.clients.ssh.files import RootRunner
 from homelab.config import writer
 from homelab.errors import HomelabError, Refused, Unreachable
 from homelab.model.settings import ApiToken, Config
@@ -24,7 +24,7 @@ from homelab.runtime.invocation import command
 KEY = "API_TOKEN"
 
 
-def make_and_write(root: Root, name: str, write: Callable[[ApiToken], None], report: Report) -> None:
+def create_and_save(root: RootRunner, name: str, write: Callable[[ApiToken], None], report: Report) -> None:
     """Create a token as root and pass it to `write`.
 
     If that fails or is interrupted, remove the token again. Raise HomelabError on failure.
@@ -33,7 +33,7 @@ def make_and_write(root: Root, name: str, write: Callable[[ApiToken], None], rep
 
     def create_and_write() -> None:
         try:
-            token = api_token.add(root, name)
+            token = api_token.create_token(root, name)
             report.hide(token.secret)
             interruption.check()
             write(token)
@@ -44,54 +44,54 @@ def make_and_write(root: Root, name: str, write: Callable[[ApiToken], None], rep
             raise
 
     try:
-        interruption.run_to_its_end(create_and_write, report.on_interrupt)
+        interruption.run_to_completion(create_and_write, report.on_interrupt)
     except KeyboardInterrupt:
-        report.warn(f"the API token may be left; {how_to_remove(name)}")
+        report.warn(f"the API token may be left; {removal_hint(name)}")
         raise
 
 
-def how_to_remove(name: str) -> str:
-    return f"to remove it, on a node: {shlex.join(api_token.removal(name))}"
+def removal_hint(name: str) -> str:
+    return f"to remove it, on a node: {shlex.join(api_token.build_remove_command(name))}"
 
 
-def _remove(root: Root, name: str, report: Report) -> None:
+def _remove(root: RootRunner, name: str, report: Report) -> None:
     """Remove the token, and warn on failure. It may not exist if its creation was interrupted."""
     try:
-        output(root, api_token.removal(name))
+        run_checked(root, api_token.build_remove_command(name))
     except HomelabError as error:
         if not (isinstance(error, Refused) and "no such token" in error.why):
-            report.warn(f"the API token may be left ({error}); {how_to_remove(name)}")
+            report.warn(f"the API token may be left ({error}); {removal_hint(name)}")
 
 
-class LostToken(NamedTuple):
+class DeletedToken(NamedTuple):
     """A token that is in `env_file` but no longer in Proxmox, and a root connection for recreating it."""
 
     token: ApiToken
     env_file: Path
-    root: Root
+    root: RootRunner
 
 
-def find_lost(config: Config, search_by_ssh: Callable[[], FoundNodes]) -> LostToken | None:
+def find_deleted(config: Config, search_by_ssh: Callable[[], DiscoveredNodes]) -> DeletedToken | None:
     """Return the token that `init` created for this file, if a check as root shows that it no longer exists."""
     token = config.api.token
     env_file = config.file
-    if not (token and env_file) or writer.is_in_environment(KEY) or not is_made_by_init(config):
+    if not (token and env_file) or writer.is_in_environment(KEY) or not is_created_by_init(config):
         return None
     with suppress(Unreachable):  # a token that works needs no SSH
         link = next(iter(search_by_ssh().links.values()), None)
-        if link and token.token_id not in api_token.names(link.root):
-            return LostToken(token, env_file, link.root)
+        if link and token.token_id not in api_token.list_token_names(link.root):
+            return DeletedToken(token, env_file, link.root)
     return None
 
 
-def make_again(lost: LostToken, prompts: Prompts, backup_suffix: str) -> None:
+def recreate(lost: DeletedToken, prompts: Prompts, backup_suffix: str) -> None:
     """Recreate the token under the same name and write it to `.env`, if the user agrees. Raise HomelabError."""
     report = prompts.questions.report
     env_file = lost.env_file
     name = f"{lost.token.user}!{lost.token.token_id}"
     prompts.say(f"Proxmox no longer has the API token {name}, which init had made for {env_file}.")
-    if not prompts.can_go_on:
-        raise NotWanted(f"{env_file} is as it was. To have a new token made and written there: {command('init --yes')}")
+    if not prompts.can_answer:
+        raise Declined(f"{env_file} is as it was. To have a new token made and written there: {command('init --yes')}")
     prompts.confirm("Make a new one, and write it there?")
 
     def write(token: ApiToken) -> None:
@@ -102,4 +102,4 @@ def make_again(lost: LostToken, prompts: Prompts, backup_suffix: str) -> None:
             raise HomelabError(f"{env_file} cannot be written", str(error), cure) from error
         report.say(f"{env_file} has a new API token now, and is kept as it was in {backup.name}.")
 
-    make_and_write(lost.root, lost.token.token_id, write, report)
+    create_and_save(lost.root, lost.token.token_id, write, report)

@@ -15,22 +15,28 @@ from pathlib import Path
 from homelab import config
 from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands import doctor
-from homelab.cli.commands.init.add_nodes import ExistingFile, add_new_nodes, read_existing
-from homelab.cli.commands.init.connection import Connection
-from homelab.cli.commands.init.defaults import own_vm_name
-from homelab.cli.commands.init.discovery import Inventory
-from homelab.cli.commands.init.node_keys import OtherNodes
-from homelab.cli.commands.init.prompts import NotWanted, Prompts
-from homelab.cli.commands.init.write_env import SERVERS, FirstFile, connection_block, only_in_environment, servers_block
+from homelab.cli.commands.init.add_nodes import CurrentEnvFile, add_new_nodes, load_current_env
+from homelab.cli.commands.init.connection import FirstNodeConnector
+from homelab.cli.commands.init.defaults import unique_vm_name_block
+from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.node_keys import ExistingNodes
+from homelab.cli.commands.init.prompts import Declined, Prompts
+from homelab.cli.commands.init.write_env import (
+    SERVERS_KEY,
+    NewEnvFile,
+    connection_block,
+    only_in_environment,
+    servers_block,
+)
 from homelab.cli.common import App
-from homelab.cli.options import CommandParser, path
+from homelab.cli.options import CommandParser, parse_path
 from homelab.context import lifecycle
-from homelab.context.trust import Identities, Questions
+from homelab.context.trust import Prompter, TrustManager
 from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Interrupted
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
-from homelab.runtime.clock import Clock, day_of, ended_like_ctrl_c
-from homelab.runtime.invocation import command, reading
+from homelab.runtime.clock import Clock, format_date, handle_termination_signals
+from homelab.runtime.invocation import command, use_env_file
 from homelab.state import destroyed
 
 DESCRIPTION = """\
@@ -67,12 +73,12 @@ or the file that is there is wrong; 130 interrupted"""
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class InitOptions:
     """The parsed command-line options."""
 
     address: str
     env_file: Path | None
-    takes_defaults: bool
+    uses_defaults: bool
     is_example: bool
 
 
@@ -82,7 +88,7 @@ def add_arguments(parser: CommandParser) -> None:
     parser.epilog = EPILOG
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help="of one Proxmox node")
-    parser.add_argument("--env", type=path, metavar="FILE", help="the file to write")
+    parser.add_argument("--env", type=parse_path, metavar="FILE", help="the file to write")
     parser.add_argument("--yes", action="store_true", help="take every default, and ask nothing")
     parser.add_argument("--example", action="store_true", help="only show every setting, each with its explanation")
     parser.add_argument("-v", "--verbose", action="store_true", help="show each request and command on stderr")
@@ -90,7 +96,7 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Write or extend `.env`. Return one of the exit codes in EPILOG."""
-    options = Options(args.address, args.env, args.yes, args.example)
+    options = InitOptions(args.address, args.env, args.yes, args.example)
     report = app.report
     clock = app.clock
     if options.is_example:
@@ -98,28 +104,28 @@ def run(args: argparse.Namespace, app: App) -> int:
         return ExitCode.OK
     interrupt_message = "interrupted: nothing was written"
     try:
-        with ended_like_ctrl_c():
-            if existing := read_existing(options.env_file):
+        with handle_termination_signals():
+            if existing := load_current_env(options.env_file):
                 with report.details():
-                    names = add_new_nodes(existing, options.address, prompts_for(options, report), clock)
+                    names = add_new_nodes(existing, options.address, create_prompts(options, report), clock)
                 interrupt_message = "interrupted"
-                if begin_anew(existing.config):
+                if clear_destroy_marker(existing.config):
                     run_doctor(existing.path, report, clock, existing.via)
-                    report.say(next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
+                    report.say(describe_next_step(is_joining=existing.config.k3s.is_join_wanted, via=existing.via))
                 else:
-                    end_with_new_nodes(existing, names, report, clock)
+                    report_added_nodes(existing, names, report, clock)
                 return ExitCode.OK
             with report.details():
                 path, is_joining, has_managed_vms = write_first_file(options, report, clock)
             report.say(f"{path} is written.")
             with suppress(ConfigError):  # doctor reports it
-                begin_anew(config.load(path, Via.AUTO))
+                clear_destroy_marker(config.load(path, Via.AUTO))
             interrupt_message = "interrupted"
             if report.result.is_interrupted:
                 return ExitCode.INTERRUPTED
-            with reading(None if config.is_found_by_itself(path) else path):
+            with use_env_file(None if config.is_default_file(path) else path):
                 run_doctor(path, report, clock)
-                report.say(next_step(is_joining=is_joining, is_found=has_managed_vms))
+                report.say(describe_next_step(is_joining=is_joining, is_found=has_managed_vms))
             return ExitCode.OK
     except ConfigError as error:
         for problem in error.problems:
@@ -129,34 +135,34 @@ def run(args: argparse.Namespace, app: App) -> int:
         report.progress("")
         report.warn(interrupt_message)
         return ExitCode.INTERRUPTED
-    except NotWanted as error:
+    except Declined as error:
         report.progress(error.what)
         return ExitCode.FAILED
     except HomelabError as error:
         return report.abort(error)
 
 
-def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Path, bool, bool]:
+def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tuple[Path, bool, bool]:
     """Inspect the cluster, prompt for settings, and write `.env` after confirmation.
 
     Return its path, whether the VMs will join an existing k3s cluster, and whether homelab has created VMs before.
     """
-    path = config.path_for_new(options.env_file)
-    prompts = prompts_for(options, report)
-    if not prompts.can_go_on:
+    path = config.choose_new_env_path(options.env_file)
+    prompts = create_prompts(options, report)
+    if not prompts.can_answer:
         address = shlex.quote(options.address) if options.address else "ADDRESS"
         cure = f"to take every default: {command('init', address, '--yes')}"
         raise CannotBegin("init cannot ask its questions", "there is no terminal", cure)
-    base_config, environment = config.without_file()
-    report.secrets = lifecycle.secrets_in(base_config, report)
-    identities = Identities(lifecycle.trust_store(report), None if options.takes_defaults else prompts.questions)
+    base_config, environment = config.load_without_file()
+    report.secrets = lifecycle.collect_secrets(base_config, report)
+    identities = TrustManager(lifecycle.open_trust_store(report), None if options.uses_defaults else prompts.questions)
     prompts.explain(
         f"This writes {path}, from your answers and what it finds on your Proxmox nodes.",
         "Enter accepts the default in [brackets]. Ctrl-C stops, and nothing is written.",
     )
-    with lifecycle.shells_for(base_config, identities) as shells:
-        first_node = Connection(prompts, base_config, shells, identities, clock).first_node(options.address)
-        inventory = Inventory(prompts, base_config, shells, first_node)
+    with lifecycle.create_ssh_pool(base_config, identities) as shells:
+        first_node = FirstNodeConnector(prompts, base_config, shells, identities, clock).first_node(options.address)
+        inventory = ClusterDiscovery(prompts, base_config, shells, first_node)
         nodes = inventory.nodes(first_node.members)
         if len(first_node.members) == 1:
             prompts.say(
@@ -165,45 +171,47 @@ def write_first_file(options: Options, report: Report, clock: Clock) -> tuple[Pa
                 "  init again; or give each an .env of its own, with the same k3s server:\n"
                 f"  {command('--env FILE init ADDRESS')}"
             )
-        node_blocks = inventory.blocks(nodes, OtherNodes(base_config))
-        managed_servers = "" if environment.get(SERVERS) else inventory.servers_of_homelab(identities.store)
-        servers = inventory.servers(nodes, environment.get(SERVERS, ""), managed_servers)
+        node_blocks = inventory.blocks(nodes, ExistingNodes(base_config))
+        managed_servers = "" if environment.get(SERVERS_KEY) else inventory.find_managed_servers(identities.store)
+        servers = inventory.servers(nodes, environment.get(SERVERS_KEY, ""), managed_servers)
         blocks = [
             connection_block(environment),
             servers_block(servers),
             *node_blocks,
-            own_vm_name(nodes[0], first_node.pve.cluster_vms()) if servers and len(first_node.members) == 1 else [],
+            unique_vm_name_block(nodes[0], first_node.pve.cluster_vms())
+            if servers and len(first_node.members) == 1
+            else [],
         ]
-        file = FirstFile(prompts, path, day_of(clock.now()), blocks, only_in_environment(environment))
+        file = NewEnvFile(prompts, path, format_date(clock.now()), blocks, only_in_environment(environment))
         file.confirm_and_write(first_node, base_config)
     return path, bool(servers), bool(servers and managed_servers)
 
 
-def begin_anew(settings: Config) -> bool:
+def clear_destroy_marker(settings: Config) -> bool:
     """Clear the marker that `destroy` left, so that runs create VMs again. Return whether there was one."""
-    state_dir = lifecycle.state_folder(settings)
-    if not destroyed.is_noted(state_dir):
+    state_dir = lifecycle.locate_state_dir(settings)
+    if not destroyed.has_marker(state_dir):
         return False
-    destroyed.forget(state_dir)
+    destroyed.remove_marker(state_dir)
     return True
 
 
-def prompts_for(options: Options, report: Report) -> Prompts:
-    return Prompts(Questions(report), options.takes_defaults)
+def create_prompts(options: InitOptions, report: Report) -> Prompts:
+    return Prompts(Prompter(report), options.uses_defaults)
 
 
-def end_with_new_nodes(existing: ExistingFile, names: Sequence[str], report: Report, clock: Clock) -> None:
+def report_added_nodes(existing: CurrentEnvFile, names: Sequence[str], report: Report, clock: Clock) -> None:
     """Print doctor's findings for the added nodes, and the command to run next."""
     if not names:
         report.say(f"Nothing to add: {existing.place} has every node of your Proxmox cluster, or leaves it out.")
         report.say(f"For a machine that is in no cluster with them:\n  {command('init ADDRESS')}")
-        report.say(f"To make their VMs:\n  {existing.command_of_run}")
+        report.say(f"To make their VMs:\n  {existing.run_command_line}")
         return
     run_doctor(existing.path, report, clock, existing.via, names)
     vms = "VM" if len(names) == 1 else "VMs"
     verb_ending = "s" if len(names) == 1 else ""
     joining = f", which join{verb_ending} your k3s cluster" if existing.config.k3s.is_join_wanted else ""
-    report.say(f"Next, this makes the new {vms}{joining}:\n  {existing.command_of_run}")
+    report.say(f"Next, this makes the new {vms}{joining}:\n  {existing.run_command_line}")
 
 
 def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.AUTO, nodes: Sequence[str] = ()) -> None:
@@ -215,7 +223,7 @@ def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.A
         report.refuse(error)
 
 
-def next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) -> str:
+def describe_next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) -> str:
     """Return a sentence that names the command to run next."""
     options = ("--via", "ssh") if via is Via.SSH else ()
     if is_found:

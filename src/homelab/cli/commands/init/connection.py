@@ -10,24 +10,24 @@ from homelab.cli.commands.trust import IdentityChecks
 from homelab.clients import tcp_probe
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.api_token import NAME, USER
-from homelab.clients.proxmox.api_transport import Api, ApiAddress, UnknownCertificate
+from homelab.clients.proxmox.api_transport import ApiAddress, ApiTransport, UnknownCertificate
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.connection import Link
-from homelab.clients.proxmox.ssh_transport import NOT_FOUND, Ssh
-from homelab.clients.proxmox.tls import TlsTrust, Verifier
+from homelab.clients.proxmox.connection import NodeConnection
+from homelab.clients.proxmox.ssh_transport import NOT_FOUND, SshTransport
+from homelab.clients.proxmox.tls import CertificateVerifier, TlsTrust
 from homelab.clients.ssh.host_keys import KeyRefused, LoginRefused, UnknownHostKey
-from homelab.clients.ssh.shell import Shell, Shells
+from homelab.clients.ssh.shell import Shell, SshPool
 from homelab.config.parsers import BadValue, api_address, api_token, host_and_port
-from homelab.context.trust import KEEP, Identities
+from homelab.context.trust import TRUST_QUESTION, TrustManager
 from homelab.errors import CannotBegin, ChangedIdentity, HomelabError, Interrupted, NodeFailed, Refused, Unreachable
-from homelab.model import ClusterStatus, Member
+from homelab.model import ClusterStatus, ProxmoxHost
 from homelab.model.settings import ApiToken, Config, Via, is_address
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
-from homelab.runtime.urls import with_port
+from homelab.runtime.urls import join_host_port
 
-USUAL_NAMES = ("pve", "pve.local", "proxmox", "proxmox.local")
-LOOK_UP_S = 3.0
+COMMON_HOST_NAMES = ("pve", "pve.local", "proxmox", "proxmox.local")
+DNS_TIMEOUT_S = 3.0
 AGAIN = "again"
 TOKEN = "token"
 """AGAIN and TOKEN are the possible answers after a failed SSH login."""
@@ -40,48 +40,48 @@ class FirstNode(NamedTuple):
     name: str
     host: str
     """The value for its NODE_HOST_n."""
-    members: tuple[Member, ...]
+    members: tuple[ProxmoxHost, ...]
     pve: Proxmox
     """A client for its whole cluster."""
-    root: Ssh | None
+    root: SshTransport | None
     """None if the API is used."""
     token: ApiToken | None = None
     """The token that the user entered, if any."""
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class FirstNodeConnector:
     """Finds the first node and connects to it."""
 
     prompts: Prompts
     config: Config
     """Supplies the ports, keys and users that are set in the environment."""
-    shells: Shells
-    identities: Identities
+    shells: SshPool
+    identities: TrustManager
     clock: Clock
     again: str = "run init again"
     """The phrase with which messages ask the user to repeat the command."""
 
     def first_node(self, node_address: str) -> FirstNode:
         """Connect to `node_address`. Prompt for an address if it is empty or the connection fails."""
-        resolved = "" if node_address else tcp_probe.first_resolvable(USUAL_NAMES, LOOK_UP_S)
-        if self.prompts.takes_defaults and not (node_address or resolved):
-            why = f"none of {', '.join(USUAL_NAMES)} is known here"
+        resolved = "" if node_address else tcp_probe.find_resolvable_name(COMMON_HOST_NAMES, DNS_TIMEOUT_S)
+        if self.prompts.uses_defaults and not (node_address or resolved):
+            why = f"none of {', '.join(COMMON_HOST_NAMES)} is known here"
             raise CannotBegin("no Proxmox node is named", why, f"give its address: {command('init ADDRESS --yes')}")
-        host = given_address(node_address) if node_address else self._ask_address(resolved)
+        host = parse_address_argument(node_address) if node_address else self._ask_address(resolved)
         while True:
             try:
                 return self._connect(host)
             except (UnknownHostKey, UnknownCertificate, ChangedIdentity, Interrupted):
                 raise
             except HomelabError as error:
-                if self.prompts.takes_defaults:
+                if self.prompts.uses_defaults:
                     raise
                 self.prompts.show_error(error)
             host = self._ask_address(host if is_address(host_and_port(host)[0]) else resolved)
 
     def _ask_address(self, default: str) -> str:
-        return self.prompts.ask("Address of one of your Proxmox nodes", default, address)
+        return self.prompts.ask("Address of one of your Proxmox nodes", default, parse_address)
 
     def _connect(self, host: str) -> FirstNode:
         """Connect over SSH, and fall back to the API."""
@@ -105,10 +105,10 @@ class Connection:
                     return self._connect_by_token(host)
 
     def _connect_by_ssh(self, host: str, shell: Shell) -> FirstNode:
-        root = Ssh("", shell, self.config.ssh.user)
+        root = SshTransport("", shell, self.config.ssh.user)
         root.connect()
         try:
-            status = parsers.cluster_status(root.call("GET", "/cluster/status"))
+            status = parsers.parse_cluster_status(root.call("GET", "/cluster/status"))
         except Refused as refused:
             if refused.status != NOT_FOUND:
                 raise
@@ -145,10 +145,10 @@ class Connection:
 
     def _accepts_new_key(self, shell: Shell) -> bool:
         """Ask the user to confirm a changed host key, as after a reinstall. If confirmed, store it and return True."""
-        if self.prompts.takes_defaults:
+        if self.prompts.uses_defaults:
             return False
         key_check = IdentityChecks(self.config, self.identities.store).host_key(shell)
-        if not self.prompts.questions.agreed(key_check.lines, KEEP):
+        if not self.prompts.questions.agreed(key_check.lines, TRUST_QUESTION):
             return False
         key_check.keep()
         return True
@@ -159,12 +159,12 @@ class Connection:
         Raise `error` if prompting is disabled, or Unreachable if the API does not respond either.
         """
         endpoint = (host, self.config.api_port)
-        probes = tcp_probe.Probes()
+        probes = tcp_probe.TcpProber()
         probes.start([endpoint])
         probes.wait_until(probes.all_done)
         if not probes.is_open(endpoint):
             raise _not_proxmox_error(endpoint, error, probes.trouble(endpoint))
-        if self.prompts.takes_defaults:
+        if self.prompts.uses_defaults:
             raise error
         if isinstance(error, KeyRefused):
             commands = [f"  {line}" for line in error.commands]
@@ -185,7 +185,7 @@ class Connection:
             f"  User {USER}, Token ID {NAME}, Privilege Separation off",
         )
         while True:
-            token = self.prompts.ask("Its secret, which is not shown here", "", typed_token, is_hidden=True)
+            token = self.prompts.ask("Its secret, which is not shown here", "", parse_entered_token, is_hidden=True)
             self.prompts.questions.report.hide(token.secret)
             try:
                 return self._try_token(host, name, port, token)._replace(token=token)
@@ -194,33 +194,33 @@ class Connection:
                     raise
                 self.prompts.say(f"  Proxmox does not know {token.user}!{token.token_id} with that secret.")
 
-    def _create_api(self, name: str, port: int, token: ApiToken, root: Ssh | None = None) -> Api:
+    def _create_api(self, name: str, port: int, token: ApiToken, root: SshTransport | None = None) -> ApiTransport:
         ca_bundle = self.config.api.ca_bundle
         known = self.identities.certificate(name, port, is_confirmed=ca_bundle is not None)
-        verifier = None if ca_bundle else Verifier(self.identities, root)
-        return Api(ApiAddress(name, port, TlsTrust(ca_bundle, None, known)), token, self.clock, verifier)
+        verifier = None if ca_bundle else CertificateVerifier(self.identities, root)
+        return ApiTransport(ApiAddress(name, port, TlsTrust(ca_bundle, None, known)), token, self.clock, verifier)
 
     def _try_token(self, host: str, name: str, port: int, token: ApiToken) -> FirstNode:
         api = self._create_api(name, port, token)
         try:
-            status = parsers.cluster_status(api.call("GET", "/cluster/status"))
+            status = parsers.parse_cluster_status(api.call("GET", "/cluster/status"))
         except UnknownCertificate as unknown:
             cure = f"compare it on the node's console, then {self.again}; or set PROXMOX_CA_BUNDLE to a copy of the "
             cure += "cluster's /etc/pve/pve-root-ca.pem"
             raise UnknownCertificate(unknown.what, unknown.why, cure, shown=unknown.shown) from None
         return self._build_first_node(host, status, api)
 
-    def _build_first_node(self, host: str, status: ClusterStatus, connection: Api | Ssh) -> FirstNode:
+    def _build_first_node(self, host: str, status: ClusterStatus, connection: ApiTransport | SshTransport) -> FirstNode:
         local_name, address = next(
             ((member.name, member.address) for member in status.members if member.is_local), ("", "")
         )
         name, port = host_and_port(host)
-        if address and not is_address(name) and not tcp_probe.first_resolvable([name], LOOK_UP_S):
-            host = with_port(address, port)  # only ssh_config resolves the name, so the API could not use it
+        if address and not is_address(name) and not tcp_probe.find_resolvable_name([name], DNS_TIMEOUT_S):
+            host = join_host_port(address, port)  # only ssh_config resolves the name, so the API could not use it
         on_fallback = self.prompts.questions.report.fallback
-        root = connection if isinstance(connection, Ssh) else None
-        api = connection if isinstance(connection, Api) else None
-        link = Link(local_name, api, root, Via.SSH if root else Via.API, on_fallback)
+        root = connection if isinstance(connection, SshTransport) else None
+        api = connection if isinstance(connection, ApiTransport) else None
+        link = NodeConnection(local_name, api, root, Via.SSH if root else Via.API, on_fallback)
         return FirstNode(local_name, host, status.members, Proxmox({local_name: link}, self.clock), root)
 
 
@@ -236,24 +236,24 @@ def _not_proxmox_error(api: tcp_probe.Endpoint, error: Unreachable, why: str) ->
     return Unreachable(f"no Proxmox node answers at {host}", f"port {port}: {why}; SSH: {error.why}", cure)
 
 
-def address(text: str) -> str:
+def parse_address(text: str) -> str:
     """Parse a host with an optional API port, also from a browser's address bar: https://192.168.4.11:8006/."""
     try:
         host, port = api_address(text)
     except BadValue as bad:
         raise BadValue("it is neither an address nor a host name", "one such as 192.168.4.11") from bad
-    return with_port(host, port)
+    return join_host_port(host, port)
 
 
-def given_address(text: str) -> str:
+def parse_address_argument(text: str) -> str:
     """Parse the ADDRESS argument. Raise CannotBegin if it is invalid."""
     try:
-        return address(text)
+        return parse_address(text)
     except BadValue as bad:
         raise CannotBegin(f"{text} is no address of a node", bad.why, f"give {bad.wanted}") from bad
 
 
-def typed_token(text: str) -> ApiToken:
+def parse_entered_token(text: str) -> ApiToken:
     """Parse a full token (USER!ID=SECRET), or only the secret of a token with the suggested user and ID."""
     return api_token(text if "!" in text else f"{USER}!{NAME}={text}")
 

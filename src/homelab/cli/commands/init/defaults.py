@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 from homelab.model import GIB, BridgeState, StorageState, VmRow
 from homelab.model.settings import ApiToken
-from homelab.planning.data_disk import shared
-from homelab.runtime.invocation import as_called
-from homelab.vm_manager.preflight.storage import FOLDERS, takes_disks
+from homelab.planning.data_disk import split_disk_size
+from homelab.runtime.invocation import program_command
+from homelab.vm_manager.preflight.storage import DIRECTORY_KINDS, accepts_vm_disks
 
 # --- one node ---------------------------------------------------------------------------------------------------------
 
 
-USUAL_BRIDGE = "vmbr0"
-INSTALLED_NAMES = ("pve", "proxmox")
+DEFAULT_BRIDGE = "vmbr0"
+COMMON_NODE_NAMES = ("pve", "proxmox")
 """Host names that many people keep when they install Proxmox."""
 MIN_DISK_BYTES = 16 * GIB
 SPARE_OS_DISKS = 2
@@ -27,7 +27,7 @@ ZFS_OVERHEAD = 1.1
 """A thick ZFS volume also reserves space for metadata, and ZFS keeps some for itself. RAIDZ can need much more."""
 
 
-class FoundNode(NamedTuple):
+class DiscoveredNode(NamedTuple):
     """An online Proxmox node."""
 
     name: str
@@ -45,7 +45,7 @@ class FoundNode(NamedTuple):
     @property
     def bridge(self) -> BridgeState | None:
         """The bridge with the node's address, otherwise one with a gateway, otherwise vmbr0 or the first active one."""
-        by_name = sorted(self.bridges, key=lambda bridge: (bridge.name != USUAL_BRIDGE, bridge.name))
+        by_name = sorted(self.bridges, key=lambda bridge: (bridge.name != DEFAULT_BRIDGE, bridge.name))
         active = [bridge for bridge in by_name if bridge.is_active and not bridge.is_vnet]
         with_node_address = [bridge for bridge in active if self.has_own_address(bridge)]
         return next(iter([*with_node_address, *(bridge for bridge in active if bridge.gateway), *active]), None)
@@ -78,12 +78,12 @@ def best_storage(storages: Iterable[StorageState]) -> StorageState | None:
     enabled.
     """
     active = [storage for storage in storages if storage.is_enabled and storage.is_active]
-    usable = [storage for storage in active if takes_disks(storage)] or [
-        storage for storage in active if storage.kind in FOLDERS
+    usable = [storage for storage in active if accepts_vm_disks(storage)] or [
+        storage for storage in active if storage.kind in DIRECTORY_KINDS
     ]
     local = [storage for storage in usable if not storage.is_shared and has_room(storage)]
     if local:
-        return max(local, key=lambda storage: (storage.kind not in FOLDERS, storage.free_bytes, storage.name))
+        return max(local, key=lambda storage: (storage.kind not in DIRECTORY_KINDS, storage.free_bytes, storage.name))
     return max(usable, key=lambda storage: (storage.free_bytes, storage.name), default=None)
 
 
@@ -92,7 +92,7 @@ def has_room(storage: StorageState) -> bool:
     return storage.free_bytes >= 2 * MIN_DISK_BYTES
 
 
-def disk_size(storage: StorageState, wanted_bytes: int, *, is_thick: bool = False) -> str:
+def reduced_disk_size(storage: StorageState, wanted_bytes: int, *, is_thick: bool = False) -> str:
     """Return a smaller size such as 100G if the desired size does not fit.
 
     Return an empty string if it fits or the storage is too full. With `is_thick`, the storage reserves the full size of
@@ -119,7 +119,7 @@ def _thick_disk_size(storage: StorageState, wanted_bytes: int) -> str:
 
 def _reserved_bytes(storage: StorageState, size_bytes: int) -> int:
     """Estimate what a VM of this size and its spare OS disks reserve on a thick storage."""
-    nominal_bytes = size_bytes + SPARE_OS_DISKS * shared(size_bytes).system_bytes
+    nominal_bytes = size_bytes + SPARE_OS_DISKS * split_disk_size(size_bytes).system_bytes
     return int(nominal_bytes * ZFS_OVERHEAD) if storage.kind == "zfspool" else nominal_bytes
 
 
@@ -132,14 +132,14 @@ FindHolders = Callable[[Sequence[str]], Sequence[str]]
 """Returns, for each address, the machine that uses it, or an empty string if it is free."""
 
 
-def free_addresses(
-    nodes: Iterable[FoundNode], taken: Collection[str], find_holders: FindHolders, first: str = ""
+def allocate_addresses(
+    nodes: Iterable[DiscoveredNode], taken: Collection[str], find_holders: FindHolders, first: str = ""
 ) -> Mapping[str, str]:
     """Return a free address for each node's VM, by node name. Nodes whose network is unknown are omitted.
 
     Use the highest free addresses of the network, or count upwards from `first` if it is given.
     """
-    by_network: dict[ipaddress.IPv4Network, list[FoundNode]] = {}
+    by_network: dict[ipaddress.IPv4Network, list[DiscoveredNode]] = {}
     for node in nodes:
         if node.network:
             by_network.setdefault(node.network, []).append(node)
@@ -150,20 +150,20 @@ def free_addresses(
         end = network.num_addresses - 1
         from_start = range(max(int(start) - int(network[0]), 1), end) if start and start in network else ()
         candidates = (str(network[index]) for index in from_start or range(end - 1, 0, -1))
-        free = first_free((address for address in candidates if address not in used), len(group), find_holders)
+        free = find_free_addresses((address for address in candidates if address not in used), len(group), find_holders)
         used.update(free)
         assigned |= dict(zip((node.name for node in group), sorted(free, key=ipaddress.IPv4Address), strict=False))
     return assigned
 
 
-def ip_config(node: FoundNode, address: str) -> str:
+def ip_config(node: DiscoveredNode, address: str) -> str:
     """Return the value of CLOUD_IP_CONFIG_n for a static address."""
     if node.network is None or node.bridge is None:
         return "dhcp"
     return f"ip={address}/{node.network.prefixlen},gw={node.bridge.gateway}"
 
 
-def first_free(candidates: Iterator[str], count: int, find_holders: FindHolders) -> list[str]:
+def find_free_addresses(candidates: Iterator[str], count: int, find_holders: FindHolders) -> list[str]:
     """Return the first `count` unused addresses. There may be fewer, because at most MAX_PROBED are probed."""
     candidates = islice(candidates, MAX_PROBED)
     free: list[str] = []
@@ -178,7 +178,7 @@ def first_free(candidates: Iterator[str], count: int, find_holders: FindHolders)
 UNQUOTED = re.compile(r"[\w./:@%+,=!~*-]*")
 
 
-class Setting(NamedTuple):
+class EnvSetting(NamedTuple):
     """A line of `.env`."""
 
     key: str
@@ -188,46 +188,46 @@ class Setting(NamedTuple):
     """An optional comment above the line."""
 
 
-Block = Sequence[Setting]
+EnvBlock = Sequence[EnvSetting]
 """Settings that are written together, without blank lines between them."""
 
 
-def token_block(token: ApiToken, reason: str) -> Block:
-    return [Setting("API_TOKEN", f"{token.user}!{token.token_id}={token.secret.reveal()}", reason)]
+def token_block(token: ApiToken, reason: str) -> EnvBlock:
+    return [EnvSetting("API_TOKEN", f"{token.user}!{token.token_id}={token.secret.reveal()}", reason)]
 
 
-def vm_names(node: FoundNode) -> tuple[str, str]:
+def vm_names(node: DiscoveredNode) -> tuple[str, str]:
     """Return the default name of the node's VM, and a variant that ends in the last part of the node's address."""
     default_name = f"k3s-vm-{node.name}".lower()
     return default_name, f"{default_name}-{re.split('[.:]', node.address)[-1]}"
 
 
-def own_vm_name(node: FoundNode, guests: Iterable[VmRow]) -> Block:
+def unique_vm_name_block(node: DiscoveredNode, guests: Iterable[VmRow]) -> EnvBlock:
     """Return a setting for a unique VM name if the node has a common name that another machine may share."""
     default_name, unique_name = vm_names(node)
     if (
-        node.name not in INSTALLED_NAMES
+        node.name not in COMMON_NODE_NAMES
         or not node.address
         or any(guest.name.lower() == default_name for guest in guests)
     ):
         return []
     return [
-        Setting(
+        EnvSetting(
             "VM_NAME_1", unique_name, f"unique in the k3s cluster, even if another machine is called {node.name} too"
         )
     ]
 
 
-def env_text(blocks: Iterable[Block], day: str, written_by: str = "init") -> str:
+def render_env(blocks: Iterable[EnvBlock], day: str, written_by: str = "init") -> str:
     """Return the text of the whole file. `day` is the date in its header."""
-    header = f"# Written by homelab {written_by} on {day}. Every other setting: {as_called()} init --example"
+    header = f"# Written by homelab {written_by} on {day}. Every other setting: {program_command()} init --example"
     lines = [header]
     for block in filter(None, blocks):
-        lines += ["", *env_lines(block)]
+        lines += ["", *render_block(block)]
     return "\n".join([*lines, ""])
 
 
-def env_lines(block: Block) -> list[str]:
+def render_block(block: EnvBlock) -> list[str]:
     """Return the lines of a block, with each setting below its comment."""
     lines = []
     for setting in block:

@@ -12,50 +12,55 @@ from pathlib import PurePosixPath
 from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands.init.connection import FirstNode
 from homelab.cli.commands.init.defaults import (
-    Block,
+    DiscoveredNode,
+    EnvBlock,
     FindHolders,
-    FoundNode,
+    allocate_addresses,
     best_storage,
-    free_addresses,
     ip_config,
     vm_names,
 )
-from homelab.cli.commands.init.node_keys import DHCP, OtherNodes, addresses_in, free_numbers, node_block
+from homelab.cli.commands.init.node_keys import DHCP, ExistingNodes, addresses_in, free_numbers, node_block
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.clients.proxmox.parsers import rows, text
+from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.tls import NODE_CERTIFICATES
-from homelab.clients.ssh.host_keys import HostKey, KeyRefused, host_name
-from homelab.clients.ssh.shell import Shells
+from homelab.clients.ssh.host_keys import HostKey, KeyRefused, known_hosts_name
+from homelab.clients.ssh.shell import SshPool
 from homelab.config.parsers import BadValue, hosts
 from homelab.errors import HomelabError, NodeFailed
-from homelab.guest.address import known_address
-from homelab.model import TAG_SERVER, Member, VmRow
+from homelab.guest.address import find_known_address
+from homelab.model import TAG_SERVER, ProxmoxHost, VmRow
 from homelab.model.settings import Config, is_address
 from homelab.planning.vm_spec import static_address
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.trust_store import TrustStore
-from homelab.vm_manager.preflight.addresses import Guest, all_guests, holder_of, neighbours
-from homelab.vm_manager.preflight.storage import is_thin, takes_disks
+from homelab.vm_manager.preflight.addresses import (
+    GuestNetwork,
+    find_address_holder,
+    read_guest_networks,
+    read_neighbours,
+)
+from homelab.vm_manager.preflight.storage import accepts_vm_disks, is_thin
 
 NEW = "new"
-PINGS_AT_ONCE = 8
+MAX_PARALLEL_PINGS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Inventory:
+class ClusterDiscovery:
     """Inspects the Proxmox cluster and its network through the first node."""
 
     prompts: Prompts
     general: Config
     """The settings from the environment."""
-    shells: Shells
+    shells: SshPool
     first: FirstNode
 
     # --- nodes -----------------------------------------------------------------------------------------------
 
-    def nodes(self, members: Sequence[Member]) -> list[FoundNode]:
+    def nodes(self, members: Sequence[ProxmoxHost]) -> list[DiscoveredNode]:
         """Return the usable nodes for a new setup. Raise NodeFailed if there are none."""
         usable = self.examined(members)
         if not usable:
@@ -63,7 +68,7 @@ class Inventory:
             raise NodeFailed("no VM can be made", "no node shows a storage for its disk", cure)
         return usable
 
-    def examined(self, members: Sequence[Member]) -> list[FoundNode]:
+    def examined(self, members: Sequence[ProxmoxHost]) -> list[DiscoveredNode]:
         """Return the hosts that are online and have a storage for a VM disk, sorted by name.
 
         Prompt for unknown host keys, so that later runs trust them.
@@ -72,16 +77,16 @@ class Inventory:
         online = [member for member in by_name if member.is_online or member.is_local]
         if online:
             self.prompts.say(f"Looking at {', '.join(member.name for member in online)} ...")
-        with Workers() as pool:
+        with ThreadPool() as pool:
             usable = [node for node in pool.map(self._inspect_node, online) if node]
         for member in by_name:
             if member not in online:
                 self.prompts.say(f"  {member.name} is off and left out. When it is back, add it: {command('init')}")
-        if self.first.root and not self.prompts.takes_defaults:
+        if self.first.root and not self.prompts.uses_defaults:
             self._confirm_host_keys([node for node in usable if node.name != self.first.name])
         return usable
 
-    def _inspect_node(self, member: Member) -> FoundNode | None:
+    def _inspect_node(self, member: ProxmoxHost) -> DiscoveredNode | None:
         """Inspect a node. Print the reason and return None if it cannot be read or has no suitable storage."""
         pve = self.first.pve
         host = self.first.host if member.is_local else member.address or member.name
@@ -89,7 +94,9 @@ class Inventory:
             storages = tuple(pve.storages(member.name))
             bridges = pve.bridges(member.name)
             thick = frozenset(
-                storage.name for storage in storages if takes_disks(storage) and not is_thin(pve, member.name, storage)
+                storage.name
+                for storage in storages
+                if accepts_vm_disks(storage) and not is_thin(pve, member.name, storage)
             )
         except HomelabError as error:
             self.prompts.say(f"  {member.name} is left out: {error}")
@@ -100,9 +107,9 @@ class Inventory:
                 f"  {member.name} is left out: it has no storage for a VM's disk, or the login may not see it"
             )
             return None
-        return FoundNode(member.name, host, member.address, storage, bridges, storages, thick)
+        return DiscoveredNode(member.name, host, member.address, storage, bridges, storages, thick)
 
-    def _confirm_host_keys(self, nodes: Sequence[FoundNode]) -> None:
+    def _confirm_host_keys(self, nodes: Sequence[DiscoveredNode]) -> None:
         """Connect over SSH to prompt for unknown host keys. Other failures are left for doctor to report."""
         for node in nodes:
             with suppress(HomelabError):
@@ -110,7 +117,7 @@ class Inventory:
 
     # --- node settings ---------------------------------------------------------------------------------------
 
-    def blocks(self, nodes: Sequence[FoundNode], others: OtherNodes) -> list[Block]:
+    def blocks(self, nodes: Sequence[DiscoveredNode], others: ExistingNodes) -> list[EnvBlock]:
         """Return the settings for each node, with the next free number and an address for its VM."""
         ip_configs = self._choose_ip_configs(nodes, others) if others.have_static_addresses or not others.nodes else {}
         is_pinned = others.has_any("PROXMOX_FINGERPRINT")
@@ -121,21 +128,21 @@ class Inventory:
             blocks.append(node_block(number, node, others, ip_configs.get(node.name, ""), fingerprint))
         return blocks
 
-    def _read_fingerprint(self, node: FoundNode) -> str:
+    def _read_fingerprint(self, node: DiscoveredNode) -> str:
         """Return the fingerprint of a node's API certificate, as reported by the first node."""
         path = f"/nodes/{node.name}/certificates/info"
-        certificates = rows(self.first.pve.link(self.first.name).call("GET", path), path)
-        by_file = {text(row, "filename"): text(row, "fingerprint") for row in certificates}
+        certificates = expect_list(self.first.pve.link(self.first.name).call("GET", path), path)
+        by_file = {get_text(row, "filename"): get_text(row, "fingerprint") for row in certificates}
         return next((by_file[file.name] for file in map(PurePosixPath, NODE_CERTIFICATES) if file.name in by_file), "")
 
-    def _choose_ip_configs(self, nodes: Sequence[FoundNode], others: OtherNodes) -> dict[str, str]:
+    def _choose_ip_configs(self, nodes: Sequence[DiscoveredNode], others: ExistingNodes) -> dict[str, str]:
         """Return CLOUD_IP_CONFIG_n for each VM by node name. An empty value means DHCP.
 
         An existing VM keeps its address. A new VM gets the next address after those of the other VMs. If `.env` has no
         nodes yet, prompt for the addresses.
         """
         self.prompts.say("Looking for free addresses ...")
-        guests = all_guests(self.first.pve)
+        guests = read_guest_networks(self.first.pve)
         by_name = {guest.row.name.lower(): guest.settings for guest in guests if not guest.row.is_container}
         vms = {node.name: by_name[name] for node in nodes for name in self._vm_names(node) if name in by_name}
         current = {name: settings.get("ipconfig0", "") for name, settings in vms.items()}
@@ -147,7 +154,7 @@ class Inventory:
         taken |= {address for node in nodes for address in node.addresses}
         if len(ip_configs) < len(nodes):
             with suppress(HomelabError):
-                taken |= neighbours(self.first.pve, self.first.name)
+                taken |= read_neighbours(self.first.pve, self.first.name)
         find_holders = partial(self._find_holders, guests)
         if not others.nodes:
             without_vm = [node for node in nodes if node.name not in ip_configs]
@@ -157,8 +164,10 @@ class Inventory:
             taken |= addresses_in([ip_configs[node.name]])
         return ip_configs
 
-    def _ask_addresses(self, nodes: Sequence[FoundNode], taken: set[str], find_holders: FindHolders) -> dict[str, str]:
-        proposed = free_addresses(nodes, taken, find_holders)
+    def _ask_addresses(
+        self, nodes: Sequence[DiscoveredNode], taken: set[str], find_holders: FindHolders
+    ) -> dict[str, str]:
+        proposed = allocate_addresses(nodes, taken, find_holders)
         if not proposed:
             self.prompts.say("  There are none for certain: the VMs get theirs from your router, by DHCP.")
             return {}
@@ -182,22 +191,22 @@ class Inventory:
             self.prompts.say(f"  {CREATE_CLUSTER} will show the MAC addresses to reserve in your router.")
         return {node.name: ip_config(node, chosen[node.name]) for node in nodes if node.name in chosen}
 
-    def _vm_names(self, node: FoundNode) -> tuple[str, ...]:
+    def _vm_names(self, node: DiscoveredNode) -> tuple[str, ...]:
         """Return the possible names of the node's VM, with the default name last. See `own_vm_name`."""
         default_name, unique_name = vm_names(node)
         return (unique_name, default_name) if len(self.first.members) == 1 else (default_name,)
 
-    def _find_holders(self, guests: Sequence[Guest], addresses: Sequence[str]) -> list[str]:
+    def _find_holders(self, guests: Sequence[GuestNetwork], addresses: Sequence[str]) -> list[str]:
         """Return the machine that uses each address, as seen from the first node, or an empty string if it is free."""
         pve = self.first.pve
         node = self.first.name
         port = self.general.ssh.guest_port
-        with Workers(PINGS_AT_ONCE) as pool:
-            return list(pool.map(lambda address: holder_of(address, pve, node, port, guests), addresses))
+        with ThreadPool(MAX_PARALLEL_PINGS) as pool:
+            return list(pool.map(lambda address: find_address_holder(address, pve, node, port, guests), addresses))
 
     # --- the k3s cluster -------------------------------------------------------------------------------------
 
-    def servers(self, nodes: Sequence[FoundNode], configured: str, managed: str) -> str:
+    def servers(self, nodes: Sequence[DiscoveredNode], configured: str, managed: str) -> str:
         """Prompt for K3S_EXISTING_NODE_IP and return it. An empty string means a new cluster.
 
         The default is `configured`, or otherwise the `managed` servers that homelab created. A server that refuses the
@@ -221,26 +230,28 @@ class Inventory:
             first = servers.partition(",")[0]
             if (
                 servers in ("", last_failed)
-                or self.prompts.takes_defaults
+                or self.prompts.uses_defaults
                 or self._is_usable(first, is_own=servers == managed)
             ):
                 return servers
             last_failed = servers
             self.prompts.say("  To use that address anyway, enter it again.")
 
-    def servers_of_homelab(self, trust_store: TrustStore) -> str:
+    def find_managed_servers(self, trust_store: TrustStore) -> str:
         """Return the addresses of the running k3s servers that homelab created, for K3S_EXISTING_NODE_IP.
 
         Omit servers whose address is unknown. Add the host keys in their notes to the trust store, as the run that
         created them did.
         """
         running = [row for row in self.first.pve.cluster_vms() if row.is_running and not row.is_container]
-        with Workers() as pool:
+        with ThreadPool() as pool:
             host_keys = dict(pool.map(self._address_and_key, sorted(running, key=lambda row: row.name)))
         for address, key in host_keys.items():
             if address and key:
                 with suppress(HomelabError, ValueError):
-                    trust_store.keep_host_key(host_name(address, self.general.ssh.guest_port), str(HostKey.parse(key)))
+                    trust_store.keep_host_key(
+                        known_hosts_name(address, self.general.ssh.guest_port), str(HostKey.parse(key))
+                    )
         return ",".join(filter(None, host_keys))
 
     def _address_and_key(self, row: VmRow) -> tuple[str, str]:
@@ -250,7 +261,7 @@ class Inventory:
             config = pve.vm_config(row.node, row.vmid)
             if TAG_SERVER in config.tags:
                 key = vm_notes.read(config).host_key
-                return known_address(pve, row.node, row.vmid, config), key
+                return find_known_address(pve, row.node, row.vmid, config), key
         return "", ""
 
     def _is_usable(self, server: str, *, is_own: bool) -> bool:
@@ -271,14 +282,14 @@ class Inventory:
 
 
 def _allocate_addresses_from(
-    first: str, nodes: Sequence[FoundNode], taken: set[str], find_holders: FindHolders
+    first: str, nodes: Sequence[DiscoveredNode], taken: set[str], find_holders: FindHolders
 ) -> Mapping[str, str]:
     """Return free addresses for the VMs, starting at `first`. Raise BadValue if that is in use or unsuitable."""
     networks = dict.fromkeys(node.network for node in nodes if node.network)
     if not is_address(first) or not any(ip_address(first) in network for network in networks):
         why = "it is no address in the network of your nodes"
         raise BadValue(why, f"one in {' or '.join(map(str, networks))}, or {DHCP}")
-    addresses = free_addresses(nodes, taken - {first}, find_holders, first)
+    addresses = allocate_addresses(nodes, taken - {first}, find_holders, first)
     if first not in addresses.values():
         holder = find_holders([first])[0] or "a node or your router"
         raise BadValue(f"{holder} has that address", f"another one, or {DHCP}")

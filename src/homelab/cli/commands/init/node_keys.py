@@ -11,21 +11,21 @@ from statistics import mode
 
 from homelab import network_validator
 from homelab.cli.commands.init.defaults import (
-    USUAL_BRIDGE,
-    Block,
+    DEFAULT_BRIDGE,
+    DiscoveredNode,
+    EnvBlock,
+    EnvSetting,
     FindHolders,
-    FoundNode,
-    Setting,
-    disk_size,
-    first_free,
-    free_addresses,
+    allocate_addresses,
+    find_free_addresses,
     has_room,
     ip_config,
+    reduced_disk_size,
     vm_names,
 )
 from homelab.model import GIB, StorageState
 from homelab.model.settings import Config, NodeConfig, Role, is_address
-from homelab.vm_manager.preflight.storage import takes_disks
+from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 # --- the nodes already in .env ----------------------------------------------------------------------------------------
 
@@ -48,12 +48,12 @@ def addresses_in(texts: Iterable[str]) -> set[str]:
     return {address for text in texts for address in _ADDRESS.findall(text)}
 
 
-COPIED = ("CPU_RATIO", "MEMORY_RATIO", "VM_CORES", "VM_MEMORY", "VM_DISK_SIZE", "CLOUD_PACKAGES", "SSH_PORT")
+COPIED_KEYS = ("CPU_RATIO", "MEMORY_RATIO", "VM_CORES", "VM_MEMORY", "VM_DISK_SIZE", "CLOUD_PACKAGES", "SSH_PORT")
 """Keys for which a new node gets the value that most existing nodes have."""
 
 
 @dataclass(frozen=True, slots=True)
-class OtherNodes:
+class ExistingNodes:
     """The nodes that are already in `.env`, and the raw values of its active and commented-out keys.
 
     Empty `values` mean that there is no file yet, and so no nodes. The node in `config` then only supplies defaults.
@@ -88,27 +88,28 @@ class OtherNodes:
     def have_static_addresses(self) -> bool:
         return any(_static_interface(node.ip_config) for node in self.nodes)
 
-    def storage_for(self, node: FoundNode) -> StorageState:
+    def storage_for(self, node: DiscoveredNode) -> StorageState:
         """Return the storage that most nodes use if the new node has it with enough space, otherwise its best one."""
         common_name = mode([other.disk_storage for other in reversed(self.nodes)] or [""])
         return next(
             (
                 storage
                 for storage in node.storages
-                if storage.name == common_name and takes_disks(storage) and has_room(storage)
+                if storage.name == common_name and accepts_vm_disks(storage) and has_room(storage)
             ),
             node.storage,
         )
 
-    def bridges_for(self, node: FoundNode) -> str:
+    def bridges_for(self, node: DiscoveredNode) -> str:
         """Return the most common NETWORK_IFACES_n if the new node has those bridges, otherwise an empty string."""
         common_value = self.usual("NETWORK_IFACES")
         names = [
-            network_validator.network(name.strip(), node.bridges).partition(",")[0] for name in common_value.split(",")
+            network_validator.resolve_network(name.strip(), node.bridges).partition(",")[0]
+            for name in common_value.split(",")
         ]
         return common_value if {bridge.name for bridge in node.bridges if bridge.is_active}.issuperset(names) else ""
 
-    def ip_config_for(self, node: FoundNode, taken: Collection[str], find_holders: FindHolders) -> str:
+    def ip_config_for(self, node: DiscoveredNode, taken: Collection[str], find_holders: FindHolders) -> str:
         """Return CLOUD_IP_CONFIG_n with the next free address after those of the other VMs.
 
         If none of them is in the node's network, choose the address as for a new file.
@@ -116,7 +117,9 @@ class OtherNodes:
         interfaces = {
             other.ip_config: interface for other in self.nodes if (interface := _static_interface(other.ip_config))
         }
-        bridge = self.bridges_for(node).partition(",")[0].strip() or (node.bridge.name if node.bridge else USUAL_BRIDGE)
+        bridge = self.bridges_for(node).partition(",")[0].strip() or (
+            node.bridge.name if node.bridge else DEFAULT_BRIDGE
+        )
         cidr = next((candidate.cidr for candidate in node.bridges if candidate.name == bridge), "")
         network = IPv4Interface(cidr).network if _is_ipv4(cidr) else None
         in_network = {text: interface for text, interface in interfaces.items() if network in (None, interface.network)}
@@ -124,13 +127,13 @@ class OtherNodes:
             text, last = max(in_network.items(), key=lambda item: item[1])
             if address := _next_address(last, taken, find_holders):
                 return _with_address(text, last, address)
-        elif address := free_addresses([node], taken, find_holders).get(node.name, ""):
+        elif address := allocate_addresses([node], taken, find_holders).get(node.name, ""):
             return ip_config(node, address)
         return DHCP
 
-    def shared_with(self, node: FoundNode) -> dict[str, str]:
+    def shared_settings_for(self, node: DiscoveredNode) -> dict[str, str]:
         """Return the settings that a new node copies from the existing ones, by key without the number."""
-        shared = {name: self.usual(name) for name in COPIED} | {"NETWORK_IFACES": self.bridges_for(node)}
+        shared = {name: self.usual(name) for name in COPIED_KEYS} | {"NETWORK_IFACES": self.bridges_for(node)}
         if {other.role for other in self.nodes} == {Role.AGENT}:
             shared["K3S_ROLE"] = Role.AGENT.value
         if "{node" not in self.values.get("VM_NAME_TEMPLATE", "{node}"):
@@ -144,7 +147,9 @@ def _next_address(last: IPv4Interface, taken: Collection[str], find_holders: Fin
     last_index = int(last.ip) - int(last.network[0])
     indexes = chain(range(last_index + 1, network.num_addresses - 1), range(last_index - 1, 0, -1))
     candidates = (str(network[index]) for index in indexes)
-    return next(iter(first_free((address for address in candidates if address not in taken), 1, find_holders)), "")
+    return next(
+        iter(find_free_addresses((address for address in candidates if address not in taken), 1, find_holders)), ""
+    )
 
 
 def _with_address(text: str, last: IPv4Interface, address: str) -> str:
@@ -171,8 +176,8 @@ def _is_ipv4(cidr: str) -> bool:
 
 
 def node_block(
-    number: int, node: FoundNode, others: OtherNodes, own_ip_config: str = "", fingerprint: str = ""
-) -> Block:
+    number: int, node: DiscoveredNode, others: ExistingNodes, vm_ip_config: str = "", fingerprint: str = ""
+) -> EnvBlock:
     """Return the settings of a node and its VM, with node-specific ones before shared ones. Omit empty values."""
     storage = others.storage_for(node)
     desired_bytes = mode(other.disk_bytes for other in reversed(others.config.nodes))
@@ -184,30 +189,30 @@ def node_block(
     size_comment = f"the usual {desired_bytes // GIB}G would {shortage} there"
     if "images" not in storage.content:
         storage_comment = "it takes no VM disks yet: see doctor"
-    if own_ip_config == DHCP:
+    if vm_ip_config == DHCP:
         address_comment = "no free address was found, so it gets one from your router"
     specific = {
         "NODE": (node.name, "a node of your Proxmox cluster"),
         "NODE_HOST": ("" if can_omit_host else node.host, "its address"),
         "STORAGE": (storage.name, storage_comment),
-        "VM_DISK_SIZE": (disk_size(storage, desired_bytes, is_thick=is_thick), size_comment),
+        "VM_DISK_SIZE": (reduced_disk_size(storage, desired_bytes, is_thick=is_thick), size_comment),
         "NETWORK_IFACES": _choose_bridge(node, others),
-        "CLOUD_IP_CONFIG": (own_ip_config, address_comment),
+        "CLOUD_IP_CONFIG": (vm_ip_config, address_comment),
         "PROXMOX_FINGERPRINT": (fingerprint, "its certificate, as another node of the cluster knows it"),
     }
     lines = {name: line for name, line in specific.items() if line[0]}
-    shared = [(name, value) for name, value in others.shared_with(node).items() if value and name not in lines]
+    shared = [(name, value) for name, value in others.shared_settings_for(node).items() if value and name not in lines]
     for index, (name, value) in enumerate(shared):
         comment = "as your other nodes have it" if index == 0 else ""
         lines[name] = (value, comment)
-    return [Setting(f"{name}_{number}", *line) for name, line in lines.items()]
+    return [EnvSetting(f"{name}_{number}", *line) for name, line in lines.items()]
 
 
-def _choose_bridge(node: FoundNode, others: OtherNodes) -> tuple[str, str]:
+def _choose_bridge(node: DiscoveredNode, others: ExistingNodes) -> tuple[str, str]:
     """Return the node's bridge and a comment. Both are empty if the other nodes' bridges or the default work."""
     common_value = others.usual("NETWORK_IFACES")
     bridge = node.bridge
-    if bridge is None or others.bridges_for(node) or (bridge.name == USUAL_BRIDGE and not common_value):
+    if bridge is None or others.bridges_for(node) or (bridge.name == DEFAULT_BRIDGE and not common_value):
         return "", ""
     if common_value:
         return bridge.name, f"your other nodes have {common_value}, and this one lacks a bridge of these"

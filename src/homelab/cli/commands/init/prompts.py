@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from homelab.config.parsers import BadValue
-from homelab.context.trust import Questions
+from homelab.context.trust import Prompter
 from homelab.errors import CannotBegin, HomelabError
 
 Answer = TypeVar("Answer")
 
 
-class NotWanted(HomelabError):
+class Declined(HomelabError):
     """The user has declined."""
 
 
@@ -21,21 +21,21 @@ class NotWanted(HomelabError):
 class Prompts:
     """Prints messages and asks questions."""
 
-    questions: Questions
-    takes_defaults: bool
+    questions: Prompter
+    uses_defaults: bool
     """Answer every question with its default (--yes)."""
 
     @property
-    def can_go_on(self) -> bool:
+    def can_answer(self) -> bool:
         """Whether questions can be answered, either on a terminal or by their defaults."""
-        return self.takes_defaults or self.questions.can_be_asked
+        return self.uses_defaults or self.questions.can_prompt
 
     def say(self, text: str = "") -> None:
         self.questions.report.progress(text)
 
     def explain(self, *lines: str) -> None:
         """Print background for the next question, unless questions are skipped."""
-        if not self.takes_defaults:
+        if not self.uses_defaults:
             for line in lines:
                 self.say(line)
 
@@ -53,19 +53,19 @@ class Prompts:
         """
         while True:
             answer = default
-            if not self.takes_defaults:
+            if not self.uses_defaults:
                 answer = self.questions.answer(question, default, is_hidden=is_hidden)
             try:
                 return parse(answer)
             except BadValue as bad:
-                if self.takes_defaults:
+                if self.uses_defaults:
                     raise CannotBegin(f"{question}: {default or 'nothing'}", bad.why, f"give {bad.wanted}") from bad
                 self.say(f"  That cannot be used: {bad.why}. Give {bad.wanted}.")
 
     def confirm(self, question: str) -> None:
         """Raise NotWanted unless the user agrees to a write."""
-        if not self.ask(question, "yes", yes_or_no):
-            raise NotWanted("nothing was written")
+        if not self.ask(question, "yes", parse_yes_or_no):
+            raise Declined("nothing was written")
 
     def show(self, heading: str, lines: Iterable[str]) -> None:
         """Print a preview of the lines that will be written."""
@@ -73,7 +73,7 @@ class Prompts:
             self.say(line)
 
 
-def yes_or_no(answer: str) -> bool:
+def parse_yes_or_no(answer: str) -> bool:
     """Parse yes, no, y or n."""
     if answer.lower() not in ("y", "yes", "n", "no"):
         raise BadValue("it is neither yes nor no", "yes or no")

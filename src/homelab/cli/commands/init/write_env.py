@@ -10,9 +10,9 @@ from pathlib import Path
 from homelab.cli.command_table import CREATE_CLUSTER
 from homelab.cli.commands.init import api_token
 from homelab.cli.commands.init.connection import FirstNode
-from homelab.cli.commands.init.defaults import Block, Setting, env_text, token_block
+from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting, render_env, token_block
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.clients.proxmox.api_token import USER, free_name
+from homelab.clients.proxmox.api_token import USER, find_unused_name
 from homelab.config import writer
 from homelab.errors import HomelabError
 from homelab.model.settings import ApiToken, Config, Secret
@@ -28,33 +28,33 @@ CONNECTION_KEYS = (
 )
 """Settings needed to reach nodes, VMs and k3s servers; they are copied into the file for later runs."""
 PATH_KEYS = ("SSH_KEY_PATH", "SSH_KNOWN_HOSTS", "PROXMOX_CA_BUNDLE")
-SERVERS = "K3S_EXISTING_NODE_IP"
+SERVERS_KEY = "K3S_EXISTING_NODE_IP"
 SHARED_KEY = "KUBECONFIG"
 """Normally set in the environment, for kubectl."""
 
 
-def connection_block(environment: Mapping[str, str]) -> Block:
+def connection_block(environment: Mapping[str, str]) -> EnvBlock:
     """Return the CONNECTION_KEYS that the environment sets, with paths made absolute."""
 
     def value_of(key: str) -> str:
         value = environment[key]
         return str(Path(value).absolute()) if key in PATH_KEYS and not value.startswith("~") else value
 
-    settings = [Setting(key, value_of(key)) for key in CONNECTION_KEYS if key in environment]
+    settings = [EnvSetting(key, value_of(key)) for key in CONNECTION_KEYS if key in environment]
     if settings:
         settings[0] = settings[0]._replace(reason="how the machines are reached, from the environment")
     return settings
 
 
-def servers_block(servers: str) -> Block:
+def servers_block(servers: str) -> EnvBlock:
     """Return the setting for the k3s servers, commented out if there are none yet."""
     reason = "a server of the k3s cluster" if servers else f"servers of the k3s cluster: {CREATE_CLUSTER} fills this in"
-    return [Setting(SERVERS, servers, reason)]
+    return [EnvSetting(SERVERS_KEY, servers, reason)]
 
 
 def only_in_environment(environment: Mapping[str, str]) -> list[str]:
     """Return the keys that are not copied into the file, which later runs therefore need in the environment."""
-    return sorted(environment.keys() - {*CONNECTION_KEYS, SHARED_KEY, SERVERS})
+    return sorted(environment.keys() - {*CONNECTION_KEYS, SHARED_KEY, SERVERS_KEY})
 
 
 # --- showing and writing ----------------------------------------------------------------------------------------------
@@ -64,17 +64,17 @@ REDACTED = Secret("***")
 
 
 @dataclass(frozen=True, slots=True)
-class FirstFile:
+class NewEnvFile:
     """The content of a new `.env`, except for the API token."""
 
     prompts: Prompts
     path: Path
     day: str
-    blocks: Sequence[Block]
+    blocks: Sequence[EnvBlock]
     only_in_environment: Sequence[str]
     """Keys that are set in the environment and not written to the file."""
     written_by: str = "init"
-    secrets: Block = ()
+    secrets: EnvBlock = ()
     """Settings that are written but redacted in the preview."""
     backup_suffix: str = ""
     """If set, an existing file is replaced, and a copy with this suffix is kept."""
@@ -85,10 +85,10 @@ class FirstFile:
         Create an API token if there is a root connection and the user has no token.
         """
         if first.root and not base_config.api.token:
-            name = free_name(first.root)
-            reason = f"the API token, made for this file; {api_token.how_to_remove(name)}"
+            name = find_unused_name(first.root)
+            reason = f"the API token, made for this file; {api_token.removal_hint(name)}"
             self._confirm(ApiToken(USER, name, REDACTED), reason)
-            api_token.make_and_write(
+            api_token.create_and_save(
                 first.root, name, partial(self._write, reason=reason), self.prompts.questions.report
             )
         else:
@@ -108,8 +108,10 @@ class FirstFile:
             say("It replaces the file that is there, of which a copy is kept beside it.")
         self.prompts.confirm("Write it?")
 
-    def _render(self, token: ApiToken | None, reason: str, secrets: Block) -> str:
-        return env_text([token_block(token, reason) if token else [], secrets, *self.blocks], self.day, self.written_by)
+    def _render(self, token: ApiToken | None, reason: str, secrets: EnvBlock) -> str:
+        return render_env(
+            [token_block(token, reason) if token else [], secrets, *self.blocks], self.day, self.written_by
+        )
 
     def _write(self, token: ApiToken | None, reason: str) -> None:
         text = self._render(token, reason, self.secrets)

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from homelab.cli.commands.create_cluster import KEY
-from homelab.cli.commands.restore.inventory import Place, Survey
+from homelab.cli.commands.create_cluster import SERVERS_KEY
+from homelab.cli.commands.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.errors import Problem
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.model import TAG_KEEP, Verdict, VmFacts
 from homelab.model.settings import Config, Role, is_address
-from homelab.planning.vm_spec import own_address, static_address
+from homelab.planning.vm_spec import configured_address, static_address
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 
 NOT_RESTORED = "nothing is restored"
-AGAIN = "then the same command again"
+RETRY_HINT = "then the same command again"
 
 
-def obstacles(inventory: Survey, config: Config) -> tuple[Problem, ...]:
+def find_blockers(inventory: RestoreInventory, config: Config) -> tuple[Problem, ...]:
     """Return the problems that block the restore, limited to the most serious kind."""
     if mismatches := tuple(_check_same_setup(inventory, config)):
         return mismatches[:1]
@@ -29,7 +29,7 @@ def obstacles(inventory: Survey, config: Config) -> tuple[Problem, ...]:
     return tuple(node_problems or _check_first_server(inventory))
 
 
-def _check_same_setup(inventory: Survey, config: Config) -> Iterator[Problem]:
+def _check_same_setup(inventory: RestoreInventory, config: Config) -> Iterator[Problem]:
     """Yield each sign that the backup belongs to a different setup."""
     cluster = inventory.cluster
     known = inventory.known
@@ -48,17 +48,17 @@ def _check_same_setup(inventory: Survey, config: Config) -> Iterator[Problem]:
             what, f"its cluster has the CA {cluster.ca_hash}, that of this home {known.ca_hash}", abandon_cure
         )
     for vm in (target.facts.vm for target in inventory.places if target.facts.vm):
-        if (ca_hash := membership_of(vm.config).ca_hash) and not cluster.is_called(ca_hash):
+        if (ca_hash := membership_of(vm.config).ca_hash) and not cluster.has_ca_prefix(ca_hash):
             yield Problem(what, f"its cluster has the CA {cluster.ca_hash}, that of {vm.title} {ca_hash}", abandon_cure)
     configured_servers = config.k3s.existing_servers
     backup_addresses = {identifier for member in members for identifier in (member.name, *member.addresses)}
-    backup_addresses |= {server.strip() for server in inventory.backup.env.get(KEY, "").split(",")}
+    backup_addresses |= {server.strip() for server in inventory.backup.env.get(SERVERS_KEY, "").split(",")}
     if known is None and configured_servers and not backup_addresses & set(configured_servers):
-        why = f"{KEY} is {','.join(configured_servers)}, where its cluster had no server"
-        yield Problem(what, why, f"{other_file_cure}; only to give up the cluster there: empty {KEY}")
+        why = f"{SERVERS_KEY} is {','.join(configured_servers)}, where its cluster had no server"
+        yield Problem(what, why, f"{other_file_cure}; only to give up the cluster there: empty {SERVERS_KEY}")
 
 
-def _check_no_live_servers(inventory: Survey) -> Iterator[Problem]:
+def _check_no_live_servers(inventory: RestoreInventory) -> Iterator[Problem]:
     """Yield a problem if a server of the old cluster is still running.
 
     Two clusters with the same names and the same CA would compete for their nodes and volumes.
@@ -80,11 +80,11 @@ def _check_no_live_servers(inventory: Survey) -> Iterator[Problem]:
         f"{NOT_RESTORED} beside a k3s server that lives",
         ", ".join(evidence),
         f"this brings missing VMs back: {command()}; only if the cluster is lost, or is to go back to the backup: "
-        f"{'; '.join(stop_commands)}; {AGAIN}",
+        f"{'; '.join(stop_commands)}; {RETRY_HINT}",
     )
 
 
-def _check_vms_usable(inventory: Survey) -> Iterator[Problem]:
+def _check_vms_usable(inventory: RestoreInventory) -> Iterator[Problem]:
     """Yield a problem for each VM that can be neither used nor created."""
     for target in inventory.places:
         facts = target.facts
@@ -97,13 +97,13 @@ def _check_vms_usable(inventory: Survey) -> Iterator[Problem]:
             why, cure = blocker
             yield Problem(f"{vm.title} cannot be used", why, f"{cure}; {disable_hint}")
         elif vm is None and (stray := inventory.strays.get(target.name)):
-            cure = f"on {stray.node}: qm set {stray.vmid} --name {target.name}; {AGAIN}"
+            cure = f"on {stray.node}: qm set {stray.vmid} --name {target.name}; {RETRY_HINT}"
             yield Problem(f"{target.name} is not made a second time", f"{stray.title} has its system UUID", cure)
 
 
 def _find_start_blocker(vm: VmFacts) -> tuple[str, str] | None:
     """Return the reason and the cure if the restore must not start or use this VM, otherwise None."""
-    if (record := vm_notes.read(vm.config)).rebuild and not record.is_rebuild_over:
+    if (record := vm_notes.read(vm.config)).rebuild and not record.is_rebuild_stale:
         return "an earlier run had begun to rebuild it", f"to finish that: {command('run', vm.node)}"
     if vm.is_running:
         return None
@@ -118,19 +118,19 @@ def _find_start_blocker(vm: VmFacts) -> tuple[str, str] | None:
 # --- the first server -------------------------------------------------------------------------------------------------
 
 
-def first_server(inventory: Survey) -> Place:
+def choose_first_server(inventory: RestoreInventory) -> RestoreTarget:
     """Return the VM that receives the database. Raise StopIteration if there is no suitable server."""
     return next(
         target for target in _first_server_candidates(inventory) if _check_old_address(inventory, target) is None
     )
 
 
-def old_address(target: Place) -> str:
+def old_address(target: RestoreTarget) -> str:
     """Return the address of the VM's Node in the backup, or an empty string."""
     return next(filter(is_address, target.member.addresses if target.member else ()), "")
 
 
-def _first_server_candidates(inventory: Survey) -> list[Place]:
+def _first_server_candidates(inventory: RestoreInventory) -> list[RestoreTarget]:
     """Return the servers whose settings are in the backup, starting with the one that the database came from."""
     saved_servers = {server.name for server in inventory.backup.servers}
     taken_on = inventory.backup.manifest.taken_on
@@ -142,33 +142,33 @@ def _first_server_candidates(inventory: Survey) -> list[Place]:
     return sorted(targets, key=lambda target: target.name != taken_on)
 
 
-def _check_first_server(inventory: Survey) -> Iterator[Problem]:
+def _check_first_server(inventory: RestoreInventory) -> Iterator[Problem]:
     """Yield a problem if no VM can become the first server."""
     problems = [_check_old_address(inventory, target) for target in _first_server_candidates(inventory)]
     if not problems:
         names = " or ".join(server.name for server in inventory.backup.servers)
-        cure = f"give a node the VM {names} (VM_NAME_n), with its old address, and not as an agent; {AGAIN}"
+        cure = f"give a node the VM {names} (VM_NAME_n), with its old address, and not as an agent; {RETRY_HINT}"
         yield Problem(NOT_RESTORED, "none of the k3s servers in the backup is a VM of .env", cure)
     elif all(problems):
         yield from filter(None, problems[:1])
 
 
-def _check_old_address(inventory: Survey, target: Place) -> Problem | None:
+def _check_old_address(inventory: RestoreInventory, target: RestoreTarget) -> Problem | None:
     """Return a problem if the server would not get its old address, which k3s needs to finish loading a snapshot."""
     vm = target.facts.vm
     previous = static_address(_old_ip_config(target))
-    current = own_address(target.config, vm.config) if vm else static_address(target.config.ip_config)
+    current = configured_address(target.config, vm.config) if vm else static_address(target.config.ip_config)
     if not inventory.backup.manifest.has_etcd or current in (previous, old_address(target)):
         return None
     why = f"k3s loads the snapshot only at {old_address(target)}, and the VM would have {current or 'one from DHCP'}"
-    return Problem(f"{target.name} needs its old address", why, f"{setting_address(target, vm)}; {AGAIN}")
+    return Problem(f"{target.name} needs its old address", why, f"{describe_address_fix(target, vm)}; {RETRY_HINT}")
 
 
-def _old_ip_config(target: Place) -> str:
+def _old_ip_config(target: RestoreTarget) -> str:
     return target.member.vm.values.get("ipconfig0", "") if target.member and target.member.vm else ""
 
 
-def setting_address(target: Place, vm: VmFacts | None) -> str:
+def describe_address_fix(target: RestoreTarget, vm: VmFacts | None) -> str:
     """Return instructions for giving the VM its old address as a static one."""
     previous = _old_ip_config(target)
     setting = previous if static_address(previous) else f"ip={old_address(target)}/PREFIX,gw=ROUTER"

@@ -10,30 +10,30 @@ from dataclasses import replace
 from homelab import context
 from homelab.cli.commands import create_cluster, kubeconfig
 from homelab.cli.commands.restore import messages, setup_scripts, vzdump, write_env
-from homelab.cli.commands.restore.checks import NOT_RESTORED, obstacles
-from homelab.cli.commands.restore.inventory import Survey, take_survey
-from homelab.cli.commands.restore.steps import Procedure, with_vms_to_make
-from homelab.cli.common import NO_TERMINAL, App, Ask, agrees, typed
-from homelab.cli.options import SKIP_SETUP_SCRIPT, CommandParser, add_usual_options, path
+from homelab.cli.commands.restore.checks import NOT_RESTORED, find_blockers
+from homelab.cli.commands.restore.inventory import RestoreInventory, take_inventory
+from homelab.cli.commands.restore.steps import ClusterRestorer, limit_to_missing_vms
+from homelab.cli.common import NO_TERMINAL, App, Ask, prompt_text, prompt_yes_no
+from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, CommandParser, add_connection_options, parse_path
 from homelab.context import Context
-from homelab.errors import GO_ON, CannotBegin, ExitCode, HomelabError, Interrupted, Problem
+from homelab.errors import RESUME_CURE, CannotBegin, ExitCode, HomelabError, Interrupted, Problem
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.manifest import Backup
-from homelab.k3s_manager.service.download import releases_for
+from homelab.k3s_manager.service.download import create_downloader
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome
 from homelab.model.settings import Config, Role, Secret, StoppedVm, is_address
 from homelab.report import Report
-from homelab.runtime.clock import ended_like_ctrl_c
+from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command
 from homelab.state import destroyed, restore_progress
 from homelab.state.journal import is_being_destroyed
-from homelab.state.restore_progress import Progress
-from homelab.state.trust_store import ClusterMemory
-from homelab.state.vm_notes import stamp
-from homelab.vm_manager.recovery import refusal_of_runs, settle_earlier_runs
+from homelab.state.restore_progress import RestoreProgress
+from homelab.state.trust_store import ClusterStore
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.recovery import find_run_blocker, recover_earlier_runs
 
-INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "interrupted", GO_ON))
+INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "interrupted", RESUME_CURE))
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -43,21 +43,21 @@ def add_arguments(parser: CommandParser) -> None:
         "made as they were; those that are there, as from Proxmox' backups, keep their volumes. If it is broken off, "
         "the same command goes on."
     )
-    parser.add_argument("file", type=path, metavar="FILE", help="a file that the command backup has made")
+    parser.add_argument("file", type=parse_path, metavar="FILE", help="a file that the command backup has made")
     write_env.add_arguments(parser)
     parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
     parser.add_argument("--yes", action="store_true", help="do not ask")
     off = "this k3s server, which is no VM here, is off and stays so; repeatable"
     parser.add_argument("--off", action="append", default=[], metavar="NAME", help=off)
-    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT)
-    add_usual_options(parser)
+    parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT_HELP)
+    add_connection_options(parser)
 
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Show what is restored and how, ask for confirmation, and restore."""
     backup = archive.read(args.file)
-    with ended_like_ctrl_c():
-        settings = write_env.settings_for(backup, args, app.report, app.clock)
+    with handle_termination_signals():
+        settings = write_env.load_or_write_settings(backup, args, app.report, app.clock)
         settings = _with_setup_scripts(settings, backup, args, app.report)
         restore_settings = _adapt_settings(settings, backup)
         with context.opened(restore_settings, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
@@ -102,16 +102,16 @@ def _restore(context: Context, settings: Config, backup: Backup, args: argparse.
     token = backup.token.reveal().strip()
     report.hide(Secret(token), Secret(token.rpartition(":")[2]))
     report.resumed_by = command("restore", shlex.quote(str(args.file.absolute())))
-    progress = Progress(context.journal, archive.database_sha256(args.file))
-    refusal = refusal_of_runs(replace(context, config=settings))
+    progress = RestoreProgress(context.journal, archive.database_sha256(args.file))
+    refusal = find_run_blocker(replace(context, config=settings))
     if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
         return report.refuse_to_start([refusal])
     if progress.server_address:
         return _join_others(context, settings, backup, progress)
-    if restore_progress.unfinished_file(context.journal):
-        settle_earlier_runs(context)  # Proxmox may still be creating or starting a VM
-    inventory = take_survey(context, backup, progress)
-    if problems := obstacles(inventory, settings) or tuple(_check_vm_creation(context, inventory, progress)):
+    if restore_progress.find_unfinished_backup(context.journal):
+        recover_earlier_runs(context)  # Proxmox may still be creating or starting a VM
+    inventory = take_inventory(context, backup, progress)
+    if problems := find_blockers(inventory, settings) or tuple(_check_vm_creation(context, inventory, progress)):
         if inventory.is_cluster_running and not args.dry_run:
             _abandon_unfinished(context)
         return report.refuse_to_start(problems)
@@ -122,8 +122,8 @@ def _restore(context: Context, settings: Config, backup: Backup, args: argparse.
         if not _is_confirmed(inventory, args, ask):
             report.say("nothing was changed")
             return ExitCode.FAILED
-        inventory = take_survey(context, backup, progress)  # the prompt may have been open for a long time
-        if problems := obstacles(inventory, settings):
+        inventory = take_inventory(context, backup, progress)  # the prompt may have been open for a long time
+        if problems := find_blockers(inventory, settings):
             return report.refuse_to_start(problems)
     if not _start_cluster(context, inventory, args, progress):
         return report.finish()
@@ -132,62 +132,64 @@ def _restore(context: Context, settings: Config, backup: Backup, args: argparse.
 
 def _abandon_unfinished(context: Context) -> None:
     """End an unfinished restore whose cluster came back another way, because it would block all other runs."""
-    if restore_progress.unfinished_file(context.journal):
-        restore_progress.end(context.journal)
+    if restore_progress.find_unfinished_backup(context.journal):
+        restore_progress.record_restore_end(context.journal)
         context.report.say("The cluster is running, so the unfinished restore on this machine was cancelled.")
 
 
-def _show_plan(context: Context, settings: Config, inventory: Survey, progress: Progress) -> None:
+def _show_plan(context: Context, settings: Config, inventory: RestoreInventory, progress: RestoreProgress) -> None:
     if not progress.is_begun:
-        vzdump.offer(context, inventory)
-    for line in messages.of_plan(inventory):
+        vzdump.suggest_vm_backups(context, inventory)
+    for line in messages.describe_plan(inventory):
         context.report.say(line)
     if settings.k3s.version not in (None, inventory.backup.manifest.k3s_release):
         context.report.warn(f"K3S_VERSION={settings.k3s.version} is not used: all VMs get the k3s of the backup")
 
 
-def _check_vm_creation(context: Context, inventory: Survey, progress: Progress) -> Iterator[Problem]:
+def _check_vm_creation(context: Context, inventory: RestoreInventory, progress: RestoreProgress) -> Iterator[Problem]:
     """Yield the problems that prevent creating the missing VMs.
 
     Raise HomelabError if the backup's k3s release is unavailable.
     """
-    releases = releases_for(context)
+    releases = create_downloader(context)
     releases.check(inventory.backup.manifest.k3s_release)
     releases.install_script()
     if not progress.is_begun and any(target.facts.vm is None for target in inventory.places):
-        creation_context = with_vms_to_make(context, inventory)
+        creation_context = limit_to_missing_vms(context, inventory)
         plan = make_plan(creation_context, Managers.create(creation_context))
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
 
 
-def _is_confirmed(inventory: Survey, args: argparse.Namespace, ask: Ask | None) -> bool:
+def _is_confirmed(inventory: RestoreInventory, args: argparse.Namespace, ask: Ask | None) -> bool:
     """Return whether the user confirms the restore, and that each server outside this Proxmox cluster is off.
 
     Raise CannotBegin if a prompt is needed and there is no terminal.
     """
-    names = [name for name in inventory.servers_elsewhere if name not in args.off]
+    names = [name for name in inventory.external_servers if name not in args.off]
     no_terminal_error = CannotBegin(
         NOT_RESTORED,
         f"Proxmox cannot say whether the k3s server {' and '.join(names)} is off, and {NO_TERMINAL}",
         f"only if it is off, and stays so, add: {' '.join(f'--off {name}' for name in names)}",
     )
     question = "Proxmox cannot say whether the k3s server {} is off. If it is, and stays so, type its name: "
-    if any(typed(question.format(name), ask, no_terminal_error) != name for name in names):
+    if any(prompt_text(question.format(name), ask, no_terminal_error) != name for name in names):
         return False
-    return args.yes or agrees("Restore it?", ask)
+    return args.yes or prompt_yes_no("Restore it?", ask)
 
 
-def _start_cluster(context: Context, inventory: Survey, args: argparse.Namespace, progress: Progress) -> bool:
+def _start_cluster(
+    context: Context, inventory: RestoreInventory, args: argparse.Namespace, progress: RestoreProgress
+) -> bool:
     """Create the VMs and start the first server. Return whether that worked, and report the reason if not."""
     report = context.report
     context.marker.acquire()
     progress.begin(str(args.file.absolute()))
-    destroyed.forget(context.folder)
-    procedure = Procedure(context, inventory, args.file, progress)
+    destroyed.remove_marker(context.folder)
+    procedure = ClusterRestorer(context, inventory, args.file, progress)
     try:
-        settle_earlier_runs(context)
-        vms = procedure.make_vms()
-        context.journal.interruption.run_to_its_end(lambda: procedure.start_cluster(vms), report.on_interrupt)
+        recover_earlier_runs(context)
+        vms = procedure.create_missing_vms()
+        context.journal.interruption.run_to_completion(lambda: procedure.start_cluster(vms), report.on_interrupt)
     except Interrupted:
         report.add([INTERRUPTED])
         return False
@@ -199,7 +201,7 @@ def _start_cluster(context: Context, inventory: Survey, args: argparse.Namespace
     return True
 
 
-def _join_others(context: Context, settings: Config, backup: Backup, progress: Progress) -> int:
+def _join_others(context: Context, settings: Config, backup: Backup, progress: RestoreProgress) -> int:
     """Join the other VMs with a normal run, set this machine up to use the cluster, and return the exit code.
 
     Later runs finish whatever fails here.
@@ -222,24 +224,26 @@ def _join_others(context: Context, settings: Config, backup: Backup, progress: P
         report.add([Outcome.failed("k3s", error.problem)])
     exit_code = report.finish()
     next_command = kubeconfig.fetch_or_warn(context)
-    restore_progress.end(context.journal)
+    restore_progress.record_restore_end(context.journal)
     retry_hint = f"The cluster is back; for what is left: {command()}" if exit_code else ""
     for line in filter(None, (saved_message, retry_hint, next_command)):
         report.say(line)
     return exit_code
 
 
-def _describe_waiting_pods(settings: Config, backup: Backup, progress: Progress) -> Iterator[Outcome]:
+def _describe_waiting_pods(settings: Config, backup: Backup, progress: RestoreProgress) -> Iterator[Outcome]:
     for node in settings.nodes_in_run:
         for directory in progress.blocked_paths(node.vm_name):
-            yield from Outcome.noted(node.name, messages.waiting_for(backup.manifest, node.vm_name, directory))
+            yield from Outcome.noted(
+                node.name, messages.describe_blocked_volume(backup.manifest, node.vm_name, directory)
+            )
 
 
 def _save_servers(context: Context, settings: Config) -> str:
     """Write the servers to `.env` if it lists none or has an outdated address. Return a message, if any."""
-    cluster = ClusterMemory(context.folder).recall()
+    cluster = ClusterStore(context.folder).load()
     configured = settings.k3s.existing_servers
-    addresses = create_cluster.addresses_of(cluster) if cluster else context.config.k3s.existing_servers
+    addresses = create_cluster.list_server_addresses(cluster) if cluster else context.config.k3s.existing_servers
     if configured and all(server in addresses for server in configured if is_address(server)):
         return ""
-    return create_cluster.save_servers(settings, addresses, stamp(context.clock.now()))
+    return create_cluster.save_servers(settings, addresses, format_time(context.clock.now()))

@@ -6,39 +6,39 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from homelab.clients.proxmox.queries import OfflineVms, identified
-from homelab.clients.tcp_probe import Probes
+from homelab.clients.proxmox.queries import OfflineVms, identify_vm
+from homelab.clients.tcp_probe import TcpProber
 from homelab.context import Context
 from homelab.errors import HomelabError
-from homelab.health_checker.vm_lookup import Inventory
-from homelab.k3s_manager.backup.manifest import Backup, Member
+from homelab.health_checker.vm_lookup import VmInventory
+from homelab.k3s_manager.backup.manifest import Backup, SavedNode
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.main import Managers
 from homelab.model import TAG_SERVER, TAG_UNFINISHED, KnownCluster, KnownServer, NodeFacts, VmFacts
 from homelab.model.settings import NodeConfig, is_address
-from homelab.state.restore_progress import Hold, Progress, Step
-from homelab.state.trust_store import ClusterMemory
+from homelab.state.restore_progress import RestoreProgress, RestoreStep, VmRestoreState
+from homelab.state.trust_store import ClusterStore
 
 
-class Place(NamedTuple):
+class RestoreTarget(NamedTuple):
     """An enabled node of `.env` and its VM, as a target of the restore."""
 
     facts: NodeFacts
-    member: Member | None
+    member: SavedNode | None
     """The backup's record of the VM. None if the VM was added after the backup."""
-    hold: Hold | None = None
+    hold: VmRestoreState | None = None
     """Set if the unfinished restore created or started the VM, and nobody has used it since.
 
     Such a VM is not a server of the old cluster.
     """
 
     @property
-    def is_taken(self) -> bool:
+    def is_held(self) -> bool:
         return self.hold is not None
 
     @property
-    def step(self) -> Step | None:
+    def step(self) -> RestoreStep | None:
         """The last step of the unfinished restore that need not be repeated."""
         return self.hold.step if self.hold else None
 
@@ -52,19 +52,19 @@ class Place(NamedTuple):
         return self.config.vm_name
 
     @property
-    def is_to_be_made(self) -> bool:
+    def needs_creation(self) -> bool:
         """Whether the VM is missing or was never finished."""
         vm = self.facts.vm
         return vm is None or (TAG_UNFINISHED in vm.config.tags and not membership_of(vm.config).is_member)
 
 
-class Survey(NamedTuple):
+class RestoreInventory(NamedTuple):
     """The current state of the machines that a backup describes."""
 
     backup: Backup
     known: KnownCluster | None
     """The cluster that is stored on this machine."""
-    places: tuple[Place, ...]
+    places: tuple[RestoreTarget, ...]
     servers: tuple[KnownServer, ...]
     """The servers of the backup, and those of `known` if it is the same cluster."""
     strays: Mapping[str, VmFacts]
@@ -75,16 +75,16 @@ class Survey(NamedTuple):
     @property
     def cluster(self) -> KnownCluster:
         """The backup's cluster, including the hashes that its CA has had since."""
-        saved = cluster_in(self.backup)
-        return self.known.seen_as(saved) if self.known and self.known.is_same_as(saved) else saved
+        saved = cluster_from_backup(self.backup)
+        return self.known.updated_from(saved) if self.known and self.known.is_same_as(saved) else saved
 
-    def is_old_server(self, target: Place) -> bool:
+    def is_old_server(self, target: RestoreTarget) -> bool:
         """Return whether the VM was a server of the old cluster.
 
         A replacement that a later run created, but could not join to the cluster, does not count.
         """
         vm = target.facts.vm
-        if vm is None or target.is_taken:
+        if vm is None or target.is_held:
             return False
         server_uuids = [server.uuid for server in self.servers if server.name == target.name]
         is_member = membership_of(vm.config).is_member
@@ -94,7 +94,7 @@ class Survey(NamedTuple):
     def has_old_servers(self) -> bool:
         """Whether a server's VM has data that the restore has not set aside, or that may have changed since."""
         unprepared = (
-            target for target in self.places if target.step in (None, Step.TAKEN) and not target.is_to_be_made
+            target for target in self.places if target.step in (None, RestoreStep.TAKEN) and not target.needs_creation
         )
         return any(self.is_old_server(target._replace(hold=None)) for target in unprepared)
 
@@ -103,7 +103,7 @@ class Survey(NamedTuple):
         """Whether enough servers respond for a quorum, not counting those that the restore started."""
         return 2 * len(self.answering) > len({server.name for server in self.servers})
 
-    def is_taken_out(self, name: str) -> bool:
+    def will_be_removed(self, name: str) -> bool:
         """Return whether a Node that is not a restore target will be removed from the cluster.
 
         Servers are removed, and so are Nodes whose VM is gone. Other Nodes may come back.
@@ -112,7 +112,7 @@ class Survey(NamedTuple):
         return any(server.name == name for server in self.servers) or (was_vm and name not in self.strays)
 
     @property
-    def servers_elsewhere(self) -> tuple[str, ...]:
+    def external_servers(self) -> tuple[str, ...]:
         """The names of the servers that Proxmox cannot confirm to be stopped or gone."""
         in_proxmox = {target.name for target in self.places if target.member is None or target.member.vm}
         return tuple(
@@ -120,7 +120,7 @@ class Survey(NamedTuple):
         )
 
 
-def cluster_in(backup: Backup) -> KnownCluster:
+def cluster_from_backup(backup: Backup) -> KnownCluster:
     """Return the identity and the servers of the backup's cluster."""
     manifest = backup.manifest
     servers = (
@@ -131,17 +131,17 @@ def cluster_in(backup: Backup) -> KnownCluster:
     return KnownCluster(manifest.authorities, tuple(servers), manifest.cluster_uid)
 
 
-def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
+def take_inventory(context: Context, backup: Backup, progress: RestoreProgress) -> RestoreInventory:
     """Inspect the VMs and probe the backup's servers. Raise HomelabError on failure."""
     health = Managers.create(context).health
     inventory = health.inventory()
     members = {member.name: member for member in backup.manifest.members}
     node_facts = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)
     targets = tuple(
-        Place(facts, members.get(facts.config.vm_name), _find_hold(facts, progress)) for facts in node_facts
+        RestoreTarget(facts, members.get(facts.config.vm_name), _find_hold(facts, progress)) for facts in node_facts
     )
-    known = ClusterMemory(context.folder).recall()
-    saved = cluster_in(backup)
+    known = ClusterStore(context.folder).load()
+    saved = cluster_from_backup(backup)
     remembered_servers = known.servers if known and known.is_same_as(saved) else ()
     servers = tuple(dict.fromkeys((*saved.servers, *remembered_servers)))
     names = {member.system_uuid: member.name for member in members.values()} | {
@@ -149,22 +149,24 @@ def take_survey(context: Context, backup: Backup, progress: Progress) -> Survey:
     }
     strays = {names[vm.config.uuid]: vm for vm in _find_stray_vms(context, inventory, targets, names)}
     started_by_restore = {target.name for target in targets if target.hold and target.hold.may_run_k3s}
-    running = answering([server for server in servers if server.name not in started_by_restore])
+    running = probe_servers([server for server in servers if server.name not in started_by_restore])
     targets = tuple(target._replace(hold=None) if target.name in running else target for target in targets)
-    return Survey(backup, known, targets, servers, strays, running)
+    return RestoreInventory(backup, known, targets, servers, strays, running)
 
 
-def _find_hold(facts: NodeFacts, progress: Progress) -> Hold | None:
+def _find_hold(facts: NodeFacts, progress: RestoreProgress) -> VmRestoreState | None:
     name = facts.config.vm_name
     vm = facts.vm
     if vm is None:
         return None
-    is_new = progress.has_done(Step.MAKING, name) and not membership_of(vm.config).is_member
-    return progress.hold_on(name, vm) or (Hold(Step.MAKING, may_run_k3s=False) if is_new else None)
+    is_new = progress.has_done(RestoreStep.MAKING, name) and not membership_of(vm.config).is_member
+    return progress.state_since_boot(name, vm) or (
+        VmRestoreState(RestoreStep.MAKING, may_run_k3s=False) if is_new else None
+    )
 
 
 def _find_stray_vms(
-    context: Context, inventory: Inventory, targets: Sequence[Place], uuids: Mapping[str, str]
+    context: Context, inventory: VmInventory, targets: Sequence[RestoreTarget], uuids: Mapping[str, str]
 ) -> Iterator[VmFacts]:
     """Yield the non-target VMs that have one of these system UUIDs, running ones last. Skip unreadable VMs."""
     pve = context.pve
@@ -174,14 +176,14 @@ def _find_stray_vms(
         if row.is_container or row.vmid in target_vmids:
             continue
         with suppress(HomelabError):
-            if (identity := identified(pve, row, offline)) and identity.uuid and identity.uuid in uuids:
+            if (identity := identify_vm(pve, row, offline)) and identity.uuid and identity.uuid in uuids:
                 yield pve.vm(row.node, row.vmid)
 
 
-def answering(servers: Sequence[KnownServer]) -> dict[str, str]:
+def probe_servers(servers: Sequence[KnownServer]) -> dict[str, str]:
     """Probe the k3s port of each server, and return the addresses that respond, by server name."""
     names = {address: server.name for server in servers for address in server.addresses if is_address(address)}
-    probes = Probes()
+    probes = TcpProber()
     probes.start((address, K3S_PORT) for address in names)
     probes.wait_until(probes.all_done)
     return {name: address for address, name in names.items() if probes.is_open((address, K3S_PORT))}

@@ -8,25 +8,25 @@ import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import PurePosixPath
 
-from homelab.cli.commands.restore.checks import first_server
-from homelab.cli.commands.restore.inventory import Place, Survey
+from homelab.cli.commands.restore.checks import choose_first_server
+from homelab.cli.commands.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.errors import Problem
-from homelab.k3s_manager.backup.manifest import Manifest, Volume
-from homelab.k3s_manager.cluster.k3s_config import DATA_FOLDER
+from homelab.k3s_manager.backup.manifest import Manifest, VolumeRecord
+from homelab.k3s_manager.cluster.k3s_config import DEFAULT_DATA_DIR
 from homelab.k3s_manager.cluster.local_data import HOST_NAME_LABEL
 from homelab.runtime.invocation import command
-from homelab.state.vm_notes import stamp
+from homelab.state.vm_notes import format_time
 
-OF_SYSTEM = re.compile(r"/+(boot|dev|etc|lib|proc|run|sys|usr(?!/local/))(/|$)")
+SYSTEM_PATH = re.compile(r"/+(boot|dev|etc|lib|proc|run|sys|usr(?!/local/))(/|$)")
 """System directories, in which no file is created to block a volume, whatever the backup says."""
 
 
-def of_plan(inventory: Survey) -> Iterator[str]:
+def describe_plan(inventory: RestoreInventory) -> Iterator[str]:
     """Yield the restore plan, with one line for each machine."""
     manifest = inventory.backup.manifest
-    first = first_server(inventory)
+    first = choose_first_server(inventory)
     yield (
-        f"The cluster of {stamp(manifest.made_at)} comes back, with k3s {manifest.k3s_release}. "
+        f"The cluster of {format_time(manifest.made_at)} comes back, with k3s {manifest.k3s_release}. "
         "What has changed in it since is lost."
     )
     for target in inventory.places:
@@ -42,13 +42,13 @@ def of_plan(inventory: Survey) -> Iterator[str]:
         yield "If the old VMs are still on another Proxmox, they must never run again."
 
 
-def _describe_origin(inventory: Survey, target: Place) -> str:
+def _describe_origin(inventory: RestoreInventory, target: RestoreTarget) -> str:
     """Describe whether the VM is created or reused."""
     vm = target.facts.vm
     saved = target.member.vm if target.member else None
-    if vm is None or (target.is_to_be_made and target.is_taken):
+    if vm is None or (target.needs_creation and target.is_held):
         return f"is made on {target.config.name}{', with its old MAC address' if saved else ''}"
-    if target.is_to_be_made and saved and vm.config.macs != saved.config.macs:  # created by a later run
+    if target.needs_creation and saved and vm.config.macs != saved.config.macs:  # created by a later run
         delete_command = f"on {vm.node}: qm stop {vm.vmid}; qm destroy {vm.vmid}"
         return f"is new, with another MAC address (to have it made with the old one, first {delete_command})"
     return (
@@ -56,20 +56,21 @@ def _describe_origin(inventory: Survey, target: Place) -> str:
     )
 
 
-def _describe_lost_volumes(inventory: Survey, target: Place) -> str:
+def _describe_lost_volumes(inventory: RestoreInventory, target: RestoreTarget) -> str:
     volumes = _volumes_on(inventory, target.name)
-    if not volumes or not target.is_to_be_made:
+    if not volumes or not target.needs_creation:
         return ""
     return f". Its volumes are not in the backup, so the pods of {_format_claims(volumes)} will wait"
 
 
-def _describe_other_node(inventory: Survey, name: str) -> str:
+def _describe_other_node(inventory: RestoreInventory, name: str) -> str:
     """Describe what happens to a Node that is not a restore target."""
-    if not inventory.is_taken_out(name):
+    if not inventory.will_be_removed(name):
         return f"is left as it is, and comes back by itself; if it is gone for good: kubectl delete node {name}"
     text = "is taken out of the cluster"
     if any(server.name == name for server in inventory.servers):
-        text += f"; before k3s ever starts there, move {DATA_FOLDER}/server/db aside and set server: in its config.yaml"
+        text += f"; before k3s ever starts there, move {DEFAULT_DATA_DIR}/server/db aside "
+        text += "and set server: in its config.yaml"
     if volumes := [volume for volume in _volumes_on(inventory, name) if not volume.may_move]:
         text += (
             f"; the pods of {_format_claims(volumes)} wait for a Node of that name, and would start empty on a new one"
@@ -77,28 +78,30 @@ def _describe_other_node(inventory: Survey, name: str) -> str:
     return text
 
 
-def _volumes_on(inventory: Survey, name: str) -> list[Volume]:
+def _volumes_on(inventory: RestoreInventory, name: str) -> list[VolumeRecord]:
     """Return the volumes that are directories on this Node."""
-    return [volume for volume in held_on(inventory.backup.manifest, name) if volume.node == name]
+    return [volume for volume in volumes_to_block(inventory.backup.manifest, name) if volume.node == name]
 
 
-def held_on(manifest: Manifest, name: str) -> list[Volume]:
+def volumes_to_block(manifest: Manifest, name: str) -> list[VolumeRecord]:
     """Return the volumes whose pods could start with an empty directory on this Node."""
     candidates = (volume for volume in manifest.volumes if volume.node == name or volume.may_move)
     return [
         volume
         for volume in candidates
-        if volume.path.startswith("/") and not OF_SYSTEM.match(posixpath.normpath(volume.path))
+        if volume.path.startswith("/") and not SYSTEM_PATH.match(posixpath.normpath(volume.path))
     ]
 
 
-def _format_claims(volumes: Sequence[Volume]) -> str:
+def _format_claims(volumes: Sequence[VolumeRecord]) -> str:
     return ", ".join(dict.fromkeys(volume.title for volume in volumes))
 
 
-def waiting_for(manifest: Manifest, name: str, directory: str) -> Problem:
+def describe_blocked_volume(manifest: Manifest, name: str, directory: str) -> Problem:
     """Return a problem that explains that a directory is blocked on Node `name`, and how to let its pods start."""
-    volumes = [volume for volume in held_on(manifest, name) if PurePosixPath(volume.path).is_relative_to(directory)]
+    volumes = [
+        volume for volume in volumes_to_block(manifest, name) if PurePosixPath(volume.path).is_relative_to(directory)
+    ]
     path = shlex.quote(directory)
     staging_path = shlex.quote(f"{directory}.new")
 

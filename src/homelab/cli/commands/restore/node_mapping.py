@@ -7,23 +7,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from homelab import network_validator
-from homelab.cli.commands.init.defaults import USUAL_BRIDGE, FoundNode
+from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.init.write_env import SERVERS
+from homelab.cli.commands.init.write_env import SERVERS_KEY
 from homelab.config import parsers
 from homelab.config.parsers import BadValue
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup.manifest import Backup
-from homelab.model import Member
+from homelab.model import ProxmoxHost
 from homelab.model.settings import is_address
-from homelab.vm_manager.preflight.storage import takes_disks
+from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
-OPTION = "--place"
+PLACE_OPTION = "--place"
 NONE = "none"
 
 
 @dataclass(slots=True)
-class Choices:
+class NameMapper:
     """Chooses the new name for each old one, from the command line or by prompting."""
 
     prompts: Prompts
@@ -45,11 +45,11 @@ class Choices:
             try:
                 return checked(self.given[key])
             except BadValue as bad:
-                cure = f"give {OPTION} {f'{node}:' if node else ''}{old}=NEW, with {bad.wanted}"
-                raise CannotBegin(f"{OPTION} {key}={self.given[key]} cannot be used", bad.why, cure) from bad
+                cure = f"give {PLACE_OPTION} {f'{node}:' if node else ''}{old}=NEW, with {bad.wanted}"
+                raise CannotBegin(f"{PLACE_OPTION} {key}={self.given[key]} cannot be used", bad.why, cure) from bad
         if node and self._answers.get(old) in options:
             return self._answers[old]
-        if self.prompts.takes_defaults or not self.prompts.questions.can_be_asked:
+        if self.prompts.uses_defaults or not self.prompts.questions.can_prompt:
             self.missing.append(f"{f'{node}:' if old in self._answers else ''}{old}={options[0]}")
             answer = options[0]
         else:
@@ -62,13 +62,17 @@ class Choices:
         """Raise CannotBegin if a question is unanswered, because the location of VMs and disks is never guessed."""
         if self.missing:
             old = dict.fromkeys(mapping.partition("=")[0].rpartition(":")[2] for mapping in self.missing)
-            options = " ".join(f"{OPTION} {mapping}" for mapping in self.missing)
+            options = " ".join(f"{PLACE_OPTION} {mapping}" for mapping in self.missing)
             cure = f"run it on a terminal without --yes, which asks; or, if this is right, add: {options}"
             raise CannotBegin("nothing is restored", f"this Proxmox has no {', '.join(old)}", cure)
 
 
-def on_new_nodes(
-    values: Mapping[str, str], backup: Backup, online: Sequence[FoundNode], offline: Sequence[Member], choices: Choices
+def map_to_new_nodes(
+    values: Mapping[str, str],
+    backup: Backup,
+    online: Sequence[DiscoveredNode],
+    offline: Sequence[ProxmoxHost],
+    choices: NameMapper,
 ) -> dict[str, str]:
     """Return the `.env` values adapted to the new nodes. Keys with an empty value are to be omitted.
 
@@ -85,8 +89,8 @@ def on_new_nodes(
         if name == NONE:
             keys |= {"NODE": f"{old}-gone" if old in mapping.values() else old, "NODE_ENABLED": "0"}
             lost_addresses = vms[number].addresses if number in vms else ()
-            servers = parsers.hosts(changed[SERVERS]) if changed.get(SERVERS) else ()
-            changed[SERVERS] = ",".join(server for server in servers if server not in lost_addresses)
+            servers = parsers.hosts(changed[SERVERS_KEY]) if changed.get(SERVERS_KEY) else ()
+            changed[SERVERS_KEY] = ",".join(server for server in servers if server not in lost_addresses)
         if keys["NODE"] != old and number in vms and (vm := vms[number].vm):
             keys["VM_NAME"] = vm.config.name
         if node := next((host for host in online if host.name == name), None):
@@ -98,7 +102,7 @@ def on_new_nodes(
 
 
 def _map_nodes(
-    values: Mapping[str, str], backup: Backup, hosts: Mapping[str, str], online: Sequence[str], choices: Choices
+    values: Mapping[str, str], backup: Backup, hosts: Mapping[str, str], online: Sequence[str], choices: NameMapper
 ) -> dict[int, str]:
     """Return the new node, or NONE, for each enabled node number.
 
@@ -136,11 +140,11 @@ def _enabled_numbers(values: Mapping[str, str]) -> Iterator[int]:
     return (number for number in numbers if parsers.boolean(values.get(f"NODE_ENABLED_{number}", "1")))
 
 
-def _map_storages(node_values: Mapping[str, str], node: FoundNode, choices: Choices) -> dict[str, str]:
+def _map_storages(node_values: Mapping[str, str], node: DiscoveredNode, choices: NameMapper) -> dict[str, str]:
     """Return the node's storage keys. Only the disk storage needs a choice, as every run finds one for the image."""
     enabled = {storage.name for storage in node.storages if storage.is_enabled}
     options = list(
-        dict.fromkeys([node.storage.name, *(storage.name for storage in node.storages if takes_disks(storage))])
+        dict.fromkeys([node.storage.name, *(storage.name for storage in node.storages if accepts_vm_disks(storage))])
     )
     key = "IMG_STORAGE" if "IMG_STORAGE" in node_values else "STORAGE"
     old = node_values.get(key, "")
@@ -148,12 +152,12 @@ def _map_storages(node_values: Mapping[str, str], node: FoundNode, choices: Choi
     return keys | {key: old if old in options else choices.choose("storage", old, options, node.name)}
 
 
-def _map_bridges(node_values: Mapping[str, str], node: FoundNode, choices: Choices) -> dict[str, str]:
+def _map_bridges(node_values: Mapping[str, str], node: DiscoveredNode, choices: NameMapper) -> dict[str, str]:
     """Return NETWORK_IFACES if it has to change.
 
     A VLAN moves to the replacement of its bridge. Any network interface except the first may be omitted.
     """
-    old = parsers.bridges(node_values.get("NETWORK_IFACES", USUAL_BRIDGE))
+    old = parsers.bridges(node_values.get("NETWORK_IFACES", DEFAULT_BRIDGE))
     available = [bridge.name for bridge in node.bridges]
     options = list(dict.fromkeys([*([node.bridge.name] if node.bridge else []), *available]))
     new = []

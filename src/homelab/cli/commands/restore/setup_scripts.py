@@ -32,9 +32,10 @@ def with_backup_copies(settings: Config, backup: Backup, backup_file: Path) -> t
 
 
 def _warning(source: ScriptSource, backup_file: Path, member: str) -> str:
-    path = files.as_typed(source.path)
-    extract = f"tar -xzOf {files.as_typed(backup_file.absolute())} {shlex.quote(member)} > {path}"
+    path = files.format_for_shell(source.path)
+    extract = f"tar -xzOf {files.format_for_shell(backup_file.absolute())} {shlex.quote(member)} > {path}"
     return (
         f"the setup script {path} ({source.key}) is not on this machine, so the copy in the backup is used. "
-        f"Later rebuilds need the file. To extract it: mkdir -p {files.as_typed(source.path.parent)} && {extract}"
+        f"Later rebuilds need the file. To extract it: "
+        f"mkdir -p {files.format_for_shell(source.path.parent)} && {extract}"
     )

@@ -7,92 +7,94 @@ from functools import partial
 from pathlib import Path
 
 from homelab import main
-from homelab.cli.commands.restore.checks import AGAIN, first_server, old_address, setting_address
-from homelab.cli.commands.restore.inventory import Place, Survey
-from homelab.cli.commands.restore.messages import held_on
-from homelab.clients.proxmox.queries import LIST_INTERFACES, interfaces_in
+from homelab.cli.commands.restore.checks import RETRY_HINT, choose_first_server, describe_address_fix, old_address
+from homelab.cli.commands.restore.inventory import RestoreInventory, RestoreTarget
+from homelab.cli.commands.restore.messages import volumes_to_block
+from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import NodeFailed
 from homelab.guest.address import net0_mac
 from homelab.guest.cloud_init import wait_for_cloud_init
-from homelab.guest.login import Guests, MountedShell
+from homelab.guest.login import GuestAccess, MountedShell
 from homelab.k3s_manager.backup import archive, restore
-from homelab.k3s_manager.backup.manifest import Member
+from homelab.k3s_manager.backup.manifest import SavedNode
 from homelab.k3s_manager.cluster import ca, k3s_config, roles
 from homelab.k3s_manager.cluster.server import K3sServer
-from homelab.k3s_manager.cluster.shared_config import Inheritance
-from homelab.k3s_manager.cluster.vm_tags import note_member
+from homelab.k3s_manager.cluster.shared_config import SharedServerConfig
+from homelab.k3s_manager.cluster.vm_tags import record_membership
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
 from homelab.k3s_manager.service import install
-from homelab.k3s_manager.service.download import releases_for
-from homelab.k3s_manager.service.install import JoinOrder
-from homelab.k3s_manager.service.readiness import Awaited, wait_until_member
+from homelab.k3s_manager.service.download import create_downloader
+from homelab.k3s_manager.service.install import JoinConfig
+from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
 from homelab.model import (
     TAG_SERVER,
     Action,
-    CarriedOver,
     K3sFacts,
     K3sNode,
     KnownCluster,
     NodePlan,
     Outcome,
     Plan,
+    PreservedSettings,
     Status,
     VmFacts,
 )
 from homelab.model.settings import Role, Secret
-from homelab.planning.vm_spec import taken_over, with_keys_of
+from homelab.planning.vm_spec import extract_preserved_settings, merge_ssh_keys
 from homelab.state import vm_notes
-from homelab.state.journal import note_deleting, note_leaving
-from homelab.state.restore_progress import Progress, Step
-from homelab.state.trust_store import ClusterMemory
-from homelab.state.vm_notes import stamp
-from homelab.vm_manager.rebuild.disk_swap import settle_restored
+from homelab.state.journal import record_deletion, record_leaving_node
+from homelab.state.restore_progress import RestoreProgress, RestoreStep
+from homelab.state.trust_store import ClusterStore
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.rebuild.disk_swap import clear_stale_rebuild
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
 
-def with_vms_to_make(context: Context, inventory: Survey) -> Context:
+def limit_to_missing_vms(context: Context, inventory: RestoreInventory) -> Context:
     """Return a context for a run that is limited to the missing and unfinished VMs."""
-    numbers = frozenset(target.config.number for target in inventory.places if target.is_to_be_made)
+    numbers = frozenset(target.config.number for target in inventory.places if target.needs_creation)
     return replace(context, config=replace(context.config, request=context.config.request._replace(only=numbers)))
 
 
-class Procedure:
+class ClusterRestorer:
     """Restores the cluster on its first server. `file` is the backup that the inventory was taken for."""
 
-    def __init__(self, context: Context, inventory: Survey, file: Path, progress: Progress) -> None:
+    def __init__(self, context: Context, inventory: RestoreInventory, file: Path, progress: RestoreProgress) -> None:
         self._context = context
         self._inventory = inventory
         self._manifest = inventory.backup.manifest
         self._file = file
         self._progress = progress
         self._show_progress = context.report.progress
-        self._guests = Guests(context)
+        self._guests = GuestAccess(context)
         self._data_disks = DataDisks(context, self._guests)
-        self._releases = releases_for(context)
+        self._releases = create_downloader(context)
 
-    def make_vms(self) -> dict[int, VmFacts]:
+    def create_missing_vms(self) -> dict[int, VmFacts]:
         """Create the missing VMs, and return all VMs by number. Raises NodeFailed if one is still missing."""
         context = self._context
         targets = self._inventory.places
         kept = tuple(NodePlan(target.facts, Action.KEEP, target.facts.reason) for target in targets)
         context.result.add_plan(Plan(kept, K3sFacts(is_wanted=False)))
         for target in (candidate for candidate in targets if candidate.facts.vm is None):
-            self._progress.note(Step.MAKING, target.name)
+            self._progress.note(RestoreStep.MAKING, target.name)
             if target.member and (preserved := _preserved_settings(target.member)):
                 self._guests.keys.keep(preserved.uuid, "")  # the new OS has different host keys
-                note_deleting(context.journal, target.name, target.config.name, preserved)
-        vms = {target.config.number: target.facts.found for target in targets if not target.is_to_be_made}
+                record_deletion(context.journal, target.name, target.config.name, preserved)
+        vms = {target.config.number: target.facts.found for target in targets if not target.needs_creation}
         if len(vms) < len(targets):
-            vms |= main.reconcile(with_vms_to_make(context, self._inventory)).usable_vms
+            vms |= main.reconcile(limit_to_missing_vms(context, self._inventory)).usable_vms
         context.journal.interruption.check()
         if missing := [target.config for target in targets if target.config.number not in vms]:
             disable_settings = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in missing)
             why = f"there is no VM on {', '.join(node.name for node in missing)}"
-            raise NodeFailed("the cluster is not restored yet", why, f"fix that, or set {disable_settings}; {AGAIN}")
+            raise NodeFailed(
+                "the cluster is not restored yet", why, f"fix that, or set {disable_settings}; {RETRY_HINT}"
+            )
         return vms
 
     def start_cluster(self, vms: dict[int, VmFacts]) -> None:
@@ -102,14 +104,16 @@ class Procedure:
         Otherwise two old servers would have a quorum and form a second cluster.
         """
         context = self._context
-        first = first_server(self._inventory)
+        first = choose_first_server(self._inventory)
         for target in sorted(self._inventory.places, key=lambda candidate: candidate is not first):
             context.journal.interruption.check()
             with context.report.at_work(target.config.name):
                 vm = self._start_vm(target, vms[target.config.number])
                 vms[target.config.number] = vm
                 context.result.running[target.config.number] = vm.vmid
-                is_prepared = target.step is Step.PREPARED or (target.step is Step.LOADED and target is first)
+                is_prepared = target.step is RestoreStep.PREPARED or (
+                    target.step is RestoreStep.LOADED and target is first
+                )
                 if not is_prepared:
                     self._prepare_vm(target, vm)
                 if target is first and self._manifest.has_etcd:
@@ -118,79 +122,83 @@ class Procedure:
         vm = vms[first.config.number]
         with context.report.at_work(first.config.name):
             shell = self._data_disks.ensure_mounted(first.config, vm)
-            if first.step is not Step.LOADED:
+            if first.step is not RestoreStep.LOADED:
                 self._load_database(first, shell)
-                self._progress.note(Step.LOADED, first.name, vm.config)
+                self._progress.note(RestoreStep.LOADED, first.name, vm.config)
             server = self._start_server(first, vm, shell)
             self._remove_other_nodes(server, first, vms)
             self._record_cluster(server, vm)
-        self._progress.note(Step.RUNNING, first.name, vm.config, address=server.address)
-        what = f"{first.name} runs the cluster of {stamp(self._manifest.made_at)}"
+        self._progress.note(RestoreStep.RUNNING, first.name, vm.config, address=server.address)
+        what = f"{first.name} runs the cluster of {format_time(self._manifest.made_at)}"
         context.report.add([Outcome(first.config.name, Status.CHANGED, what)])
 
     # --- every VM --------------------------------------------------------------------------------------------
 
-    def _start_vm(self, target: Place, vm: VmFacts) -> VmFacts:
+    def _start_vm(self, target: RestoreTarget, vm: VmFacts) -> VmFacts:
         pve = self._context.pve
-        self._progress.note(Step.TAKEN, target.name, vm.config, is_running=vm.is_running)
+        self._progress.note(RestoreStep.TAKEN, target.name, vm.config, is_running=vm.is_running)
         if vm.is_running:
             return vm
         self._show_progress(f"{target.name}: starting the VM")
-        vm = settle_restored(pve, vm)
+        vm = clear_stale_rebuild(pve, vm)
         record = vm_notes.read(vm.config)
         if record.host_key:  # an earlier restore may have created a VM with this UUID
             self._guests.keys.keep(record.system_id, record.host_key)
-        if keys := with_keys_of(self._context.config.guest, vm.config):  # it may only have a lost machine's key
+        if keys := merge_ssh_keys(self._context.config.guest, vm.config):  # it may only have a lost machine's key
             pve.set_vm(vm.node, vm.vmid, {"sshkeys": keys}, digest=vm.config.digest)
         pve.start_vm(vm.node, vm.vmid, timeout_s=self._context.config.guest.start_timeout_s)
-        self._progress.note(Step.TAKEN, target.name, vm.config, is_running=True)
+        self._progress.note(RestoreStep.TAKEN, target.name, vm.config, is_running=True)
         return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 
-    def _prepare_vm(self, target: Place, vm: VmFacts) -> None:
+    def _prepare_vm(self, target: RestoreTarget, vm: VmFacts) -> None:
         """Stop the VM's k3s, copy the backup's k3s release to it, and block the volumes that it lacks."""
         name = target.name
         shell = self._data_disks.ensure_mounted(target.config, vm)
-        data_dir = restore.data_folder_in(shell, name)
-        local = install.look_at_k3s(shell, name, data_dir)
-        if not self._progress.has_done(Step.PREPARED, name, vm.config):  # otherwise a failed attempt left its CA
+        data_dir = restore.read_data_dir(shell, name)
+        local = install.inspect_k3s(shell, name, data_dir)
+        if not self._progress.has_done(RestoreStep.PREPARED, name, vm.config):  # otherwise a failed attempt left its CA
             install.check_same_cluster(local, name, frozenset(self._inventory.cluster.authorities), shell.login)
         if local.unit:
             self._show_progress(f"{name}: stopping its old k3s")
             restore.stop_k3s(shell, name)
-            if old_database := restore.set_database_aside(shell, name, stamp(self._context.clock.now()), data_dir):
+            if old_database := restore.move_database_aside(
+                shell, name, format_time(self._context.clock.now()), data_dir
+            ):
                 what = f"{name} keeps its old database in {old_database}"
                 self._context.report.add([Outcome(target.config.name, Status.CHANGED, what)])
             self._releases.copy_to(shell, name, self._manifest.k3s_release)
         else:
             self._show_progress(f"{name}: waiting for cloud-init to end")
             wait_for_cloud_init(name, shell, self._context.clock)
-        blocked = restore.block_missing(shell, name, {volume.path for volume in held_on(self._manifest, name)})
-        self._progress.note(Step.PREPARED, name, vm.config, blocked=blocked)
+        blocked = restore.block_missing_paths(
+            shell, name, {volume.path for volume in volumes_to_block(self._manifest, name)}
+        )
+        self._progress.note(RestoreStep.PREPARED, name, vm.config, blocked=blocked)
 
     # --- the first server ------------------------------------------------------------------------------------
 
-    def _load_database(self, target: Place, shell: MountedShell) -> None:
+    def _load_database(self, target: RestoreTarget, shell: MountedShell) -> None:
         """Install the backup's database and server settings on the first server."""
         context = self._context
         manifest = self._manifest
         self._show_progress(f"{target.name}: loading the database, with k3s {manifest.k3s_release}")
         saved = next(server for server in self._inventory.backup.servers if server.name == target.name)
-        data_dir = restore.data_folder_in(shell, target.name)
-        settings = restore.own_settings(saved.settings(), data_dir, is_etcd=manifest.has_etcd)
+        data_dir = restore.read_data_dir(shell, target.name)
+        settings = restore.standalone_settings(saved.settings(), data_dir, is_etcd=manifest.has_etcd)
         context.report.hide(
             *(Secret(str(settings[key])) for key in (*k3s_config.SECRETS, "agent-token") if key in settings)
         )
-        inherited = Inheritance(server_files=saved.to_write(data_dir))
+        inherited = SharedServerConfig(server_files=saved.files_to_restore(data_dir))
         token = Secret(self._inventory.backup.token.reveal().strip())
         script = self._releases.install_script()
-        join_config = JoinOrder(
+        join_config = JoinConfig(
             target.name, Role.SERVER, "", token, manifest.k3s_release, script, settings, (), inherited
         )
         with archive.open_database(self._file) as content:
             database = restore.Database(content, self._progress.backup, manifest.has_etcd)
-            restore.load_database(shell, join_config, self._releases, database, stamp(context.clock.now()))
+            restore.load_database(shell, join_config, self._releases, database, format_time(context.clock.now()))
 
-    def _start_server(self, target: Place, vm: VmFacts, shell: MountedShell) -> K3sServer:
+    def _start_server(self, target: RestoreTarget, vm: VmFacts, shell: MountedShell) -> K3sServer:
         """Start k3s and wait until its Node is Ready.
 
         The boot ID is compared, because the Node has its status from the backup until the kubelet reports.
@@ -203,11 +211,11 @@ class Procedure:
             return next((node for node in server.nodes() if node.name == name and node.boot_id == boot_id), None)
 
         def start() -> None:
-            log = partial(install.service_log, shell, "k3s", install.restart_service(shell, "k3s"))
-            awaited = Awaited(
-                name, vm, log, goes_on=self._show_progress, is_server=True, is_etcd=self._manifest.has_etcd
+            log = partial(install.read_service_log, shell, "k3s", install.restart_service(shell, "k3s"))
+            awaited = WaitTarget(
+                name, vm, log, report_progress=self._show_progress, is_server=True, is_etcd=self._manifest.has_etcd
             )
-            wait_until_member(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+            wait_until_ready(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
 
         self._show_progress(f"{name}: waiting until its Node is Ready")
         start()
@@ -215,12 +223,12 @@ class Procedure:
             cure = f"{shell.login} 'sudo journalctl -u k3s' may say why; else the same command with an older backup"
             raise NodeFailed(f"{name} does not run the cluster of the backup", "k3s has begun an empty one", cure)
         self._show_progress(f"{name}: restarting k3s, so that the cluster learns its node password")
-        server.delete_password(name)  # the old machine's; k3s stores the current one only at startup
+        server.delete_node_password(name)  # the old machine's; k3s stores the current one only at startup
         restore.stop_server(shell, name)
         start()
         return server
 
-    def _remove_other_nodes(self, server: K3sServer, first: Place, vms: dict[int, VmFacts]) -> None:
+    def _remove_other_nodes(self, server: K3sServer, first: RestoreTarget, vms: dict[int, VmFacts]) -> None:
         """Delete the Nodes that will rejoin or will not come back.
 
         The Node of `first` is kept, because deleting it would remove the only etcd member.
@@ -228,24 +236,24 @@ class Procedure:
         uuids = {target.name: vms[target.config.number].config.uuid for target in self._inventory.places}
         for node in (other for other in server.nodes() if other.name != first.name):
             if node.name in uuids:
-                note_leaving(self._context.journal, uuids[node.name], roles.as_former(node))
-            elif not (node.is_server or self._inventory.is_taken_out(node.name)):
+                record_leaving_node(self._context.journal, uuids[node.name], roles.to_former_node(node))
+            elif not (node.is_server or self._inventory.will_be_removed(node.name)):
                 continue
             self._show_progress(f"{first.name}: taking the old Node {node.name} out")
-            server.delete_password(node.name)
+            server.delete_node_password(node.name)
             server.delete_node(node.name)
 
     def _record_cluster(self, server: K3sServer, vm: VmFacts) -> None:
         """Record the cluster on this machine and on the VM, with the addresses that its servers had."""
         self._guests.trust_by_address(vm)
-        cluster = self._inventory.cluster.seen_as(KnownCluster(ca.cluster_ids(server.authority_pem())))
+        cluster = self._inventory.cluster.updated_from(KnownCluster(ca.cluster_ids(server.authority_pem())))
         names = {target.name for target in self._inventory.places}
         servers = tuple(known_server for known_server in cluster.servers if known_server.name in names)
-        ClusterMemory(self._context.folder).keep(cluster._replace(servers=servers))
-        note_member(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
+        ClusterStore(self._context.folder).keep(cluster._replace(servers=servers))
+        record_membership(self._context.pve, vm, TAG_SERVER, cluster.ca_hash)
 
 
-def _preserved_settings(member: Member) -> CarriedOver | None:
+def _preserved_settings(member: SavedNode) -> PreservedSettings | None:
     """Return the settings that the new VM inherits from the old one, or None if the Node was not a VM.
 
     Ubuntu derives its DHCP client ID from the system UUID, so the VM needs the old UUID to get its old lease.
@@ -253,20 +261,21 @@ def _preserved_settings(member: Member) -> CarriedOver | None:
     if member.vm is None:
         return None
     config = member.vm.config
-    old = taken_over(config, member.vm.vmid, member.vm.pool)
+    old = extract_preserved_settings(config, member.vm.vmid, member.vm.pool)
     kept = {key: text for key, text in old.kept.items() if key != "description"}
     kept |= {"smbios1": f"uuid={config.uuid}"} if config.uuid else {}
     return old._replace(kept=kept, volumes=(), is_unfinished=True)
 
 
-def _check_address(target: Place, vm: VmFacts, shell: Shell) -> None:
+def _check_address(target: RestoreTarget, vm: VmFacts, shell: Shell) -> None:
     """Raise NodeFailed unless the first server has its old address, which k3s needs to finish loading the snapshot."""
     address = old_address(target)
-    interfaces = interfaces_in(shell.run(LIST_INTERFACES).stdout)
+    interfaces = parse_interfaces(shell.run(LIST_INTERFACES).stdout)
     if address and all(address not in interface.addresses for interface in interfaces):
         raise NodeFailed(
             f"{target.name} needs its old address",
             f"k3s loads the snapshot only at {address}, and the VM has got {shell.machine.host}",
-            f"reserve {address} for {net0_mac(vm.config)} in your router, or {setting_address(target, vm)}; then on "
-            f"{vm.node}: qm shutdown {vm.vmid}; {AGAIN}",
+            f"reserve {address} for {net0_mac(vm.config)} in your router, or {describe_address_fix(target, vm)}; "
+            "then on "
+            f"{vm.node}: qm shutdown {vm.vmid}; {RETRY_HINT}",
         )

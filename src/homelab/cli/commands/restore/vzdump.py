@@ -9,27 +9,27 @@ from math import inf
 from typing import NamedTuple
 
 from homelab import network_validator
-from homelab.cli.commands.restore.inventory import Place, Survey
-from homelab.clients.proxmox.backups import LastBackup, last_backup
-from homelab.config.files import as_typed
+from homelab.cli.commands.restore.inventory import RestoreInventory, RestoreTarget
+from homelab.clients.proxmox.backups import LastBackup, find_last_backup
+from homelab.config.files import format_for_shell
 from homelab.context import Context
-from homelab.guest.login import key_adding
-from homelab.k3s_manager.backup.manifest import Member, Vm
+from homelab.guest.login import build_authorize_key_command
+from homelab.k3s_manager.backup.manifest import SavedNode, SavedVm
 from homelab.model import VmFacts, VmStatus
 from homelab.model.settings import NodeConfig
-from homelab.planning.data_disk import drive_of, is_in_use
-from homelab.planning.vm_spec import with_keys_of
+from homelab.planning.data_disk import find_data_drive, is_in_use
+from homelab.planning.vm_spec import merge_ssh_keys
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
-from homelab.state.vm_notes import stamp
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state.vm_notes import format_time
 
 _GONE = VmStatus("stopped", "stopped", "", 0, is_ha_managed=False, memory_bytes=0)
 
 
-class Gone(NamedTuple):
+class MissingVm(NamedTuple):
     """A missing VM and its newest Proxmox backup."""
 
-    vm: Vm
+    vm: SavedVm
     """The VM as the backup file describes it."""
     node: NodeConfig
     """The node on which it is to be restored."""
@@ -40,11 +40,11 @@ class Gone(NamedTuple):
     @property
     def has_volumes(self) -> bool:
         """Whether Proxmox backs up the disk that holds the volumes."""
-        drive = drive_of(self.vm.config)
+        drive = find_data_drive(self.vm.config)
         return drive is None or drive.options.get("backup") not in ("0", "no", "off", "false")
 
 
-def offer(context: Context, inventory: Survey) -> None:
+def suggest_vm_backups(context: Context, inventory: RestoreInventory) -> None:
     """Print which missing VMs Proxmox can restore, and how. Print nothing if it certainly has no backups."""
     lost = [
         (target.member.vm, target)
@@ -53,24 +53,24 @@ def offer(context: Context, inventory: Survey) -> None:
     ]
     created_at = {target.facts.vm.vmid: target.facts.vm.config.created_at for _, target in lost if target.facts.vm}
 
-    def find_backup(vm: Vm, target: Place) -> Gone:
+    def find_backup(vm: SavedVm, target: RestoreTarget) -> MissingVm:
         old_vm = VmFacts(target.config.name, vm.vmid, _GONE, vm.config)
-        return Gone(
-            vm, target.config, last_backup(context.pve, old_vm, created_at.get(vm.vmid) or inf), target.facts.vm
+        return MissingVm(
+            vm, target.config, find_last_backup(context.pve, old_vm, created_at.get(vm.vmid) or inf), target.facts.vm
         )
 
-    with context.report.at_work(text="looking for backups of the VMs"), Workers() as pool:
+    with context.report.at_work(text="looking for backups of the VMs"), ThreadPool() as pool:
         missing_vms = list(pool.map(lambda pair: find_backup(*pair), lost))
     for line in _format_advice(context, missing_vms, is_only_vm=len(inventory.backup.manifest.members) == 1):
         context.report.say(line)
 
 
-def _is_gone(target: Place, member: Member) -> bool:
+def _is_gone(target: RestoreTarget, member: SavedNode) -> bool:
     vm = target.facts.vm
-    return vm is None or (target.is_to_be_made and vm.config.uuid != member.system_uuid)
+    return vm is None or (target.needs_creation and vm.config.uuid != member.system_uuid)
 
 
-def _format_advice(context: Context, missing_vms: list[Gone], *, is_only_vm: bool) -> Iterator[str]:
+def _format_advice(context: Context, missing_vms: list[MissingVm], *, is_only_vm: bool) -> Iterator[str]:
     for missing in missing_vms:
         if missing.last.doubt:
             yield f"Proxmox may have a backup of {missing.vm.config.name} that is not seen: {missing.last.doubt}."
@@ -94,7 +94,7 @@ def _format_advice(context: Context, missing_vms: list[Gone], *, is_only_vm: boo
         reserved_vmids = used_vmids | {other.vm.vmid for other in missing_vms}
         vmid = missing.node.vmid or (max(reserved_vmids) + 1 if missing.vm.vmid in used_vmids else missing.vm.vmid)
         used_vmids.add(vmid)
-        yield f"  # {missing.vm.config.name}, as it was at {stamp(missing.last.saved_at or 0)}"
+        yield f"  # {missing.vm.config.name}, as it was at {format_time(missing.last.saved_at or 0)}"
         yield from (f"  {line}" for line in _restore_commands(context, missing, vmid))
         if is_only_vm:
             yield from (f"  {line}" for line in _start_commands(context, missing, vmid))
@@ -105,10 +105,10 @@ def _format_advice(context: Context, missing_vms: list[Gone], *, is_only_vm: boo
         yield "Do not start them; the same command again does, and they join with their volumes. Without them:"
 
 
-def _restore_commands(context: Context, missing: Gone, vmid: int) -> Iterator[str]:
+def _restore_commands(context: Context, missing: MissingVm, vmid: int) -> Iterator[str]:
     """Yield the commands that restore the VM with the storage and bridges of `.env`, as the old ones may be gone."""
     login = context.pve.login(missing.node.name)
-    node = network_validator.with_vlans(context.pve, missing.node)
+    node = network_validator.resolve_vlans(context.pve, missing.node)
     yield f"{login} {shlex.join(['qmrestore', missing.last.volume, str(vmid), '--storage', node.disk_storage])}"
     available = {bridge.name for bridge in context.pve.bridges(node.name)}
     changes = []
@@ -125,7 +125,7 @@ def _restore_commands(context: Context, missing: Gone, vmid: int) -> Iterator[st
         yield f"{login} {shlex.join(['qm', 'set', str(vmid), *changes])}"
 
 
-def _start_commands(context: Context, missing: Gone, vmid: int) -> Iterator[str]:
+def _start_commands(context: Context, missing: MissingVm, vmid: int) -> Iterator[str]:
     """Yield the commands that start a VM which needs nothing from the backup file.
 
     The VM accepts the SSH keys from the time of its backup, which may not include this machine's.
@@ -135,7 +135,9 @@ def _start_commands(context: Context, missing: Gone, vmid: int) -> Iterator[str]
     values = missing.vm.values
     yield f"{context.pve.login(node)} qm start {vmid}"
     yield "sleep 60"
-    if guest.public_keys_file and with_keys_of(guest, missing.vm.config):
-        yield key_adding(context.pve, node, vmid, values.get("ciuser", guest.user), as_typed(guest.public_keys_file))
+    if guest.public_keys_file and merge_ssh_keys(guest, missing.vm.config):
+        yield build_authorize_key_command(
+            context.pve, node, vmid, values.get("ciuser", guest.user), format_for_shell(guest.public_keys_file)
+        )
     # A plain run reports the data disk of a restored VM as old; this command accepts it.
     yield command("data-disk", missing.vm.config.name) if is_in_use(missing.vm.config) else command()

@@ -11,33 +11,33 @@ from pathlib import Path
 
 from homelab import config
 from homelab.cli.commands.init.add_nodes import backup_suffix
-from homelab.cli.commands.init.connection import Connection, FirstNode
-from homelab.cli.commands.init.defaults import Block, Setting
-from homelab.cli.commands.init.discovery import Inventory
+from homelab.cli.commands.init.connection import FirstNode, FirstNodeConnector
+from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting
+from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.init.write_env import CONNECTION_KEYS, FirstFile, connection_block, only_in_environment
+from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, connection_block, only_in_environment
 from homelab.cli.commands.restore.checks import NOT_RESTORED
-from homelab.cli.commands.restore.inventory import answering, cluster_in
-from homelab.cli.commands.restore.node_mapping import NONE, OPTION, Choices, on_new_nodes
+from homelab.cli.commands.restore.inventory import cluster_from_backup, probe_servers
+from homelab.cli.commands.restore.node_mapping import NONE, PLACE_OPTION, NameMapper, map_to_new_nodes
 from homelab.cli.common import NO_TERMINAL
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
 from homelab.config.build import TOKEN_KEYS
-from homelab.config.env_file import SECRET_KEYS, number_of
+from homelab.config.env_file import SECRET_KEYS, node_number_of
 from homelab.context import lifecycle
-from homelab.context.trust import Identities, Questions
+from homelab.context.trust import Prompter, TrustManager
 from homelab.errors import CannotBegin, ConfigError, HomelabError
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.model.settings import Config, Via
 from homelab.report import Report
-from homelab.runtime.clock import Clock, day_of
+from homelab.runtime.clock import Clock, format_date
 from homelab.runtime.invocation import command
 
-OWN_FILES = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH", "SSH_KNOWN_HOSTS")
+LOCAL_FILE_KEYS = ("SSH_KEY_PATH", "SSH_PUBKEY_PATH", "SSH_KNOWN_HOSTS")
 """Files that may have been lost with the old machine. If a key is omitted, this machine's default is used."""
-OWN_PLACES = ("KUBECONFIG", "BACKUP_DIR")
+LOCAL_OUTPUT_KEYS = ("KUBECONFIG", "BACKUP_DIR")
 """Likewise for paths that homelab writes to, whose directory must exist."""
-PINNED = ("PROXMOX_CA_BUNDLE", "PROXMOX_FINGERPRINT_")
+CERTIFICATE_KEYS = ("PROXMOX_CA_BUNDLE", "PROXMOX_FINGERPRINT_")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -46,7 +46,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("address", nargs="?", default="", metavar="ADDRESS", help=address_help)
     place_help = f"with ADDRESS: this node, storage or bridge takes the place of that one (or: OLD={NONE}); repeatable"
-    parser.add_argument(OPTION, action="append", default=[], type=_parse_mapping, metavar="OLD=NEW", help=place_help)
+    parser.add_argument(
+        PLACE_OPTION, action="append", default=[], type=_parse_mapping, metavar="OLD=NEW", help=place_help
+    )
 
 
 def _parse_mapping(text: str) -> tuple[str, str]:
@@ -56,15 +58,17 @@ def _parse_mapping(text: str) -> tuple[str, str]:
     return old, new
 
 
-def settings_for(backup: Backup, args: argparse.Namespace, report: Report, clock: Clock) -> Config:
+def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Report, clock: Clock) -> Config:
     """Load `.env`, writing it first if an address is given. Raise ConfigError or HomelabError on failure."""
     if args.address:
-        questions = Questions(report)
-        prompts = Prompts(questions, takes_defaults=args.yes or not questions.can_be_asked)
+        questions = Prompter(report)
+        prompts = Prompts(questions, uses_defaults=args.yes or not questions.can_prompt)
         with report.details():
             return config.load(_ensure_env_file(backup, args, prompts, clock), Via(args.via))
-    if args.place or not (writer.existing_file(args.env) or any(map(number_of, writer.written(None).values))):
-        why = f"{OPTION} needs an ADDRESS" if args.place else "there is no .env"
+    if args.place or not (
+        writer.find_existing_file(args.env) or any(map(node_number_of, writer.read_existing_settings(None).values))
+    ):
+        why = f"{PLACE_OPTION} needs an ADDRESS" if args.place else "there is no .env"
         retry_command = command("restore", shlex.quote(str(args.file.absolute())), "ADDRESS")
         raise CannotBegin(NOT_RESTORED, why, f"with the address of a Proxmox node, this writes one: {retry_command}")
     return config.load(args.env, Via(args.via))
@@ -73,19 +77,21 @@ def settings_for(backup: Backup, args: argparse.Namespace, report: Report, clock
 def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts, clock: Clock) -> Path:
     """Write `.env`, unless the existing one already works with this Proxmox cluster, and return its path."""
     report = prompts.questions.report
-    existing = writer.existing_file(args.env)
-    path = existing or config.path_for_new(args.env)
+    existing = writer.find_existing_file(args.env)
+    path = existing or config.choose_new_env_path(args.env)
     old_config = _try_load(existing)
-    environment = config.without_file()[1]
-    local_values = {key: text for key, text in writer.written(existing).values.items() if key not in environment}
+    environment = config.load_without_file()[1]
+    local_values = {
+        key: text for key, text in writer.read_existing_settings(existing).values.items() if key not in environment
+    }
     values, omission_notes = _adapt_to_this_machine(backup.env, local_values, environment)
-    base_config = config.without_file({**values, **environment})[0]
-    report.secrets = lifecycle.secrets_in(base_config, report) + (
-        lifecycle.secrets_in(old_config, report) if old_config else ()
+    base_config = config.load_without_file({**values, **environment})[0]
+    report.secrets = lifecycle.collect_secrets(base_config, report) + (
+        lifecycle.collect_secrets(old_config, report) if old_config else ()
     )
-    identities = Identities(lifecycle.trust_store(report), prompts.questions)
-    with lifecycle.shells_for(base_config, identities) as shells:
-        connection = Connection(prompts, base_config, shells, identities, clock, again="the same command again")
+    identities = TrustManager(lifecycle.open_trust_store(report), prompts.questions)
+    with lifecycle.create_ssh_pool(base_config, identities) as shells:
+        connection = FirstNodeConnector(prompts, base_config, shells, identities, clock, again="the same command again")
         first = connection.first_node(args.address)
         if old_config and _matches_cluster(old_config, first, connection):
             return path
@@ -97,24 +103,24 @@ def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts,
         for member in online:
             if first.root and not member.is_local:
                 connection.confirm_host_key(member.address or member.name)
-        nodes = Inventory(prompts, base_config, shells, first).nodes(online)
+        nodes = ClusterDiscovery(prompts, base_config, shells, first).nodes(online)
         offline = [member for member in first.members if member not in online]
-        values = on_new_nodes(values, backup, nodes, offline, Choices(prompts, dict(args.place)))
-        if args.dry_run or (prompts.takes_defaults and not args.yes):
+        values = map_to_new_nodes(values, backup, nodes, offline, NameMapper(prompts, dict(args.place)))
+        if args.dry_run or (prompts.uses_defaults and not args.yes):
             cure = "leave out --dry-run: you are asked before each step" if args.dry_run else "to agree, add: --yes"
             why = "a dry run changes nothing" if args.dry_run else NO_TERMINAL
             raise CannotBegin(f"{path} has to be written first", why, cure)
         secrets = [
-            Setting(key, local_values[key]) for key in SECRET_KEYS if key in local_values and key not in TOKEN_KEYS
+            EnvSetting(key, local_values[key]) for key in SECRET_KEYS if key in local_values and key not in TOKEN_KEYS
         ]
         for line in omission_notes:
             prompts.say(line)
         if not secrets:
             prompts.say("A backup has no CLOUD_PASSWORD, PING_URL or NOTIFY_URL: add those that you had.")
-        file = FirstFile(
+        file = NewEnvFile(
             prompts,
             path,
-            day_of(clock.now()),
+            format_date(clock.now()),
             [connection_block(environment), *_group_into_blocks(values)],
             [key for key in only_in_environment(environment) if key not in values],
             written_by="restore",
@@ -135,7 +141,7 @@ def _try_load(path: Path | None) -> Config | None:
     return None
 
 
-def _matches_cluster(settings: Config, first: FirstNode, connection: Connection) -> bool:
+def _matches_cluster(settings: Config, first: FirstNode, connection: FirstNodeConnector) -> bool:
     """Return whether these settings already fit this Proxmox cluster, as they do after an earlier attempt."""
     token = settings.api.token
     are_members = all(find_member(node, first.members) for node in settings.nodes_in_run)
@@ -147,7 +153,7 @@ def _refuse_if_servers_run(backup: Backup) -> None:
 
     This runs before `.env` is changed, because a running cluster is still managed through that file.
     """
-    if running := answering(cluster_in(backup).servers):
+    if running := probe_servers(cluster_from_backup(backup).servers):
         raise HomelabError(
             f"{NOT_RESTORED} beside a k3s server that lives",
             ", ".join(f"{name} answers at {address}" for name, address in running.items()),
@@ -166,7 +172,10 @@ def _adapt_to_this_machine(
 
     `local_values` come from this machine's `.env`, and take precedence for local paths.
     """
-    values = {**saved, **{key: local_values[key] for key in (*OWN_FILES, *OWN_PLACES) if key in local_values}}
+    values = {
+        **saved,
+        **{key: local_values[key] for key in (*LOCAL_FILE_KEYS, *LOCAL_OUTPUT_KEYS) if key in local_values},
+    }
     values |= {key: environment[key] for key in ("SSH_PUBKEY_PATH", "IMAGE_SIGNING_KEY") if key in environment}
     replaced = {*TOKEN_KEYS, *(environment.keys() & CONNECTION_KEYS)}
     values = {key: text for key, text in values.items() if key not in replaced}
@@ -177,20 +186,20 @@ def _adapt_to_this_machine(
 
 def _omission_reason(key: str, text: str) -> str:
     """Return why the key is omitted, or an empty string if it is kept."""
-    if key.startswith(PINNED):
+    if key.startswith(CERTIFICATE_KEYS):
         return "a new Proxmox has other certificates, which are read over SSH until you set it again"
-    if key in OWN_FILES and files.is_missing(text, may_be_new=False):
+    if key in LOCAL_FILE_KEYS and files.is_missing(text, may_be_new=False):
         return f"this machine has no {text}"
-    if key in OWN_PLACES and files.is_missing(text, may_be_new=True):
+    if key in LOCAL_OUTPUT_KEYS and files.is_missing(text, may_be_new=True):
         return f"this machine has no folder for {text}"
     return ""
 
 
-def _group_into_blocks(values: Mapping[str, str]) -> Sequence[Block]:
+def _group_into_blocks(values: Mapping[str, str]) -> Sequence[EnvBlock]:
     """Group the values into blocks: the general keys first, then the keys of each node."""
 
-    def node_of(setting: Setting) -> int:
-        return int(number_of(setting.key) or 0)
+    def node_of(setting: EnvSetting) -> int:
+        return int(node_number_of(setting.key) or 0)
 
-    settings = sorted((Setting(key, text) for key, text in values.items() if text), key=node_of)
+    settings = sorted((EnvSetting(key, text) for key, text in values.items() if text), key=node_of)
     return [list(block) for _, block in groupby(settings, node_of)]

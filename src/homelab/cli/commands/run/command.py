@@ -47,13 +47,13 @@ def run(args: argparse.Namespace, app: App) -> int:
             is_offline = report.is_cron and offline.stays_offline(settings, app.clock)
             if is_offline:
                 report.news = lambda _notices, _examined: ()  # only --json and the exit code report it
-                raise offline.error()
+                raise offline.no_network_error()
             with lifecycle.opened(settings, app.via, report, app.clock, is_dry_run=args.dry_run) as context:
                 return run_workflow(context)
 
     code = report.exit_code_of(run_with_config)
     if report.is_cron and not is_offline:
-        tell_end(args.env, report, code, app.clock.now())
+        notify_run_result(args.env, report, code, app.clock.now())
     return code
 
 
@@ -63,18 +63,20 @@ def run_workflow(context: Context) -> int:
     if result.unresponsive:
         unresponsive_vms.offer_rebuilds(context, result)
     if result.plan and result.plan.k3s.problem:
-        backup.name_last_if_servers_are_lost(context, result.plan)
+        backup.suggest_restore_if_servers_are_lost(context, result.plan)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
-        renew.renew_one_that_is_due(context)
+        renew.renew_next_due_vm(context)
     if context.config.backup.is_scheduled and context.report.is_cron:
-        backup.make_one_if_due(context)
+        backup.create_backup_if_due(context)
     return context.report.finish()
 
 
-def tell_end(env_file: Path | None, report: Report, code: int, now: float) -> None:
+def notify_run_result(env_file: Path | None, report: Report, code: int, now: float) -> None:
     """Send the result of an unattended run to PING_URL and NOTIFY_URL, even if `.env` is invalid."""
 
-    end = notifications.End(code, report.printed, report.in_full())
+    end = notifications.RunSummary(code, report.printed, report.in_full())
     messages_dir = lifecycle.state_root() / "messages"
-    for problem in notifications.send(config.messages(env_file), end, messages_dir, config.file_id(env_file), now):
+    for problem in notifications.send(
+        config.load_message_config(env_file), end, messages_dir, config.file_id(env_file), now
+    ):
         report.problem(problem, "warning")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from homelab import main
 from homelab.context import Context
-from homelab.context.trust import Questions
+from homelab.context.trust import Prompter
 from homelab.errors import Problem
 from homelab.main import Managers
 from homelab.model import Action, NodePlan, Outcome, RunResult
@@ -17,8 +17,8 @@ def offer_rebuilds(context: Context, result: RunResult) -> None:
     Do not prompt for a VM whose rebuild a guard forbids. Stop after the first rebuild that fails.
     """
     report = context.report
-    questions = Questions(context.report)
-    if not questions.can_be_asked:
+    questions = Prompter(context.report)
+    if not questions.can_prompt:
         return
     for node in context.config.nodes:
         if node.number not in result.unresponsive or context.journal.interruption.is_requested:

@@ -13,16 +13,16 @@ from pathlib import Path
 
 from homelab import config
 from homelab.cli.commands.schedule import crontab, launchd, systemd
-from homelab.cli.commands.schedule.command_line import PASSED_ON, Call, scheduled_call
-from homelab.cli.commands.schedule.entries import NAME_THE_FILE, Entry
+from homelab.cli.commands.schedule.command_line import INHERITED_VARIABLES, ScheduledCommand, build_scheduled_command
+from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry
 from homelab.cli.common import App
-from homelab.cli.options import CommandParser, path
-from homelab.clients.ssh.private_keys import login_keys, opens_without_passphrase
+from homelab.cli.options import CommandParser, parse_path
+from homelab.clients.ssh.private_keys import find_login_keys, opens_without_passphrase
 from homelab.config.env_file import file_to_read, is_known, read
-from homelab.config.files import as_typed
-from homelab.config.loader import expanded
+from homelab.config.files import format_for_shell
+from homelab.config.loader import expand_variables
 from homelab.errors import ExitCode, HomelabError, Problem
-from homelab.model.settings import Config, MessageConfig, Via
+from homelab.model.settings import Config, NotificationConfig, Via
 from homelab.report import Report, notifications
 from homelab.runtime.invocation import command, is_on_macos
 
@@ -36,7 +36,7 @@ def add_arguments(parser: CommandParser) -> None:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--show", action="store_true", help="only say whether it is scheduled, and when it runs next")
     mode.add_argument("--off", action="store_true", help="remove what this command has installed for this .env")
-    parser.add_argument("--env", type=path, metavar="FILE", help="scheduled runs read this file instead of .env")
+    parser.add_argument("--env", type=parse_path, metavar="FILE", help="scheduled runs read this file instead of .env")
     parser.add_argument(
         "--via", choices=[via.value for via in Via], default=Via.AUTO.value, help="how scheduled runs reach Proxmox"
     )
@@ -66,11 +66,11 @@ def is_scheduled(env_file: Path | None) -> bool:
     return bool(_matching_entries(_list_entries(), env_file))
 
 
-def _list_entries() -> list[Entry]:
-    return [*systemd.entries(), *crontab.entries(), *launchd.entries()]
+def _list_entries() -> list[ScheduleEntry]:
+    return [*systemd.list_entries(), *crontab.list_entries(), *launchd.list_entries()]
 
 
-def _matching_entries(entries: Sequence[Entry], env_file: Path | None) -> list[Entry]:
+def _matching_entries(entries: Sequence[ScheduleEntry], env_file: Path | None) -> list[ScheduleEntry]:
     return [entry for entry in entries if entry.may_read(env_file)]
 
 
@@ -79,20 +79,20 @@ def _commands_for_other_files(env_file: Path | None, option: str) -> list[str]:
     other_files = dict.fromkeys(
         entry.env_file for entry in _list_entries() if entry.env_file and not entry.reads(env_file)
     )
-    return [command("--env", as_typed(other_file), "schedule", option) for other_file in other_files]
+    return [command("--env", format_for_shell(other_file), "schedule", option) for other_file in other_files]
 
 
 def install(env_file: Path | None, via: Via, report: Report) -> bool:
     """Install or update the schedule for this `.env`. Return False if root must complete the installation."""
     settings = _load_scheduled_config(env_file, via, report)
     assert env_file is not None  # nothing else can have named the nodes
-    call = scheduled_call(env_file, via)
+    call = build_scheduled_command(env_file, via)
     keys = _find_usable_keys(settings, report)
-    if _matching_entries(crontab.entries(), env_file):
+    if _matching_entries(crontab.list_entries(), env_file):
         crontab.install(call, env_file)
     elif is_on_macos():
         return _prepare_daemon(call, env_file, keys, report)
-    elif _matching_entries(systemd.entries(), env_file) or systemd.is_available():
+    elif _matching_entries(systemd.list_entries(), env_file) or systemd.is_available():
         systemd.install(call, env_file)
     elif crontab.is_available():
         crontab.install(call, env_file)
@@ -104,9 +104,9 @@ def install(env_file: Path | None, via: Via, report: Report) -> bool:
 
 def _load_scheduled_config(env_file: Path | None, via: Via, report: Report) -> Config:
     """Load the config without this shell's variables, and warn about those that differ from `.env`."""
-    shell_variables = {name for name in os.environ if is_known(name) and name not in PASSED_ON}
+    shell_variables = {name for name in os.environ if is_known(name) and name not in INHERITED_VARIABLES}
     environment = {name: text for name, text in os.environ.items() if name not in shell_variables}
-    in_file = expanded(read(env_file).lines, environment) if env_file else {}
+    in_file = expand_variables(read(env_file).lines, environment) if env_file else {}
     if ignored := sorted(name for name in shell_variables if os.environ[name].strip() != in_file.get(name, "").strip()):
         report.warn(f"scheduled runs read only .env, not this shell's {', '.join(ignored)}")
     return config.load(env_file, via, environment)
@@ -114,7 +114,7 @@ def _load_scheduled_config(env_file: Path | None, via: Via, report: Report) -> C
 
 def _find_usable_keys(settings: Config, report: Report) -> list[Path]:
     """Return the SSH keys that work without an agent. Warn if keys exist but none of them does."""
-    offered = login_keys(settings.guest.user, None, settings.ssh.key_path)
+    offered = find_login_keys(settings.guest.user, None, settings.ssh.key_path)
     usable = [key for key in offered.files if opens_without_passphrase(key)]
     if not usable and (offered.files or offered.public):
         cure = (
@@ -126,9 +126,9 @@ def _find_usable_keys(settings: Config, report: Report) -> list[Path]:
     return usable
 
 
-def _prepare_daemon(call: Call, env_file: Path, keys: Sequence[Path], report: Report) -> bool:
+def _prepare_daemon(call: ScheduledCommand, env_file: Path, keys: Sequence[Path], report: Report) -> bool:
     """Print the commands that install the launch daemon. Return True if it is already installed."""
-    if protected := launchd.guarded([Path(call.words[0]), env_file, *keys]):
+    if protected := launchd.find_protected_paths([Path(call.words[0]), env_file, *keys]):
         why = "macOS keeps daemons out of Desktop, Documents, Downloads and cloud folders"
         cure = f"move it to another folder, such as ~/.config/homelab; then {command('schedule')}"
         raise HomelabError(f"scheduled runs could not read {protected[0]}", why, cure)
@@ -142,26 +142,28 @@ def _prepare_daemon(call: Call, env_file: Path, keys: Sequence[Path], report: Re
 
 def show(env_file: Path | None, report: Report) -> int:
     """Print when homelab runs with this `.env`, how to see the last run, and who is notified. Return the exit code."""
-    timers = _matching_entries(systemd.entries(), env_file)
-    daemons = _matching_entries(launchd.entries(), env_file)
-    in_crontab = _matching_entries(crontab.entries(), env_file)
+    timers = _matching_entries(systemd.list_entries(), env_file)
+    daemons = _matching_entries(launchd.list_entries(), env_file)
+    in_crontab = _matching_entries(crontab.list_entries(), env_file)
     texts = [
-        *map(systemd.description, timers),
-        *map(launchd.description, daemons),
-        *map(crontab.description, in_crontab),
+        *map(systemd.describe, timers),
+        *map(launchd.describe, daemons),
+        *map(crontab.describe, in_crontab),
     ]
     lines = [line for text in texts for line in text]
     if not lines:
         report.say(f"homelab is not scheduled; to run it every 30 minutes: {command('schedule')}")
         return ExitCode.FAILED
-    log_commands = [] if in_crontab else [*map(systemd.log_command, timers), *map(launchd.log_command, daemons)]
-    targets = config.messages(env_file)
-    for line in (*lines, *notifications.described(targets), *missing_receivers(targets, log_commands)):
+    log_commands = (
+        [] if in_crontab else [*map(systemd.format_log_command, timers), *map(launchd.format_log_command, daemons)]
+    )
+    targets = config.load_message_config(env_file)
+    for line in (*lines, *notifications.describe_targets(targets), *describe_missing_targets(targets, log_commands)):
         report.say(line)
     return ExitCode.OK
 
 
-def missing_receivers(targets: MessageConfig, log_commands: Sequence[str]) -> Iterator[str]:
+def describe_missing_targets(targets: NotificationConfig, log_commands: Sequence[str]) -> Iterator[str]:
     """Yield a hint for each notification target that is not set.
 
     `log_commands` show the output of scheduled runs. There are none for cron, which mails the output.
@@ -186,12 +188,14 @@ def remove(env_file: Path | None, report: Report) -> int:
 
 
 def _find_remaining_schedules(env_file: Path | None) -> Iterator[Problem]:
-    for line in _matching_entries(crontab.entries(), env_file):
-        cure = "remove this line of yours: crontab -e" + ("" if line.env_file else f"; {NAME_THE_FILE}")
+    for line in _matching_entries(crontab.list_entries(), env_file):
+        cure = "remove this line of yours: crontab -e" + ("" if line.env_file else f"; {NAME_ENV_FILE_HINT}")
         yield Problem("your crontab still runs homelab", line.name, cure)
-    for daemon in _matching_entries(launchd.entries(), env_file):
-        yield Problem("a launch daemon still runs homelab", "only root can remove it", launchd.removal(daemon))
-    for unit in _matching_entries(systemd.entries(), env_file):
-        yield Problem(f"{unit.name}.service may still run homelab", "", systemd.removal(unit.name))
+    for daemon in _matching_entries(launchd.list_entries(), env_file):
+        yield Problem(
+            "a launch daemon still runs homelab", "only root can remove it", launchd.format_removal_command(daemon)
+        )
+    for unit in _matching_entries(systemd.list_entries(), env_file):
+        yield Problem(f"{unit.name}.service may still run homelab", "", systemd.format_removal_command(unit.name))
     if env_file is None and (cure := "; or ".join(_commands_for_other_files(None, "--off"))):
         yield Problem("nothing was removed", "there is no .env here that says which schedule is meant", cure)

@@ -7,12 +7,12 @@ import shlex
 import shutil
 from pathlib import Path
 
-from homelab.cli.commands.schedule.command_line import Call, ended, output, said
-from homelab.cli.commands.schedule.entries import NAME_THE_FILE, Entry, env_file_of_line
+from homelab.cli.commands.schedule.command_line import ScheduledCommand, check_output, format_error, run_program
+from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry, find_env_file_in_line
 from homelab.errors import HomelabError
 
 EVERY_30_MINUTES = "*/30 * * * *"
-MARK = "# homelab schedule"
+MANAGED_MARKER = "# homelab schedule"
 """Ends the line that homelab added. The shell treats it as a comment."""
 _RUN = re.compile(r"\s*[^#\s].*\bhomelab\b.*\s--cron\b.*")
 _TIMES = re.compile(r"\s*(?:@\w+|(?:\S+\s+){4}\S+)")
@@ -22,35 +22,35 @@ def is_available() -> bool:
     return shutil.which("crontab") is not None
 
 
-def entries() -> list[Entry]:
+def list_entries() -> list[ScheduleEntry]:
     """Return the lines that run homelab, whoever wrote them. The list is empty if the crontab cannot be read."""
-    lines = ended("crontab", "-l").stdout.decode(errors="replace").splitlines()
-    return [entry_of(line) for line in lines if _RUN.fullmatch(line)]
+    lines = run_program("crontab", "-l").stdout.decode(errors="replace").splitlines()
+    return [parse_entry(line) for line in lines if _RUN.fullmatch(line)]
 
 
-def entry_of(line: str) -> Entry:
-    return Entry(line, env_file_of_line(line.replace(r"\%", "%")))
+def parse_entry(line: str) -> ScheduleEntry:
+    return ScheduleEntry(line, find_env_file_in_line(line.replace(r"\%", "%")))
 
 
-def install(call: Call, env_file: Path) -> None:
+def install(call: ScheduledCommand, env_file: Path) -> None:
     """Add a line, unless an existing one may read this `.env`. Raise HomelabError on failure.
 
     If the line that homelab added for this `.env` has a different command, update the command and keep its times.
     """
     before = _read_crontab()
-    if any(entry.may_read(env_file) for entry in entries()):
+    if any(entry.may_read(env_file) for entry in list_entries()):
         lines = before.splitlines(keepends=True)
         after = b"".join(_with_call(line, call) if _is_managed(line, env_file) else line for line in lines)
     else:
         separator = b"\n" if before and not before.endswith(b"\n") else b""
-        after = before + separator + f"{line_for(call)}\n".encode()
+        after = before + separator + f"{format_line(call)}\n".encode()
     if after != before:
         _write_crontab(after)
 
 
 def remove(env_file: Path | None) -> bool:
     """Remove the line that install() added for this `.env`. Return False if there is none. May raise HomelabError."""
-    if not any(_is_managed(entry.name.encode(), env_file) for entry in entries()):
+    if not any(_is_managed(entry.name.encode(), env_file) for entry in list_entries()):
         return False
     _write_crontab(
         b"".join(line for line in _read_crontab().splitlines(keepends=True) if not _is_managed(line, env_file))
@@ -58,34 +58,34 @@ def remove(env_file: Path | None) -> bool:
     return True
 
 
-def description(entry: Entry) -> list[str]:
+def describe(entry: ScheduleEntry) -> list[str]:
     """Return the text that shows the crontab line and when it runs."""
     is_usual = entry.name.startswith(EVERY_30_MINUTES)
     when = "every 30 minutes, next at :00 or :30" if is_usual else "at its own times"
     lines = [f"homelab runs {when}, by your crontab: {entry.name}"]
     if entry.env_file is None:
-        lines.append(f"That line does not say which .env it reads; {NAME_THE_FILE}")
+        lines.append(f"That line does not say which .env it reads; {NAME_ENV_FILE_HINT}")
     return lines
 
 
-def line_for(call: Call, times: str = EVERY_30_MINUTES) -> str:
+def format_line(call: ScheduledCommand, times: str = EVERY_30_MINUTES) -> str:
     variables = [f"{name}={_quote(text)}" for name, text in call.variables.items()]
-    return " ".join([times, *variables, _format_command(call), MARK])
+    return " ".join([times, *variables, _format_command(call), MANAGED_MARKER])
 
 
 def _is_managed(line: bytes, env_file: Path | None) -> bool:
     """Return True if homelab added the line for this `.env` and it is not commented out."""
     text = line.decode(errors="replace").rstrip()
-    return text.endswith(MARK) and _RUN.fullmatch(text) is not None and entry_of(text).reads(env_file)
+    return text.endswith(MANAGED_MARKER) and _RUN.fullmatch(text) is not None and parse_entry(text).reads(env_file)
 
 
-def _with_call(line: bytes, call: Call) -> bytes:
+def _with_call(line: bytes, call: ScheduledCommand) -> bytes:
     text = line.decode(errors="replace")
     times = _TIMES.match(text)
-    return line if times is None or _format_command(call) in text else f"{line_for(call, times[0])}\n".encode()
+    return line if times is None or _format_command(call) in text else f"{format_line(call, times[0])}\n".encode()
 
 
-def _format_command(call: Call) -> str:
+def _format_command(call: ScheduledCommand) -> str:
     return " ".join(map(_quote, call.words))
 
 
@@ -98,11 +98,13 @@ def _quote(text: str) -> str:
 
 
 def _read_crontab() -> bytes:
-    result = ended("crontab", "-l")
+    result = run_program("crontab", "-l")
     if result.returncode and b"no crontab for" not in result.stderr:
-        raise HomelabError("your crontab cannot be read", said(result), "correct that first: crontab -l shows it too")
+        raise HomelabError(
+            "your crontab cannot be read", format_error(result), "correct that first: crontab -l shows it too"
+        )
     return b"" if result.returncode else result.stdout
 
 
 def _write_crontab(text: bytes) -> None:
-    output("crontab", "-", stdin=text, cure="your crontab is as it was; add a line by hand: crontab -e")
+    check_output("crontab", "-", stdin=text, cure="your crontab is as it was; add a line by hand: crontab -e")

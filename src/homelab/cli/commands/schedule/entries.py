@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.config.files import home, identity
+from homelab.config.files import file_identity, home
 
-NAME_THE_FILE = "if it is for another .env, give its command --env with the full path of that file"
+NAME_ENV_FILE_HINT = "if it is for another .env, give its command --env with the full path of that file"
 _ENV_ASSIGNMENT = re.compile(r"(?:--env|HOMELAB_ENV)=(.*)", re.DOTALL)
 _HOME_RELATIVE = re.compile(r"(?:~|\$HOME|\$\{HOME\}|%h)/(.*)", re.DOTALL)
 
 
-class Entry(NamedTuple):
+class ScheduleEntry(NamedTuple):
     """A crontab line, systemd unit or launch daemon that runs homelab."""
 
     name: str
@@ -25,22 +25,22 @@ class Entry(NamedTuple):
 
     def reads(self, env_file: Path | None) -> bool:
         """Return True if the entry certainly reads this `.env`. Only such an entry is changed or removed."""
-        return self.env_file is not None and identity(self.env_file) == identity(env_file)
+        return self.env_file is not None and file_identity(self.env_file) == file_identity(env_file)
 
     def may_read(self, env_file: Path | None) -> bool:
         """Return True unless the entry names a different `.env`."""
         return self.env_file is None or self.reads(env_file)
 
 
-def env_file_of_line(line: str) -> Path | None:
+def find_env_file_in_line(line: str) -> Path | None:
     """Return the `.env` that a shell command line names, or None."""
     try:
-        return env_file_of(shlex.split(line, comments=True))
+        return find_env_file(shlex.split(line, comments=True))
     except ValueError:
         return None
 
 
-def env_file_of(argv: Sequence[str]) -> Path | None:
+def find_env_file(argv: Sequence[str]) -> Path | None:
     """Return the `.env` that a command names, or None if it names none, several, or a relative path."""
     paths = {argv[index + 1] for index, argument in enumerate(argv[:-1]) if argument == "--env"}
     paths |= {match[1] for argument in argv if (match := _ENV_ASSIGNMENT.fullmatch(argument))}

@@ -14,42 +14,47 @@ from pathlib import Path
 from typing import Any
 from xml.parsers.expat import ExpatError
 
-from homelab.cli.commands.schedule.command_line import Call, ended
-from homelab.cli.commands.schedule.entries import Entry, env_file_of
-from homelab.config.files import as_typed, home, identity
-from homelab.context.lifecycle import cache_folder
+from homelab.cli.commands.schedule.command_line import ScheduledCommand, run_program
+from homelab.cli.commands.schedule.entries import ScheduleEntry, find_env_file
+from homelab.config.files import file_identity, format_for_shell, home
+from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError
 from homelab.runtime.invocation import command
-from homelab.runtime.private_files import make_folder, write_whole
+from homelab.runtime.private_files import create_directory, write_atomically
 
 DAEMONS = Path("/Library/LaunchDaemons")
-PREFIX = "local.homelab."
-GUARDED_FOLDERS = ("Desktop", "Documents", "Downloads", "Library/Mobile Documents", "Library/CloudStorage")
+LABEL_PREFIX = "local.homelab."
+PROTECTED_DIRS = ("Desktop", "Documents", "Downloads", "Library/Mobile Documents", "Library/CloudStorage")
 """macOS prompts the user before a program reads these directories under $HOME, and denies daemons access."""
 STOP_TIMEOUT_S = 90
 """How long a run that is being stopped gets to finish its current operation."""
 
 
-def entries() -> list[Entry]:
+def list_entries() -> list[ScheduleEntry]:
     """Return the installed homelab daemons."""
-    labels = sorted(path.stem for path in DAEMONS.glob(f"{PREFIX}*.plist"))
-    return [Entry(label, env_file_of(_read_installed_plist(label).get("ProgramArguments", ()))) for label in labels]
+    labels = sorted(path.stem for path in DAEMONS.glob(f"{LABEL_PREFIX}*.plist"))
+    return [
+        ScheduleEntry(label, find_env_file(_read_installed_plist(label).get("ProgramArguments", ())))
+        for label in labels
+    ]
 
 
-def prepare(call: Call, env_file: Path) -> list[str]:
+def prepare(call: ScheduledCommand, env_file: Path) -> list[str]:
     """Write the daemon's plist to the cache, and return the commands that install it.
 
     Return no commands if the daemon is already loaded with this command. Raise HomelabError on failure.
     """
-    label = next((entry.name for entry in entries() if entry.reads(env_file)), PREFIX + identity(env_file))
+    label = next(
+        (entry.name for entry in list_entries() if entry.reads(env_file)), LABEL_PREFIX + file_identity(env_file)
+    )
     is_loaded = _is_loaded(label)
     if is_loaded and _read_installed_plist(label).get("ProgramArguments") == list(call.words):
         return []
-    prepared = cache_folder() / _plist_path(label).name
+    prepared = cache_root() / _plist_path(label).name
     try:
-        make_folder(prepared.parent)
-        make_folder(_log_path(label).parent)
-        write_whole(prepared, plistlib.dumps(_build_plist(label, call)))
+        create_directory(prepared.parent)
+        create_directory(_log_path(label).parent)
+        write_atomically(prepared, plistlib.dumps(_build_plist(label, call)))
     except OSError as error:
         why = f"{error.filename}: {error.strerror}"
         raise HomelabError("the launch daemon cannot be prepared", why, "check the permissions there") from None
@@ -60,12 +65,12 @@ def prepare(call: Call, env_file: Path) -> list[str]:
     ]
 
 
-def removal(entry: Entry) -> str:
+def format_removal_command(entry: ScheduleEntry) -> str:
     """Return the commands that remove the daemon."""
     return f"{_stop_command(entry.name)}; sudo rm {shlex.quote(str(_plist_path(entry.name)))}"
 
 
-def description(entry: Entry) -> list[str]:
+def describe(entry: ScheduleEntry) -> list[str]:
     """Return a line that says when the daemon runs. Raise HomelabError if it is not loaded."""
     if not _is_loaded(entry.name):
         cure = f"allow it in System Settings > General > Login Items, if it is off there; then {command('schedule')}"
@@ -73,17 +78,17 @@ def description(entry: Entry) -> list[str]:
     return [f"homelab runs every 30 minutes while this Mac is awake, next at :00 or :30, by {_plist_path(entry.name)}"]
 
 
-def log_command(entry: Entry) -> str:
-    return f"tail {as_typed(_log_path(entry.name))}"
+def format_log_command(entry: ScheduleEntry) -> str:
+    return f"tail {format_for_shell(_log_path(entry.name))}"
 
 
-def guarded(paths: Iterable[Path]) -> list[Path]:
+def find_protected_paths(paths: Iterable[Path]) -> list[Path]:
     """Return the paths that macOS does not let a daemon read."""
-    protected_dirs = [(home() / name).resolve() for name in GUARDED_FOLDERS]
+    protected_dirs = [(home() / name).resolve() for name in PROTECTED_DIRS]
     return [path for path in paths if any(map(path.resolve().is_relative_to, protected_dirs))]
 
 
-def _build_plist(label: str, call: Call) -> dict[str, object]:
+def _build_plist(label: str, call: ScheduledCommand) -> dict[str, object]:
     return {
         "Label": label,
         "UserName": getpass.getuser(),
@@ -105,7 +110,7 @@ def _read_installed_plist(label: str) -> dict[str, Any]:
 
 
 def _is_loaded(label: str) -> bool:
-    return ended("launchctl", "print", f"system/{label}").returncode == 0
+    return run_program("launchctl", "print", f"system/{label}").returncode == 0
 
 
 def _stop_command(label: str) -> str:

@@ -8,15 +8,15 @@ import shlex
 from hashlib import sha256
 from pathlib import Path
 
-from homelab.cli.commands.schedule.command_line import Call, ended, output
-from homelab.cli.commands.schedule.entries import NAME_THE_FILE, Entry, env_file_of_line
+from homelab.cli.commands.schedule.command_line import ScheduledCommand, check_output, run_program
+from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry, find_env_file_in_line
 from homelab.config.env_file import config_home
-from homelab.config.files import identity
+from homelab.config.files import file_identity
 from homelab.errors import HomelabError
 from homelab.runtime.invocation import command
-from homelab.runtime.private_files import make_folder, write_whole
+from homelab.runtime.private_files import create_directory, write_atomically
 
-FIRST_NAME = "homelab"
+DEFAULT_UNIT_NAME = "homelab"
 """The unit name for the first `.env`. The units for further files append the file's identity."""
 _SERVICE_FILE = re.compile(r"homelab(-[0-9a-f]{8})?\.service")
 EVERY_30_MINUTES = "OnCalendar=*:0/30\n"
@@ -49,22 +49,22 @@ KillMode=mixed
 
 def is_available() -> bool:
     """Return True if a systemd user manager responds."""
-    return ended("systemctl", "--user", "show-environment").returncode == 0
+    return run_program("systemctl", "--user", "show-environment").returncode == 0
 
 
-def entries() -> list[Entry]:
+def list_entries() -> list[ScheduleEntry]:
     """Return the services whose names install() could have chosen, whoever wrote them. May raise HomelabError."""
     services = sorted(path for path in _unit_dir().glob("*.service") if _SERVICE_FILE.fullmatch(path.name))
-    return [entry_of(path.stem, _read_unit(path)) for path in services]
+    return [parse_entry(path.stem, _read_unit(path)) for path in services]
 
 
-def entry_of(name: str, service: str) -> Entry:
+def parse_entry(name: str, service: str) -> ScheduleEntry:
     """Return the entry for a unit, given its name and the text of its service file."""
     start_lines = " ".join(line for line in service.splitlines() if line.startswith("ExecStart="))
-    return Entry(name, env_file_of_line(start_lines.replace("%%", "%").replace("$$", "$")))
+    return ScheduleEntry(name, find_env_file_in_line(start_lines.replace("%%", "%").replace("$$", "$")))
 
 
-def install(call: Call, env_file: Path) -> None:
+def install(call: ScheduledCommand, env_file: Path) -> None:
     """Write the units for this `.env` and start the timer.
 
     Raise HomelabError on failure, or if the existing service has a different command and was edited by someone else.
@@ -72,17 +72,17 @@ def install(call: Call, env_file: Path) -> None:
     timer, service = _unit_paths(_choose_unit_name(env_file))
     current_text = _read_unit(service) if service.exists() else None
     if current_text is None or _start_line(call) not in current_text:
-        if current_text is not None and not is_as_written(current_text):
-            cure = f"to have it replaced: {removal(service.stem)}; then {command('schedule')}"
-            cure += "" if entry_of(service.stem, current_text).env_file else f"; {NAME_THE_FILE}"
+        if current_text is not None and not is_unmodified(current_text):
+            cure = f"to have it replaced: {format_removal_command(service.stem)}; then {command('schedule')}"
+            cure += "" if parse_entry(service.stem, current_text).env_file else f"; {NAME_ENV_FILE_HINT}"
             raise HomelabError(f"{service} is there already", f"it does not run {shlex.join(call.words)}", cure)
-        _write_unit(service, service_text(call))
+        _write_unit(service, render_service(call))
     if not timer.exists():
         _write_unit(timer, _TIMER_TEXT)
     _systemctl("daemon-reload")
     _systemctl("enable", "--now", timer.name)
     if not _runs_after_logout():
-        ended("loginctl", "--no-ask-password", "enable-linger")
+        run_program("loginctl", "--no-ask-password", "enable-linger")
 
 
 def remove(env_file: Path | None) -> bool:
@@ -94,8 +94,10 @@ def remove(env_file: Path | None) -> bool:
     timer, service = _unit_paths(name)
     paths = [path for path in (timer, service) if path.exists()]
     for path in paths:
-        if not is_as_written(_read_unit(path)):
-            raise HomelabError("nothing was removed", f"{path} was written or changed by somebody else", removal(name))
+        if not is_unmodified(_read_unit(path)):
+            raise HomelabError(
+                "nothing was removed", f"{path} was written or changed by somebody else", format_removal_command(name)
+            )
     if timer in paths:
         _systemctl("disable", "--now", timer.name)
     for path in paths:
@@ -105,13 +107,13 @@ def remove(env_file: Path | None) -> bool:
     return bool(paths)
 
 
-def removal(name: str) -> str:
+def format_removal_command(name: str) -> str:
     """Return the commands that remove the units manually."""
     existing_paths = [str(path) for path in _unit_paths(name) if path.exists()]
     return f"systemctl --user disable --now {name}.timer; rm {shlex.join(existing_paths)}"
 
 
-def description(entry: Entry) -> list[str]:
+def describe(entry: ScheduleEntry) -> list[str]:
     """Return lines that say when the timer runs and how to see the last run, or none if there is no timer.
 
     Raise HomelabError if the timer is inactive.
@@ -130,22 +132,22 @@ def description(entry: Entry) -> list[str]:
         f"The last run: systemctl --user status {service.name}",
     ]
     if entry.env_file is None:
-        lines.append(f"{service} does not say which .env it reads; {NAME_THE_FILE}")
+        lines.append(f"{service} does not say which .env it reads; {NAME_ENV_FILE_HINT}")
     if not _runs_after_logout():
         lines.append(f"It stops when you log out, until root allows more: sudo loginctl enable-linger {_user()}")
     return lines
 
 
-def log_command(entry: Entry) -> str:
+def format_log_command(entry: ScheduleEntry) -> str:
     return f"journalctl --user -u {entry.name}.service"
 
 
-def service_text(call: Call) -> str:
+def render_service(call: ScheduledCommand) -> str:
     environment = "".join(f"Environment={_quote(f'{name}={text}')}\n" for name, text in call.variables.items())
     return _SERVICE_TEXT.format(environment=environment, start=_start_line(call))
 
 
-def _start_line(call: Call) -> str:
+def _start_line(call: ScheduledCommand) -> str:
     """Return the ExecStart line. systemd expands $NAME in arguments, but not in the program name."""
     program, *arguments = map(_quote, call.words)
     return f"ExecStart={' '.join([program, *(argument.replace('$', '$$') for argument in arguments)])}\n"
@@ -157,25 +159,29 @@ def _quote(text: str) -> str:
     return escaped if shlex.quote(text) == text else f'"{escaped}"'
 
 
-def signed(text: str) -> str:
+def add_checksum(text: str) -> str:
     """Prepend a line with a checksum, which shows later whether the text was edited."""
     checksum = sha256(text.encode()).hexdigest()[:16]
     return f"# homelab schedule --off removes this file, unless it was changed ({checksum}).\n{text}"
 
 
-def is_as_written(text: str) -> bool:
-    return text == signed(text.partition("\n")[2])
+def is_unmodified(text: str) -> bool:
+    return text == add_checksum(text.partition("\n")[2])
 
 
 def _choose_unit_name(env_file: Path | None) -> str:
     """Return the name of the units that read or may read this `.env`, or the name for new units."""
-    existing = entries()
+    existing = list_entries()
     names = [entry.name for entry in existing if entry.reads(env_file)] + [
         entry.name for entry in existing if entry.may_read(env_file)
     ]
     if names:
         return names[0]
-    return f"{FIRST_NAME}-{identity(env_file)}" if any(entry.name == FIRST_NAME for entry in existing) else FIRST_NAME
+    return (
+        f"{DEFAULT_UNIT_NAME}-{file_identity(env_file)}"
+        if any(entry.name == DEFAULT_UNIT_NAME for entry in existing)
+        else DEFAULT_UNIT_NAME
+    )
 
 
 def _unit_dir() -> Path:
@@ -196,8 +202,8 @@ def _read_unit(path: Path) -> str:
 
 def _write_unit(path: Path, text: str) -> None:
     try:
-        make_folder(path.parent)
-        write_whole(path, signed(text))
+        create_directory(path.parent)
+        write_atomically(path, add_checksum(text))
     except OSError as error:
         cure = "check the permissions of its folder"
         raise HomelabError(f"{path} cannot be written", str(error.strerror), cure) from None
@@ -205,11 +211,11 @@ def _write_unit(path: Path, text: str) -> None:
 
 def _systemctl(*arguments: str) -> str:
     cure = f"see systemctl --user status, which answers only if {_user()} has logged in, not by su or sudo"
-    return output("systemctl", "--user", *arguments, cure=cure)
+    return check_output("systemctl", "--user", *arguments, cure=cure)
 
 
 def _runs_after_logout() -> bool:
-    return ended("loginctl", "show-user", _user(), "--property=Linger").stdout.strip() == b"Linger=yes"
+    return run_program("loginctl", "show-user", _user(), "--property=Linger").stdout.strip() == b"Linger=yes"
 
 
 def _user() -> str:

@@ -9,20 +9,20 @@ from typing import NamedTuple
 
 from homelab import context, main
 from homelab.cli import backup_status
-from homelab.cli.backup_status import Saved
+from homelab.cli.backup_status import VmBackupStatus
 from homelab.cli.commands import backup, create_cluster
 from homelab.cli.commands.status import latest_releases, outdated_scripts
-from homelab.cli.commands.status.latest_releases import Published
+from homelab.cli.commands.status.latest_releases import LatestReleases
 from homelab.cli.commands.status.outdated_scripts import OutdatedScript
 from homelab.cli.common import App
 from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
-from homelab.guest.address import known_address
+from homelab.guest.address import find_known_address
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
-from homelab.k3s_manager.cluster.versions import offers
+from homelab.k3s_manager.cluster.versions import find_available_upgrades
 from homelab.main import Managers
 from homelab.model import (
     DAY_S,
@@ -39,19 +39,19 @@ from homelab.model import (
     Verdict,
     VmConfig,
     VmFacts,
-    without_name,
+    strip_name_prefix,
 )
 from homelab.model.settings import Config, DroppedNode, Role, Via, is_address
 from homelab.report import Report
-from homelab.report.plan_messages import NOT_WANTED, way_to_cluster
+from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure
 from homelab.report.report import problem_to_json
-from homelab.runtime.clock import Clock, duration
+from homelab.runtime.clock import Clock, format_duration
 from homelab.runtime.invocation import command
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
-from homelab.state.vm_notes import disk_title, stamp
+from homelab.state.vm_notes import describe_old_disk, format_time
 from homelab.vm_manager import disk_retention
-from homelab.vm_manager.recovery import refusal_of_runs
+from homelab.vm_manager.recovery import find_run_blocker
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -69,35 +69,37 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int:
     """Print the status. Return 0 if a run would have nothing to do and no problem to report, and 1 otherwise."""
-    wait_for_published = latest_releases.ask(config, clock)
+    wait_for_published = latest_releases.start_lookup(config, clock)
     with context.opened(config, via, report, clock, is_dry_run=True) as opened:
         k3s = K3sManager(opened)
         plan, addresses = observe(opened, k3s)
         vms = [node.facts.vm for node in plan.nodes if node.facts.vm]
-        vm_backups = backup_status.read(opened, vms, with_jobs=True)
-        cluster_backup = backup.last_of(opened, k3s.cluster, plan.k3s)
+        vm_backups = backup_status.read_statuses(opened, vms, with_jobs=True)
+        cluster_backup = backup.read_cluster_backup_status(opened, k3s.cluster, plan.k3s)
         location_warnings = (
-            backup.warnings_of_place(opened, cluster_backup.folder, vms)
+            backup.check_backup_location(opened, cluster_backup.folder, vms)
             if cluster_backup and cluster_backup.file
             else ()
         )
-        creation_warnings = (f"{problem}; to go on: {problem.cure}" for problem in create_cluster.unfinished(opened))
+        creation_warnings = (
+            f"{problem}; to go on: {problem.cure}" for problem in create_cluster.find_unfinished_creation(opened)
+        )
         plan = plan._replace(warnings=(*plan.warnings, *creation_warnings, *location_warnings))
-        if refusal := refusal_of_runs(opened):
+        if refusal := find_run_blocker(opened):
             plan = plan._replace(warnings=(*plan.warnings, f"runs do nothing now: {refusal.why}; {refusal.cure}"))
-    rows = {node.config.number: node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
-    rows |= {node.number: dropped_row(node) for node in config.dropped if config.request.is_worked_on(node.number)}
+    rows = {node.config.number: build_node_row(node, plan.k3s, addresses[node.name]) for node in plan.nodes}
+    rows |= {node.number: build_dropped_row(node) for node in config.dropped if config.request.includes_vm(node.number)}
     outdated, script_warnings = outdated_scripts.find(node.facts for node in plan.nodes)
     plan = plan._replace(warnings=(*plan.warnings, *script_warnings))
-    newer = newer_than(plan, wait_for_published())._replace(setup_scripts=outdated)
+    newer = find_updates(plan, wait_for_published())._replace(setup_scripts=outdated)
     sorted_rows = tuple(rows[number] for number in sorted(rows))
     status = StatusSnapshot(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
-        report.say_json(as_json(status))
+        report.say_json(to_json(status))
     elif not report.is_quiet or status.exit_code:
-        show(status, report)
+        print_table(status, report)
     return status.exit_code
 
 
@@ -107,23 +109,23 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
 def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
     """Return the plan of a run and the address of each node's VM, which is empty if it is unknown."""
     plan = main.make_plan(context, Managers.create(context, k3s))
-    plan = disk_retention.with_expired(context, plan)
-    with Workers() as pool:
+    plan = disk_retention.plan_expired_disks(context, plan)
+    with ThreadPool() as pool:
         addresses = pool.map(lambda node: _find_address(context.pve, node.facts, plan.k3s), plan.nodes)
         return plan, dict(zip((node.name for node in plan.nodes), addresses, strict=True))
 
 
 def _find_address(pve: Proxmox, node: NodeFacts, k3s: K3sFacts) -> str:
     """Return the VM's address from its k3s Node, its static configuration or the guest agent, in that order."""
-    k3s_node = member_of(node, k3s)
+    k3s_node = find_k3s_node(node, k3s)
     vm = node.vm
     known = next(filter(is_address, k3s_node.addresses), "") if k3s_node else ""
     if known or vm is None:
         return known
-    return known_address(pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
+    return find_known_address(pve, vm.node, vm.vmid, vm.config, is_running=vm.is_running)
 
 
-def member_of(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
+def find_k3s_node(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
     """Return the VM's k3s Node, matched by system UUID, or by name if the VM could not be examined."""
     if node.vm:
         uuid = node.vm.config.uuid
@@ -136,7 +138,7 @@ def member_of(node: NodeFacts, k3s: K3sFacts) -> K3sNode | None:
 
 NOTHING_TO_DO = "nothing to do"
 NOT_READY = "not Ready"
-WORK = {
+ACTION_DESCRIPTIONS = {
     Action.CREATE: "create the VM",
     Action.START: "start the VM",
     Action.REPLACE: "replace the VM",
@@ -163,7 +165,7 @@ class KeptDisk(NamedTuple):
     """A scan has shown that nothing exists only on this disk."""
 
 
-def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
+def list_kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
     """Return the VM's remaining old system disks, newest first. Return none during a rebuild, which may need them."""
     record = vm_notes.read(vm.config)
     drive_keys = {drive.volume: drive.key for drive in vm.config.unused_drives}
@@ -185,7 +187,7 @@ def kept_disks(vm: VmFacts) -> tuple[KeptDisk, ...]:
     )
 
 
-class Row(NamedTuple):
+class StatusRow(NamedTuple):
     """A node, its VM, and what a run would do.
 
     A field is None if the value does not exist or is unknown. Times are in Unix seconds.
@@ -194,7 +196,7 @@ class Row(NamedTuple):
     node: str
     state: str
     next_run: str
-    is_as_wanted: bool
+    is_in_desired_state: bool
     problems: tuple[Problem, ...] = ()
     verdict: Verdict | None = None
     action: Action = Action.NOTHING
@@ -213,17 +215,17 @@ class Row(NamedTuple):
     old_systems: tuple[KeptDisk, ...] = ()
 
 
-def node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> Row:
+def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
     """Return the row of a node that was examined."""
     node = plan.facts
     vm = plan.facts.vm
-    k3s_node = member_of(plan.facts, k3s)
+    k3s_node = find_k3s_node(plan.facts, k3s)
     image = node.past.image if vm else None
-    return Row(
+    return StatusRow(
         node=node.name,
-        state=state_of(node, k3s_node, k3s),
-        next_run=next_run(plan, k3s),
-        is_as_wanted=_is_in_desired_state(plan, k3s),
+        state=describe_state(node, k3s_node, k3s),
+        next_run=describe_next_run(plan, k3s),
+        is_in_desired_state=_is_in_desired_state(plan, k3s),
         problems=plan.problems,
         verdict=node.verdict,
         action=plan.action,
@@ -238,14 +240,18 @@ def node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> Row:
         not_ready_since=k3s_node.not_ready_since if k3s_node else None,
         image_published_at=image.published_at if image else None,
         vm_created_at=(vm.config.created_at or None) if vm else None,
-        old_systems=kept_disks(vm) if vm else (),
+        old_systems=list_kept_disks(vm) if vm else (),
     )
 
 
-def dropped_row(node: DroppedNode) -> Row:
+def build_dropped_row(node: DroppedNode) -> StatusRow:
     """Return the row of a node that was not examined because its keys in `.env` are invalid."""
-    return Row(
-        node.name, "left out", _join_problems(node.name, node.problems), is_as_wanted=False, problems=node.problems
+    return StatusRow(
+        node.name,
+        "left out",
+        _join_problems(node.name, node.problems),
+        is_in_desired_state=False,
+        problems=node.problems,
     )
 
 
@@ -264,7 +270,7 @@ def _tagged_role(vm: VmFacts | None) -> Role | None:
     return Role.AGENT if TAG_AGENT in vm.config.tags else None
 
 
-def state_of(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts) -> str:
+def describe_state(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts) -> str:
     """Return a short state, including the VM's Proxmox node and k3s name if they are not the expected ones."""
     if node.vm is None:
         state = {Verdict.ABSENT: "no VM", Verdict.UNREACHABLE: "not reached"}.get(node.verdict, "unknown")
@@ -290,13 +296,13 @@ def _is_in_desired_state(plan: NodePlan, k3s: K3sFacts) -> bool:
     return not (is_changed or plan.problem or is_membership_unknown)
 
 
-def next_run(plan: NodePlan, k3s: K3sFacts) -> str:
+def describe_next_run(plan: NodePlan, k3s: K3sFacts) -> str:
     """Describe what a run would do with the node, or the problems that prevent it."""
     if plan.action is Action.CREATE:
-        return f"a run would {WORK[plan.action]}"
+        return f"a run would {ACTION_DESCRIPTIONS[plan.action]}"
     if plan.is_write:
         note = f" ({plan.note})" if plan.note else ""
-        return f"a run would {WORK[plan.action]}: {plan.reason}{note}"
+        return f"a run would {ACTION_DESCRIPTIONS[plan.action]}: {plan.reason}{note}"
     if plan.problem:
         return _join_problems(plan.name, plan.problems)
     if k3s.problem and plan.ends_running:
@@ -307,19 +313,19 @@ def next_run(plan: NodePlan, k3s: K3sFacts) -> str:
     if plan.labels:
         return f"a run would set the labels {', '.join(plan.labels)}"
     if plan.old_disks:
-        return f"a run would delete {' and '.join(map(disk_title, plan.old_disks))}"
+        return f"a run would delete {' and '.join(map(describe_old_disk, plan.old_disks))}"
     is_intentional = plan.action is Action.NOTHING or plan.facts.is_down
     return f"{NOTHING_TO_DO}: {plan.reason}" if is_intentional else NOTHING_TO_DO
 
 
 def _join_problems(node: str, problems: Sequence[Problem]) -> str:
-    return "; ".join(without_name(str(problem), node) for problem in problems)
+    return "; ".join(strip_name_prefix(str(problem), node) for problem in problems)
 
 
 # --- what is newer ----------------------------------------------------------------------------------------------------
 
 
-class Newer(NamedTuple):
+class AvailableUpdates(NamedTuple):
     """The available updates. They do not affect the exit code."""
 
     k3s: Mapping[str, str] = {}
@@ -329,13 +335,13 @@ class Newer(NamedTuple):
     setup_scripts: Sequence[OutdatedScript] = ()
 
 
-def newer_than(plan: Plan, published: Published) -> Newer:
+def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
     """Return the published k3s releases and images that are newer than those in use."""
     k3s: Mapping[str, str] = {}
     servers = [node.version for node in plan.k3s.nodes if node.is_server]
     if servers and published.releases:
         with suppress(HomelabError):  # not a k3s version string
-            k3s = offers([node.version for node in plan.k3s.nodes], servers, published.releases)
+            k3s = find_available_upgrades([node.version for node in plan.k3s.nodes], servers, published.releases)
     images = {}
     for node in plan.nodes:
         current_image = node.facts.past.image if node.facts.vm else None
@@ -343,10 +349,10 @@ def newer_than(plan: Plan, published: Published) -> Newer:
             days = round((published.image.published_at - current_image.published_at) / DAY_S)
             if days > 0 and not published.image.sha256.startswith(current_image.sha256):
                 images[node.config.vm_name] = days
-    return Newer(k3s, images)
+    return AvailableUpdates(k3s, images)
 
 
-def newer_lines(newer: Newer) -> list[str]:
+def describe_updates(newer: AvailableUpdates) -> list[str]:
     """Describe newer k3s releases, newer images and changed setup scripts."""
     lines = []
     if newer.k3s:
@@ -365,27 +371,27 @@ def newer_lines(newer: Newer) -> list[str]:
 class StatusSnapshot(NamedTuple):
     """The state of all nodes at the time `now`, in Unix seconds."""
 
-    rows: tuple[Row, ...]
+    rows: tuple[StatusRow, ...]
     k3s: K3sFacts
     warnings: tuple[str, ...]
     now: float
-    newer: Newer = Newer()
-    backups: Sequence[Saved] = ()
-    cluster_backup: backup.Last | None = None
+    newer: AvailableUpdates = AvailableUpdates()
+    backups: Sequence[VmBackupStatus] = ()
+    cluster_backup: backup.ClusterBackupStatus | None = None
 
     @property
     def exit_code(self) -> ExitCode:
-        is_as_wanted = all(row.is_as_wanted for row in self.rows) and self.k3s.problem is None
-        return ExitCode.OK if is_as_wanted else ExitCode.FAILED
+        is_in_desired_state = all(row.is_in_desired_state for row in self.rows) and self.k3s.problem is None
+        return ExitCode.OK if is_in_desired_state else ExitCode.FAILED
 
 
-def as_json(status: StatusSnapshot) -> dict[str, object]:
+def to_json(status: StatusSnapshot) -> dict[str, object]:
     """Return the same data as the table, with exact times and sizes."""
     problem = status.k3s.problem
-    backups = backup_status.as_json(status.backups)
+    backups = backup_status.to_json(status.backups)
     return {
         "exit_code": int(status.exit_code),
-        "time": stamp(status.now),
+        "time": format_time(status.now),
         "nodes": [{**_row_as_json(row), "backup": backups.get(row.vmid or 0)} for row in status.rows],
         "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem_to_json(problem) if problem else None},
         "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
@@ -400,12 +406,12 @@ def as_json(status: StatusSnapshot) -> dict[str, object]:
     }
 
 
-def _row_as_json(row: Row) -> dict[str, object]:
+def _row_as_json(row: StatusRow) -> dict[str, object]:
     return {
         "node": row.node,
         "state": row.state,
         "next_run": row.next_run,
-        "is_as_wanted": row.is_as_wanted,
+        "is_as_wanted": row.is_in_desired_state,
         "problems": [problem_to_json(problem) for problem in row.problems],
         "verdict": row.verdict.value if row.verdict else None,
         "action": row.action.value,
@@ -430,7 +436,7 @@ def _disk_as_json(disk: KeptDisk) -> dict[str, object]:
         "drive": disk.drive,
         "volume": disk.volume,
         "size": disk.size,
-        "replaced_at": stamp(disk.replaced_at),
+        "replaced_at": format_time(disk.replaced_at),
         "is_next": disk.is_next,
         "digest": disk.digest,
         "is_redundant": disk.is_redundant,
@@ -438,21 +444,21 @@ def _disk_as_json(disk: KeptDisk) -> dict[str, object]:
 
 
 def _format_optional_time(at: float | None) -> str | None:
-    return None if at is None else stamp(at)
+    return None if at is None else format_time(at)
 
 
 # --- the table --------------------------------------------------------------------------------------------------------
 
 
 HEADER = ("node", "VM", "address", "CPU", "memory", "k3s", "image", "state")
-DISPENSABLE = ("image", "CPU", "memory")
+OPTIONAL_COLUMNS = ("image", "CPU", "memory")
 """The columns that are dropped, in this order, if the terminal is too narrow."""
 
 
-def show(status: StatusSnapshot, report: Report) -> None:
+def print_table(status: StatusSnapshot, report: Report) -> None:
     """Print the table of nodes, and below it what a run would do."""
-    table = [HEADER, *(cells(row, status.k3s, status.now) for row in status.rows)]
-    for dispensable in DISPENSABLE:
+    table = [HEADER, *(format_cells(row, status.k3s, status.now) for row in status.rows)]
+    for dispensable in OPTIONAL_COLUMNS:
         if sum(_column_widths(table)) + 2 * len(table[0]) - 2 > report.columns:
             column = table[0].index(dispensable)
             table = [(*line[:column], *line[column + 1 :]) for line in table]
@@ -462,15 +468,15 @@ def show(status: StatusSnapshot, report: Report) -> None:
         *leading_cells, state = (f"{text:<{width}}  " for text, width in zip(line, widths, strict=True))
         report.say_row(*((text, "bold" if line is table[0] else "") for text in leading_cells), (state.rstrip(), style))
     report.say("")
-    for nodes, text, cures in next_steps(status):
+    for nodes, text, cures in list_next_steps(status):
         _print_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
     for row in status.rows:
-        for text in old_system_lines(row, status.now):
+        for text in describe_old_disks(row, status.now):
             report.say(f"{row.node}: {text}")
     cluster_findings = [status.cluster_backup.finding(status.now)] if status.cluster_backup else []
-    for text, cure in (*backup_status.findings(status.backups, status.now), *cluster_findings):
+    for text, cure in (*backup_status.list_findings(status.backups, status.now), *cluster_findings):
         _print_with_cures(report, "backup: ", text, [cure] if cure else [])
-    for text in newer_lines(status.newer):
+    for text in describe_updates(status.newer):
         report.say(text)
 
 
@@ -481,13 +487,13 @@ def _print_with_cures(report: Report, label: str, text: str, cures: Sequence[str
         report.say(f"{'':<{len(label)}}try: {cure}")
 
 
-def old_system_lines(row: Row, now: float) -> list[str]:
+def describe_old_disks(row: StatusRow, now: float) -> list[str]:
     """Return a line for each old system disk, with its age, its size and the commands to use or delete it."""
     lines = []
     for disk in row.old_systems:
         use = f"{command(f'undo {row.vm}')} uses it again; " if disk.is_next else ""
         delete = f"to delete it, on {disk.node}: qm set {row.vmid} --delete {disk.drive} --digest {disk.digest}"
-        age = duration(now - disk.replaced_at)
+        age = format_duration(now - disk.replaced_at)
         unique = "" if disk.is_redundant else "it may have the only copy of some files, so it never expires; "
         lines.append(f"{row.vm} keeps its system disk of {age} ago ({disk.volume}, {disk.size}): {unique}{use}{delete}")
     return lines
@@ -497,7 +503,7 @@ def _column_widths(table: Sequence[Sequence[str]]) -> list[int]:
     return [max(map(len, column)) for column in zip(*table, strict=True)]
 
 
-def cells(row: Row, k3s: K3sFacts, now: float) -> tuple[str, ...]:
+def format_cells(row: StatusRow, k3s: K3sFacts, now: float) -> tuple[str, ...]:
     """Return the cells of a row, with `-` for a value that does not exist and `?` for an unknown one."""
     no_vm = "-" if row.verdict is Verdict.ABSENT else "?"
     is_not_member = not k3s.is_wanted or (k3s.is_known and row.vmid is not None)
@@ -509,8 +515,10 @@ def cells(row: Row, k3s: K3sFacts, now: float) -> tuple[str, ...]:
         f"{row.cores or no_vm:>{len('CPU')}}",
         f"{_format_gib(row.memory_mib) or no_vm:>{len('memory')}}",
         " ".join(filter(None, (row.role and row.role.value, row.k3s_version))) or no_k3s,
-        image_age(row, now) or no_vm,
-        row.state if row.not_ready_since is None else _with_not_ready(row.state, duration(now - row.not_ready_since)),
+        format_image_age(row, now) or no_vm,
+        row.state
+        if row.not_ready_since is None
+        else _with_not_ready(row.state, format_duration(now - row.not_ready_since)),
     )
 
 
@@ -523,23 +531,23 @@ def _with_not_ready(state: str, elapsed: str) -> str:
     return f"{state} {elapsed}" if state.startswith(NOT_READY) else f"{state}, {NOT_READY} {elapsed}"
 
 
-def image_age(row: Row, now: float) -> str:
+def format_image_age(row: StatusRow, now: float) -> str:
     """Return the age of the VM's image.
 
     If the VM's notes do not record it, return `>` and the age of the VM. Return an empty string if both are unknown.
     """
     if row.image_published_at is not None:
-        return duration(now - row.image_published_at)
-    return f">{duration(now - row.vm_created_at)}" if row.vm_created_at is not None else ""
+        return format_duration(now - row.image_published_at)
+    return f">{format_duration(now - row.vm_created_at)}" if row.vm_created_at is not None else ""
 
 
-def _row_style(row: Row) -> str:
-    if row.is_as_wanted:
+def _row_style(row: StatusRow) -> str:
+    if row.is_in_desired_state:
         return "green"
     return "bold red" if row.problems else "yellow"
 
 
-def next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[str, ...]]]:
+def list_next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[str, ...]]]:
     """Return (nodes, what a run would do, cures) tuples. Nodes with the same text and cures are merged."""
     nodes_by_step: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for row in status.rows:
@@ -549,5 +557,5 @@ def next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[str, 
     if problem := status.k3s.problem:
         steps.append((["k3s"], str(problem).removeprefix("k3s "), (problem.cure,)))
     elif not status.k3s.is_wanted:
-        steps.append((["k3s"], NOT_WANTED, (way_to_cluster(status.k3s),)))
+        steps.append((["k3s"], K3S_NOT_CONFIGURED, (configure_cluster_cure(status.k3s),)))
     return steps

@@ -11,24 +11,24 @@ from urllib.parse import urlsplit
 
 from homelab.clients import http
 from homelab.clients.http import DownloadCache
-from homelab.context.lifecycle import cache_folder
+from homelab.context.lifecycle import cache_root
 from homelab.errors import HomelabError
-from homelab.image_manager.source import published_checksum
+from homelab.image_manager.source import fetch_published_checksum
 from homelab.k3s_manager.cluster.server import parse_version
-from homelab.k3s_manager.service.download import newest_releases
+from homelab.k3s_manager.service.download import parse_newest_releases
 from homelab.model import DAY_S, KnownImage
 from homelab.model.settings import Config, ImageConfig, K3sConfig
 from homelab.runtime import safe_json
 from homelab.runtime.clock import Clock, start_thread
-from homelab.runtime.thread_pool import Workers
+from homelab.runtime.thread_pool import ThreadPool
 
-PATIENCE_S = 2.0
+LOOKUP_WAIT_S = 2.0
 """How long to wait for the lookup after all other work is done."""
-AFTER_FAILURE_S = 3600
-CHANNELS_OF_ALL = "update.k3s.io"
+RETRY_AFTER_FAILURE_S = 3600
+PUBLIC_CHANNEL_HOST = "update.k3s.io"
 
 
-class Published(NamedTuple):
+class LatestReleases(NamedTuple):
     """The latest published versions. A field is empty if it is unknown."""
 
     releases: Mapping[str, str] = {}
@@ -36,13 +36,13 @@ class Published(NamedTuple):
     image: KnownImage | None = None
 
 
-def ask(config: Config, clock: Clock) -> Callable[[], Published]:
+def start_lookup(config: Config, clock: Clock) -> Callable[[], LatestReleases]:
     """Start the lookup in the background, unless the cached result is still valid.
 
     Return a function that waits briefly for the result, caches it and returns it.
     """
     lookups = _select_lookups(config, clock)
-    cache = DownloadCache(cache_folder(), lambda *_: None)
+    cache = DownloadCache(cache_root(), lambda *_: None)
     addresses = f"{config.k3s.channel_url} {config.image.url} {config.image.sums_url} {sorted(lookups)}"
     name = f"{hashlib.sha256(addresses.encode()).hexdigest()[:12]}-published.json"
     cached, expires_at = _parse_cache(cache.text(name))
@@ -55,20 +55,20 @@ def ask(config: Config, clock: Clock) -> Callable[[], Published]:
             results[key] = lookups[key]()
 
     def run_all_lookups() -> None:
-        with Workers() as pool:
+        with ThreadPool() as pool:
             list(pool.map(run_lookup, lookups))
 
     finished = start_thread(run_all_lookups, "published")
 
-    def wait_for_result() -> Published:
-        finished.wait(PATIENCE_S)
+    def wait_for_result() -> LatestReleases:
+        finished.wait(LOOKUP_WAIT_S)
         snapshot = dict(results)
-        published = Published(
+        published = LatestReleases(
             releases=snapshot.get("releases", cached.releases), image=snapshot.get("image", cached.image)
         )
         is_complete = snapshot.keys() == lookups.keys()
-        expires_at = clock.now() + (DAY_S if is_complete else AFTER_FAILURE_S)
-        cache.keep_text(name, json.dumps(to_json(published, expires_at)))
+        expires_at = clock.now() + (DAY_S if is_complete else RETRY_AFTER_FAILURE_S)
+        cache.save_text(name, json.dumps(to_json(published, expires_at)))
         return published
 
     return wait_for_result
@@ -82,13 +82,13 @@ def _select_lookups(config: Config, clock: Clock) -> Mapping[str, Callable[[], o
     if _follows_channels(config.k3s):
         lookups["releases"] = lambda: _fetch_releases(config.k3s.channel_url, clock)
     if _follows_publisher(config.image):
-        lookups["image"] = lambda: published_checksum(config.image, clock, attempts=1)
+        lookups["image"] = lambda: fetch_published_checksum(config.image, clock, attempts=1)
     return lookups
 
 
 def _follows_channels(k3s: K3sConfig) -> bool:
     """Return True if k3s is enabled, its version is not pinned, and any mirror has its own channel list."""
-    is_mirrored = k3s.artifact_url is not None and urlsplit(k3s.channel_url).hostname == CHANNELS_OF_ALL
+    is_mirrored = k3s.artifact_url is not None and urlsplit(k3s.channel_url).hostname == PUBLIC_CHANNEL_HOST
     return k3s.is_join_wanted and k3s.version is None and not is_mirrored
 
 
@@ -98,18 +98,18 @@ def _follows_publisher(image: ImageConfig) -> bool:
 
 def _fetch_releases(url: str, clock: Clock) -> Mapping[str, str]:
     text = http.fetch_small(url, clock=clock, setting="K3S_CHANNEL_URL", attempts=1).content
-    return newest_releases(url, text.decode("utf-8", "replace"))
+    return parse_newest_releases(url, text.decode("utf-8", "replace"))
 
 
-def _parse_cache(text: str) -> tuple[Published, float]:
+def _parse_cache(text: str) -> tuple[LatestReleases, float]:
     """Parse the cache and return the result and its expiry time. Return an empty result and 0 if it is invalid."""
     try:
         return from_json(safe_json.read(text))
     except (HomelabError, ValueError, KeyError, TypeError, AttributeError):
-        return Published(), 0.0
+        return LatestReleases(), 0.0
 
 
-def to_json(published: Published, expires_at: float) -> dict[str, object]:
+def to_json(published: LatestReleases, expires_at: float) -> dict[str, object]:
     image = published.image
     return {
         "until": expires_at,
@@ -118,10 +118,10 @@ def to_json(published: Published, expires_at: float) -> dict[str, object]:
     }
 
 
-def from_json(stored: Any) -> tuple[Published, float]:
+def from_json(stored: Any) -> tuple[LatestReleases, float]:
     releases = {str(minor_version): str(release) for minor_version, release in stored["releases"].items()}
     for release in releases.values():
         parse_version(release)
     sha256, published_at = stored["image"] or ("", None)
     image = KnownImage(str(sha256), published_at and float(published_at)) if sha256 else None
-    return Published(releases, image), float(stored["until"])
+    return LatestReleases(releases, image), float(stored["until"])
