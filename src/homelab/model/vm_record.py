@@ -193,6 +193,7 @@ class VmRecord(NamedTuple):
                 *self.without_old_systems({current_volume, recorded_volume, old.volume}).replaced_systems,
                 old,
             ),
+            redundant_disks=frozenset(disk for disk in self.redundant_disks if disk[0] != recorded_volume),
         )
 
     def roll_back(self) -> VmRecord:

@@ -75,7 +75,7 @@ def test_vms_from_proxmox_backups_join_with_their_volumes_and_never_run_their_ol
     lab.shell(AGENT, "mkdir -p /srv/files /srv/pinned")
     bring_back = home.save_vms(*NODES)
     home.add_volume(AGENT, "newer-0")
-    home.add_pod("roaming", AGENT, "/srv/files")
+    home.add_pod("roaming", AGENT, "/srv/files", owner="ReplicaSet")
     home.add_pod("pinned", AGENT, "/srv/pinned", nodeSelector={"kubernetes.io/hostname": AGENT})
     home.save()
     lab.fault("burnt-down")

@@ -45,19 +45,21 @@ class SavedHome:
     def _create(self, name):
         self.create("ConfigMap", name)
 
-    def create(self, kind, name, **fields):
+    def create(self, kind, name, owner=None, **fields):
         place = {} if kind == "PersistentVolume" else {"namespace": "default"}
+        if owner:
+            place["ownerReferences"] = [{"apiVersion": "apps/v1", "kind": owner, "name": name, "controller": True}]
         text = json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name, **place}, **fields})
         self.lab.shell(FIRST, f"echo '{text}' > /tmp/new.json; k3s kubectl create -f /tmp/new.json")
 
-    def add_pod(self, name, vm, *volumes, **spec):
+    def add_pod(self, name, vm, *volumes, owner=None, **spec):
         """One that runs. A volume is the path of a folder in the VM, or a document."""
         sources = [
             {"hostPath": {"path": one, "type": "DirectoryOrCreate"}} if isinstance(one, str) else one for one in volumes
         ]
         spec |= {"nodeName": vm, "containers": [{"name": name, "image": "busybox"}]}
         spec["volumes"] = [{"name": f"v{number}", **one} for number, one in enumerate(sources)]
-        self.create("Pod", name, spec=spec, status={"phase": "Running"})
+        self.create("Pod", name, owner, spec=spec, status={"phase": "Running"})
 
     def identities(self):
         """VMID, network card and address of each VM, by its name."""
