@@ -36,7 +36,7 @@ class Managers:
     preflight: Preflight
     vms: VmManager
     k3s: K3sManager
-    completion: Finalizer
+    finalizer: Finalizer
 
     @classmethod
     def create(cls, context: Context, k3s: K3sManager | None = None) -> Managers:
@@ -88,7 +88,7 @@ def apply_plan(context: Context, managers: Managers, plan: Plan) -> dict[int, Vm
     parallel.for_each_node(context, managers.vms, plan.nodes, work)
     managers.images.remove_old_images()
     if not context.journal.interruption.is_requested:
-        context.report.add(managers.completion.summary(plan.k3s))
+        context.report.add(managers.finalizer.summary(plan.k3s))
     return running
 
 
@@ -111,7 +111,7 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
     try:
         report.add(managers.vms.provision(node, vm))
     except HomelabError as error:
-        report.add(managers.completion.give_up(node, vm, cluster, error))
+        report.add(managers.finalizer.give_up(node, vm, cluster, error))
         return None
     try:
         report.add(user_data.summarize(context, k3s, node, vm))
@@ -119,13 +119,13 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
             report.add(k3s.ensure_member(node, vm, cluster))
         report.add(user_data.ensure_hourly_job(context, k3s, node, vm))
         if cluster.is_wanted:
-            report.add(managers.completion.note_member(node, vm))
+            report.add(managers.finalizer.note_member(node, vm))
         if cluster.is_wanted and not before.is_known:
             report.add(host_paths.report_lost_host_paths(context, k3s, node, vm))
-        report.add(managers.completion.finish(node, vm, cluster))  # installs missing packages
+        report.add(managers.finalizer.finish(node, vm, cluster))  # installs missing packages
         report.add(managers.vms.delete_old_disks(node, vm))
     except HomelabError as error:
-        report.add(managers.completion.give_up(node, vm, cluster, error))
+        report.add(managers.finalizer.give_up(node, vm, cluster, error))
     return vm
 
 

@@ -121,7 +121,7 @@ def test_story_that_ends_otherwise_than_promised_ends_the_demo_with_1(person, do
     other = person.folder / "other"
     shutil.copytree(SOURCE / "homelab", other / "homelab", ignore=shutil.ignore_patterns("__pycache__"))
     program = other / "homelab" / "main.py"
-    program.write_text(f"import sys\n{does}\n")
+    program.write_text(program.read_text().replace("app.start()", f"import sys; {does}; sys.exit()", 1))
 
     demo = person.start("healthy", first=other)
 
