@@ -153,9 +153,8 @@ class ImageManager:
         node_storages = self.pve.storages(node.name)
         location = image_storage.choose_location(self.pve, node, node_storages, self.image.name, published.sha256)
         with self._lock(location.volume if location.is_shared else f"{node.name}/{location.volume}"):
-            is_in_use = (
-                location.is_shared and location.volume in self._used_locations
-            )  # VMs of this run may be reading it
+            # VMs of this run may be reading it
+            is_in_use = location.is_shared and location.volume in self._used_locations
             if not is_in_use and not self._is_present(node, location):
                 with self.slots:
                     self._transfer(node, location)

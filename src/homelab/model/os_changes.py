@@ -18,6 +18,7 @@ class ChangeKind(Enum):
     DISABLED_UNIT = "disabled unit"
     MASKED_UNIT = "masked unit"
     MOUNT = "mount"
+    SETUP = "changes made"
     DELETED_FILE = "deleted file"
     FILE = "file"
     """A file that was added or edited, or a directory that contains such files."""
@@ -47,6 +48,8 @@ class OsScan(NamedTuple):
     has_home_files: bool = False
     archived_files: int = 0
     """How many small files of `changes` are in an archive on the data disk."""
+    may_have_covered_files: bool = False
+    """A mount may hide files on the disk, which the scan cannot see."""
     is_cached: bool = False
     """The VM could not be scanned now, so this is an earlier result."""
 

@@ -180,9 +180,8 @@ def _describe_overridden(node: NodeFacts) -> str:
 
 def _plan_refusal(node: NodeFacts, why: str, cure: str, result: str = "is not replaced") -> NodePlan:
     problem = Problem(f"{node.vm_title} {result}", why, cure)
-    has_configured_name = (
-        node.found.config.name.lower() == node.config.vm_name
-    )  # else it would join under the wrong one
+    # else it would join under the wrong one
+    has_configured_name = node.found.config.name.lower() == node.config.vm_name
     action = Action.KEEP if node.found.is_running and has_configured_name else Action.NOTHING
     return NodePlan(node, action, why, problem, rule=Rule.ASKED)
 

@@ -99,9 +99,8 @@ class RestoreProgress(NamedTuple):
         boot_deadline = last["at"] + (ROUNDING_S if last.get("is_running") else START_S)
         if booted_at > boot_deadline:
             return None
-        return VmRestoreState(
-            RestoreStep.TAKEN, may_run_k3s=self._is_recent(last)
-        )  # an old VM starts its k3s when it boots
+        # an old VM starts its k3s when it boots
+        return VmRestoreState(RestoreStep.TAKEN, may_run_k3s=self._is_recent(last))
 
     def _is_recent(self, entry: JournalEntry) -> bool:
         return bool(self.journal.now - entry["at"] < RECENT_S)

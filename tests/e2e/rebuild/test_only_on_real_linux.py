@@ -184,7 +184,8 @@ def test_changes_on_the_os_disk_are_listed_through_a_rebuild_an_undo_and_a_renew
     assert not_kept(run()) == CUSTOMIZED
     assert lab.shell(NAME, f"tar -xzOf {DATA}/os-changes/*.tar.gz etc/pihole/custom.list") == "mine\n"
 
-    assert not_kept(run("undo", NAME, "--yes")) == ""
+    # These shutdowns are power cuts too, so the result also warns of any change after the last scan.
+    assert not_kept(run("undo", NAME, "--yes")).startswith("any change to /etc/fstab and /home after")
     assert read(lab, "/etc/pihole/custom.list") == "mine"
-    assert not_kept(run("renew", NAME)) == CUSTOMIZED
+    assert not_kept(run("renew", NAME)).startswith(f"{CUSTOMIZED}; any change to /etc/fstab and /home after")
     assert "Not kept" not in run("plan", "--replace", NAME)

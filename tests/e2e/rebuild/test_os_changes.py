@@ -12,6 +12,7 @@ import pytest
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 from support.scenarios.harness import Homelab
+from support.scenarios.interruptions import killed_at_command
 from support.scenarios.os_changes import not_kept
 from support.scenarios.user_data import add_pod, as_made_by_1_1_0, hourly_job, read, succeeds, switch_off
 from support.scenarios.world import NAME, ONLY_PVE3, system_disk, vm_on
@@ -129,3 +130,27 @@ def test_backup_delete_vm_and_destroy_name_what_is_only_on_the_os_disk(lab: Lab,
     assert json.loads(homelab("backup", "--dry-run", "--json").out)["os_changes"] == {NAME: listed}
     assert homelab("destroy", "--dry-run").out.count(f"your changes on its OS disk: {listed}\n") == 1
     assert f"your changes on its OS disk: {listed}\n" in homelab("delete-vm", NAME, "--yes").out
+
+
+def test_old_disk_never_expires_if_a_mount_may_have_hidden_files_on_it(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock
+) -> None:
+    lab.shell(NAME, "echo 'written while the share was offline' > /mnt/notes; mkdir /etc/rancher/share")
+    lab.shell(NAME, "echo '/etc/rancher/share /mnt none bind' >> /etc/fstab; mount /mnt")
+    old = system_disk(vm_on(lab, "pve3")[1])
+
+    succeeds(homelab, "--replace", NAME)
+
+    assert expire(lab, homelab, shared_clock) == [old]
+
+
+def test_undo_of_an_unfinished_rebuild_keeps_the_disk_of_an_os_that_was_usable(lab: Lab, homelab: Homelab) -> None:
+    old = system_disk(vm_on(lab, "pve3")[1])
+    with killed_at_command("systemctl start --no-block k3s-agent"):
+        homelab("--replace", NAME, **ONLY_PVE3)
+    new = system_disk(vm_on(lab, "pve3")[1])
+
+    assert f"keeps {new} as an unused disk" in succeeds(homelab, "undo", NAME, "--yes")
+
+    vm = vm_on(lab, "pve3")[1]
+    assert (system_disk(vm), new in vm["config"].values()) == (old, True)

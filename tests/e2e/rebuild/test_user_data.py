@@ -160,7 +160,7 @@ def test_what_is_too_large_is_named_before_and_after(lab: Lab, homelab: Homelab,
     assert lab.shell(NAME, f"ls {HOME}") == ("" if count else "notes\n")
 
 
-@pytest.mark.parametrize("words", ["--update", "systemctl start /mnt", "cp /var/lib/homelab/system-id", "enable --now"])
+@pytest.mark.parametrize("words", ["--backup", "systemctl start /mnt", "cp /var/lib/homelab/system-id", "enable --now"])
 def test_run_that_is_killed_meanwhile_is_finished_by_the_next(lab: Lab, homelab: Homelab, words: str) -> None:
     write(lab, "notes", "mine")
     lab.shell(NAME, "mkdir /etc/rancher/own; echo '/etc/rancher/own /mnt none bind' >> /etc/fstab")

@@ -117,6 +117,7 @@ def ubuntu(image):
 
 
 GENERATED_FILES = (
+    *("/etc/timezone", "/var/lib/swcatalog/yaml/a", "/etc/multipath/conf.d/homelab-longhorn.conf"),
     *("/etc/ld.so.cache", "/etc/shadow-", "/etc/ssh/ssh_host_rsa_key", "/etc/ssl/certs/ca-certificates.crt"),
     *("/etc/hosts", "/etc/fstab", "/etc/crontab.dpkg-dist", "/etc/iscsi/initiatorname.iscsi", "/tmp/a", "/var/log/a/b"),
     *("/boot/initrd.img-6.8.0-84-generic", "/lib/modules/6.8.0-84-generic/modules.dep", "/root/.bash_history"),
@@ -157,6 +158,10 @@ def test_untouched_os_has_no_changes_after_updates_and_k3s(ubuntu):
         ("/var/lib/containers/storage/overlay-containers/4f5e/a", "/var/lib/containers"),
         ("/var/snap/microk8s/common/a", "/var/snap/microk8s"),
         ("/var/www/html/index.html", "/var/www"),
+        ("/var/lib/homelab/pihole/a", "/var/lib/homelab/pihole"),
+        ("/var/lib/cloud/scripts/per-boot/a", "/var/lib/cloud/scripts"),
+        ("/etc/iscsi/nodes/iqn.2005-10.org.freenas.ctl:nas/default", "/etc/iscsi"),
+        ("/home/ubuntu/.ssh/authorized_keys.d/anna", "/home/ubuntu/.ssh/authorized_keys.d"),
         (f"{UNITS}/ssh.service.d/override.conf", f"{UNITS}/ssh.service.d"),
         *(
             (path, path)
@@ -227,6 +232,36 @@ def test_os_without_a_marker_counts_from_its_image_and_ignores_the_first_boot(im
     image.write("/etc/netplan/50-cloud-init.yaml", "edited")
 
     assert ("file", "/etc/netplan/50-cloud-init.yaml") in image.changes(image_time=image_time)
+
+
+def test_os_without_a_marker_is_not_dated_by_an_image_that_is_newer_than_its_first_boot(image):
+    image.write("/etc/machine-id")
+    image.tick()
+    image.write("/etc/pihole/a")
+
+    assert ("file", "/etc/pihole") in image.changes(image_time=2**33)
+
+
+def test_added_login_key_is_reported_even_after_cloud_init_has_run_again(image):
+    keys = "/home/ubuntu/.ssh/authorized_keys"
+    image.write(keys, "one")
+    image.provision()
+    image.write(keys, "one")
+    assert image.changes() == []
+
+    image.write(keys, "one, two")
+    image.write("/var/lib/cloud/instances/2/sem/config_ssh")
+
+    assert image.changes() == [("file", keys)]
+
+
+def test_directory_of_a_pod_is_reported_even_among_the_logs(ubuntu, monkeypatch):
+    ubuntu.write("/var/lib/homelab/mounts", '["/var/log", "/var/log/pods", "/var/log/app"]')
+    monkeypatch.setattr(scan_os_disk, "POD_MOUNTS_FILE", str(ubuntu.path("/var/lib/homelab/mounts")))
+    for path in ("/var/log/syslog", "/var/log/pods/a/0.log", "/var/log/app/state"):
+        ubuntu.write(path)
+
+    assert ubuntu.changes() == [("file", "/var/log/app")]
 
 
 def test_directory_that_moves_to_the_data_disk_is_left_out_but_not_its_neighbours(ubuntu):

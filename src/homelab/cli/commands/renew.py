@@ -176,6 +176,7 @@ def _with_scan(context: Context, k3s: K3sManager, step: RenewalStep) -> RenewalS
     except HomelabError as error:
         why = f"the changes on its OS disk are unknown: {error}"
         return step._replace(work=RenewalKind.FRESH if step.is_named else RenewalKind.NOTHING, why=why)
+    scan = os_changes.with_unsaved_home(scan, step.node)
     if scan.is_customized and not step.is_named:
         return with_customizations(step, os_scan.describe(scan))
     if scan.is_empty:

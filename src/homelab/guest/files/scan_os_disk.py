@@ -30,6 +30,8 @@ from typing import IO, Any
 
 MARKER = "/var/lib/homelab/provisioned"
 IMAGE_TIME_FILE = "/var/lib/homelab/image-time"
+COVERED_FILES_FLAG = "/var/lib/homelab/has-covered-files"
+"""Exists if homelab has mounted a directory of the data disk over files that were never copied there."""
 DATA_DISK = "/var/lib/homelab/data"
 SYSTEM_FILES_ARCHIVE = f"{DATA_DISK}/system.tar"
 POD_MOUNTS_FILE = f"{DATA_DISK}/belongings/pod-mounts.json"
@@ -59,7 +61,7 @@ GENERATED = """
     /usr/{lib,share}/**/__pycache__/**
 
     # dpkg, apt and the scripts of packages
-    /var/lib/{dpkg,apt,ucf,pam,unattended-upgrades,command-not-found,PackageKit,man-db}/**
+    /var/lib/{dpkg,apt,ucf,pam,unattended-upgrades,command-not-found,PackageKit,man-db,swcatalog}/**
     /var/lib/shells.state
     /var/backups/{dpkg.*,apt.extended_states*,alternatives.tar*}
     /etc/**.{dpkg-dist,dpkg-new,dpkg-tmp,ucf-dist,ucf-new}
@@ -69,7 +71,7 @@ GENERATED = """
     /etc/runit/runsvdir/default/*@
     /etc/ssl/certs/ca-certificates.crt
     /etc/console-setup/cached_*
-    /etc/apt/apt.conf.d/01autoremove-kernels
+    /etc/{timezone,apt/apt.conf.d/01autoremove-kernels,apparmor.d/tunables/home.d/ubuntu,cloud/cloud.cfg.d/90_dpkg.cfg}
     /usr/lib/{locale/locale-archive,udev/hwdb.bin,*/gconv/gconv-modules.cache,*/gio/modules/giomodule.cache}
     /usr/share/info/dir{,.old}
     /usr/share/mime/**
@@ -100,7 +102,7 @@ GENERATED = """
 
     # The packages that homelab installs
     /etc/iscsi/initiatorname.iscsi
-    /{etc,var/lib}/iscsi/{nodes,send_targets}/**
+    /{etc,var/lib}/iscsi/{nodes/iqn.2019-10.io.longhorn*,send_targets}/**
     /etc/multipath/{bindings,wwids}
     /etc/systemd/system/*.wants/{iscsid,qemu-guest-agent}.service@
     /var/lib/nfs/**
@@ -113,19 +115,29 @@ GENERATED = """
     /etc/sysctl.d/99-zzz-override_cilium.conf
 
     # homelab
-    /var/lib/homelab/**
+    /var/lib/homelab/{*.*,has-covered-files,image-time,provisioned,system-id}
+    /var/lib/homelab/{data,new,setup}/**
+    /etc/{multipath/conf.d/homelab-longhorn.conf,sysctl.d/10-homelab-inotify.conf}
     /etc/fstab.homelab
     /etc/cron.d/homelab-belongings
     /etc/cloud/cloud.cfg.d/99-homelab.cfg
     /etc/systemd/system/{,*.wants/}homelab-belongings.service
     /etc/systemd/system/{k3s,k3s-agent}.service.d/homelab-data.conf
 """
+NOT_GENERATED = (
+    "/var/lib/cloud/scripts",
+    "/var/lib/systemd/linger",
+    "/var/lib/ubuntu-advantage/private/machine-token.json",
+)
+"""The user's own files within the generated directories."""
+POD_DATA_AMONG_GENERATED = re.compile(r"/(tmp|var/cache|var/log)/(?!(pods|containers|journal|calico)(/|$)).+")
+"""A directory that a pod mounts counts as the user's even here."""
 WRITTEN_BY_CLOUD_INIT = """
     /etc/netplan/50-cloud-init.yaml
     /etc/sudoers.d/90-cloud-init-users
     /etc/ssh/sshd_config.d/50-cloud-init.conf
     /etc/apt/{sources.list,sources.list.d/ubuntu.sources,apt.conf.d/90cloud-init-*}
-    /etc/{default/locale,locale.conf,locale.gen,timezone,localtime}
+    /etc/{default/locale,locale.conf,locale.gen}
     /etc/udev/rules.d/90-cloud-init-hook-hotplug.rules
     /{root,home/*}/.ssh/authorized_keys
 """
@@ -133,7 +145,7 @@ WRITTEN_BY_CLOUD_INIT = """
 PRESERVED = ("/home", "/etc/fstab", "/etc/rancher", "/var/lib/rancher", "/var/lib/kubelet", "/var/lib/longhorn")
 """What is on the data disk, or is copied there."""
 STANDARD_DIRECTORIES = """
-    /{opt,srv,mnt,media,root,var/opt,var/local,var/snap,var/spool/cron,var/spool/cron/crontabs}
+    /{opt,srv,mnt,media,root,var/lib/homelab,var/opt,var/local,var/snap,var/spool/cron,var/spool/cron/crontabs}
     /usr/{bin,sbin,lib}
     /usr/local{,/bin,/sbin,/etc,/lib,/share,/src}
     /etc/{ssh,ssl,default,systemd,systemd/system,netplan}
@@ -201,6 +213,10 @@ class Disk:
             while chunk := file.read(1 << 20):
                 digest.update(chunk)
         return digest.hexdigest()
+
+    def fingerprint(self, path: str) -> str:
+        """Return the target of a link or the checksum of a file."""
+        return self.link_target(path) or self.md5(path)
 
     def link_target(self, path: str) -> str:
         """Return where a symbolic link points, or an empty string for anything else."""
@@ -331,12 +347,13 @@ class Scan:
         self._of_cloud_init = compile_patterns(WRITTEN_BY_CLOUD_INIT)
         self._cloud_init_at = cloud_init_time(disk)
         self._system_files = archived_system_files()
-        boundaries = (*self.skipped, *self._system_files, *read_json(POD_MOUNTS_FILE, []))
+        self._pod_mounts = read_json(POD_MOUNTS_FILE, [])
+        boundaries = (*self.skipped, *self._system_files, *self._pod_mounts)
         self._mixed_directories = {parent for path in boundaries for parent in parents_of(path)}
 
     def changes(self) -> list[tuple[str, str]]:
         """Return the kind and the name of every change."""
-        paths = [*self._changed_paths(""), *self._changed_login_keys()]
+        paths = [*self._changed_paths(""), *self._changed_login_keys(), *self._changed_among_generated()]
         classified = [self._classify(path) for path in condense(paths, MAX_REPORTED_PATHS)]
         accounts = set(login_accounts(self.disk)).difference(self._baseline.get("accounts", ()))
         packages = set(self.packages.added_since(self.since)).difference(self._baseline.get("packages", ()))
@@ -375,6 +392,10 @@ class Scan:
         is_link = stat.S_ISLNK(status.st_mode)
         if status.st_ctime <= self.since or not (is_link or stat.S_ISREG(status.st_mode)):
             return False
+        if path in self._baseline.get("fingerprints", {}):
+            return bool(self.disk.fingerprint(path) != self._baseline["fingerprints"][path])
+        if path == "/etc/localtime" and self.disk.link_target(path).endswith("/UTC"):  # tzdata's updates rewrite it
+            return False
         if status.st_ctime <= self._cloud_init_at and self._of_cloud_init.fullmatch(path):
             return False
         if self._system_files.get(path) == (0 if is_link else status.st_size, int(status.st_mtime)):
@@ -400,14 +421,18 @@ class Scan:
         kind = path.removeprefix("/etc/pam.d/common-")
         return kind != path and abs(status.st_ctime - self.disk.changed_at(f"/var/lib/pam/{kind}")) < 1
 
+    def _changed_among_generated(self) -> Iterator[str]:
+        for top in (*NOT_GENERATED, *filter(POD_DATA_AMONG_GENERATED.fullmatch, self._pod_mounts)):
+            is_mounted = not self.skipped.isdisjoint(parents_of(top))
+            files = () if is_mounted else self.disk.files_below(top, self.skipped)
+            if any(status.st_ctime > self.since for _, status in files):
+                yield top
+
     def _changed_login_keys(self) -> Iterator[str]:
         """Yield the changed authorized_keys files, which are the only files in /home that are never copied."""
-        for user in [] if "/home" in mount_points(self.disk) else self.disk.names("/home"):
-            directory = f"/home/{user}/.ssh"
-            for name in self.disk.names(directory):
-                status = self.disk.status(f"{directory}/{name}") if name.startswith("authorized_keys") else None
-                if status and self._is_change(f"{directory}/{name}", status):
-                    yield f"{directory}/{name}"
+        for top in login_key_paths(self.disk):
+            if top.startswith("/home/") and any(self._is_change(*file) for file in self.disk.files_below(top, set())):
+                yield top
 
     def _classify(self, path: str) -> tuple[str, str]:
         target = self.disk.link_target(path) if path.startswith(f"{UNIT_DIRECTORY}/") else ""
@@ -438,6 +463,13 @@ class Scan:
         added = snaps_in("/var/lib/snapd/snaps", self.since) - known
         return {name for name in added if not SUPPORT_SNAPS.fullmatch(name)}
 
+    def may_have_covered_files(self) -> bool:
+        """Tell whether a mount may hide files on this disk, such as those written while a share was offline."""
+        mounted = mounted_paths(self.disk) - {"/", "/boot", "/boot/efi", DATA_DISK}
+        entries = parse_mount_table(self.disk.lines("/etc/fstab"))
+        has_user_mounts = any(target in mounted and source != DATA_DISK + target for source, target in entries)
+        return has_user_mounts or self.disk.status(COVERED_FILES_FLAG) is not None
+
     def has_home_files(self) -> bool:
         """Tell whether a home directory has a file that is not hidden."""
         tops = (
@@ -455,8 +487,10 @@ def provisioning_time(disk: Disk, image_time: float | None) -> float:
     if marker:
         return marker.st_mtime
     image_time = image_time or read_json(disk.root + IMAGE_TIME_FILE, None)
+    first_boot = disk.status("/etc/machine-id")
     if image_time:
-        return float(image_time)
+        # After a rollback to a snapshot, the VM's notes can name an image that is newer than this OS.
+        return min(float(image_time), first_boot.st_mtime) if first_boot else float(image_time)
     created_at = disk.creation_times(["/"])
     if not created_at:
         raise OSError("stat cannot tell when the file system was created")
@@ -474,15 +508,29 @@ def mount_points(disk: Disk) -> set[str]:
 
     A directory that has moved to the data disk counts even if it is not mounted: what lies there is an older copy.
     """
+    entries = parse_mount_table(disk.lines("/etc/fstab"))
+    moved = {target for source, target in entries if source == DATA_DISK + target}
+    return (mounted_paths(disk) | moved) - {"/", "/boot"}
 
-    def rows(lines: list[str]) -> Iterator[list[str]]:
-        for fields in map(str.split, lines):
-            if len(fields) > 1:
-                yield [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field) for field in fields[:2]]
 
-    mounted = (target for _, target in rows(Disk("").lines("/proc/mounts")) if target.startswith(f"{disk.root}/"))
-    moved = (target for source, target in rows(disk.lines("/etc/fstab")) if source == DATA_DISK + target)
-    return {*(target.removeprefix(disk.root) for target in mounted), *moved} - {"/", "/boot"}
+def mounted_paths(disk: Disk) -> set[str]:
+    targets = (target for _, target in parse_mount_table(Disk("").lines("/proc/mounts")))
+    return {target.removeprefix(disk.root) for target in targets if target.startswith(f"{disk.root}/")}
+
+
+def parse_mount_table(lines: list[str]) -> Iterator[list[str]]:
+    """Yield the source and the target of each entry of fstab or /proc/mounts."""
+    for fields in map(str.split, lines):
+        if len(fields) > 1 and not fields[0].startswith("#"):
+            yield [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field) for field in fields[:2]]
+
+
+def login_key_paths(disk: Disk) -> list[str]:
+    mounted = mounted_paths(disk)
+    users = [] if "/home" in mounted else disk.names("/home")
+    homes = [home for home in ("/root", *(f"/home/{user}" for user in users)) if home not in mounted]
+    paths = (f"{home}/.ssh/{name}" for home in homes for name in disk.names(f"{home}/.ssh"))
+    return [path for path in paths if os.path.basename(path).startswith("authorized_keys")]
 
 
 def login_accounts(disk: Disk) -> list[str]:
@@ -593,8 +641,11 @@ def write_marker(disk: Disk) -> None:
     packages = Packages(disk)
     conffiles = [path for path in packages.config_checksums if path and disk.status(path)]
     snaps = {name.rpartition("_")[0] for name in disk.names("/var/lib/snapd/snaps") if name.endswith(".snap")}
+    # cloud-init and tzdata can rewrite these without changing them, so their times prove nothing.
+    rewritten = (path for top in ("/etc/localtime", *login_key_paths(disk)) for path, _ in disk.files_below(top, set()))
     baseline = {
         "accounts": login_accounts(disk),
+        "fingerprints": {path: disk.fingerprint(path) for path in rewritten},
         "packages": packages.installed,
         "settings": sorted(units + conffiles),
         "snaps": sorted(snaps),
@@ -616,6 +667,7 @@ def main(action: str, options_json: str = "{}") -> None:
         "scanned_at": started_at,
         "changes": [{"kind": kind, "name": name} for kind, name in changes],
         "has_home_files": scan.has_home_files(),
+        "may_have_covered_files": scan.may_have_covered_files(),
     }
     if action == "save":
         result["archived_files"] = save_archive(scan, [name for kind, name in changes if kind == "file"])

@@ -75,6 +75,13 @@ def to_lines(paths: Iterable[str]) -> str:
     return "".join(lines)
 
 
+def list_moved_directories() -> list[str]:
+    """Return the directories in /home that are on the data disk. One that is unmounted reveals an outdated copy."""
+    with open("/etc/fstab", "rb") as file:
+        targets = re.findall(r"(?m)^/var/lib/homelab/data(/home/\S+) \1 ", os.fsdecode(file.read()))
+    return [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), target) for target in targets]
+
+
 def main(action: str, root: str = "") -> None:
     if action == "print":
         print(json.dumps(find_too_large(root.rstrip("/"))))
@@ -83,7 +90,8 @@ def main(action: str, root: str = "") -> None:
     used_blocks = disk.f_blocks - disk.f_bfree
     is_full = used_blocks >= FULL_DISK_SHARE * (used_blocks + disk.f_bavail)
     paths = ["/home"] if is_full else find_too_large("")
-    for name, text in (("left-out", to_lines(paths)), ("excluded", to_rsync_patterns(paths))):
+    excluded = to_rsync_patterns([*paths, *list_moved_directories()])
+    for name, text in (("left-out", to_lines(paths)), ("excluded", excluded)):
         with open(name, "wb") as file:
             file.write(os.fsencode(text))
 

@@ -91,6 +91,7 @@ def from_json(document: Any) -> OsScan | None:
             changes=tuple(Change(ChangeKind(row["kind"]), str(row["name"])) for row in document["changes"]),
             too_large=tuple(map(str, document.get("too_large", ()))),
             has_home_files=bool(document["has_home_files"]),
+            may_have_covered_files=bool(document.get("may_have_covered_files")),
             archived_files=int(document.get("archived_files", 0)),
         )
     except (KeyError, TypeError, ValueError):
@@ -103,6 +104,7 @@ def to_json(scan: OsScan) -> Mapping[str, object]:
         "changes": [{"kind": change.kind.value, "name": change.name} for change in scan.changes],
         "too_large": list(scan.too_large),
         "has_home_files": scan.has_home_files,
+        "may_have_covered_files": scan.may_have_covered_files,
         "archived_files": scan.archived_files,
     }
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
-from homelab.guest.files.scan_os_disk import ARCHIVE_FILE
+from homelab.guest.files.scan_os_disk import ARCHIVE_FILE, COVERED_FILES_FLAG
 from homelab.guest.fstab import (
     DATA_ID,
     DATA_MOUNT,
@@ -69,7 +69,9 @@ class RestoredUserData(NamedTuple):
     @property
     def is_old_disk_redundant(self) -> bool:
         """True if it is certain that nothing exists only on the previous OS disk."""
-        return self.is_scan_final and self.scan is not None and not (self.scan.changes or self.left_out)
+        if self.scan is None or not self.is_scan_final:
+            return False
+        return not (self.scan.changes or self.scan.may_have_covered_files or self.left_out)
 
 
 def restore_user_data(shell: Shell, install: InstallPackage) -> None:
@@ -82,9 +84,8 @@ def restore_user_data(shell: Shell, install: InstallPackage) -> None:
     saved_at = (get_text(shell, f"{USER_DATA_DIR}/saved-at") or "").strip()
     if saved_at.isdigit():
         is_final = root.run(["cmp", "-s", f"{USER_DATA_DIR}/final", DATA_ID]).exit_code == 0
-        result = _restore_home(
-            shell, RestoredUserData(float(saved_at), is_final)
-        )  # first: it may have a share's credentials
+        # /home comes first, because it may hold the credentials of a share.
+        result = _restore_home(shell, RestoredUserData(float(saved_at), is_final))
     result = _restore_mounts(shell, install, result)
     scan = read_scan(shell)
     result = result._replace(scan=scan, archive=_keep_archive(root, scan) if scan else "")
@@ -102,7 +103,10 @@ def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
 
 
 def _restore_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
-    """Copy the files that this OS lacks. After `undo`, also copy newer files, and keep the replaced ones as backups."""
+    """Copy the saved files, and keep those that they replace after an `undo` as backups.
+
+    A copy that is not final may be outdated, so it does not replace newer files.
+    """
     root = SudoRunner(shell)
     saved = f"{USER_DATA_DIR}/home"
     suffix = f".homelab-{format_time(result.saved_at or 0).replace(':', '')}"
@@ -116,7 +120,8 @@ def _restore_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
         ["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"],
         *(["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing),
         [
-            *("rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"),
+            *("rsync", "-aHAXSx", "--backup", f"--suffix={suffix}"),
+            *([] if result.is_final else ["--update"]),
             *(f"--exclude={path.removeprefix('/home')}" for path in differing),
             *(f"{saved}/", "/home/"),
         ],
@@ -151,7 +156,11 @@ def _restore_mounts(shell: Shell, install: InstallPackage, result: RestoredUserD
     for path in misplaced_host_paths(saved):
         warn_of_removed_mount(shell, path)
     if host_paths := list_host_paths(saved):  # they are mounted together with the directories of k3s
-        write_fstab(shell, with_host_paths(get_text(shell, FSTAB) or "", host_paths))
+        fstab = get_text(shell, FSTAB) or ""
+        added = sorted(set(host_paths).difference(list_host_paths(fstab)))
+        if any(_find(root, path, "-type", "f", last="-quit") for path in added):
+            put_short_files(root, {COVERED_FILES_FLAG: ""})
+        write_fstab(shell, with_host_paths(fstab, host_paths))
         result = result._replace(came=(*host_paths, *result.came))
     saved_mount_points = {line.place for line in list_user_entries(saved)}
     if not saved_mount_points:

@@ -16,7 +16,7 @@ from homelab.model import KnownImage
 from homelab.model.os_changes import OsScan
 
 USER_DATA_DIR = f"{DATA_MOUNT}/belongings"
-RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=.ssh/authorized_keys*", "--from0")
+RSYNC = ("rsync", "-aHAXSx", "--delete", "--delete-excluded", "--exclude=/home/*/.ssh/authorized_keys*", "--from0")
 SCRIPT_FILE = "/var/lib/homelab/save-belongings.sh"
 SAVE = ("flock", "/run/homelab-belongings.lock", "sh", SCRIPT_FILE)
 SAVE_TIMEOUT_S = 1800

@@ -79,9 +79,8 @@ def mount_data_disk(
     if not is_in_use and not are_mounted(shell, MOUNTED_DIRS[0]):
         if (rebuild and rebuild.copies_data) or read_unit_states(shell, title):
             return MountResult.NOT_YET
-        _run_all(
-            root, title, ["rm", "-rf", *(f"{DATA_MOUNT}{path}" for path in MOUNTED_DIRS)]
-        )  # left by an abandoned migration
+        # left by an abandoned migration
+        _run_all(root, title, ["rm", "-rf", *(f"{DATA_MOUNT}{path}" for path in MOUNTED_DIRS)])
         non_empty = [path for path in MOUNTED_DIRS if root.run(["ls", "-A", path]).stdout.strip()]
         _run_all(root, title, *build_copy_commands(non_empty), timeout_s=COPY_TIMEOUT_S)
     has_run_here = is_in_use and root.run(["cmp", "-s", SYSTEM_ID, DATA_ID]).exit_code == 0
@@ -130,9 +129,8 @@ def _mount_disk(shell: Shell, title: str, *, may_format: bool) -> None:
     _write_uuid_to_fstab(shell, title, device)
     _run_all(root, title, ["mkdir", "-p", DATA_MOUNT], ["systemctl", "daemon-reload"])
     mounted = root.run(["mount", DATA_MOUNT], timeout_s=STEP_TIMEOUT_S)
-    _check_mounted(
-        shell, title, DATA_MOUNT, why=mounted.stderr.strip()[-300:]
-    )  # mount fails if systemd got there first
+    # mount fails if systemd got there first
+    _check_mounted(shell, title, DATA_MOUNT, why=mounted.stderr.strip()[-300:])
     _run_all(root, title, ["chmod", "700", DATA_MOUNT])  # it contains host keys and tokens
 
 

@@ -263,9 +263,8 @@ class MembershipChanges:
             self.servers.ask(lambda server: server.delete_node(node.name))
         except SERVER_FAILURES as error:
             if not self._is_gone(node):
-                self.journal.note(
-                    NODE_SETTINGS_APPLIED, uuid=node.system_uuid
-                )  # the Node still has all of its settings
+                # the Node still has all of its settings
+                self.journal.note(NODE_SETTINGS_APPLIED, uuid=node.system_uuid)
                 raise StillMember(error.what, error.why, error.cure) from error
         if node.is_etcd:
             self._wait_for_member_removal(node.name)

@@ -67,9 +67,8 @@ def run_preflight_checks(
     preflight = NodePreflight(context, images, _with_vlans(pve, node))
     preflight.ask(lambda: _check_token_privileges(preflight))
     if preflight.rights.problem and pve.link(name).switch_to_ssh(preflight.rights.problem):
-        preflight = NodePreflight(
-            context, images, _with_vlans(pve, node)
-        )  # start again as root, who has all privileges
+        # start again as root, who has all privileges
+        preflight = NodePreflight(context, images, _with_vlans(pve, node))
     node_config = preflight.wanted
     vm = preflight.rebuilt_vm
     joins_k3s = config.k3s.are_members_wanted

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, InUse, NodeFailed, RolledBack
+from homelab.guest.provisioning import MAX_OS_AGE_S
 from homelab.k3s_manager import K3sManager
 from homelab.model import (
     CLAIM_DURATION_S,
@@ -244,10 +245,12 @@ class DiskSwapper:
             raise HalfRebuilt(title, str(reason), reason.cure or "run again") from reason
         self.roll_back(vm, rebuild)
 
-    def roll_back(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool = False) -> None:
+    def roll_back(self, vm: VmFacts, rebuild: Rebuild, *, is_image_bad: bool = False, is_undo: bool = False) -> None:
         """Restore the VM to its state before the rebuild, and try to start it if it was running. Safe to repeat.
 
         `is_image_bad` means that the new OS ran but was unusable. The image is then recorded as refused.
+        The new OS disk is deleted, unless someone may have used that OS: it accepted a login, and either the user asked
+        for the rollback (`is_undo`) or the rebuild was left unfinished for hours.
         """
         host = vm.node
         vmid = vm.vmid
@@ -268,7 +271,13 @@ class DiskSwapper:
             self._pve.stop_vm(host, vmid)
             self._k3s.guests.log_out(vm)
         if has_new_disk or is_swap_pending:
-            record_detached_disk(self._journal, host, vmid, failed_volume if rebuild.is_new else "")
+            was_reachable = has_new_disk and not rebuild.reads_old_disk and vm_notes.read(config).host_key != ""
+            may_be_used = was_reachable and (is_undo or self._journal.now - rebuild.at > MAX_OS_AGE_S)
+            if rebuild.is_new and may_be_used:
+                self._context.report.warn(
+                    f"{vm.title} keeps {failed_volume} as an unused disk, because you may have stored files on that OS"
+                )
+            record_detached_disk(self._journal, host, vmid, failed_volume if rebuild.is_new and not may_be_used else "")
             # Change only the disk in this request. Combined with other changes, it could be lost.
             self._pve.replace_disk(host, vmid, rebuild.drive, rebuild.disk)
         self._delete_rolled_back_disk(vm, rebuild)

@@ -53,6 +53,13 @@ def latest_scan(context: Context, k3s: K3sManager, config: NodeConfig, vm: VmFac
     return scan and without_reinstalled(scan, config, vm)._replace(is_cached=True)
 
 
+def with_unsaved_home(scan: OsScan, node: NodePlan) -> OsScan:
+    """Add /home to the changes of a VM that has no data disk to copy it to, and does not get one."""
+    if not scan.has_home_files or is_in_use(node.facts.found.config) or node.facts.moves_data:
+        return scan
+    return scan._replace(changes=(*scan.changes, Change(ChangeKind.FILE, "/home")))
+
+
 def without_reinstalled(scan: OsScan, config: NodeConfig, vm: VmFacts) -> OsScan:
     """Remove the packages and the account that homelab puts on every OS of this VM."""
     packages = (
@@ -106,6 +113,7 @@ def preview(context: Context, k3s: K3sManager, node: NodePlan) -> Iterator[Outco
     host_paths = sorted({*vm_notes.read(vm.config).host_paths, *k3s.risks.host_paths_to_migrate(vm)})
     if scan:  # the hourly scan also lists the directories of pods, which this rebuild moves
         scan = scan._replace(changes=tuple(change for change in scan.changes if not is_below(change.name, host_paths)))
+        scan = with_unsaved_home(scan, node)
     if is_in_use(vm.config) or node.facts.moves_data:
         kept = os_scan.join_names(["k3s and its volumes", *host_paths, "fstab entries", "/home"])
         yield Outcome(node.name, Status.OK, f"Kept: {kept}{_age_of_home_copy(node, scan)}")

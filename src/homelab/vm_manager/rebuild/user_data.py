@@ -12,7 +12,7 @@ from homelab.guest.user_data import os_scan, save
 from homelab.guest.user_data.restore import UNREADABLE, RestoredUserData, read_restore_result
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
-from homelab.model.os_changes import ChangeKind
+from homelab.model.os_changes import Change, ChangeKind
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -22,6 +22,9 @@ from homelab.vm_manager.rebuild.host_paths import is_responsive
 
 JOB_NOT_INSTALLED = "no-hourly-job"
 """The journal's event for a VM in which the hourly job could not be installed."""
+MAX_CLOCK_SKEW_S = 900
+EARLIER_SETUP_SCRIPT = Change(ChangeKind.SETUP, "by the earlier setup script")
+"""The scan does not report what a setup script did, which matters if the new OS has not run the same one."""
 
 
 def save_before_shutdown(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
@@ -87,8 +90,14 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
     if rebuild is None or not plan.is_write or not (rebuild.is_new or is_in_use(vm.config)):
         return ()
     restored = read_restore_result(k3s.data_disks.ensure_mounted(plan.config, vm))
+    if rebuild.was_running and (restored.saved_at or 0) < rebuild.at - MAX_CLOCK_SKEW_S:
+        restored = restored._replace(is_final=False)  # the copy is from an earlier shutdown
     if restored.scan:
-        restored = restored._replace(scan=os_changes.without_reinstalled(restored.scan, plan.config, vm))
+        scan = os_changes.without_reinstalled(restored.scan, plan.config, vm)
+        old_script = vm_notes.read(vm.config).setup_script
+        if rebuild.is_new and old_script not in ("", rebuild.setup_script):
+            scan = scan._replace(changes=(*scan.changes, EARLIER_SETUP_SCRIPT))
+        restored = restored._replace(scan=scan)
     outcomes = [*_preserved(plan, restored)]
     if rebuild.is_lost:
         return (*outcomes, *_archive_hint(plan, restored))

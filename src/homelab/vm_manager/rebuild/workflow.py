@@ -82,9 +82,8 @@ class RebuildWorkflow:
     def undo(self, node: NodePlan) -> NodeResult:
         """Boot the VM from its previous OS disk."""
         if pending_rebuild := node.facts.past.rebuild:
-            is_identity_kept = (
-                pending_rebuild.is_new and not pending_rebuild.boot_id
-            )  # same k3s node, so nothing has left the cluster
+            # If it stays the same k3s node, nothing has left the cluster.
+            is_identity_kept = pending_rebuild.is_new and not pending_rebuild.boot_id
             if is_identity_kept or not self.swapper.has_new_disk(node.facts.found, pending_rebuild):
                 return self._abandon(node, pending_rebuild)
             vm = self.swapper.accept(node.facts.found)
@@ -123,7 +122,7 @@ class RebuildWorkflow:
     def _abandon(self, node: NodePlan, pending_rebuild: Rebuild) -> NodeResult:
         """Abandon a rebuild that has changed nothing yet, or only the OS disk."""
         vm = node.facts.found
-        self.swapper.roll_back(vm, pending_rebuild)
+        self.swapper.roll_back(vm, pending_rebuild, is_undo=node.action is Action.UNDO)
         updated_vm = self.pve.vm(vm.node, vm.vmid)
         what = f"{node.facts.vm_title} keeps the system that it had: {node.reason}, which is given up now"
         return NodeResult((Outcome(node.name, Status.OK, what),), updated_vm if updated_vm.is_running else None)
