@@ -118,7 +118,7 @@ GENERATED = """
     /var/lib/homelab/{*.*,has-covered-files,image-time,provisioned,system-id}
     /var/lib/homelab/{data,new,setup}/**
     /etc/{multipath/conf.d/homelab-longhorn.conf,sysctl.d/10-homelab-inotify.conf}
-    /etc/fstab.homelab
+    /etc/{fstab.homelab,.fstab.*.part,cloud/cloud.cfg.d/.99-homelab.cfg.*.part}
     /etc/cron.d/homelab-belongings
     /etc/cloud/cloud.cfg.d/99-homelab.cfg
     /etc/systemd/system/{,*.wants/}homelab-belongings.service
