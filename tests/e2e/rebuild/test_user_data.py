@@ -84,6 +84,17 @@ def test_paused_vm_brings_its_last_copy_and_the_command_in_the_report_fetches_th
     assert (system_disk(vm_on(lab, "pve3")[1]), read(lab, f"{HOME}/notes")) == (new, "late")
 
 
+def test_undo_keeps_a_version_of_a_file_that_only_looks_older(lab: Lab, homelab: Homelab) -> None:
+    write(lab, "notes.bak", "good")
+    write(lab, "notes", "bad")
+    succeeds(homelab, "--replace", NAME)
+    lab.shell(NAME, f"mv {HOME}/notes.bak {HOME}/notes")
+
+    succeeds(homelab, "undo", NAME, "--yes")
+
+    assert (read(lab, f"{HOME}/notes"), read(lab, f"{HOME}/notes.homelab-*")) == ("bad", "good")
+
+
 def test_undo_neither_rolls_files_back_nor_overwrites_any(lab: Lab, homelab: Homelab) -> None:
     write(lab, "notes", "first")
     write(lab, ".profile", "good")

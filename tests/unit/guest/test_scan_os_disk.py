@@ -84,7 +84,7 @@ class Ubuntu:
 
     def tick(self):
         """Return once a new file would have a later time than all existing ones, which takes one kernel tick."""
-        probe = self.path("/var/lib/homelab/probe")
+        probe = self.path("/var/lib/homelab/clock.probe")
         probe.touch()
         before = probe.stat().st_ctime
         while probe.stat().st_ctime <= before:
@@ -256,8 +256,8 @@ def test_added_login_key_is_reported_even_after_cloud_init_has_run_again(image):
 
 
 def test_directory_of_a_pod_is_reported_even_among_the_logs(ubuntu, monkeypatch):
-    ubuntu.write("/var/lib/homelab/mounts", '["/var/log", "/var/log/pods", "/var/log/app"]')
-    monkeypatch.setattr(scan_os_disk, "POD_MOUNTS_FILE", str(ubuntu.path("/var/lib/homelab/mounts")))
+    ubuntu.write("/var/lib/homelab/mounts.json", '["/var/log", "/var/log/pods", "/var/log/app"]')
+    monkeypatch.setattr(scan_os_disk, "POD_MOUNTS_FILE", str(ubuntu.path("/var/lib/homelab/mounts.json")))
     for path in ("/var/log/syslog", "/var/log/pods/a/0.log", "/var/log/app/state"):
         ubuntu.write(path)
 

@@ -103,10 +103,7 @@ def _keep_archive(root: SudoRunner, scan: OsScan) -> str:
 
 
 def _restore_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
-    """Copy the saved files, and keep those that they replace after an `undo` as backups.
-
-    A copy that is not final may be outdated, so it does not replace newer files.
-    """
+    """Copy the saved files. If this OS has a file too, as after `undo`, the older version is kept as a backup."""
     root = SudoRunner(shell)
     saved = f"{USER_DATA_DIR}/home"
     suffix = f".homelab-{format_time(result.saved_at or 0).replace(':', '')}"
@@ -116,16 +113,16 @@ def _restore_home(shell: Shell, result: RestoredUserData) -> RestoredUserData:
     # Never replace dotfiles such as .profile or the modes of directories, because either could prevent all logins.
     dotfiles = _find(root, "/home", "-mindepth", "2", "-maxdepth", "2", "-type", "f", "-name", ".*")
     differing = [path for path in dotfiles if root.run(["cmp", "-s", f"{USER_DATA_DIR}{path}", path]).exit_code == 1]
-    commands = [
-        ["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"],
-        *(["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing),
-        [
-            *("rsync", "-aHAXSx", "--backup", f"--suffix={suffix}"),
-            *([] if result.is_final else ["--update"]),
-            *(f"--exclude={path.removeprefix('/home')}" for path in differing),
-            *(f"{saved}/", "/home/"),
-        ],
-    ]
+    copy_newer = ["rsync", "-aHAXSx", "--update", "--backup", f"--suffix={suffix}"]
+    commands = [["rsync", "-aHAXSx", "--existing", "--include=*/", "--exclude=*", "/home/", f"{saved}/"]]
+    commands += (["cp", "-p", f"{USER_DATA_DIR}{path}", f"{path}{suffix}"] for path in differing)
+    if result.is_final:
+        # A saved file can be the user's latest version and still look older, as after `tar -x`. This gives it the
+        # name of a backup, under which the next command copies it.
+        skipped = [f"--exclude={path.removeprefix('/home')}" for path in (*dotfiles, "/home/*/.cache")]
+        commands.append([*copy_newer, "--existing", *skipped, "/home/", f"{saved}/"])
+    skipped = [f"--exclude={path.removeprefix('/home')}" for path in differing]
+    commands.append([*copy_newer, *skipped, f"{saved}/", "/home/"])
     if any(root.run(argv, timeout_s=SAVE_TIMEOUT_S).exit_code for argv in commands):
         return result._replace(left_out=(UNREADABLE,))
     has_files = _find(root, saved, "-type", "f", "!", "-path", f"{saved}/*/.*", last="-quit")
