@@ -154,3 +154,18 @@ def test_undo_of_an_unfinished_rebuild_keeps_the_disk_of_an_os_that_was_usable(l
 
     vm = vm_on(lab, "pve3")[1]
     assert (system_disk(vm), new in vm["config"].values()) == (old, True)
+
+
+def test_new_vm_that_is_paused_within_its_first_hour_has_a_copy_whose_age_the_plan_gives(
+    lab: Lab, homelab: Homelab
+) -> None:
+    lab.reset("fresh")
+    succeeds(homelab)
+    switch_off(lab, "suspend")
+
+    planned = succeeds(homelab, "plan")
+    output = succeeds(homelab)
+
+    copied_at = re.search(r"/home \(as of (\S+) or later\)", planned)[1]
+    assert "Not kept" not in planned
+    assert not_kept(output).startswith(f"any change to /etc/fstab and /home after {copied_at};")

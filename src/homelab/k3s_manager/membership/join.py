@@ -43,8 +43,6 @@ from homelab.model import Action, K3sFacts, K3sNode, NodePlan, Outcome, Status, 
 from homelab.model.settings import Role
 from homelab.planning.data_disk import is_in_use
 
-MAX_MINOR_SKEW = 3
-"""How many minor versions a node may be behind the servers. Source: the Kubernetes version skew policy."""
 REJOIN_TIMEOUT_S = 300
 """How long to wait for an existing Node to become Ready again."""
 LOG_REPEAT_S = 30
