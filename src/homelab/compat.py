@@ -113,15 +113,15 @@ class DeprecatedReportAttributes:
 class DeprecatedHealthMethods:
     """The deprecated methods of VMHealthChecker, which inherits them."""
 
-    _stakes: RiskAssessor
+    _assessor: RiskAssessor
 
     @deprecated
     def reasons_against_deleting(self, vm: VmFacts, expected_name: str, k3s: K3sFacts) -> tuple[Guard, ...]:
-        return self._stakes.reasons_against_deleting(vm, expected_name, k3s)
+        return self._assessor.reasons_against_deleting(vm, expected_name, k3s)
 
     @deprecated
     def reasons_against_rebuilding(self, vm: VmFacts, node: NodeConfig, k3s: K3sFacts) -> tuple[Guard, ...]:
-        return self._stakes.reasons_against_rebuilding(vm, node, k3s)
+        return self._assessor.reasons_against_rebuilding(vm, node, k3s)
 
 
 class DeprecatedGuestsMethods:

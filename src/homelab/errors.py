@@ -40,7 +40,7 @@ class HomelabError(Exception):
         self.what, self.why, self.cure = self.problem
         super().__init__(str(self.problem))
 
-    def with_message(self, what: str, why: str, cure: str) -> Self:
+    def reworded(self, what: str, why: str, cure: str) -> Self:
         """Return a copy of this error with a different message. Its type and other attributes are preserved."""
         copy = type(self).__new__(type(self))
         copy.__dict__.update(self.__dict__)

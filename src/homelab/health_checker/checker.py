@@ -446,7 +446,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
 def _drop_stale_start_failure(node: NodeFacts) -> NodeFacts:
     """Drop a recorded start failure if the VM's config has changed since, because that may have fixed it."""
-    failed_with = node.past.failed_config_digest
+    failed_with = node.past.config_not_started
     if not failed_with or node.vm is None or node.vm.config.digest == failed_with:
         return node
     return node._replace(power=node.power._replace(start_failure=None))

@@ -105,7 +105,7 @@ class RiskAssessor:
 
     def _may_read_old_disk(self, vm: VmFacts, node: NodeConfig) -> bool:
         config = vm.config
-        may_plug = config.can_hotplug_disks and not (config.is_protected or config.has_unusual_hardware)
+        may_plug = config.takes_disks_while_running and not (config.is_protected or config.has_unusual_hardware)
         return may_plug and is_in_use(config) and self._request.for_vm(node.number).operation is not Operation.UNDO
 
     def _read_attachments(self, vm: VmFacts, *, is_begun: bool) -> Attachments:

@@ -107,7 +107,7 @@ class Guard(NamedTuple):
     cure: str
     is_absolute: bool = False
     """--force-replace does not override this guard."""
-    protects_k3s: bool = False
+    is_of_k3s: bool = False
     """The guard protects k3s. `delete_vm --force` overrides it, but --force-replace does not."""
     is_data: bool = False
     """The guard protects data, and only --allow-data-loss overrides it."""

@@ -150,7 +150,7 @@ class VmHistory:
     """The role tag of the VM's former k3s node."""
     has_cordoned: bool = False
     """homelab has cordoned the VM's k3s node and has not uncordoned it."""
-    failed_config_digest: str = ""
+    config_not_started: str = ""
     """The digest of the configuration with which the VM last failed to start."""
     data_disk: DataDisk | None = None
     """The disk on which the VM's k3s data was last seen."""

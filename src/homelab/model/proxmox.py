@@ -198,7 +198,7 @@ class VmConfig(NamedTuple):
         return is_unusual or any(map(PASSTHROUGH_KEY.fullmatch, self.values))
 
     @property
-    def can_hotplug_disks(self) -> bool:
+    def takes_disks_while_running(self) -> bool:
         features = self.values.get("hotplug", "1")
         return features == "1" or "disk" in features.split(",")
 

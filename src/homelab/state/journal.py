@@ -293,7 +293,7 @@ def read_vm_history(journal: Journal, vm: str, config: VmConfig | None = None) -
     return VmHistory(
         replaced_at=record.replaced_at,
         unattended_start_at=latest_start(STARTED_UNATTENDED).get("at"),
-        failed_config_digest=str(latest_start(START_FAILED).get("digest", "")),
+        config_not_started=str(latest_start(START_FAILED).get("digest", "")),
         replacing=_pending_recreation(journal, vm),
         image=record.image,
         rebuild=None if record.is_rebuild_stale else record.rebuild,

@@ -146,7 +146,7 @@ class NodeConnection:
                 self._ssh.connect()
             except Unreachable as ssh_error:
                 why = f"API: {failure.why}; SSH: {ssh_error.why}"
-                raise ssh_error.with_message(
+                raise ssh_error.reworded(
                     f"node {self.node}", why, f"{failure.cure}; or {ssh_error.cure}"
                 ) from ssh_error
             if isinstance(failure, ApiBusy) and not self._was_busy:

@@ -340,7 +340,7 @@ class ServerPool:
         except Unreachable as error:
             through_agent = self.guests.command_to_add_key(address, error) if isinstance(error, KeyRefused) else ""
             cure = through_agent or f"check K3S_EXISTING_NODE_IP; {error.cure}"
-            raise error.with_message(error.what, error.why, cure) from error
+            raise error.reworded(error.what, error.why, cure) from error
         return K3sServer(shell, address)
 
     def _unlisted_servers(self) -> dict[str, str]:
@@ -434,7 +434,7 @@ def _no_server_error(
     cure = "; ".join(cures)
     match errors:
         case [Unreachable() as error]:
-            return error.with_message(error.what, error.why, cure)
+            return error.reworded(error.what, error.why, cure)
         case [Undecided() | TimedOut() | Refused() as error]:
             return Unreachable(error.what, error.why, cure)
         case [error]:

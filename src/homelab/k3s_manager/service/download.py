@@ -161,7 +161,7 @@ class ReleaseDownloader:
                     self._checksums[url] = parse_checksums(text)
                 except HomelabError as error:
                     cure = f"check K3S_VERSION; or {error.cure}" if "answered 404" in error.why else error.cure
-                    self._checksums[url] = error.with_message(error.what, error.why, cure)
+                    self._checksums[url] = error.reworded(error.what, error.why, cure)
             result = self._checksums[url]
         if isinstance(result, HomelabError):
             raise result

@@ -137,7 +137,7 @@ class Upgrader:
             try:
                 self._joining.releases.check(release)
             except HomelabError as error:
-                raise error.with_message(error.what, error.why, error.cure.replace("K3S_VERSION", "--to")) from error
+                raise error.reworded(error.what, error.why, error.cure.replace("K3S_VERSION", "--to")) from error
         newer = newest.get(minor_version_of(goal), goal)
         if newer == goal:
             newer = newest.get(next_minor_version(minor_version_of(goal)), goal)
@@ -193,7 +193,7 @@ class Upgrader:
         _, error = run_rolling(self._context, steps, patience_s=HEALTHY_TIMEOUT_S, steady_s=0)  # see _restart
         if isinstance(error, TimedOut):
             cure = "bring these back; then the same command goes on"
-            raise error.with_message("the upgrade of k3s stops before the next member", error.why, cure) from error
+            raise error.reworded("the upgrade of k3s stops before the next member", error.why, cure) from error
         if error:
             raise error
 
@@ -393,7 +393,7 @@ class Upgrader:
         try:
             datastore.fetch_etcd(member.shell, settings, snapshot.extend, datastore.KEPT_PREFIX)
         except NodeFailed as error:
-            raise error.with_message(f"{error.what}, so k3s is not upgraded", error.why, error.cure) from error
+            raise error.reworded(f"{error.what}, so k3s is not upgraded", error.why, error.cure) from error
         token = server.file(f"{k3s_config.data_dir_of(settings)}/server/token") or ""
         self._report.hide(Secret(token.strip()))
         path = self._store_snapshot(member, bytes(snapshot), token)

@@ -37,7 +37,7 @@ def k3s_guards(
     command that accepts the loss of local data, if there is one.
     """
     guards = _k3s_guards(vm, k3s, risks, consent, is_resumed=is_resumed)
-    return tuple(guard._replace(protects_k3s=True) for guard in guards)
+    return tuple(guard._replace(is_of_k3s=True) for guard in guards)
 
 
 def _k3s_guards(
@@ -64,7 +64,7 @@ def new_cluster_guard(vm: VmFacts) -> Guard:
     cure = f"finish that: {command('create-cluster')}"
     if not has_joined_k3s(vm):  # otherwise the cluster already exists, and --force would not delete the VM
         cure += f"; to give it up: {command(f'delete-vm {vm.node} {vm.vmid} --force')}"
-    return Guard("a k3s cluster is being created on it", cure, protects_k3s=True)
+    return Guard("a k3s cluster is being created on it", cure, is_of_k3s=True)
 
 
 def data_migration_guards(vm: VmFacts) -> tuple[Guard, ...]:
@@ -72,7 +72,7 @@ def data_migration_guards(vm: VmFacts) -> tuple[Guard, ...]:
     if find_data_drive(vm.config) is None or is_in_use(vm.config):
         return ()
     cure = f"when it runs: {command(f'data-disk {vm.config.name.lower()}')}"
-    return (Guard("its k3s data is on the way to a disk of its own", cure, protects_k3s=True, is_data=True),)
+    return (Guard("its k3s data is on the way to a disk of its own", cure, is_of_k3s=True, is_data=True),)
 
 
 def same_node_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: str) -> tuple[Guard, ...]:
@@ -90,7 +90,7 @@ def same_node_guards(vm: VmFacts, k3s: K3sFacts, risks: DeletionRisks, consent: 
     if risks.movable:
         migrate_cure = f"once it runs, this brings {', '.join(risks.movable)} along: {command('renew', vm.config.name)}"
         guards = prepend_data_cure(guards, migrate_cure)
-    return tuple(guard._replace(protects_k3s=True) for guard in guards)
+    return tuple(guard._replace(is_of_k3s=True) for guard in guards)
 
 
 def prepend_data_cure(guards: tuple[Guard, ...], cure: str) -> tuple[Guard, ...]:

@@ -21,7 +21,7 @@ def respected_by_demotion(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
 
 def respected_by_force_replace(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:
     """Return the guards that --force-replace cannot override: absolute ones, such as a lock, and k3s guards."""
-    return tuple(guard for guard in guards if guard.is_absolute or guard.protects_k3s)
+    return tuple(guard for guard in guards if guard.is_absolute or guard.is_of_k3s)
 
 
 def respected_by_force_delete(guards: tuple[Guard, ...]) -> tuple[Guard, ...]:

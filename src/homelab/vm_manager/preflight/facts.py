@@ -91,7 +91,7 @@ class NodePreflight:
         except (Interrupted, NodeFailed):
             raise
         except HomelabError as error:
-            raise error.with_message(f"{self.name}: {what} cannot be read", str(error), error.cure) from error
+            raise error.reworded(f"{self.name}: {what} cannot be read", str(error), error.cure) from error
 
     # --- findings --------------------------------------------------------------------------------------------
 

@@ -65,7 +65,7 @@ def check_hotplug(vm: VmFacts) -> None:
     if vm.config.is_protected:
         why = "its protection is on"
         setting = "--protection 0"
-    elif not vm.config.can_hotplug_disks:
+    elif not vm.config.takes_disks_while_running:
         why = "it takes no disks while it runs"
         setting = "--delete hotplug"
     else:

@@ -204,7 +204,7 @@ def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence
     force_command = command(f"delete-vm {vm.node} {vm.vmid} --force")
     added = guards.describe_user_hardware(vm, None).values()  # these are kept, so they do not block deletion
     for guard in proxmox_guards:
-        if not guard.protects_k3s and guard.sentence not in added:
+        if not guard.is_of_k3s and guard.sentence not in added:
             may_force = not (guard.is_absolute or guards.find_user_drives(vm.config))  # --force deletes added disks
             cure = f"{guard.cure}; or delete it all the same: {force_command}" if may_force else guard.cure
             vm_guards.append(guard._replace(cure=cure))

@@ -207,7 +207,7 @@ def plan_cluster_removal(
         names = " ".join(node.name for node in others)
         why = f"the k3s cluster has other members too, and no server besides these VMs that is Ready: {names}"
         cure = f"if it may end: kubectl delete node {names}; then run again"
-        return ClusterRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, protects_k3s=True))
+        return ClusterRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, is_of_k3s=True))
     if is_resumed:
         return ClusterRemoval(is_whole_cluster=True)
     why = k3s.problem.why if k3s.problem else "K3S_EXISTING_NODE_IP is not set"
@@ -215,7 +215,7 @@ def plan_cluster_removal(
     cure = f"start its servers: {start_commands}" if start_commands else cure
     cure += f"; then run again; if its servers are lost for good: {command('forget-cluster')}; then run again"
     why = f"it is a member of k3s, which cannot be asked whether it has other members: {why}"
-    return ClusterRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, protects_k3s=True))
+    return ClusterRemoval(is_whole_cluster=False, obstacle=Guard(why, cure, is_of_k3s=True))
 
 
 def server_start_commands(vms: Iterable[VmFacts], known: Collection[KnownServer]) -> str:
