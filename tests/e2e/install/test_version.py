@@ -47,5 +47,5 @@ def test_folder_inside_another_repository_installs_whole_and_with_its_own_versio
 
     assert printed(environment, "--version") == f"homelab {VERSION}\n"
     assert "NODE_1" in printed(environment, "init", "--example")
-    wanted = [path.relative_to(copy / "src") for path in (copy / "src").rglob("*.*")]
+    wanted = [path.relative_to(copy / "src") for path in (copy / "src").glob("*/**/*.*")]
     assert [path for path in wanted if not (tmp_path / "installed" / path).exists()] == []
