@@ -247,9 +247,8 @@ def copy(shell: Shell, mover: DataMigrator, to_copy: OldDiskContents, now: float
     not_copied = to_rsync_patterns(to_copy.left_out)
     put_short_files(root, {f"{USER_DATA_DIR}/not-copied": not_copied, **system_files.SCRIPTS})
     mover.run_all(list(_copy_commands(to_copy)), to_copy.size_bytes)
-    write_fstab(
-        shell, with_host_paths(to_copy.fstab, to_copy.host_paths), f"{USER_DATA_DIR}/fstab", like=f"{OLD_ROOT}{FSTAB}"
-    )
+    mode_source = f"{OLD_ROOT}{FSTAB}" if to_copy.fstab else FSTAB  # a broken OS may have lost its fstab
+    write_fstab(shell, with_host_paths(to_copy.fstab, to_copy.host_paths), f"{USER_DATA_DIR}/fstab", like=mode_source)
     records = {
         f"{USER_DATA_DIR}/left-out": to_lines(path for path in to_copy.left_out if path not in on_disk),
         f"{USER_DATA_DIR}/saved-at": f"{int(now)}\n",
