@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from pvelab.lab import Lab
 from support.clock import SteppingClock
 from support.scenarios.harness import Homelab
@@ -36,7 +34,6 @@ def test_vm_without_a_cluster_gets_defaults_and_a_marker_that_a_later_join_keeps
     assert marker_time(lab) == written_at
 
 
-@pytest.mark.real_guests
 def test_rebuild_provisions_the_new_os_and_undo_leaves_the_old_one_alone(lab: Lab, homelab: Homelab) -> None:
     assert homelab(**ONLY_PVE3).exit_code == 0
     lab.shell(NAME, f"rm {MARKER} {' '.join(DEFAULTS)}")

@@ -136,7 +136,6 @@ def test_script_of_a_killed_run_is_awaited_and_not_started_again(lab: Lab, homel
     assert "waiting for the setup script that an earlier run started" in run.err
 
 
-@pytest.mark.real_guests
 def test_script_that_exceeds_the_time_limit_keeps_the_vm_from_joining(
     lab: Lab, homelab: Homelab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,7 +189,6 @@ def test_restore_uses_the_copy_in_the_backup_and_shows_how_to_extract_it(
     assert script.read_text() == f"echo saved >>{RUNS}\n"
 
 
-@pytest.mark.real_guests
 @pytest.mark.skipif("not config.getoption('--real-guests')")
 def test_script_may_install_packages_cut_the_connection_and_leave_processes_behind(
     lab: Lab, homelab: Homelab, tmp_path: Path
