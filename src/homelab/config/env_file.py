@@ -144,14 +144,10 @@ def find_similar_keys(keys: Iterable[str]) -> dict[str, str]:
 
 MAX_FILE_BYTES = 256 * 1024
 SECRET_KEYS = ("API_TOKEN", "CLOUD_PASSWORD", "PING_URL", "NOTIFY_URL")
-_FLAG_START = re.compile(rf"""["']?[-{DASHES}]+[a-z]""")
-CONTINUATIONS = {
-    "K3S_SERVER_ARGS": _FLAG_START,
-    "K3S_AGENT_ARGS": _FLAG_START,
-    "K3S_VIP": re.compile(r"""["']?\d+\.\d"""),
-    "BACKUP_RECIPIENTS": re.compile(r"""["']?(age1|ssh-\S+\s+AAAA)"""),
-}
-"""How a line starts that was meant to continue the value of the key above it. python-dotenv would skip that line."""
+_VALUE_PART = re.compile(rf"""["']?(,|[-{DASHES}]+[a-z]|age1|ssh-\S+\s+AAAA)""")
+"""The start of a line that can only be part of a value: a comma, a flag or a public key."""
+_ANY_ASSIGNMENT = re.compile(r"(export\s+)?'?[\w.-]+'?\s*=")
+"""The start of a line that sets a variable, for homelab or for another program."""
 
 
 class EnvLine(NamedTuple):
@@ -232,11 +228,11 @@ def read(path: Path) -> EnvFile:
         leading_whitespace = original.removesuffix(original.lstrip())
         number = binding.original.line + leading_whitespace.count("\n")
         known_keys = find_known_keys(original.strip())
-        continuation = CONTINUATIONS.get(lines[-1].key) if lines else None
-        if continuation and continuation.match(original.strip()):
-            why = f"it continues the value of {lines[-1].key} in line {lines[-1].number}"
+        above = lines[-1] if lines and is_known(lines[-1].key) and not known_keys else None
+        if above and _continues(above, number, original.strip()):
+            why = f"it continues the value of {above.key} in line {above.number}"
             problems.append(Problem(f"{path}, line {number} cannot be read", why, "Put the whole value on one line."))
-        elif binding.error:
+        elif binding.error or (above and above.number == number - 1 and _is_stray(original.strip())):
             problem = _unreadable(path, number, "it is not in KEY=value format, or a closing quote is missing")
             if known_keys:
                 problems.append(problem)
@@ -261,6 +257,21 @@ def read(path: Path) -> EnvFile:
         warnings += files.warning_if_shared(str(path), path)
     problems += [*find_malformed_node_keys(path, lines), *find_unnumbered_keys(path, lines), *duplicates]
     return EnvFile(tuple(lines), tuple(problems), tuple(unreadable), tuple(warnings))
+
+
+def _is_stray(line: str) -> bool:
+    """Return whether the line has text, but is neither a comment nor an assignment. python-dotenv would skip it."""
+    return any(map(str.isalnum, line)) and not line.startswith("#") and not _ANY_ASSIGNMENT.match(line)
+
+
+def _continues(above: EnvLine, number: int, line: str) -> bool:
+    """Return whether the line with this number was meant as part of the value of the preceding assignment."""
+    if _VALUE_PART.match(line):
+        return True
+    if not _is_stray(line):
+        return False
+    value = above.value.strip()
+    return value.endswith((",", "\\")) or (not value and above.number == number - 1 and len(line.split()) == 1)
 
 
 def _read_text(path: Path) -> str:

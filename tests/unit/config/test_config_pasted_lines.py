@@ -33,6 +33,12 @@ def load(tmp_path, text):
         ('K3S_SERVER_ARGS="--selinux"\n  --flannel-backend=none', CONTINUED),
         ('K3S_AGENT_ARGS=\n"--node-label a=b"', CONTINUED),
         (f"BACKUP_RECIPIENTS={AGE},\n{AGE}", CONTINUED),
+        (f"BACKUP_RECIPIENTS={AGE}\n{AGE}", CONTINUED),
+        ("CLOUD_PACKAGES=htop,\njq", CONTINUED),
+        ("CLOUD_PACKAGES=htop \\\n  jq tmux", CONTINUED),
+        ("K3S_EXISTING_NODE_IP=192.0.2.1,\n\n  192.0.2.2", CONTINUED),
+        ("PVE_IPS=192.0.2.1\n,192.0.2.2", CONTINUED),
+        ("NOTIFY_URL=\nhttps://ntfy.example/topic?auth=secret", CONTINUED),
     ],
 )
 def test_line_that_would_be_skipped_is_rejected_with_the_reason(tmp_path, text, why):
@@ -54,6 +60,23 @@ def test_unusual_line_breaks_spaces_and_comments_are_read(tmp_path, text):
     settings = load(tmp_path, text)
 
     assert (settings.k3s.virtual_ip, settings.warnings) == ("192.0.2.9", ())
+
+
+@pytest.mark.parametrize(
+    "text", ["CLOUD_PACKAGES=htop\njq", "CLOUD_PACKAGES=htop\nEOF", "CLOUD_PACKAGES=\nadd some later"]
+)
+def test_stray_line_below_a_setting_causes_a_warning(tmp_path, text):
+    (warning,) = load(tmp_path, text).warnings
+
+    assert "line 4 cannot be read" in warning
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["CLOUD_PACKAGES=htop,\nother.key=1", "CLOUD_PACKAGES=\n# jq", "CLOUD_PACKAGES=\n---", "OTHER=a,\nb", "\nOTHER"],
+)
+def test_lines_of_other_programs_are_ignored(tmp_path, text):
+    assert load(tmp_path, text).warnings == ()
 
 
 def test_key_with_a_letter_of_another_alphabet_is_reported(tmp_path):
