@@ -1,7 +1,5 @@
 """The exit codes, and the errors, each of which says what is wrong, why, and how to fix it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import NamedTuple, Self, TypeVar

@@ -1,7 +1,5 @@
 """Finds the networks that a node's VM needs, and checks that their bridges exist and are up. Read-only."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

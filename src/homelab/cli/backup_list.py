@@ -1,7 +1,5 @@
 """`homelab backup --list`: lists backups by their file names, without contacting Proxmox or needing a private key."""
 
-from __future__ import annotations
-
 from homelab import config
 from homelab.cli.common import App
 from homelab.config import writer

@@ -1,7 +1,5 @@
 """Describes the Proxmox backups of VMs, for `status` and for the notice before a command that stops apps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The table of commands. To add a command, write its module in `commands/` and add a row here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import import_module
 from types import ModuleType

@@ -1,7 +1,5 @@
 """What all commands share: the `App` that they run with, and how they ask questions."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence

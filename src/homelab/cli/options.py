@@ -1,7 +1,5 @@
 """The parser that each command declares its arguments on, and the options that several commands share."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Finds the command on the command line, and parses the other arguments with that command's parser."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

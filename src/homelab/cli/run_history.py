@@ -1,7 +1,5 @@
 """Keeps the log of a command and the result of the last scheduled run, and describes that result."""
 
-from __future__ import annotations
-
 import platform
 import shlex
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Suggests the command that the user meant by a word that is not a command."""
 
-from __future__ import annotations
-
 from difflib import get_close_matches
 
 from homelab.cli.command_table import COMMANDS

@@ -1,7 +1,5 @@
 """Resolves VM names on the command line that require a Proxmox query, because only Proxmox knows the VMIDs."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from homelab.config import node_names

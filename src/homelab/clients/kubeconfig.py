@@ -1,7 +1,5 @@
 """Reads the credentials in kubeconfig files, and adds a cluster to the user's kubeconfig."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

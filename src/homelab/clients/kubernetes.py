@@ -1,7 +1,5 @@
 """Reads a cluster's Kubernetes API with the credentials of a kubeconfig. Trusts only the CA in that kubeconfig."""
 
-from __future__ import annotations
-
 import ssl
 import tempfile
 

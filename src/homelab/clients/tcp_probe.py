@@ -1,7 +1,5 @@
 """Finds out which TCP endpoints are reachable, in parallel background threads."""
 
-from __future__ import annotations
-
 import errno
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Builds settings.Config from the text values of all keys. Raises ConfigError with every problem at once."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections import Counter

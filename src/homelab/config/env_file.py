@@ -1,7 +1,5 @@
 """Finds and parses `.env`, and reports misspelled keys and other mistakes in it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Reads local text files in any usual encoding, and parses the `.env` keys whose value is a file name."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import codecs

@@ -3,8 +3,6 @@
 Only the k3s in a VM knows which flags exist, so their names are checked later. Messages never contain a value.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

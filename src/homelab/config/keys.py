@@ -3,8 +3,6 @@
 To add a key, add a row here and the field of settings.py that it fills, and explain it in `.env.example`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

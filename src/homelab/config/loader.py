@@ -1,7 +1,5 @@
 """Loads settings from the environment, systemd credentials and `.env`."""
 
-from __future__ import annotations
-
 import os
 from collections import ChainMap
 from collections.abc import Iterable, Mapping

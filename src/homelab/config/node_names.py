@@ -1,7 +1,5 @@
 """Resolves a name on the command line to a node. It may be the node's name, its VM's name or its VM's VMID."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType

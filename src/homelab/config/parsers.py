@@ -3,8 +3,6 @@
 Messages never contain the value, since it may be a secret under the wrong key.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Parses BACKUP_RECIPIENTS: the age and SSH public keys for which backups are encrypted."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

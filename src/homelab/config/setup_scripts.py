@@ -3,8 +3,6 @@
 They are read only when they are needed, so that a missing script blocks nothing but a new OS.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import re

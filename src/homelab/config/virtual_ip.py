@@ -1,7 +1,5 @@
 """Parses K3S_VIP, and finds the other keys of `.env` that use the same address. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Interface

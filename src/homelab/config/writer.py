@@ -1,7 +1,5 @@
 """Edits an existing `.env` by setting a key, appending lines or replacing its text. A backup is kept."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

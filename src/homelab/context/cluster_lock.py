@@ -1,7 +1,5 @@
 """Locks out runs on other machines, using a Proxmox resource pool whose comment names the holder and the expiry."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Lists the privileges that an API token needs for a node's VM, and finds those that it lacks. Read-only."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial

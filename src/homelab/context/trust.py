@@ -1,7 +1,5 @@
 """Looks up trusted certificates and host keys, and prompts the user about unknown ones."""
 
-from __future__ import annotations
-
 import select
 import sys
 import threading

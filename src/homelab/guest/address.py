@@ -1,7 +1,5 @@
 """Finds a VM's address: the static one, the one that its guest agent reports, or the link-local one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv6Address
 

@@ -1,7 +1,5 @@
 """Runs apt in VMs, waiting for its lock and installing the packages that are available."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

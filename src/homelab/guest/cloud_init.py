@@ -1,7 +1,5 @@
 """Waits for a VM's cloud-init, parses its status, and configures it to keep the SSH host keys."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping

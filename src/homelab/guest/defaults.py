@@ -1,7 +1,5 @@
 """The settings that every new OS gets: a multipath blacklist for Longhorn, and higher inotify limits."""
 
-from __future__ import annotations
-
 import logging
 import re
 

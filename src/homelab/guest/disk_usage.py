@@ -4,8 +4,6 @@ The guest agent reports the usage of both disks. Without the agent, the Node's t
 uses is full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from homelab.clients.proxmox.parsers import AgentFileSystem

@@ -6,8 +6,6 @@ paths of ordinary cluster add-ons never make it necessary to read the disk of a 
 that is too broad hides user data.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Its configuration is on the data disk, so that a rolled-back OS cannot claim an address that has changed since.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface

@@ -1,7 +1,5 @@
 """Logs in to VMs over SSH, which includes finding their addresses and verifying their host keys."""
 
-from __future__ import annotations
-
 import logging
 import shlex
 import threading

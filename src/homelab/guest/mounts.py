@@ -1,7 +1,5 @@
 """Reads what is mounted in a VM, and writes its /etc/fstab."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """Installs Ubuntu updates in a VM and reboots it from the inside. Both can be repeated after an interruption."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

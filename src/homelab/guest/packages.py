@@ -1,7 +1,5 @@
 """Installs packages in VMs: the guest agent, the storage clients that pods need, and CLOUD_PACKAGES."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress

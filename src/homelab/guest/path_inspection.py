@@ -1,7 +1,5 @@
 """Examines host paths on the disk of a running VM, or on a mounted old OS disk, to find the workload data."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Collection, Mapping, Sequence

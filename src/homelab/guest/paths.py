@@ -1,7 +1,5 @@
 """Compares absolute paths in a VM. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 

@@ -1,7 +1,5 @@
 """Provisions a new OS before k3s starts on it: defaults, packages, the setup script, and finally the marker."""
 
-from __future__ import annotations
-
 from homelab.clients.ssh.files import SudoRunner, get_text
 from homelab.clients.ssh.shell import Shell
 from homelab.config.setup_scripts import combined_digest, read_scripts

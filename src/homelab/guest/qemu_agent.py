@@ -1,7 +1,5 @@
 """Queries a VM's QEMU guest agent: whether it is running, and which file systems it reports."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox

@@ -4,8 +4,6 @@ A script runs in a transient systemd unit. It therefore survives a lost connecti
 fixed name keeps a second copy from starting. The script's directory records its output and exit code.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import deque

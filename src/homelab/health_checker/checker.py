@@ -1,7 +1,5 @@
 """Finds each node's VM and assesses its power state, its k3s membership and the risks of changing it. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace

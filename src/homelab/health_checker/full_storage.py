@@ -1,7 +1,5 @@
 """Warns about nearly full storages that hold disks of the managed VMs. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from homelab.errors import join_hints, run_hint

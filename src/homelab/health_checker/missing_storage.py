@@ -1,7 +1,5 @@
 """Detects VM disks on a storage that Proxmox no longer has, and looks for that storage under a new name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from shlex import join

@@ -1,7 +1,5 @@
 """Pure functions that read from a node's task list when a VM last ran, who stopped it, and whether it starts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from homelab.model import (

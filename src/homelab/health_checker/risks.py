@@ -1,7 +1,5 @@
 """Assesses what deleting or rebuilding a VM would affect. Read-only. The guards judge the result."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from homelab.context import Context

@@ -1,7 +1,5 @@
 """Matches the VMs of the Proxmox cluster to the nodes in `.env`."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

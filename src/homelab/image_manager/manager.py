@@ -1,7 +1,5 @@
 """Transfers the verified cloud image to the nodes that need it, and removes older images."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Sequence

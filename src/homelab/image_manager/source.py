@@ -1,7 +1,5 @@
 """Finds the image's published checksum, checks its file type, and keeps a copy on this machine."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator

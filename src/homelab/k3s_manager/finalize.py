@@ -1,7 +1,5 @@
 """Performs the last steps for each VM and for the cluster: recording the new state and reporting the result."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from homelab.context import Context

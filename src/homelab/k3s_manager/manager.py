@@ -1,7 +1,5 @@
 """Reads the k3s cluster, and holds the components that work on it during one run."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

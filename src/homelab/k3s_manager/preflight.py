@@ -1,7 +1,5 @@
 """Checks that a VM will be able to join the cluster before it is created or rebuilt."""
 
-from __future__ import annotations
-
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, join_hints
 from homelab.k3s_manager.cluster import k3s_config

@@ -1,7 +1,5 @@
 """The facts that a run gathers about each node and its VM before planning."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple

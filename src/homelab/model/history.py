@@ -1,7 +1,5 @@
 """What earlier runs recorded about the VMs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

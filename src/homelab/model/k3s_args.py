@@ -1,7 +1,5 @@
 """The k3s flags in K3S_SERVER_ARGS and K3S_AGENT_ARGS, and a change to them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What the user has changed on a VM's OS disk."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

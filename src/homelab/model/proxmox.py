@@ -1,7 +1,5 @@
 """What Proxmox reports about its nodes, VMs, storages and tasks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import cache

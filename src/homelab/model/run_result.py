@@ -1,7 +1,5 @@
 """The result of a command's work on the VMs, and the exit code that follows from it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The types that hold the configuration. The config package builds them from `.env`."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The data disk, which holds a VM's k3s data so that a rebuilt VM rejoins as the same Node. Pure functions."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides what happens to each VM, based on the observed facts. Pure: no I/O and no clock."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Decides which VMs `renew` rebuilds, which only get package updates, and in what order. Pure functions."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Sequence
 from enum import Enum

@@ -1,7 +1,5 @@
 """Decides what has to change so that the k3s servers share the address in K3S_VIP, or none if it is not set."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Specifies a new VM: its size, its Proxmox parameters, and the settings preserved from an old VM."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

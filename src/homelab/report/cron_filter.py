@@ -1,7 +1,5 @@
 """Selects what a --cron run reports: changes, and persistent conditions that have not been reported yet."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from homelab.model import NodePlan, Notice, Outcome, Rule, Status

@@ -1,7 +1,5 @@
 """Renders results as JSON data. Programs rely on these keys and on the enumerated values. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from homelab.errors import Problem

@@ -1,7 +1,5 @@
 """Prints log records on the screen: warnings always, and everything else with --verbose."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Sends the result of an unattended run to a monitoring service (PING_URL) and to the user (NOTIFY_URL)."""
 
-from __future__ import annotations
-
 import platform
 from contextlib import suppress
 from html import escape

@@ -1,7 +1,5 @@
 """Describes a plan: the outcomes of a dry run, and what a run announces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from homelab.errors import join_hints, run_hint

@@ -1,7 +1,5 @@
 """Renders what `plan` prints: a table of VMs, the details of each change, and a summary. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Prints lines, rows, warnings and errors. Everything is redacted first, and wrapped where a person reads it."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -3,8 +3,6 @@
 On a terminal, each finished step stays on the screen with its duration.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Removes secrets and control characters from text before it is printed. Pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """Reports a command's progress while it runs, and its result at the end, as text or as JSON."""
 
-from __future__ import annotations
-
 import logging
 import re
 import textwrap

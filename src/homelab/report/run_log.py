@@ -1,7 +1,5 @@
 """The log of one run. It stays in memory until the run changes something or fails, and never makes a run fail."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import deque

@@ -3,8 +3,6 @@
 A closed pipe or a full disk never stops the run.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Renders the result of a run as text: its rows, its problems and its summary. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

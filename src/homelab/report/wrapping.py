@@ -1,7 +1,5 @@
 """Wraps sentences, and lays out a problem with its cure. Pure."""
 
-from __future__ import annotations
-
 import re
 from textwrap import wrap
 

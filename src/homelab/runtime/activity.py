@@ -1,7 +1,5 @@
 """Log records that describe what a run is doing. They feed both --verbose and the run's log file."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import time

@@ -1,7 +1,5 @@
 """The clock that all waiting goes through, and the handling of Ctrl-C and SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Formats durations for all messages, in one notation. Pure."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 

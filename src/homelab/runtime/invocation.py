@@ -1,7 +1,5 @@
 """Detects how homelab was started, so that the commands in its messages can be pasted into the shell."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Keeps a Mac from going to sleep in the middle of a change."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

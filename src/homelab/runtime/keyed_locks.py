@@ -1,7 +1,5 @@
 """One lock for each name, for work that must be serialized per host or per volume."""
 
-from __future__ import annotations
-
 import threading
 
 

@@ -1,7 +1,5 @@
 """Writes files that only their owner can read, whatever the umask. Each is written completely or not at all."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

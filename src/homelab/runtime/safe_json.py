@@ -1,7 +1,5 @@
 """Parses untrusted JSON, and reports every defect as ValueError. Pure."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any, NoReturn

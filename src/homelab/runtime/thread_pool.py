@@ -1,7 +1,5 @@
 """A thread pool that does not keep the program from ending."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, wait

@@ -1,7 +1,5 @@
 """Records the backup that was taken before a change of k3s options, so that a resumed change does not replace it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple

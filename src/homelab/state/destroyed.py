@@ -1,7 +1,5 @@
 """The marker file that `destroy` leaves in a state directory, so that later runs do not create the VMs again."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

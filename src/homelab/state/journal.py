@@ -1,7 +1,5 @@
 """The write-ahead journal, which lets a later run finish or roll back an interrupted change to Proxmox."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

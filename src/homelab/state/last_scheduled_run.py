@@ -1,7 +1,5 @@
 """When the last scheduled run of each `.env` ended, and how. The record is kept with the logs."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The log files of past runs, in the directory `logs` beside the state directories of the clusters."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """Stores what each notification target was last sent, so that it is notified of a recovery exactly once."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Caches the latest scan of each VM's OS disk on this machine, because a VM that is down cannot be asked for it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

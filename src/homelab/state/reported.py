@@ -1,7 +1,5 @@
 """Tracks persistent problems, so that each is reported once and then daily until it is resolved."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Tracks an unfinished `restore` in the journal, so that the command can resume and other runs change nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tracks an unfinished `restore --rollback` in the journal. It counts as a restore, so other runs change nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple

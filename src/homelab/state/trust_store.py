@@ -1,7 +1,5 @@
 """Identities that are stored between runs: k3s clusters, SSH host keys and TLS certificates."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import threading

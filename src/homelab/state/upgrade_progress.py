@@ -1,7 +1,5 @@
 """Records the backup that `upgrade` took in the journal, so that a resumed upgrade does not replace it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple

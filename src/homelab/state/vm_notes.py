@@ -3,8 +3,6 @@
 Other versions of homelab read the same lines, so their wording must not change.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Creates a node's VM, and finishes or recreates a VM that an earlier run left half created."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Deletes a VM that may be a k3s node without breaking the cluster. Used by `delete-vm` and `destroy`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple

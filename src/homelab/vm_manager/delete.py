@@ -1,7 +1,5 @@
 """Deletes a VM: removes it from k3s, then destroys it, checking before each step that nothing has changed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext

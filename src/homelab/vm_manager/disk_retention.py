@@ -6,8 +6,6 @@ so there the amount of data must be the same, to the byte, as right after the re
 kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Applies the plan of each node: creates, starts, rebuilds, finishes or keeps its VM."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from homelab.context import Context

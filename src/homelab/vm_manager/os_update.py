@@ -1,7 +1,5 @@
 """Installs package updates in a VM, and reboots it if they require that."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from homelab.context import Context

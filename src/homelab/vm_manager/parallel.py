@@ -1,7 +1,5 @@
 """Runs the work on all VMs in parallel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

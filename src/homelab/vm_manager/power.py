@@ -1,7 +1,5 @@
 """Starts a VM, and prepares one for its shutdown."""
 
-from __future__ import annotations
-
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted
 from homelab.k3s_manager import K3sManager

@@ -1,7 +1,5 @@
 """Creates a VM from the cloud image: builds its specification, chooses its VMID and starts it."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Iterable

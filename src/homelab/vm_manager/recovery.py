@@ -1,7 +1,5 @@
 """Completes or cleans up writes to Proxmox that earlier runs left unfinished, before the nodes are examined."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

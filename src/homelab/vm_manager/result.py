@@ -1,7 +1,5 @@
 """The result of applying one node's plan."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from homelab.errors import join_hints

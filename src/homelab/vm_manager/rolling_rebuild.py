@@ -1,7 +1,5 @@
 """Rebuilds running VMs one at a time, so that a bad image or a failed join costs only one k3s node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

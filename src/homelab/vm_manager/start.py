@@ -1,7 +1,5 @@
 """Starts a VM that is down. If that fails, the error says what the next run will do."""
 
-from __future__ import annotations
-
 from homelab.context import Context
 from homelab.errors import (
     HomelabError,

@@ -5,8 +5,6 @@ starts and removes a small VM. The host's task list proves nothing, because all 
 before the fault.
 """
 
-from __future__ import annotations
-
 import logging
 
 from homelab.clients.proxmox.client import Proxmox

@@ -1,7 +1,5 @@
 """`homelab backup`: saves the k3s cluster in one file on this machine. Scheduled runs do the same once a day."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`homelab completion SHELL`: prints a completion script, which shtab generates from the commands' parsers."""
 
-from __future__ import annotations
-
 import argparse
 
 import shtab

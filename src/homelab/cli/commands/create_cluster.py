@@ -1,7 +1,5 @@
 """`homelab create-cluster`: creates a k3s cluster on the first node's VM and joins the other VMs to it."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

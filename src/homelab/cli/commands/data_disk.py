@@ -1,7 +1,5 @@
 """`homelab data-disk NAME`: moves a VM's k3s data to a separate disk while the VM keeps running."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab.cli import backup_status

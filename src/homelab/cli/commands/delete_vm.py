@@ -1,7 +1,5 @@
 """`delete-vm NAME` or `delete-vm NODE VMID`, also scripts/delete_vm.py: the manual override that deletes one VM."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 

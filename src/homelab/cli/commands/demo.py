@@ -1,7 +1,5 @@
 """`demo [NAME]`: plays a scenario in an emulated Proxmox VE cluster, using the package pvelab."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

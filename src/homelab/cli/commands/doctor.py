@@ -1,7 +1,5 @@
 """`homelab doctor`: checks everything that a run needs. Read-only."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """`homelab forget-cluster`: removes the k3s cluster from the local state and from the notes and tags of its VMs."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab import context

@@ -1,7 +1,5 @@
 """`homelab kubeconfig`: fetches the admin kubeconfig of the k3s cluster."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

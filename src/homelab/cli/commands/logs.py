@@ -1,7 +1,5 @@
 """`homelab logs`: shows the log of the last run that changed something or failed."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab.cli.common import App

@@ -1,7 +1,5 @@
 """`homelab notify`: shows the notification targets for unattended runs, or with --test sends them a message."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab import config

@@ -1,7 +1,5 @@
 """`homelab plan`: another name for `homelab --dry-run`."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab.cli.commands.run import command as run_command

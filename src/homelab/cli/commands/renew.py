@@ -1,7 +1,5 @@
 """`homelab renew [NAME ...]`: rebuilds VMs with a fresh Ubuntu, one at a time, and waits until all are done."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from functools import cache, partial

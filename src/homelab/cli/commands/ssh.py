@@ -1,7 +1,5 @@
 """`homelab ssh NAME [COMMAND]`: logs in to a VM with the user's own ssh, or runs a command there."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """`homelab trust`: lists the certificates and host keys of all machines, and prompts for unknown ones."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from contextlib import suppress

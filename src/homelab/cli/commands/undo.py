@@ -1,7 +1,5 @@
 """`homelab undo NAME`: boots a VM from the OS disk that it had before its last rebuild."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab.cli.commands.run.command import run_workflow

@@ -1,7 +1,5 @@
 """`homelab upgrade`: upgrades k3s on all nodes of the cluster, servers first, and waits until it is done."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`homelab version`: prints the version, as --version does."""
 
-from __future__ import annotations
-
 import argparse
 
 from homelab.cli.common import App

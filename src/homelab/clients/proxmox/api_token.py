@@ -1,7 +1,5 @@
 """Creates an API token for root@pam, with `pveum` on a node."""
 
-from __future__ import annotations
-
 import re
 from itertools import chain, count
 

@@ -1,7 +1,5 @@
 """Finds a VM's latest Proxmox backup and the jobs that cover it. Read-only; unreadable data is reported, not raised."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The Proxmox client, with one method per operation over API or SSH. Writes return once their result is verified."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar

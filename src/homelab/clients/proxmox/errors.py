@@ -1,7 +1,5 @@
 """Converts Proxmox error messages, from the API or SSH, into errors that say what to do."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Chooses where a node stores the image: the storage, the content type, and a file name that includes the checksum."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath

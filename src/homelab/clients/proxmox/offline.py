@@ -1,7 +1,5 @@
 """Detects that this machine has no network at all, like a laptop that just woke up, so that no node is blamed."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Converts Proxmox JSON responses to typed data. All functions raise Misunderstood for unexpected data."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Mapping, Sequence

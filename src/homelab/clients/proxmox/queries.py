@@ -1,7 +1,5 @@
 """Read-only Proxmox requests that return typed data."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

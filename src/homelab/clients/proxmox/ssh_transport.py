@@ -1,7 +1,5 @@
 """The SSH transport, which translates API requests to Proxmox commands and runs them as root on the node."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence

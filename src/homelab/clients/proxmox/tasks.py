@@ -1,7 +1,5 @@
 """Waits for Proxmox tasks and checks their exit status."""
 
-from __future__ import annotations
-
 import logging
 import re
 from typing import Any, NamedTuple

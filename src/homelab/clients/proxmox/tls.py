@@ -1,7 +1,5 @@
 """TLS verification of Proxmox nodes, by CA or by certificate fingerprint."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import socket

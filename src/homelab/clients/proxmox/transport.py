@@ -1,7 +1,5 @@
 """The types and errors that the API transport, the SSH transport and their callers share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Waits for Proxmox backups and snapshots of a VM. Proxmox refuses every change to the VM until they finish."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads files on other machines, and writes them atomically. Each step is one command, run as root."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import logging

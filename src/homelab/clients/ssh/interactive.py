@@ -1,7 +1,5 @@
 """Runs the OpenSSH client on the user's terminal."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The SSH keys with which this machine can log in to others."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from pathlib import Path

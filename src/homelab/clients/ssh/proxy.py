@@ -1,7 +1,5 @@
 """Runs the ProxyCommand from ssh_config that carries an SSH connection."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Decides which of the user's fstab entries are restored from a VM's previous OS to the current one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple

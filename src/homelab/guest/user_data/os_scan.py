@@ -1,7 +1,5 @@
 """Runs the scan of an OS disk in a VM, and reads and describes its result. The scan itself is files/scan_os_disk.py."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Restores the mounts and the files in /home that a VM's previous OS saved, and records the result."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 The VM runs the job on its own, every hour and at shutdown, because homelab cannot read a VM that is off or paused.
 """
 
-from __future__ import annotations
-
 from homelab.clients.ssh.files import SudoRunner, get_text, put_short_files
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import Refused, run_hint

@@ -1,7 +1,5 @@
 """The scripts that save k3s' files outside the data disk for a VM's next OS, and the commands that restore them."""
 
-from __future__ import annotations
-
 from homelab.guest.files import read_file
 from homelab.guest.files.k3s_files import SELECTION
 

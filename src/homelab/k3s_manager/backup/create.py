@@ -1,7 +1,5 @@
 """Creates a backup: reads the cluster and its servers, and writes the archive."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Collection, Sequence
 from contextlib import suppress

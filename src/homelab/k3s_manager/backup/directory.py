@@ -1,7 +1,5 @@
 """Locates the backup directory, and checks that it is available and whether it would be lost with a Proxmox node."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

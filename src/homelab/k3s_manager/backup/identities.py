@@ -1,7 +1,5 @@
 """Loads the private keys that decrypt backups: age identities and SSH keys, with or without a passphrase."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

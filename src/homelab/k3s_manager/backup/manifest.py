@@ -1,7 +1,5 @@
 """The contents of a backup other than the database, and the format of manifest.json."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
 

@@ -4,8 +4,6 @@ Files are restored unchanged and with their modes, except where they say how the
 which address it had. Flags from the systemd unit move into config.yaml, because the unit is installed again.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex

@@ -4,8 +4,6 @@ k3s finds a file either by its location, such as a manifest, or because another 
 rule in guest/files/k3s_files.py, which rebuilds also use.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads the complete k3s configuration of one node."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The checks of `restore` that need only the backup and `.env`. `backup` applies them too. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from homelab.k3s_manager.backup import node_config

@@ -1,7 +1,5 @@
 """The restore steps inside a VM: stop k3s, write its configuration, block lost volumes and load the database."""
 
-from __future__ import annotations
-
 import io
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Manages one cluster's backup files: their names, when the next one is due, and which ones expire."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ disabled and the database is moved aside on all of them before the backup is loa
 Source: https://docs.k3s.io/upgrades/roll-back
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import yaml

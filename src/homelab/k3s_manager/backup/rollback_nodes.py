@@ -1,7 +1,5 @@
 """Finds the machines that a rollback changes, logs in to them, and checks that the backup fits them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

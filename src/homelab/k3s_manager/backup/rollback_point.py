@@ -1,7 +1,5 @@
 """Finds and reads the state that `restore --rollback` returns to: a backup, or a snapshot of an earlier version."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Takes a safety backup before a risky change to the cluster, such as an upgrade."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

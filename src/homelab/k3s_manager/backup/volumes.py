@@ -1,7 +1,5 @@
 """Lists the data that a backup does not contain: PersistentVolumes and the host paths of pods."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Callable, Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Fetches the admin kubeconfig from a server and finds an API URL that is reachable from this machine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds k3s servers among the VMs through their guest agents, for example when SSH access is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads the state of the cluster through the Kubernetes API."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The file adds a node label with a digest of the flags. k3s publishes the flags t
 a run sees whether a node is up to date without logging in, also after a rebuild, an undo or a restore.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 Sources: Kubernetes, pkg/registry/core/pod/storage/eviction.go and pkg/controller/disruption/disruption.go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from homelab.k3s_manager.cluster.local_data import FINISHED_PHASES, matches_requirement

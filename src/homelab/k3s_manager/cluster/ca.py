@@ -1,7 +1,5 @@
 """Hashes of a cluster's CA, which identify the cluster and appear in its join tokens."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -1,7 +1,5 @@
 """Warns before the certificates of k3s expire. They last a year, and k3s renews them only when it starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from homelab.clients.ssh.files import SudoRunner

@@ -1,7 +1,5 @@
 """Recognizes a cluster that was created with --flannel-backend=none and has no CNI yet."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 

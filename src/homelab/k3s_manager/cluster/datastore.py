@@ -1,7 +1,5 @@
 """Saves the datastore of a k3s server (etcd or SQLite) and downloads it to this machine."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Decides whether a node can be taken down now, based on the health of Nodes, etcd, workloads and Longhorn."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """Parses the k3s configuration the way k3s does, and selects the settings that servers or all nodes must share."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Finds what the cluster would lose with a VM: volumes and host paths on its disk, and its vote in etcd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Opens an SSH session to the machine of any Node, whether or not it is a VM configured in `.env`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from homelab.clients.ssh.shell import Shell

@@ -1,7 +1,5 @@
 """Updates the Nodes of VMs that have already joined and are Ready: uncordons them and applies labels from `.env`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from homelab.errors import HomelabError, run_hint

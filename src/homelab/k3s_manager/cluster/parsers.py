@@ -1,7 +1,5 @@
 """Parses the output of Kubernetes and etcd: Nodes, other objects, and etcd members."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

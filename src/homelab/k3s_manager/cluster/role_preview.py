@@ -1,7 +1,5 @@
 """Predicts the k3s role of each VM, for a dry run. Pure."""
 
-from __future__ import annotations
-
 from homelab.k3s_manager.cluster.roles import assign_roles, choose_first_server
 from homelab.model import K3sNode, Plan
 from homelab.model.settings import Role

@@ -1,7 +1,5 @@
 """Decides which VMs become servers and which agents, and the labels of their Nodes."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Works on one machine at a time while the cluster is healthy. Used by `renew`, `upgrade`, `destroy` and --replace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

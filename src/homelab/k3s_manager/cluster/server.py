@@ -1,7 +1,5 @@
 """Runs commands on one k3s server."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Compares the addresses of the k3s servers with those that earlier runs saw and K3S_EXISTING_NODE_IP lists."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from homelab.errors import join_hints, run_hint

@@ -1,7 +1,5 @@
 """Selects a k3s server of the right cluster, and identifies that cluster by its CA."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks whether the VMs of all k3s servers are stopped, in which case connecting to them could only time out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from homelab.clients.proxmox.client import Proxmox

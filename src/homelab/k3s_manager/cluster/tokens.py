@@ -1,7 +1,5 @@
 """Reads, creates and deletes the tokens that machines use to join the cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 All functions are pure. A minor version, such as v1.33, is a series of releases and has its own k3s channel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """The k3s drop-in file that puts K3S_VIP into the certificate of a server."""
 
-from __future__ import annotations
-
 from homelab.k3s_manager.cluster import k3s_config
 
 PATH = f"{k3s_config.CONFIG_FILE}.d/zz-homelab-vip.yaml"

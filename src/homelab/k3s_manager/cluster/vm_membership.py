@@ -1,7 +1,5 @@
 """Determines which k3s cluster a VM belongs to, from its notes and tags."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Records a VM's k3s cluster and role in its Proxmox notes and tags, where they outlive its Node."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from homelab.clients.proxmox.client import Proxmox

@@ -1,7 +1,5 @@
 """Reads host paths, claims and owners from pods and from the pod templates of workloads. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from homelab.guest.host_path_rules import canonicalize, is_system_path

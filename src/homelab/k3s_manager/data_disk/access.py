@@ -1,7 +1,5 @@
 """Opens shells on VMs for work on k3s, which requires that the data disk is mounted first."""
 
-from __future__ import annotations
-
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import BeingMoved, UnusableDisk, run_hint

@@ -1,7 +1,5 @@
 """Assesses which cluster data would be lost with a VM or its OS disk, and tracks the directories to migrate."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial

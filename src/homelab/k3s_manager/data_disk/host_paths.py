@@ -3,8 +3,6 @@
 Unlike /home, they are not copied periodically, because a pod must never get an older state of its files back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

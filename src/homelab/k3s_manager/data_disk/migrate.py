@@ -1,7 +1,5 @@
 """Migrates the k3s data of a running VM from its OS disk to a data disk."""
 
-from __future__ import annotations
-
 import posixpath
 import shlex
 import uuid

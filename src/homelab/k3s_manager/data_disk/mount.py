@@ -1,7 +1,5 @@
 """Mounts a VM's data disk, and restores k3s from it on a new OS."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from uuid import uuid4
 

@@ -4,8 +4,6 @@ Afterwards the data disk looks as if the old OS had used it. Nothing from the ol
 read.
 """
 
-from __future__ import annotations
-
 import logging
 import posixpath
 import shlex

@@ -1,7 +1,5 @@
 """Creates a k3s cluster on one VM, with embedded etcd, so that more servers can join it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Drains a k3s node without separating a pod from its local data. Every command that evicts pods uses `drain`."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection, Sequence
 from contextlib import suppress

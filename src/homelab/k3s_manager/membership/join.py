@@ -1,7 +1,5 @@
 """Makes running VMs Ready nodes of the cluster, whether they are returning or joining for the first time."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import nullcontext, suppress

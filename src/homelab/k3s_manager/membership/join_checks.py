@@ -1,7 +1,5 @@
 """Checks before a VM joins: its host name, clock and routes, and the connections between the etcd members."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from email.utils import parsedate_to_datetime

@@ -1,7 +1,5 @@
 """Assembles what k3s in a VM needs to join the cluster: the token, server address, version and settings."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

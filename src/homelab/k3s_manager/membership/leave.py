@@ -1,7 +1,5 @@
 """Removes a VM from the cluster: takes an etcd snapshot, drains the Node, and deletes it and its etcd member."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress

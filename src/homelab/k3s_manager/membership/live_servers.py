@@ -1,7 +1,5 @@
 """Checks whether a k3s cluster that is about to be forgotten is still running. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

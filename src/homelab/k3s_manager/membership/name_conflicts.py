@@ -1,7 +1,5 @@
 """Decides whether a new VM may take the name of an existing Node. Only Nodes of deleted local VMs qualify."""
 
-from __future__ import annotations
-
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.queries import OfflineVms, identify_vm
 from homelab.context import Context

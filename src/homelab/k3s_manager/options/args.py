@@ -1,7 +1,5 @@
 """Plans a change of K3S_SERVER_ARGS or K3S_AGENT_ARGS on the nodes of a running cluster. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The previous text is kept next to the file, and the journal names the VM meanwhi
 roll back the step that a killed run was in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Watches k3s start on a VM's new OS, and decides whether that OS is unable to run it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Installs k3s in a VM and inspects an existing installation."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Recognizes known errors in the log of a k3s service that fails to join, and gives their causes and cures."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Waits until a VM's Node is Ready, and gives up early if the k3s log shows a permanent error."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

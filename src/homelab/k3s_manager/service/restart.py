@@ -1,7 +1,5 @@
 """Restarts k3s on a node of a running cluster, and waits until the node is Ready and stays Ready."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Stops k3s and its pods. Without this, a VM shutdown waits 90 s for containerd's shims."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from homelab.clients.ssh.files import SudoRunner, put_short_files

@@ -1,7 +1,5 @@
 """Checks the Helm charts that k3s installs through Jobs in kube-system."""
 
-from __future__ import annotations
-
 from homelab.k3s_manager.cluster.parsers import KubeObject
 from homelab.k3s_manager.cluster.server import K3sServer
 

@@ -6,8 +6,6 @@ its pull requests 6069, 6574 and 7311, and the release notes of v1.29.0+k3s1. Th
 minor versions list no removals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 

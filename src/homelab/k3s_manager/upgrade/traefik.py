@@ -4,8 +4,6 @@ Sources: Traefik's guide "Configuration Details for Migrating from Traefik v2 to
 versions 27 and 34; k3s issues 11744 and 12586. Rules in Traefik's own config files and plain Ingresses are not read.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ k3s removes the chart's schema, so an unknown value is not an error. Authenticat
 and redirects would simply stop working. Sources: the upgrade notes of the Traefik chart; the release notes of k3s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple

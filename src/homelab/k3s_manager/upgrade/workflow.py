@@ -3,8 +3,6 @@
 The unit and config.yaml are not changed. The old binary is kept next to the new one and restored if the new one fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The k3s guards against deleting or rebuilding a VM: unknown membership, etcd quorum and local data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from homelab.errors import join_hints, run_hint

@@ -1,7 +1,5 @@
 """Selects the guards that still apply despite each command-line override."""
 
-from __future__ import annotations
-
 from homelab.model import (
     Guard,
 )

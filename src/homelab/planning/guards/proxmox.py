@@ -1,7 +1,5 @@
 """The Proxmox guards against deleting or rebuilding a VM: its state, its disks and its attachments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

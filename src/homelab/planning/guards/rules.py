@@ -1,7 +1,5 @@
 """Selects the guards that apply to deleting or rebuilding a VM."""
 
-from __future__ import annotations
-
 from homelab.errors import join_hints, run_hint
 from homelab.model import (
     Guard,

@@ -3,8 +3,6 @@
 When homelab connects to such a VM, it switches the mount to the UUID and records that in the VM's notes.
 """
 
-from __future__ import annotations
-
 from homelab.errors import HomelabError, join_hints
 from homelab.model import VmRecord
 

@@ -3,8 +3,6 @@
 Earlier versions did not record this, so the tag for unfinished VMs is used instead.
 """
 
-from __future__ import annotations
-
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import run_hint
 from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, VmFacts, VmRecord

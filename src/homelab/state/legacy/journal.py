@@ -4,8 +4,6 @@ Those versions deleted and recreated a VM instead of rebuilding it. Their "repla
 node, as "left-k3s" does now. They also wrote snippets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

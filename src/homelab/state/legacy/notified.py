@@ -1,7 +1,5 @@
 """Migrates the notification state of earlier versions, which shared one file per target among all `.env` files."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Resumes a recreation that an earlier version started by removing the VM from k3s in order to delete it."""
 
-from __future__ import annotations
-
 from homelab.model import Action, K3sFacts, NodePlan
 
 

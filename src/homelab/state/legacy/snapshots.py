@@ -1,7 +1,5 @@
 """The etcd snapshots that `upgrade` saved in the state directory before it took ordinary backups."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from pathlib import Path

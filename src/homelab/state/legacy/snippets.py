@@ -1,7 +1,5 @@
 """Removes the vendor-data snippets that earlier versions gave to VMs."""
 
-from __future__ import annotations
-
 import re
 
 from homelab.clients.proxmox.client import Proxmox

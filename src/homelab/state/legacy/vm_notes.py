@@ -1,7 +1,5 @@
 """Fills in what earlier versions did not record in a VM's notes."""
 
-from __future__ import annotations
-
 from homelab.model import VmRecord
 
 

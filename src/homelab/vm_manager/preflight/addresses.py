@@ -1,7 +1,5 @@
 """Checks that the address of a new VM is free, has a route, and can be discovered. Read-only."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Checks that the VMs of one Proxmox node fit on it together, once each has been checked on its own. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

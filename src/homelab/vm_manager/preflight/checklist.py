@@ -1,7 +1,5 @@
 """The single list of checks for a new VM, shared by the plan, the run and `doctor`. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum

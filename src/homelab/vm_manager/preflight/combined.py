@@ -1,7 +1,5 @@
 """Applies the capacity checks to the VMs that share a Proxmox node, and records the results in their preflights."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

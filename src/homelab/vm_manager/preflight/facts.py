@@ -1,7 +1,5 @@
 """The facts about a node that several preflight checks share, and the findings of those checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar, cast

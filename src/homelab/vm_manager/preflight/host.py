@@ -1,7 +1,5 @@
 """Checks a host's release, clock and memory, and the SSH keys for its VM. Read-only."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Container

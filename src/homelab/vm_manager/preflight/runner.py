@@ -1,7 +1,5 @@
 """Runs the checks for new VMs and applies their results to the plan and the run. Read-only."""
 
-from __future__ import annotations
-
 from homelab.clients.proxmox.client import Proxmox
 from homelab.config.setup_scripts import UnusableScript
 from homelab.context import Context

@@ -1,7 +1,5 @@
 """Checks that a node's storages can hold the VM's disks and image, and have no leftovers under its VMID. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import ceil
 

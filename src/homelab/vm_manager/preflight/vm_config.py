@@ -1,7 +1,5 @@
 """Finds settings that the user has given a VM in Proxmox and that would make a rebuild fail."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import yaml

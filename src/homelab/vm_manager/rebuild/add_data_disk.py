@@ -1,7 +1,5 @@
 """Adds a data disk to a single-disk VM and moves its k3s data there."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from homelab.clients.proxmox.client import Proxmox

@@ -4,8 +4,6 @@ A VM that starts with both disks attached may boot the old OS. The copy therefor
 detached again. A run that finds it still attached shuts the VM down, detaches the disk and copies again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from homelab.clients.proxmox.client import Proxmox

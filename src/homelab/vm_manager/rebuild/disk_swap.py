@@ -1,7 +1,5 @@
 """Swaps a VM's OS disk and keeps the old one, so that the change can be rolled back at any time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

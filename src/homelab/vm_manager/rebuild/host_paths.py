@@ -1,7 +1,5 @@
 """Preserves the host paths that hold workload data when a VM gets another OS."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from homelab.clients.proxmox.client import Proxmox

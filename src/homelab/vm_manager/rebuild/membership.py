@@ -4,8 +4,6 @@ The VM only becomes a new k3s node if it cannot keep its identity or its data ca
 answers, the old node is removed like that of a deleted VM. The run then joins the VM like a new one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Finds out what the user has changed on a VM's OS disk, for the commands that would replace or delete that disk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from homelab.clients.ssh.files import get_text

@@ -1,7 +1,5 @@
 """Prepares a single-disk k3s node for a rebuild: its old OS runs once more, and its data moves to a data disk."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Rebuilds a VM or undoes a rebuild, and reports the result. A down VM that cannot be rebuilt is started instead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Checks that a new virtual IP is free and fits the servers' network, and chooses its VRRP router ID. Read-only."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Interface

@@ -1,7 +1,5 @@
 """Reads which VMs have the virtual IP set up, and which one holds it. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Describes the virtual IP for `plan`, `status` and `doctor`. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A VM's notes name the address before keepalived starts in it, and name its OS di
 updated. The next run therefore repeats whatever a killed run did not finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Deletes the API token that `init` created, as the last step of `destroy`. Other tokens are kept."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 from collections.abc import Iterator

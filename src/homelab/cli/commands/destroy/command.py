@@ -1,7 +1,5 @@
 """`homelab destroy`: deletes everything that homelab created, and nothing that a user added."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds what homelab has created in a Proxmox cluster. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

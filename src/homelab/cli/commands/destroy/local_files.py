@@ -1,7 +1,5 @@
 """Cleans up this machine: the schedule, homelab's directories, and the k3s servers in `.env`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The summary that `destroy` shows before it asks for confirmation. Pure functions."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Decides which VMs `destroy` deletes, and whether the k3s cluster ends with them. Pure functions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds and deletes the files that homelab put on Proxmox storages, and finds the backups of its VMs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath

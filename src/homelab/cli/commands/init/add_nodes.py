@@ -1,7 +1,5 @@
 """`init` with an existing `.env`: adds the nodes that have joined the Proxmox cluster since it was written."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence

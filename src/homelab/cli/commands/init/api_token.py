@@ -1,7 +1,5 @@
 """Creates the API token for a new `.env`, and recreates it if Proxmox no longer has it, as after `destroy`."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 If `.env` already exists, it adds the nodes that have joined the cluster since.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Sequence

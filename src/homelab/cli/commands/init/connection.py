@@ -1,7 +1,5 @@
 """Connects `init` to the first Proxmox node, as root over SSH or otherwise with an API token."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The defaults that `init` proposes for each VM (storage, bridge, address), and the text of `.env`. Pure functions."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Discovers, or prompts for, the Proxmox nodes, an address for each VM, and the k3s cluster to join."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The settings that `init` proposes for a node, modelled on any nodes already in `.env`. Pure functions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

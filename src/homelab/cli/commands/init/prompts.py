@@ -1,7 +1,5 @@
 """The prompts of `init`. Each question has a default and is repeated until the answer is valid."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Divides a Proxmox node among several VMs for `init`: their number, names, memory and share of the storage."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Writes a new `.env` after the user has confirmed its content, creating an API token if necessary."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides whether a backup may be restored, and on which VM first. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address, ip_interface

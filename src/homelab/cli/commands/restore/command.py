@@ -1,7 +1,5 @@
 """`homelab restore FILE [ADDRESS]`: restores a k3s cluster from a backup, on its old VMs or on new ones."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Iterator

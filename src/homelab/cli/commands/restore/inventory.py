@@ -1,7 +1,5 @@
 """Finds what is left of a backup's cluster: which VMs exist, and whether a server may still run. Read-only."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The messages of `restore`: the plan before it starts, and what is not restored."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Maps each node, storage and bridge in a backup's `.env` to its replacement on a new Proxmox cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

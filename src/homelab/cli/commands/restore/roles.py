@@ -1,7 +1,5 @@
 """Chooses the roles in which the VMs join the restored cluster. Pure functions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from homelab.cli.commands.restore.inventory import RestoreTarget

@@ -1,7 +1,5 @@
 """`homelab restore --rollback [FILE]`: undoes an upgrade by returning the cluster to the backup from before it."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lets a restore use the backup's copy of a setup script that this machine does not have."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from pathlib import Path

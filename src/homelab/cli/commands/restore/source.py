@@ -1,7 +1,5 @@
 """Turns the FILE argument of `restore` into a readable backup: resolves `latest`, and decrypts with --identity."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

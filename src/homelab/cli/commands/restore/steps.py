@@ -1,7 +1,5 @@
 """The restore steps, from the remaining VMs to one server that runs the saved cluster. Each step is repeatable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Suggests restoring missing VMs from Proxmox backups, which are the only ones that contain volumes. Read-only."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

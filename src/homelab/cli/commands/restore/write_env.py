@@ -1,7 +1,5 @@
 """`restore FILE ADDRESS`: connects to Proxmox as `init` does, and writes the backup's `.env` adapted to it."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Runs the workflow in main.py, then the tasks that follow a run: offers to rebuild, renewal and backup."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

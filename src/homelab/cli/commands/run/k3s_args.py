@@ -1,7 +1,5 @@
 """Applies a change of K3S_SERVER_ARGS or K3S_AGENT_ARGS at the end of a run, once the user has confirmed it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from homelab import main

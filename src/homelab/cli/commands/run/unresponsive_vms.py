@@ -1,7 +1,5 @@
 """Offers to rebuild each running but unresponsive VM at the end of an interactive run."""
 
-from __future__ import annotations
-
 from homelab import main
 from homelab.context import Context
 from homelab.context.trust import Prompter

@@ -3,8 +3,6 @@
 It uses a systemd user timer if available and cron otherwise. On macOS it uses a launch daemon.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Builds the command of scheduled runs, which start without the user's shell, and runs the scheduler's tools."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

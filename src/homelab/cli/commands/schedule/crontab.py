@@ -1,7 +1,5 @@
 """Manages the crontab line that starts scheduled runs on machines without systemd."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

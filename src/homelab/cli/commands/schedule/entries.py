@@ -1,7 +1,5 @@
 """The entries that start scheduled runs on this machine, and the `.env` that each one reads."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A launch agent would not need root, but since macOS 15 it gets "No route to host" on the local network.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import plistlib

@@ -1,7 +1,5 @@
 """The files and directories that a scheduled run uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path

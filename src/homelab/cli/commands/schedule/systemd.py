@@ -1,7 +1,5 @@
 """The systemd user timer that starts scheduled runs."""
 
-from __future__ import annotations
-
 import getpass
 import re
 import shlex

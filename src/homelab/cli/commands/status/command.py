@@ -1,7 +1,5 @@
 """`homelab status`: shows every node and its VM, and what a run would change. Read-only."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Looks up the latest k3s releases and OS image. The lookup runs once a day and is only waited for briefly."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping

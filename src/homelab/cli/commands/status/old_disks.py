@@ -1,7 +1,5 @@
 """Lists the old OS disks that a VM keeps, with the space they use and the commands to use or delete them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

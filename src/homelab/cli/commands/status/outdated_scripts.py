@@ -1,7 +1,5 @@
 """Finds the VMs whose OS was not set up by the current version of their setup scripts, for `status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
