@@ -28,6 +28,8 @@ _WAITING_CONNECTIONS = 256
 _READ_BYTES = 1 << 20
 _LOCALE = re.compile(r"^(?:(?:LANG|LC_MESSAGES)=\S* )+")
 """The language settings before a command. They are executed, but faults and the request log do not see them."""
+PVESH_READER = "PVE::CLI::pvesh"
+"""Identifies the program that preloads pvesh. Faults and the request log see its requests instead of the program."""
 UNTOUCHED = Action()
 _NO_PROMPT = b"the machines of the lab have no prompt: give ssh a command, as in `ssh root@pve1 qm list`\n"
 
@@ -176,7 +178,8 @@ class _Command:
     """One command line in execution; `abort` is the end of its client's connection."""
 
     def __init__(self, server: SshServer, user: str, text: str, abort: Callable[[], None]) -> None:
-        self._hooks = server.hooks
+        self._server = server
+        self._hooks = SshHooks() if PVESH_READER in text else server.hooks
         self._machine = server.machine()
         self._user = user
         self._text = text
@@ -203,8 +206,18 @@ class _Command:
             self._action.when_cut()
             self._abort()
 
+    async def run_nested(self, user: str, text: str, streams: Streams) -> int | None:
+        """Run another command line on the same connection. Return its exit code, or None if a fault cut it off."""
+        nested = _Command(self._server, user, text, self._abort)
+        await nested.run(streams)
+        if nested.is_cut:
+            nested.cut()
+            return None
+        return nested.exit_code
+
     async def run(self, streams: Streams) -> None:
         """Run it, or what a fault puts in its place."""
+        _current.set(self)
         action = self._action = await self._hooks.intercept(self._machine, self._user, self._logged) or UNTOUCHED
         streams = _cut_short(streams, self.cut) if action.kind == "drop" else streams
         held = bytearray()
@@ -233,6 +246,14 @@ class _Command:
         finally:
             executed = tuple(terminal.executed)
             self._hooks.record(SshRequest(self._machine, self._user, self._logged, executed, learned))
+
+
+_current: contextvars.ContextVar[_Command] = contextvars.ContextVar("current_command")
+
+
+async def run_nested(user: str, text: str, streams: Streams) -> int | None:
+    """From within a command, run a command line as if the client had sent it. See `_Command.run_nested`."""
+    return await _current.get().run_nested(user, text, streams)
 
 
 class _Login(asyncssh.SSHServer):

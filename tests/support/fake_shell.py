@@ -23,6 +23,19 @@ def _no_options() -> HostOptions:
     raise AssertionError("a fake machine is not connected to")
 
 
+class NoProgram:
+    """A program that ends at once, as if it were not installed."""
+
+    def send_line(self, line):
+        pass
+
+    def lines(self):
+        return iter(())
+
+    def close(self):
+        pass
+
+
 class FakeShell(Shell):
     """Remembers its commands; `hostname` is answered with the name it was given, if that is not empty."""
 
@@ -36,6 +49,9 @@ class FakeShell(Shell):
 
     def connect(self) -> None:
         """It is always there."""
+
+    def start(self, _command: Sequence[str]) -> NoProgram:
+        return NoProgram()
 
     def run(
         self, command: Sequence[str], *, stdin: bytes | Readable | None = None, timeout_s: float = 30

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,7 @@ from pvelab import iproute
 from pvelab.api import Api
 from pvelab.commands import ha_manager, pvesm, pvesr, pveum, qm
 from pvelab.commands.pvesh import pvesh
+from pvelab.commands.pvesh_reader import perl, pvesh_start_s
 from pvelab.commands.tool import single_command, tool_command
 from pvelab.iproute import LOOPBACK, Address, Link, link_local
 from pvelab.machine import Command, Process
@@ -18,7 +20,7 @@ from pvelab.state import Interface, Node, World
 if TYPE_CHECKING:
     from pvelab.neighbourhood import Neighbourhood
 
-PVESH_S, TOOL_S = 2.0, 1.0
+TOOL_S = 1.0
 
 
 def equip(world: World, neighbourhood: Neighbourhood | None = None) -> None:
@@ -31,22 +33,23 @@ def equip(world: World, neighbourhood: Neighbourhood | None = None) -> None:
         node.commands = {
             **COMMANDS,
             **network,
-            "ha-manager": _slow(tool_command("ha-manager", ha_manager.HA_MANAGER, {}, api, node), node, TOOL_S),
-            "pvesh": _slow(pvesh(api, node), node, PVESH_S),
-            "pvesm": _slow(tool_command("pvesm", pvesm.PVESM, {}, api, node), node, TOOL_S),
-            "pvesr": _slow(tool_command("pvesr", pvesr.PVESR, {}, api, node), node, TOOL_S),
-            "pveum": _slow(tool_command("pveum", pveum.PVEUM, pveum.ALIASES, api, node), node, TOOL_S),
-            "qmrestore": _slow(single_command(qm.QMRESTORE, api, node), node, TOOL_S),
-            "vzdump": _slow(single_command(qm.VZDUMP, api, node), node, TOOL_S),
-            "qm": _slow(tool_command("qm", qm.QM, qm.ALIASES, api, node), node, TOOL_S),
+            "ha-manager": _slow(tool_command("ha-manager", ha_manager.HA_MANAGER, {}, api, node), node),
+            "perl": perl,
+            "pvesh": _slow(pvesh(api, node), node, pvesh_start_s.get),
+            "pvesm": _slow(tool_command("pvesm", pvesm.PVESM, {}, api, node), node),
+            "pvesr": _slow(tool_command("pvesr", pvesr.PVESR, {}, api, node), node),
+            "pveum": _slow(tool_command("pveum", pveum.PVEUM, pveum.ALIASES, api, node), node),
+            "qmrestore": _slow(single_command(qm.QMRESTORE, api, node), node),
+            "vzdump": _slow(single_command(qm.VZDUMP, api, node), node),
+            "qm": _slow(tool_command("qm", qm.QM, qm.ALIASES, api, node), node),
         }
 
 
-def _slow(command: Command, node: Node, seconds: float) -> Command:
+def _slow(command: Command, node: Node, start_s: Callable[[], float] = lambda: TOOL_S) -> Command:
     """Each run of these programs loads all of Proxmox VE's Perl modules first."""
 
     async def run(process: Process) -> int:
-        await node.clock.take(seconds)
+        await node.clock.take(start_s())
         return await command(process)
 
     return run

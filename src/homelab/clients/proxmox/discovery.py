@@ -230,6 +230,7 @@ class _Discovery:
     api_errors: dict[Endpoint, Unreachable | Misunderstood] = field(default_factory=dict)
     answering_apis: dict[tuple[Endpoint, str | None], ApiTransport] = field(default_factory=dict)
     """The APIs that returned a status, by endpoint and pinned fingerprint. Their connections are reused."""
+    ssh_transports: dict[Endpoint, SshTransport] = field(default_factory=dict)
 
     def run(self) -> DiscoveredNodes:
         nodes = self.config.hosts
@@ -423,7 +424,9 @@ class _Discovery:
 
     def _ssh(self, name: str, endpoint: Endpoint) -> SshTransport:
         """Return the SSH transport to an endpoint. `name` is the expected node name, or empty if it is unknown."""
-        return SshTransport(name, self.shells.node(*endpoint), self.config.ssh.user)
+        if endpoint not in self.ssh_transports:
+            self.ssh_transports[endpoint] = SshTransport("", self.shells.node(*endpoint), self.config.ssh.user)
+        return self.ssh_transports[endpoint].expecting(name)
 
     def _choose_cluster(self, members: Collection[ProxmoxHost | None]) -> ClusterStatus | None:
         """Return the status of the cluster that this run manages, preferring a response with quorum.

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from homelab.clients.proxmox.errors import CHECK_NODE_LOG, build_refusal, extract_failure_reason, find_cure
 from homelab.clients.proxmox.parsers import invalid_response
+from homelab.clients.proxmox.pvesh_reader import PveshReader
 from homelab.clients.proxmox.transport import Params, Upload
 from homelab.clients.ssh.files import FileTarget, RootRunner, discard_file, put_file, put_private_file, remove_parts
 from homelab.clients.ssh.shell import CommandResult, Readable, Shell, outcome_unknown_error
@@ -162,10 +163,7 @@ def _format_value(value: Any) -> str:
 NOT_FOUND = 127
 ABSOLUTE_PATH = re.compile(r"/[\x20-\x7e]+")
 MAX_PARALLEL_READS = 3
-"""Starting `pvesh` takes a second of CPU time and 150 MB.
-
-More parallel reads starve a small node's VMs and time out.
-"""
+"""Unless it is preloaded, `pvesh` takes a second of CPU time and 150 MB. More at once would starve a small node."""
 
 
 class SshTransport:
@@ -178,6 +176,14 @@ class SshTransport:
         self._user = user
         self._is_verified = False
         self._read_slots = threading.BoundedSemaphore(MAX_PARALLEL_READS)
+        self._reader = PveshReader(shell, self._as_root)
+        self._paths: dict[str, str] = {}
+
+    def expecting(self, node: str) -> "SshTransport":
+        """Return a transport to the same machine that expects this host name. It shares the preloaded `pvesh`."""
+        other = SshTransport(node, self._shell, self._user)
+        other._reader = self._reader
+        return other
 
     @property
     def where(self) -> str:
@@ -286,6 +292,12 @@ class SshTransport:
         return upload.place.volume
 
     def path_of(self, volume: str) -> str:
+        """Return the path of a volume on the node. It is looked up once, because `pvesm` is slow to start."""
+        if volume not in self._paths:
+            self._paths[volume] = self._look_up_path(volume)
+        return self._paths[volume]
+
+    def _look_up_path(self, volume: str) -> str:
         result = self.run(["pvesm", "path", volume])
         if result.exit_code != 0:
             raise _refusal_error(f"pvesm path {volume} at {self._shell.where}", result)
@@ -300,12 +312,11 @@ class SshTransport:
         The host name is not checked, because any cluster member can respond.
         """
         self.connect()
-        argv = self._as_root(command.argv)
         try:
             try:
-                result = self._shell.run(argv, timeout_s=timeout_s)
+                result = self._reader.run(command.argv, timeout_s)
             except Undecided:
-                result = self._shell.run(argv, timeout_s=timeout_s)
+                result = self._reader.run(command.argv, timeout_s)
         except (Undecided, TimedOut) as error:
             raise Unreachable(what, error.why, error.cure) from error
         if result.exit_code != 0:

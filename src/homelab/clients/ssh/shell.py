@@ -6,7 +6,7 @@ import logging
 import shlex
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from io import BytesIO
@@ -117,6 +117,17 @@ def outcome_unknown_error(what: str, result: CommandResult) -> Undecided:
     return Undecided(what, why, "Check whether the operation completed before you retry it.")
 
 
+def connection_lost_error(where: str, why: str) -> Undecided:
+    return Undecided(f"SSH to {where}", f"the connection was lost before the command finished: {why}", CHECK_SSHD_LOG)
+
+
+def timeout_error(where: str, line: str) -> TimedOut:
+    """Return the error for a command line that timed out. It shows only the start, since the rest may be secret."""
+    argv = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
+    cure = "Log in to that machine and check what the command is doing."
+    return TimedOut(f"{where}: {' '.join(argv[:2])} ...", "the command timed out", cure)
+
+
 OutputSink = Callable[[bytes], object]
 """Receives output in chunks."""
 ConfirmKey = Callable[[PresentedKey], bool]
@@ -183,6 +194,13 @@ class Shell:
                 close(channel)
             request.result = f"exit code {result.exit_code}"
         return result
+
+    def start(self, command: Sequence[str]) -> RunningCommand:
+        """Start a program that exchanges lines until it is closed. Raises Unreachable.
+
+        It uses one of the sessions that MAX_SESSIONS leaves free.
+        """
+        return RunningCommand(self._open_session(), shlex.join(command))
 
     def connect(self) -> None:
         """Log in if that has not been done yet. Raises Unreachable."""
@@ -332,6 +350,45 @@ class _DeadlineEvent(threading.Event):
         return True
 
 
+def _start_command(channel: paramiko.Channel, line: str, deadline: float) -> None:
+    """Start a command. paramiko would wait forever for the server to confirm it, so its event gets a deadline."""
+    channel.event = _DeadlineEvent(deadline)
+    channel.exec_command(f"{ENGLISH_LOCALE} {line}")
+
+
+class RunningCommand:
+    """A program that exchanges lines of text. Whatever goes wrong shows as the end of its output."""
+
+    def __init__(self, channel: paramiko.Channel, line: str) -> None:
+        import paramiko
+
+        self._channel = channel
+        channel.set_combine_stderr(True)
+        try:
+            _start_command(channel, line, time.monotonic() + HANDSHAKE_TIMEOUT_S)
+        except (paramiko.SSHException, EOFError, OSError):
+            self.close()
+
+    def send_line(self, line: str) -> None:
+        try:
+            self._channel.sendall(f"{line}\n".encode())
+        except (EOFError, OSError):
+            self.close()
+
+    def lines(self) -> Iterator[str]:
+        """Yield the complete lines of stdout and stderr as they arrive, until the program ends."""
+        unfinished = bytearray()
+        with suppress(EOFError, OSError):
+            while chunk := self._channel.recv(CHUNK_BYTES):
+                unfinished += chunk
+                if b"\n" in chunk:
+                    *lines, unfinished = unfinished.split(b"\n")
+                    yield from (line.decode(errors="replace") for line in lines)
+
+    def close(self) -> None:
+        close(self._channel)
+
+
 class _Input:
     """Gives the sending thread, which may outlive the command, revocable access to the caller's file."""
 
@@ -367,7 +424,7 @@ class _Execution:
 
         source = None if stdin is None else _Input(stdin)
         try:
-            self._start(line)
+            _start_command(self._channel, line, self._deadline)
             if source is None:
                 self._end_input()
             else:
@@ -376,20 +433,11 @@ class _Execution:
             return self._wait_for_exit()
         except (paramiko.SSHException, EOFError, OSError) as error:
             if time.monotonic() < self._deadline:
-                raise self._connection_lost_error(str(error) or type(error).__name__) from error
-            argv = [word for word in line.split() if word not in ("sudo", "-n", "env") and "=" not in word]
-            what = f"{self._where}: {' '.join(argv[:2])} ..."
-            raise TimedOut(
-                what, "the command timed out", "Log in to that machine and check what the command is doing."
-            ) from error
+                raise connection_lost_error(self._where, str(error) or type(error).__name__) from error
+            raise timeout_error(self._where, line) from error
         finally:
             if source is not None:
                 source.release()
-
-    def _start(self, line: str) -> None:
-        """Start the command. paramiko would wait forever for the server to confirm it, so its event gets a deadline."""
-        self._channel.event = _DeadlineEvent(self._deadline)
-        self._channel.exec_command(f"{ENGLISH_LOCALE} {line}")
 
     def _end_input(self) -> None:
         """Send end-of-file for standard input.
@@ -408,13 +456,8 @@ class _Execution:
             raise TimeoutError
         code = self._channel.exit_status
         if code < 0:
-            raise self._connection_lost_error("it ended without an exit code")
+            raise connection_lost_error(self._where, "it ended without an exit code")
         return CommandResult(code, "", self._stderr.decode(errors="replace"))
-
-    def _connection_lost_error(self, why: str) -> Undecided:
-        return Undecided(
-            f"SSH to {self._where}", f"the connection was lost before the command finished: {why}", CHECK_SSHD_LOG
-        )
 
     def _remaining_s(self) -> float:
         remaining_s = self._deadline - time.monotonic()
