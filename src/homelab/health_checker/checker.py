@@ -145,6 +145,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
                 for node in observed
             ]
             self._k3s.note_vms([node.vm for node in observed if node.vm])
+            if not k3s_future.done():
+                self._k3s.search_stopped_servers()
             k3s_facts = wait_for_node_status(
                 self._context, self._k3s, k3s_future.result(), lambda facts: self._stale_ready_nodes(observed, facts)
             )

@@ -8,7 +8,7 @@ from homelab.clients import kubeconfig
 from homelab.clients.ssh.shell import Shell
 from homelab.compat import OPENED, DeprecatedK3sMethods, shows_call
 from homelab.context import Context
-from homelab.errors import HomelabError, Problem, TimedOut
+from homelab.errors import HomelabError, Problem, TimedOut, or_none
 from homelab.guest.login import GuestAccess
 from homelab.guest.packages import PackageInstaller
 from homelab.guest.provisioning import Provisioner
@@ -100,7 +100,10 @@ class K3sManager(DeprecatedK3sMethods):
         warn = self._context.report.warn
         guests = GuestAgentDiscovery(pve)
         are_all_stopped = self._stopped_servers.are_still_stopped
-        return ServerPool(self._config, self._log_in, guests, known, memberships, warn, store_error, are_all_stopped)
+        now = self._context.clock.now
+        return ServerPool(
+            self._config, self._log_in, guests, known, memberships, warn, store_error, are_all_stopped, now
+        )
 
     def _log_in(self, address: str) -> Shell:
         config = self._context.config
@@ -121,6 +124,14 @@ class K3sManager(DeprecatedK3sMethods):
     def note_vms(self, vms: Sequence[VmFacts]) -> None:
         """Record the state of the VMs, so that servers that are stopped are not waited for again and again."""
         self._stopped_servers.note(self.servers.known, vms)
+
+    def search_stopped_servers(self) -> None:
+        """If all servers are stopped, try SSH now, so that its timeout overlaps with that of the Kubernetes API.
+
+        `observe` reports the result.
+        """
+        if self._config.existing_servers and self._stopped_servers.are_still_stopped():
+            or_none(self.servers.look)
 
     def observe(self) -> K3sFacts:
         """Return the cluster's Nodes, or why they cannot be read. Wait up to a minute for a server that is starting."""

@@ -1,6 +1,7 @@
 """Selects a k3s server of the right cluster, and identifies that cluster by its CA."""
 
 import threading
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -41,6 +42,8 @@ NOT_READY_DELAY_S = 90
 
 Kubernetes waits 50 s, and longer if that machine was the leader.
 """
+SILENCE_VALID_S = 10
+"""While all servers are stopped, a search that timed out this recently also counts for the guards."""
 RequestResult = TypeVar("RequestResult")
 
 
@@ -60,6 +63,7 @@ class ServerPool:
     """Why the remembered cluster could not be read. If this is set, no server is accepted."""
     are_all_stopped: Callable[[], bool] = lambda: False
     """Asks Proxmox whether the VMs of all servers are stopped."""
+    now: Callable[[], float] = time.monotonic
     cluster: KnownCluster | None = None
     """The cluster of this run, set as soon as a server has been accepted."""
     is_api_foreign: bool = False
@@ -67,6 +71,7 @@ class ServerPool:
     _server: K3sServer | None = None
     _silence: HomelabError | None = None
     """The error of the last search for a server, if nothing responded at any address."""
+    _silent_at: float = 0.0
     _warnings: set[str] = field(default_factory=set)
     _skipped: set[str] = field(default_factory=set)
     _last_heartbeats: dict[str, float | None] = field(default_factory=dict)
@@ -80,10 +85,13 @@ class ServerPool:
     def look(self) -> tuple[K3sServer, ServerState]:
         """Return the current server and the state it reports, selecting a server first if necessary.
 
-        This connects even if the VMs of all servers are stopped, because the guards must notice a running copy.
+        This connects even if the VMs of all servers are stopped, because the guards must notice a running copy. Only a
+        search that has just timed out is not repeated.
         """
         with self._lock:
             if self._server is None:
+                if self._silence and self.now() - self._silent_at < SILENCE_VALID_S and self.are_all_stopped():
+                    raise self._silence
                 self._server, state = self._select_server()
                 return self._server, state
         return self.ask(lambda server: (server, server.look()))
@@ -294,6 +302,7 @@ class ServerPool:
         no_server = _no_server_error(to_report, to_suggest, moved)
         if all(isinstance(error, NoAnswer) for error in failures.values()):
             self._silence = no_server
+            self._silent_at = self.now()
         raise no_server
 
     def _changed_addresses(self, failures: Mapping[str, HomelabError]) -> list[str]:

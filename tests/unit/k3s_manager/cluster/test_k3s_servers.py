@@ -19,7 +19,7 @@ from homelab.errors import HomelabError, Misunderstood, NodeFailed, Refused, Tim
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
 from homelab.k3s_manager.cluster.server import K3sServer, ServerState
-from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.cluster.server_pool import SILENCE_VALID_S, ServerPool
 from homelab.k3s_manager.cluster.tokens import delete_token
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, VmMembership, is_cluster_of_vms
 from homelab.k3s_manager.membership.leave import remove_leftovers
@@ -149,12 +149,28 @@ def test_search_is_repeated_unless_it_timed_out_and_all_servers_are_stopped(
 def test_look_finds_a_running_copy_of_a_stopped_server() -> None:
     pool = unreachable_servers(NoAnswer, [])
     pool.are_all_stopped = lambda: True
+    pool.now = lambda: 0
     with pytest.raises(Unreachable):
         pool.nodes()
 
     pool.connect = lambda _: Machine("copy")
+    pool.now = lambda: SILENCE_VALID_S
 
     assert pool.look()[1].host_name == "copy"
+
+
+@pytest.mark.parametrize(("are_stopped", "searches"), [(True, 1), (False, 2)])
+def test_look_does_not_repeat_a_search_that_has_just_timed_out_while_all_servers_are_stopped(are_stopped, searches):
+    attempts = []
+    pool = unreachable_servers(NoAnswer, attempts)
+    pool.are_all_stopped = lambda: are_stopped
+    pool.now = lambda: 0
+
+    for _ in range(2):
+        with pytest.raises(Unreachable):
+            pool.look()
+
+    assert attempts == [ONE, TWO] * searches
 
 
 def test_question_goes_to_the_next_server_once_the_first_fails() -> None:
