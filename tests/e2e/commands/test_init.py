@@ -82,6 +82,7 @@ def test_defaults_lead_to_a_cluster_with_static_addresses_that_a_new_laptop_find
 
     assert made.exit_code == 0, made.text
     assert "no problems found" in made.out
+    assert "Review these problems" not in made.out
     assert f"homelab.main --env {new_file} create-cluster" in made.out
     assert stat.S_IMODE(new_file.stat().st_mode) == 0o600
     assert tokens(lab) == {"homelab"}
@@ -275,6 +276,13 @@ def test_ctrl_c_while_the_token_is_made_leaves_nothing(lab, init, new_file):
 
     assert run.exit_code == 130, run.text
     assert_nothing_left(lab, new_file)
+
+
+def test_problems_that_doctor_finds_come_before_the_next_step(lab, init):
+    run = init(lab.network.node(1), "--yes", environment=around(lab, ISO_URL=f"{lab.env['ISO_URL']}.missing"))
+
+    assert run.exit_code == 0, run.text
+    assert run.out.index("Review these problems") < run.out.index("Next, create the VMs")
 
 
 def test_ctrl_c_while_doctor_looks_leaves_the_file_that_was_agreed_to(lab, homelab, init, new_file):

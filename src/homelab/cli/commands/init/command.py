@@ -238,9 +238,12 @@ def run_doctor(path: Path | None, report: Report, clock: Clock, via: Via = Via.A
     report.say("Checking the configuration (homelab doctor):")
     try:
         settings = config.with_request(config.load(path, via), RequestByName(tuple(nodes)))
-        doctor.check(settings, via, report, clock, shows_next_step=False)
+        is_healthy = doctor.check(settings, via, report, clock, shows_next_step=False) == ExitCode.OK
     except ConfigError as error:
         report.refuse(error)
+        is_healthy = False
+    if not is_healthy:
+        report.say(run_hint("Review these problems before you continue. To check again, run:", command("doctor")))
 
 
 def describe_next_step(*, is_joining: bool, is_found: bool = False, via: Via = Via.AUTO) -> str:
