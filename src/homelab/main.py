@@ -18,7 +18,7 @@ from homelab.health_checker import VMHealthChecker
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.cni import WAITING_FOR_CNI
-from homelab.k3s_manager.cluster.role_preview import preview_roles
+from homelab.k3s_manager.cluster.role_preview import list_new_cluster_warnings, preview_roles
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Finalizer
 from homelab.k3s_manager.options.args import with_args_changes
@@ -86,6 +86,8 @@ def show_plan(context: Context, managers: Managers) -> Plan:
         plan = with_args_changes(context, managers.k3s, plan)
         plan = os_changes.with_previews(context, managers.k3s, plan)
         context.result.roles = preview_roles(plan, creates_cluster=creates_cluster)
+        if creates_cluster:
+            plan = plan._replace(warnings=(*plan.warnings, *list_new_cluster_warnings(context.result.roles)))
     context.report.show_plan(plan, creates_cluster=creates_cluster)
     if context.is_dry_run:
         context.report.add(virtual_ip_summary.preview(context, plan))

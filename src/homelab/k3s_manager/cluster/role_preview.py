@@ -1,6 +1,8 @@
 """Predicts the k3s role of each VM, for a dry run. Pure."""
 
-from homelab.k3s_manager.cluster.roles import assign_roles, choose_first_server
+from collections.abc import Mapping
+
+from homelab.k3s_manager.cluster.roles import assign_roles, choose_first_server, even_voters_warning
 from homelab.model import K3sNode, Plan
 from homelab.model.settings import Role
 
@@ -19,3 +21,11 @@ def preview_roles(plan: Plan, *, creates_cluster: bool) -> dict[int, Role]:
         return {}
     roles = assign_roles(vms, k3s_nodes, configs=[facts.config for facts in plan.all_facts])
     return {node.config.number: roles[node.label] for node in vms}
+
+
+def list_new_cluster_warnings(roles: Mapping[int, Role]) -> tuple[str, ...]:
+    """Return a warning if a new cluster with these roles would have an even number of servers."""
+    count = sum(role is Role.SERVER for role in roles.values())
+    if count == 0 or count % 2:
+        return ()
+    return (f"the cluster will have {even_voters_warning(count, ())}",)

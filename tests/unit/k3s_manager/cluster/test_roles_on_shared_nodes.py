@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from homelab.k3s_manager.cluster.role_preview import list_new_cluster_warnings, preview_roles
 from homelab.k3s_manager.cluster.roles import (
     RoleAssignment,
     assign_roles,
@@ -66,6 +67,14 @@ def test_cluster_is_created_on_the_explicit_server_of_a_host() -> None:
     configs = [plan.config for plan in new_vms("a1 a2", a2=Role.SERVER)]
 
     assert choose_first_server(configs) == configs[1]
+
+
+@pytest.mark.parametrize(("servers", "is_warned"), [("", False), ("a2 a3", True), ("a1 a2 a3", False)])
+def test_plan_of_a_new_cluster_warns_about_two_servers(servers, is_warned) -> None:
+    plans = new_vms("a1 a2 a3", **dict.fromkeys(servers.split(), Role.SERVER))
+    roles = preview_roles(Plan(tuple(plans), K3sFacts(is_wanted=False)), creates_cluster=True)
+
+    assert ("2 voting servers" in "".join(list_new_cluster_warnings(roles))) is is_warned
 
 
 def test_only_agents_on_hosts_without_a_server_are_suggested_as_servers() -> None:
