@@ -62,12 +62,13 @@ def unmount_config(site: Site, node: Node) -> None:
         return
     files = node.files
     shared = files.shared.pop(PVE)
-    own = {path: files.entries.pop(path) for path in files.below(PVE)}
+    own = {path: files.pop_entry(path) for path in files.below(PVE)}
     node.has_config = False
 
     def mount() -> None:
         node.has_config, files.shared[PVE] = True, shared
-        files.entries |= own
+        for path, entry in own.items():
+            files.put_entry(path, entry)
 
     site.repairs.append(mount)
 

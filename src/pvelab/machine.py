@@ -85,7 +85,7 @@ class Process:
 
     def path(self, name: str) -> str:
         """The absolute path of a file name given to the command."""
-        return posixpath.join(self.cwd, name)
+        return name if name.startswith("/") else posixpath.join(self.cwd, name)
 
     def print(self, text: str) -> None:
         """Write a line to standard output."""

@@ -116,7 +116,9 @@ class FileSystem:
 
     def __init__(self, now: Callable[[], float], root_bytes: int = 94 << 30) -> None:
         self._now = now if isinstance(now, Timestamps) else Timestamps(now)
-        self.entries = {"/": Entry("root", 0o755, now(), changed=now(), born=now())}
+        self._entries = {"/": Entry("root", 0o755, now(), changed=now(), born=now())}
+        self._names: dict[str, set[str]] = {}
+        """The names of the entries by their directory, which is "" for the root."""
         self.shared: dict[str, FileSystem] = {}
         self.mounts: list[Mount] = []
         self._points: tuple[str, ...] = ()
@@ -130,7 +132,8 @@ class FileSystem:
     def copy(self) -> FileSystem:
         """All of it once more; only what is shared with other machines stays shared."""
         copied = FileSystem(self._now)
-        copied.entries = {path: replace(entry) for path, entry in self.entries.items()}
+        copied._entries = {path: replace(entry) for path, entry in self._entries.items()}
+        copied._names = {directory: set(names) for directory, names in self._names.items()}
         copied.shared, copied.mounted = dict(self.shared), [replace(one) for one in self.mounted]
         copied._ever_written_bytes = self._ever_written_bytes
         return copied
@@ -178,9 +181,7 @@ class FileSystem:
         found.need(user, READ, path)
         where = self._resolved(path)
         files, place = self._held_by(where)
-        start = len(prefix := _prefix(place))
-        paths = (one for one, _ in files._own(prefix)) if files.shared else files.entries
-        inside = {one[start:] for one in paths if one.startswith(prefix) and "/" not in one[start:]}
+        inside = files._own_names(place.rstrip("/"))
         points = (point.rpartition("/") for point in self._points)
         mounted = {name for folder, _, name in points if (folder or "/") == where}
         return sorted((inside | mounted) - {""})
@@ -277,11 +278,12 @@ class FileSystem:
             raise _error(ENOTEMPTY if moved.is_folder else EISDIR, new)
         if there and moved.is_folder:
             raise _error(ENOTDIR, new)
-        for path in (source, *self.below(source)):
+        inside = self.below(source) if moved.is_folder else []
+        for path in (source, *inside):
             entry = self._take(path)
             entry.changed = self._now() if path == source else entry.changed
-            entries, place = self._place(target + path[len(source) :])
-            entries[place] = entry
+            files, place = self._place(target + path[len(source) :])
+            files.put_entry(place, entry)
 
     def change(
         self, path: str, user: str = "root", *, mode: int | None = None, owner: str = "", modified: float = 0
@@ -298,8 +300,21 @@ class FileSystem:
 
     def date(self, at: float) -> None:
         """Have all that is there as old as an image that was built at that moment (Unix time)."""
-        for entry in self.entries.values():
+        for entry in self._entries.values():
             entry.born = entry.changed = entry.modified = at
+
+    def put_entry(self, path: str, entry: Entry) -> None:
+        """Store an entry in this file system itself, without any check."""
+        directory, _, name = path.rpartition("/")
+        self._entries[path] = entry
+        self._names.setdefault(directory, set()).add(name)
+
+    def pop_entry(self, path: str) -> Entry:
+        """Remove an entry from this file system itself, without any check, and return it."""
+        directory, _, name = path.rpartition("/")
+        entry = self._entries.pop(path)
+        self._names[directory].remove(name)
+        return entry
 
     # --- mounts ---
 
@@ -400,7 +415,7 @@ class FileSystem:
                 inside = mount.folder + prefix[len(mount.point) :]
             elif mount.point.startswith(prefix):
                 inside = f"{mount.folder}/"
-                top = mount.files.entries.get(mount.folder or "/")
+                top = mount.files._entries.get(mount.folder or "/")
                 if top and mount.point not in newer and not mount.point.startswith(below):
                     yield mount.point, top
             else:
@@ -412,29 +427,38 @@ class FileSystem:
 
     def _own(self, prefix: str) -> list[tuple[str, Entry]]:
         """The same of this file system itself, whatever is mounted in it."""
-        found = [one for one in self.entries.items() if one[0].startswith(prefix)]
+        found = [one for one in self._entries.items() if one[0].startswith(prefix)]
         for point, other in self.shared.items():
             if prefix.startswith(f"{point}/") or point.startswith(prefix):
-                inside = [(f"{point}{path}", entry) for path, entry in other.entries.items() if path != "/"]
-                found += [one for one in inside if one[0].startswith(prefix) and one[0] not in self.entries]
+                inside = [(f"{point}{path}", entry) for path, entry in other._entries.items() if path != "/"]
+                found += [one for one in inside if one[0].startswith(prefix) and one[0] not in self._entries]
         return found
 
-    def _place(self, path: str) -> tuple[dict[str, Entry], str]:
-        """The mapping that holds a path without links, and the path in it."""
+    def _own_names(self, directory: str) -> set[str]:
+        """Return the names in a directory of this file system or of a shared one, ignoring mounts."""
+        names = set(self._names.get(directory, ()))
+        for point, other in self.shared.items():
+            if f"{directory}/".startswith(f"{point}/"):
+                names.update(other._names.get(directory[len(point) :], ()))
+        return names
+
+    def _place(self, path: str) -> tuple[FileSystem, str]:
+        """The file system that holds a path without links, and the path in it."""
         files, place = self._held_by(path)
         if files is not self or place != path:
-            return files.entries, place
-        if path not in self.entries:
+            return files, place
+        if path not in self._entries:
             for point, other in self.shared.items():
                 if path.startswith(f"{point}/"):
-                    return other.entries, path[len(point) :]
-        return self.entries, path
+                    return other, path[len(point) :]
+        return self, path
 
     def _is_plain(self, path: str) -> bool:
         """Is its folder there and given without links, and its last part no link? Then there is nothing to resolve."""
         folder, _, name = path.rpartition("/")
-        found, above = self._find(path), (self._find if self.mounts else self.entries.get)(folder or "/")
-        return bool(name.strip(".") and above and above.is_folder and not (found and found.target)) and folder != "/"
+        found, above = self._find(path), (self._find if self.mounts else self._entries.get)(folder or "/")
+        is_link = found is not None and found.target != ""
+        return bool(name.strip(".") and above and above.is_folder) and not is_link and "//" not in path
 
     def _plain(self, path: str, user: str) -> Entry | None:
         """What root finds at a path that needs no resolving, as most do; None says nothing."""
@@ -450,13 +474,13 @@ class FileSystem:
 
     def _find(self, path: str) -> Entry | None:
         if not (self.shared or path.startswith(self._points)):
-            return self.entries.get(path)
-        entries, place = self._place(path)
-        return entries.get(place)
+            return self._entries.get(path)
+        files, place = self._place(path)
+        return files._entries.get(place)
 
     def _take(self, path: str) -> Entry:
-        entries, place = self._place(path)
-        return entries.pop(place)
+        files, place = self._place(path)
+        return files.pop_entry(place)
 
     def _parent(self, path: str, user: str) -> Entry:
         return self.entry(posixpath.dirname(path), user)
@@ -478,9 +502,9 @@ class FileSystem:
         if self._find(where):
             raise _error(EEXIST, path)
         self._parent(where, user).need(user, WRITE | SEARCH, path)
-        entries, place = self._place(where)
+        files, place = self._place(where)
         entry.born = entry.changed = self._now()
-        entries[place] = entry
+        files.put_entry(place, entry)
 
     def _to_change(self, path: str, user: str) -> tuple[str, Entry]:
         """What is to be moved or removed, and where it is."""
@@ -498,8 +522,9 @@ class FileSystem:
 
     def _resolved(self, path: str, user: str = "root", *, follow: bool = True) -> str:
         """The path without links, `.` and `..`; its last part need not exist, and is followed where it is to be."""
-        if user == "root" and self._is_plain(path):
-            return path
+        trimmed = path.rstrip("/")
+        if user == "root" and self._is_plain(trimmed):
+            return trimmed
         done, left, links = "/", path.split("/")[::-1], 0
         while left:
             part = left.pop()
@@ -512,7 +537,7 @@ class FileSystem:
             if folder is None or not folder.is_folder:
                 raise _error(ENOTDIR if folder else ENOENT, path)
             folder.need(user, SEARCH, path)
-            step = posixpath.join(done, part)
+            step = _prefix(done) + part
             found = self._find(step)
             if found is None or not found.target or not (follow or any(left)):
                 done = step
