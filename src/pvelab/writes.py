@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 
 from pvelab.shell.command_line import Refused, parse
 
@@ -33,6 +34,7 @@ def is_api_write(method: str, path: str) -> bool:
     return method not in ("GET", "HEAD") and not (method == "POST" and _READING_POSTS.fullmatch(path))
 
 
+@lru_cache(maxsize=2048)
 def is_command_write(command_line: str) -> bool:
     """Does a command line change anything on the machine, on Proxmox or in k3s?"""
     try:

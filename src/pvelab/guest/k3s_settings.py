@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import yaml
 
+from pvelab.guest import cached_yaml
 from pvelab.guest.k3s_help import is_server_flag
 
 if TYPE_CHECKING:
@@ -188,7 +189,7 @@ def _from_files(files: FileSystem, config: str) -> dict[str, list[str]]:
 
 def _document(path: str, content: bytes) -> dict[str, list[str]]:
     try:
-        document = yaml.safe_load(content)
+        document = cached_yaml.safe_load(content)
     except yaml.YAMLError as problem:
         line = str(problem).splitlines()[0]
         raise SettingsProblem(f"failed to load config file {path}: yaml: {line}") from problem

@@ -15,6 +15,9 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import IO, TYPE_CHECKING, Any
 
+import yaml
+
+from pvelab.guest import cached_yaml
 from pvelab.guest.keepalived import socket_module
 from pvelab.machine import Misused
 from pvelab.shell.command_line import run_argv
@@ -84,6 +87,7 @@ class System:
             "socket": socket_module(self.guest),
             "subprocess": SimpleNamespace(run=self.run),
             "time": SimpleNamespace(time=self.guest.now),
+            "yaml": SimpleNamespace(safe_load_all=cached_yaml.safe_load_all, YAMLError=yaml.YAMLError),
         }
 
     def open(self, name: str, mode: str = "r", encoding: str = "utf-8", errors: str = "strict") -> IO[Any]:

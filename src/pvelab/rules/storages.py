@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
 from pvelab.answers import ApiError, refused
 from pvelab.shell.files import FileSystem, Mounted
@@ -61,14 +62,20 @@ class Room:
 def all_storages(world: World) -> dict[str, Storage]:
     """Every storage of storage.cfg by name, in the order of the file."""
     text = world.pve.read(CONFIG).decode() if world.pve.is_file(CONFIG) else ""
+    found = dict(_parse_config(text, world.profile.release))
+    _notice_renames(world, found)
+    return found
+
+
+@lru_cache(maxsize=64)
+def _parse_config(text: str, release: str) -> Mapping[str, Storage]:
     found: dict[str, Storage] = {}
     for block in text.split("\n\n"):
         head, *lines = [line.strip() for line in block.splitlines() if line.strip() and line[0] != "#"] or [""]
         kind, colon, name = head.partition(":")
         if colon:
             options = dict(_option(line) for line in lines)
-            found[name.strip()] = from_options(name.strip(), kind, options, world.profile.release)
-    _notice_renames(world, found)
+            found[name.strip()] = from_options(name.strip(), kind, options, release)
     return found
 
 
