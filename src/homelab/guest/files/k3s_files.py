@@ -308,9 +308,9 @@ class Disk:
 
     def locate(self, path: str) -> str:
         """Return where a path without links can be read now. Raises FileNotFoundError if it is on another disk."""
-        mount_point = max((one for one in self.mounts if _is_below(path, [one])), key=len, default="")
-        if not mount_point:
+        if not _is_below(path, self.mounts):
             return self.root + path
+        mount_point = max((one for one in self.mounts if _is_below(path, [one])), key=len)
         if not self.mounts[mount_point].startswith(f"{DATA}/"):
             raise FileNotFoundError(path)
         return self.mounts[mount_point] + path.removeprefix(mount_point)

@@ -166,7 +166,7 @@ def compile_patterns(text: str) -> re.Pattern[str]:
     alternatives = []
     for line in map(str.strip, text.splitlines()):
         if line and not line.startswith("#"):
-            parts = re.findall(r"\*\*|.", line.removesuffix("@"))
+            parts = re.findall(r"\*\*|[^*{,}]+|.", line.removesuffix("@"))
             end = "\0" if line.endswith("@") else "\0?"
             alternatives.append("".join(tokens.get(part) or re.escape(part) for part in parts) + end)
     return re.compile("|".join(alternatives))
