@@ -14,9 +14,12 @@ from unittest import mock
 
 def leave_packets_unlogged() -> None:
     """asyncssh puts each packet into words for a log. Nobody reads the lab's, and it costs as much as a cipher."""
+    from asyncssh.logging import SSHLogger
     from asyncssh.packet import SSHPacketLogger
 
     mock.patch.object(SSHPacketLogger, "_log_packet", lambda *_: None).start()
+    mock.patch.object(SSHLogger, "info", lambda *_, **__: None).start()
+    mock.patch.object(SSHLogger, "debug1", lambda *_, **__: None).start()
 
 
 def leave_empty_packets_unsent() -> None:
