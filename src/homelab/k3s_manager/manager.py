@@ -100,9 +100,9 @@ class K3sManager(DeprecatedK3sMethods):
         warn = self._context.report.warn
         guests = GuestAgentDiscovery(pve)
         are_all_stopped = self._stopped_servers.are_still_stopped
-        now = self._context.clock.now
+        clock = self._context.clock
         return ServerPool(
-            self._config, self._log_in, guests, known, memberships, warn, store_error, are_all_stopped, now
+            self._config, self._log_in, guests, known, memberships, warn, store_error, are_all_stopped, clock
         )
 
     def _log_in(self, address: str) -> Shell:

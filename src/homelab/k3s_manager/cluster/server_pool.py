@@ -1,7 +1,6 @@
 """Selects a k3s server of the right cluster, and identifies that cluster by its CA."""
 
 import threading
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from homelab.k3s_manager.cluster.server import K3sServer, ServerState
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, is_cluster_of_vms
 from homelab.model import K3sNode, KnownCluster, KnownServer
 from homelab.model.settings import K3sConfig
+from homelab.runtime.clock import Clock, SystemClock
 from homelab.runtime.invocation import command
 
 K3S_FAILURES = (Undecided, TimedOut, Refused)
@@ -63,7 +63,7 @@ class ServerPool:
     """Why the remembered cluster could not be read. If this is set, no server is accepted."""
     are_all_stopped: Callable[[], bool] = lambda: False
     """Asks Proxmox whether the VMs of all servers are stopped."""
-    now: Callable[[], float] = time.monotonic
+    clock: Clock = field(default_factory=SystemClock)
     cluster: KnownCluster | None = None
     """The cluster of this run, set as soon as a server has been accepted."""
     is_api_foreign: bool = False
@@ -90,7 +90,7 @@ class ServerPool:
         """
         with self._lock:
             if self._server is None:
-                if self._silence and self.now() - self._silent_at < SILENCE_VALID_S and self.are_all_stopped():
+                if self._silence and self.clock.now() - self._silent_at < SILENCE_VALID_S and self.are_all_stopped():
                     raise self._silence
                 self._server, state = self._select_server()
                 return self._server, state
@@ -302,7 +302,7 @@ class ServerPool:
         no_server = _no_server_error(to_report, to_suggest, moved)
         if all(isinstance(error, NoAnswer) for error in failures.values()):
             self._silence = no_server
-            self._silent_at = self.now()
+            self._silent_at = self.clock.now()
         raise no_server
 
     def _changed_addresses(self, failures: Mapping[str, HomelabError]) -> list[str]:

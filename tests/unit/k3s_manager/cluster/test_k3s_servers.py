@@ -25,6 +25,7 @@ from homelab.k3s_manager.cluster.vm_membership import MembershipReader, VmMember
 from homelab.k3s_manager.membership.leave import remove_leftovers
 from homelab.model import KnownCluster, KnownServer, VmConfig, VmRow
 from homelab.model.settings import K3sConfig, Role
+from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
 from unit.builders import k3s_node
 
@@ -149,12 +150,12 @@ def test_search_is_repeated_unless_it_timed_out_and_all_servers_are_stopped(
 def test_look_finds_a_running_copy_of_a_stopped_server() -> None:
     pool = unreachable_servers(NoAnswer, [])
     pool.are_all_stopped = lambda: True
-    pool.now = lambda: 0
+    pool.clock = SteppingClock()
     with pytest.raises(Unreachable):
         pool.nodes()
 
     pool.connect = lambda _: Machine("copy")
-    pool.now = lambda: SILENCE_VALID_S
+    pool.clock.advance(SILENCE_VALID_S)
 
     assert pool.look()[1].host_name == "copy"
 
@@ -164,7 +165,7 @@ def test_look_does_not_repeat_a_search_that_has_just_timed_out_while_all_servers
     attempts = []
     pool = unreachable_servers(NoAnswer, attempts)
     pool.are_all_stopped = lambda: are_stopped
-    pool.now = lambda: 0
+    pool.clock = SteppingClock()
 
     for _ in range(2):
         with pytest.raises(Unreachable):
