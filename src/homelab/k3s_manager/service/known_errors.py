@@ -21,6 +21,8 @@ HARMLESS = ("panic: unreachable", "panic: context canceled", "Shutdown request r
 SYSTEMD_LINE = re.compile(
     r"-- |k3s(-agent)?\.service: |(Started|Starting|Stopped|Stopping|Failed to start) k3s(-agent)?\."
 )
+USAGE_HEADINGS = ("Usage:", "Flags:")
+"""What remains of the help that a Kubernetes component prints after rejecting a flag. The rest is indented."""
 FATAL = ("level=fatal", 'level=error msg="Shutdown request received')
 """How k3s logs the reason for its exit. From 1.33.6 and 1.34.2 on it also uses the second form, with exit code 0."""
 PANIC = ("panic: ", "fatal error: ", "SIGILL")
@@ -339,7 +341,15 @@ def is_exit(line: str) -> bool:
 def last_log_line(journal: str) -> str:
     """Return the last line that k3s itself logged, ignoring systemd's lines, or "" if there is none."""
     lines = [line.strip() for line in journal.splitlines() if line.strip() and not SYSTEMD_LINE.match(line)]
+    lines = [line for line in lines if line not in USAGE_HEADINGS]
     return lines[-1][-300:] if lines else ""
+
+
+def last_line_before_exit(journal: str) -> str:
+    """Return the last line that k3s logged before its latest restart. The next start may have logged more since."""
+    restarts = list(RESTARTS.finditer(journal))
+    before = journal[: restarts[-1].start()] if restarts else ""
+    return last_log_line(before) or last_log_line(journal)
 
 
 def last_message_before_restart(journal: str) -> str:

@@ -100,7 +100,7 @@ def _check_crash_loop(service: Service, since: str) -> None:
         return
     journal = install.read_service_log(service.shell, service.unit, since)
     problem = known_errors.diagnose(service.name, journal)
-    why = problem.why if problem and problem.why else known_errors.last_log_line(journal)
+    why = problem.why if problem and problem.why else known_errors.last_line_before_exit(journal)
     raise NodeFailed(f"k3s keeps crashing on {service.name}", why, problem.cure if problem else _log_cure(service))
 
 
