@@ -119,7 +119,9 @@ def test_only_server_has_the_address_again_after_a_killed_run_a_rebuild_and_an_u
     assert vip not in edited.read_text()
     for arguments in (("--replace", FIRST), ("undo", FIRST, "--yes")):
         assert scanned_changes(lab, FIRST) == set()
-        assert "keepalived," not in succeeded(homelab(*arguments, K3S_VIP=vip)).text
+        run = succeeded(homelab(*arguments, K3S_VIP=vip))
+        assert "keepalived," not in run.text
+        assert ": k3s: installing" not in run.text
         lab.wait_until(lambda: holders(lab, vip) == [FIRST])
         succeeded(homelab("status", K3S_VIP=vip))
 

@@ -147,7 +147,7 @@ class VirtualIpWorkflow:
         shell = self._login(server)
         keepalived.refuse_other_keepalived(shell, server.name)
         interface = keepalived.find_interface(shell, server.name, self._address)
-        self._progress(f"{CLUSTER}: installing keepalived in {server.name}")
+        self._progress(f"installing keepalived in {server.name}")
         keepalived.install(shell, server.name, self._context.clock)
         return interface.name
 
