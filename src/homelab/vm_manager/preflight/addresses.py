@@ -1,7 +1,7 @@
 """Checks that the address of a new VM is free, has a route, and can be discovered. Read-only."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from homelab.clients.proxmox.client import Proxmox
@@ -122,7 +122,7 @@ def find_address_holder(
     guests = [guest for guest in guests if own is None or guest.row.vmid != own.vmid]
     if holder := next((guest for guest in guests if address in guest.addresses), None):
         return str(holder)
-    macs = _answering_macs(address, pve, node, ssh_port)
+    macs = _answering_macs(address, pve, node, ssh_port, own.config.macs.values() if own else ())
     if own and own.is_running:
         is_configured = address in parse_static_addresses(own.config.values.get("ipconfig0", ""))
         macs = tuple(mac for mac in macs if mac not in own.config.macs.values() and not (is_configured and not mac))
@@ -156,10 +156,12 @@ def read_neighbours(pve: Proxmox, node: str) -> frozenset[str]:
     return frozenset(line.split()[0] for line in lines if " lladdr " in line)
 
 
-def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tuple[str, ...]:
+def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int, own_macs: Collection[str]) -> tuple[str, ...]:
     """Return the MAC addresses that answer the node at this address, with "" for a machine behind a router.
 
-    If SSH to the node fails, probe the address's SSH port from this machine instead. Source: ip-neighbour(8).
+    `own_macs` count only if the ping is answered, because the entry of a VM stays REACHABLE for up to 45 s after the
+    VM has stopped. If SSH to the node fails, probe the address's SSH port from this machine instead.
+    Source: ip-neighbour(8).
     """
     try:
         root = pve.root(node)
@@ -173,8 +175,8 @@ def _answering_macs(address: str, pve: Proxmox, node: str, ssh_port: int) -> tup
     macs = [
         mac.upper()
         for line in lines
-        if is_answering or REACHABLE_STATES & set(line.split())
         for mac in MAC.findall(line)
+        if is_answering or (REACHABLE_STATES & set(line.split()) and mac.upper() not in own_macs)
     ]
     if is_answering and not macs:
         return ("",)
