@@ -102,6 +102,10 @@ NODES = kubectl_command("get", "nodes", "-o", "json")
 UID = kubectl_command("get", "namespace", "kube-system", "-o", "jsonpath={.metadata.uid}")
 
 
+class K3sFailed(Refused):
+    """The login and sudo worked, but k3s reported an error."""
+
+
 class ServerState(NamedTuple):
     """The cluster state that a server reports."""
 
@@ -308,7 +312,7 @@ class K3sServer(NamedTuple):
             cure = self._suggest_cure(" ".join(argv), result.stderr)
             if NO_KUBECONFIG in output or argv == CACERTS:
                 self._check_data_disk()
-            raise Refused(f"k3s on {self.where} failed", why, cure, status=result.exit_code)
+            raise K3sFailed(f"k3s on {self.where} failed", why, cure, status=result.exit_code)
         return result
 
     def _check_data_disk(self) -> None:

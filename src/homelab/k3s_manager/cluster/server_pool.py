@@ -25,7 +25,7 @@ from homelab.errors import (
 )
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
-from homelab.k3s_manager.cluster.server import K3sServer, ServerState
+from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer, ServerState
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, is_cluster_of_vms
 from homelab.model import K3sNode, KnownCluster, KnownServer
 from homelab.model.settings import K3sConfig
@@ -352,7 +352,10 @@ class ServerPool:
             if failures.keys() & {*server.addresses, server.name}
         }
         if without_ssh or moved_uuids:
-            yield from self.guests.find(without_ssh, moved_uuids)
+            for server in self.guests.find(without_ssh, moved_uuids):
+                # The agent would ask the same k3s. If that is just starting, the run would keep the slower route.
+                if not isinstance(failures.get(server.address), K3sFailed):
+                    yield server
 
     def _remembered_candidates(self, failures: dict[str, HomelabError]) -> Iterator[K3sServer]:
         """Yield the unlisted servers from earlier runs, over SSH, if all `failures` are plain outages.

@@ -6,6 +6,7 @@ import base64
 import json
 import textwrap
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import cast
 
 import pytest
@@ -634,3 +635,27 @@ def test_errors_of_the_rust_tools_give_the_real_reason(stderr: str, reason: str)
         K3sServer(machine, ONE).nodes()
 
     assert failed.value.why.endswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("stderr", "agent_address", "is_used"),
+    [
+        pytest.param("The connection to the server 127.0.0.1:6443 was refused", ONE, False, id="k3s is starting"),
+        pytest.param("The connection to the server 127.0.0.1:6443 was refused", THREE, True, id="VM has moved"),
+        pytest.param("sudo: a password is required", ONE, True, id="sudo fails"),
+    ],
+)
+def test_guest_agent_is_used_only_where_it_can_do_more_than_ssh(stderr: str, agent_address: str, is_used: bool) -> None:
+    class Agents:
+        def find(self, _addresses: object, _uuids: object) -> list[K3sServer]:
+            return [K3sServer(Machine("one"), agent_address)]
+
+    warnings: list[str] = []
+    pool = servers({ONE: cast(Machine, FakeShell(lambda *_: CommandResult(1, "", stderr), "one"))}, warnings.append)
+    pool.known = KnownCluster(ca.cluster_ids(pem("the CA")), (KnownServer("one", "uuid", (ONE,)),), "uid of the CA")
+    pool.guests = cast(GuestAgentDiscovery, Agents())
+
+    with nullcontext() if is_used else pytest.raises(HomelabError):
+        pool.look()
+
+    assert bool(warnings) == is_used
