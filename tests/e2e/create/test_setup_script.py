@@ -77,11 +77,22 @@ def test_scripts_run_before_k3s_and_a_failing_one_rolls_a_rebuild_back(
 
     assert renewed.exit_code == 0, renewed.text
     assert runs(lab) == ["root", "v3"]
+    assert "changes made by the earlier setup script" in renewed.text
     assert outdated(homelab, **settings) == []
 
     assert homelab("undo", NAME, "--yes", **settings).exit_code == 0
     assert runs(lab) == ["root", "v1"]
     assert f"An older version of the setup script ran on {NAME}" in homelab("status", **settings).out
+
+
+def test_rebuild_with_an_unchanged_script_reports_no_lost_changes(homelab: Homelab, tmp_path: Path) -> None:
+    settings = {"VM_SETUP_SCRIPT": write_script(tmp_path / "setup.sh", "echo v1"), **ONLY_PVE3}
+    assert homelab(**settings).exit_code == 0
+
+    rebuilt = homelab("--replace", NAME, **settings)
+
+    assert rebuilt.exit_code == 0, rebuilt.text
+    assert "not kept" not in rebuilt.text
 
 
 def test_no_cluster_is_created_on_a_vm_whose_script_failed_until_the_script_is_fixed(

@@ -93,8 +93,7 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
         restored = restored._replace(is_final=False)  # the copy is from an earlier shutdown
     if restored.scan:
         scan = os_changes.without_reinstalled(restored.scan, plan.config, vm)
-        old_script = vm_notes.read(vm.config).setup_script
-        if rebuild.is_new and old_script not in ("", rebuild.setup_script):
+        if rebuild.is_new and _lacks_earlier_script(context, vm):
             scan = scan._replace(changes=(*scan.changes, EARLIER_SETUP_SCRIPT))
         restored = restored._replace(scan=scan)
     outcomes = [*_preserved(plan, restored)]
@@ -105,12 +104,24 @@ def summarize(context: Context, k3s: K3sManager, plan: NodePlan, vm: VmFacts) ->
     return (*outcomes, *_not_preserved(plan, vm, rebuild, restored), *_archive_hint(plan, restored))
 
 
+def _lacks_earlier_script(context: Context, vm: VmFacts) -> bool:
+    """Return whether the old OS ran a setup script that the new one has not run."""
+    old_script = vm_notes.read(vm.config).setup_script
+    if not old_script:
+        return False
+    rebuild = vm_notes.load(context.pve, vm).rebuild  # `vm` was read before the script ran
+    return rebuild is None or rebuild.setup_script != old_script
+
+
 def _preserved(plan: NodePlan, restored: RestoredUserData) -> Iterator[Outcome]:
     title = plan.facts.vm_title
     if restored.came or restored.beside:
         as_of = "" if restored.is_final or restored.saved_at is None else f" as of {format_time(restored.saved_at)}"
         what = f"{title} kept {os_scan.join_names(restored.came) or '/home'}{as_of}"
-        beside = f"settings that differ from the current ones are in {os_scan.join_names(restored.beside)}"
+        beside = (
+            "dotfiles that this OS also has were not replaced, in case they prevent a login, and your versions are "
+            f"in {os_scan.join_names(restored.beside)}"
+        )
         yield Outcome(plan.label, Status.OK, what, beside if restored.beside else "")
     for path, why in restored.not_mounted.items():
         mount = command("ssh", plan.config.vm_name, "sudo mount -a")
