@@ -168,5 +168,5 @@ def test_new_vm_that_is_paused_within_its_first_hour_has_a_copy_whose_age_the_pl
     output = succeeds(homelab)
 
     copied_at = re.search(r"/home \(as of (\S+) or later\)", planned)[1]
-    assert "Not kept" not in planned
+    assert "Not kept: any change to the OS after 20" in planned
     assert not_kept(output).startswith(f"any change to /etc/fstab and /home after {copied_at};")

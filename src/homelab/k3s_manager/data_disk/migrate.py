@@ -230,7 +230,7 @@ class DataMigrator:
                 )
                 raise NodeFailed(f"{self._title} stopped responding during the copy", str(error), cure) from error
             answered_at = self._clock.now()
-            if state in ("active", "activating") and total_bytes:
+            if state in ("active", "activating") and total_bytes >= MIB:
                 self._say(self._describe_progress(total_bytes, initial_bytes, self._clock.now() - started_at))
             return state in ("active", "activating")
 

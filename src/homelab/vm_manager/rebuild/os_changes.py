@@ -120,6 +120,8 @@ def preview(context: Context, k3s: K3sManager, node: NodePlan) -> Iterator[Outco
         yield Outcome(node.label, Status.OK, "Not kept: unknown, because the OS disk cannot be scanned now", why)
     elif not scan.is_empty:
         yield Outcome(node.label, Status.OK, f"Not kept{_as_of(scan)}: {os_scan.describe(scan)}")
+    elif scan.is_cached:
+        yield Outcome(node.label, Status.OK, f"Not kept: any change to the OS after {format_time(scan.scanned_at)}")
 
 
 def _age_of_home_copy(node: NodePlan, scan: OsScan | None) -> str:
