@@ -406,6 +406,10 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
     if node.verdict is Verdict.UNFINISHED and node.past.claimed_by:
         return _plan_claimed(node)
     pending_rebuild = node.past.rebuild if node.verdict is Verdict.UNFINISHED else None
+    if request.operation in (Operation.UNDO, Operation.ADD_DATA_DISK) and node.verdict is Verdict.ABSENT:
+        return _plan_nothing_to_change(
+            node, "roll back" if request.operation is Operation.UNDO else "add a data disk to"
+        )
     if request.operation is Operation.UNDO and node.vm and (pending_rebuild is None or pending_rebuild.is_new):
         return _plan_undo(node)
     if request.operation is Operation.ADD_DATA_DISK and node.vm and not pending_rebuild:
@@ -458,6 +462,13 @@ def _is_copying(node: NodeFacts, rebuild: Rebuild, k3s: K3sFacts) -> bool:
     config = node.found.config
     is_repaired = config.volume(rebuild.drive) == rebuild.volume and k3s.has_ready(node.found)
     return not is_repaired and (rebuild.copies_host_paths or (rebuild.copies_data and not is_in_use(config)))
+
+
+def _plan_nothing_to_change(node: NodeFacts, verb: str) -> NodePlan:
+    """Refuse an operation that needs an existing VM, instead of creating the VM as an ordinary run would."""
+    name = node.config.vm_name
+    problem = Problem(f"cannot {verb} VM {name}", node.reason, run_hint("To create it, run:", command("run", name)))
+    return NodePlan(node, Action.NOTHING, node.reason, problem, rule=Rule.ASKED)
 
 
 def _plan_undo(node: NodeFacts) -> NodePlan:

@@ -18,7 +18,7 @@ from homelab.model import (
     Verdict,
     VmHistory,
 )
-from homelab.model.settings import StoppedVm
+from homelab.model.settings import Operation, Request, StoppedVm, VmRequest
 from homelab.vm_manager import plan
 from support.changes import replace
 from unit.builders import (
@@ -334,3 +334,13 @@ def test_vm_that_never_ran_is_made_again_and_not_counted() -> None:
 def test_machine_that_is_to_be_kept_is_kept_whatever_was_begun() -> None:
     assert plan_beside(leaving(), k3s_cluster(), stopped_vm=StoppedVm.KEEP).action is Action.KEEP
     assert plan_beside(replace(leaving(), power=JUST_BOOTED), k3s_cluster()).action is Action.KEEP
+
+
+@pytest.mark.parametrize("operation", [Operation.UNDO, Operation.ADD_DATA_DISK])
+def test_operation_on_a_missing_vm_is_refused_and_creates_nothing(operation: Operation) -> None:
+    node = node_facts(Verdict.ABSENT)
+
+    decided = plan(config(node.config, request=Request(vms={1: VmRequest(operation)})), facts(node)).nodes[0]
+
+    assert decided.action is Action.NOTHING
+    assert decided.problem is not None
