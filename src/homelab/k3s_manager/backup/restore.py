@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_file, put_private_file
 from homelab.clients.ssh.shell import Readable, Shell
-from homelab.errors import Misunderstood, NodeFailed, run_hint
+from homelab.errors import Misunderstood, NodeFailed, TimedOut, run_hint
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster import args_file, k3s_config
 from homelab.k3s_manager.cluster.server import K3S_PATH_ENV, K3sServer, last_line
@@ -20,11 +20,14 @@ from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownload
 from homelab.k3s_manager.service.install import JoinConfig
 from homelab.k3s_manager.service.stop import prepare_stop_commands
 from homelab.report.redact import redact_tokens
+from homelab.runtime.clock import Clock, Wait, wait_for
 
 STEP_TIMEOUT_S = 120
 RESET_TIMEOUT_S = 900
 NEW_ADDRESS_TIMEOUT_S = 300
 """k3s documents restoring a snapshot at a new address, but some users report that it never finishes."""
+NODE_ADDRESS_TIMEOUT_S = 360
+"""The cloud controller updates the addresses of Nodes when it starts, and then at least every 5 minutes."""
 TIMED_OUT = 124
 """The exit code of timeout(1)."""
 EMPTY_FILE = "regular empty file"
@@ -198,6 +201,22 @@ def reset_etcd(shell: MountedShell, name: str, snapshot: str, flags: Sequence[st
     if lost_address:
         cure = f"The new address is the likely cause. Give the VM its old address, {lost_address}."
     raise NodeFailed(f"k3s cannot load the etcd snapshot on {name}", why, cure)
+
+
+def wait_for_new_address(server: K3sServer, name: str, lost_address: str, clock: Clock) -> bool:
+    """Wait until the Node no longer has the address from the backup, and return False if it keeps it.
+
+    The Node is Ready before that, because its addresses come from k3s' cloud controller and not from the kubelet.
+    """
+
+    def has_lost_address() -> bool:
+        return any(node.name == name and lost_address in node.addresses for node in server.nodes())
+
+    try:
+        wait_for(has_lost_address, lambda has: not has, Wait("the address is outdated", NODE_ADDRESS_TIMEOUT_S, clock))
+    except TimedOut:
+        return False
+    return True
 
 
 def _file_types(shell: Shell, name: str, paths: Collection[str]) -> dict[str, str]:

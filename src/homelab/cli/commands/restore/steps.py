@@ -277,11 +277,24 @@ class ClusterRestorer:
                 "You can also restore an older backup.",
             )
             raise NodeFailed(f"{name} is not running the cluster from the backup", "k3s created an empty cluster", cure)
+        self._wait_for_new_address(target, server, shell)
         self._show_progress(f"{name}: restarting k3s to complete the restore")
         server.delete_node_password(name)  # the old machine's; k3s stores the current one only at startup
         restore.stop_server(shell, name)
         start()
         return server
+
+    def _wait_for_new_address(self, target: RestoreTarget, server: K3sServer, shell: Shell) -> None:
+        """Wait until the Node has the VM's new address, if it has one. `.env` and kube-proxy take it from there."""
+        lost_address = _find_lost_address(target, _list_interfaces(shell))
+        if not lost_address:
+            return
+        self._show_progress(f"{target.name}: waiting for the k3s node to report its new address")
+        if not restore.wait_for_new_address(server, target.name, lost_address, self._context.clock):
+            self._context.report.warn(
+                f"the k3s node {target.name} still reports its old address, {lost_address}. "
+                f"Check that K3S_EXISTING_NODE_IP in .env lists {server.address} instead."
+            )
 
     def _remove_other_nodes(self, server: K3sServer, first: RestoreTarget, vms: dict[int, VmFacts]) -> None:
         """Delete the Nodes that will rejoin or will not come back.
