@@ -94,7 +94,8 @@ class Finalizer:
         finished. Only in the second case does a failure raise HomelabError.
         """
         name = plan.config.vm_name
-        is_by_name = disk_names.may_mount_by_name(vm_notes.read(vm.config))
+        vm_before = plan.facts.vm or vm  # a rollback in this run has cleared the record, whatever the old OS does
+        is_by_name = disk_names.may_mount_by_name(vm_notes.read(vm_before.config))
         try:
             self._k3s.data_disks.ensure_mounted(plan.config, vm)
         except Interrupted:

@@ -68,6 +68,7 @@ def test_scripts_run_before_k3s_and_a_failing_one_rolls_a_rebuild_back(
 
     assert failed.exit_code == 3, failed.text
     assert "failed with exit code 7: its output ends with: no such tailnet" in failed.out
+    assert "now mounts its data disk by UUID" not in failed.text
     assert runs(lab) == ["root", "v1"]
     assert NAME in ready_members(lab)
     assert outdated(homelab, **settings) == [{"vm": NAME, "has_run": True}]
