@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import TypeVar
@@ -74,6 +74,7 @@ class ServerPool:
     _silent_at: float = 0.0
     _warnings: set[str] = field(default_factory=set)
     _skipped: set[str] = field(default_factory=set)
+    _expects_outages: bool = False
     _last_heartbeats: dict[str, float | None] = field(default_factory=dict)
     _lock: threading.RLock = field(default_factory=threading.RLock)
 
@@ -149,6 +150,18 @@ class ServerPool:
         if server.look().host_name == name:
             self._replace_server(server, leaving=name)
 
+    @contextmanager
+    def expecting_outages(self) -> Iterator[None]:
+        """Do not warn about servers that are down inside the block, because the caller has restarted one.
+
+        If that server was the leader of etcd, the others do not respond either until they have elected a new one.
+        """
+        self._expects_outages = True
+        try:
+            yield
+        finally:
+            self._expects_outages = False
+
     def check_single_cluster(self) -> None:
         """Raise NodeFailed if K3S_EXISTING_NODE_IP lists servers of different clusters.
 
@@ -183,7 +196,8 @@ class ServerPool:
     def warn_skipped(self, failures: Mapping[str, HomelabError | str], asked: str) -> None:
         """Warn once per run about each address that was skipped; `asked` says which server is used instead."""
         for address, error in failures.items():
-            if address not in self._skipped:
+            is_expected = self._expects_outages and isinstance(error, HomelabError) and _is_outage(error)
+            if address not in self._skipped and not is_expected:
                 self._skipped.add(address)
                 cure = error.cure if isinstance(error, KeyRefused) else ""
                 self.warn(

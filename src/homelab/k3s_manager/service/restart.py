@@ -88,7 +88,8 @@ class Restarter(NamedTuple):
             return _api_failure(service) if node.is_server else ""
 
         wait = Wait(f"{service.name} did not become Ready", START_TIMEOUT_S, self.clock, _log_cure(service), PACE)
-        wait_for(why_not_ready, lambda text: not text, wait)
+        with self.servers.expecting_outages():
+            wait_for(why_not_ready, lambda text: not text, wait)
         self.clock.sleep(STEADY_S)
         wait_for(why_not_ready, lambda text: not text, wait)
 

@@ -282,6 +282,29 @@ def test_remembered_server_takes_over_once_the_listed_ones_fail() -> None:
     assert f"K3S_EXISTING_NODE_IP: skipping {ONE} (kubectl: no end within its time); using three" in said[0]
 
 
+def test_server_that_waits_for_an_etcd_election_after_a_restart_causes_no_warning() -> None:
+    said: list[str] = []
+    machines = {ONE: Machine("one"), TWO: Machine("two")}
+    asked = servers(machines, said.append)
+    asked.look()
+    machines[ONE].failure = TimedOut("kubectl", "context deadline exceeded")
+
+    with asked.expecting_outages():
+        assert asked.look()[1].host_name == "two"
+
+    assert said == []
+
+
+def test_server_of_another_cluster_causes_a_warning_even_during_a_restart() -> None:
+    said: list[str] = []
+    asked = servers({ONE: Machine("one", ca="another CA"), TWO: Machine("two")}, said.append, REMEMBERED)
+
+    with asked.expecting_outages():
+        asked.look()
+
+    assert f"skipping {ONE}" in said[0]
+
+
 @pytest.mark.parametrize(
     "listed",
     [
