@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ from homelab import config
 from homelab.clients.proxmox import discovery
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.discovery import DiscoveredNodes
+from homelab.clients.proxmox.pvesh_reader import PveshReader
 from homelab.clients.proxmox.transport import StorageLocation, Upload
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
@@ -74,6 +76,20 @@ def wired(lab: Lab, shared_clock: SteppingClock, tmp_path: Path) -> Wired:
 def pve(wired: Wired, via: str) -> Iterator[Proxmox]:
     with wired.proxmox(Via(via)) as proxmox:
         yield proxmox
+
+
+@pytest.mark.against_schema
+def test_preloaded_pvesh_responds_as_on_real_proxmox(lab: Lab, tmp_path: Path) -> None:
+    recording = Path(__file__).parents[1] / "data" / "recordings" / "cli-pvesh-preloaded.jsonl"
+    cases = [json.loads(line) for line in recording.read_text().splitlines()]
+    settings = config.load(lab.write_env(tmp_path / ".env"), Via.SSH, environment={"HOME": str(tmp_path)})
+
+    with SshPool(SshSettings("root", settings.ssh.key_path, settings.ssh.known_hosts, tmp_path)) as shells:
+        reader = PveshReader(shells.node(lab.network.node(1), settings.nodes[0].ssh_port), list)
+        results = [reader.run(case["request"]["argv"], 30) for case in cases]
+
+    responses = [{"rc": result.exit_code, "stdout": result.stdout, "stderr": result.stderr} for result in results]
+    assert responses == [case["response"] for case in cases]
 
 
 def params(lab: Lab, **changes: str) -> dict[str, str]:
