@@ -62,7 +62,7 @@ def main() -> int:
 def nothing_to_do() -> Figure:
     """Three healthy nodes, against a bare proxmoxer script that logs in and lists the VMs."""
     with home("healthy") as user:
-        pairs = [(user.homelab(), user.python("-c", BARE_SCRIPT)) for _ in range(TIMES)]
+        pairs = [(user.homelab(), user.python("-c", BARE_SCRIPT)) for _ in range(TIMES * 5)]
     return Figure("a run with nothing to do, compared with a minimal proxmoxer script", ratio(pairs), 2.2)
 
 

@@ -2,7 +2,6 @@
 
 import platform
 from contextlib import suppress
-from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlencode, urlsplit
@@ -15,6 +14,7 @@ from homelab.runtime.invocation import command
 from homelab.state import notified
 from homelab.state.notified import NotificationState
 
+SLACK_ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
 MAX_REPORT_CHARS = 50_000
 """In characters; healthchecks.io keeps 100 kB."""
 MAX_MESSAGE_CHARS = 1500
@@ -164,5 +164,5 @@ def _build_request(host: str, url: str, title: str, text: str, *, is_urgent: boo
         return {"data": text.encode(), "headers": headers}
     if host.endswith(("discord.com", "discordapp.com")):
         return {"json": {"content": f"{title}\n{text}", "allowed_mentions": {"parse": []}}}
-    text = escape(text, quote=False) if host == "hooks.slack.com" else text
+    text = text.translate(SLACK_ESCAPES) if host == "hooks.slack.com" else text
     return {"json": {"text": f"{title}\n{text}"}}

@@ -41,9 +41,10 @@ def format_time(at: float) -> str:
 def parse_time(text: str) -> float | None:
     """Parse a time from the notes into Unix seconds. Return None if the text is not a valid time."""
     try:
-        return datetime.strptime(text, FORMAT).replace(tzinfo=UTC).timestamp()
+        parsed = datetime.fromisoformat(text)
     except ValueError:
         return None
+    return parsed.timestamp() if parsed.strftime(FORMAT) == text else None
 
 
 def describe_old_disk(old: PreviousOs) -> str:

@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 
 from homelab import config
-from homelab.cli.commands import backup, renew
+from homelab.cli.commands import renew
 from homelab.cli.commands.run import k3s_args, unresponsive_vms
 from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, RUN_OPTIONS, CommandParser, add_shared_options, read_request
@@ -13,6 +13,7 @@ from homelab.context import Context, lifecycle
 from homelab.errors import run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.main import reconcile
+from homelab.model import Plan
 from homelab.model.settings import DEFAULT_REQUEST, Request
 from homelab.report import Report, notifications
 from homelab.runtime.invocation import command
@@ -77,16 +78,24 @@ def run_workflow(context: Context, *, is_confirmed: bool = False) -> int:
         unresponsive_vms.offer_rebuilds(context, result)
     if result.plan and not context.is_dry_run:
         k3s_args.apply_changes(context, result.plan, is_confirmed=is_confirmed)
-    if result.plan and result.plan.k3s.problem:
-        backup.suggest_restore_if_servers_are_lost(context, result.plan)
     if context.config.policy.renew_after_days and context.config.request.is_unattended:
         renew.renew_next_due_vm(context)
     if result.plan and context.report.is_cron:
         for warning in K3sManager(context).check_certificates(result.plan):
             context.report.warn(warning)
+    if context.report.is_cron or (result.plan and result.plan.k3s.problem):
+        _run_backup_tasks(context, result.plan)
+    return context.report.finish()
+
+
+def _run_backup_tasks(context: Context, plan: Plan | None) -> None:
+    """Suggest a restore if all servers are lost, and take the scheduled backup if one is due."""
+    from homelab.cli.commands import backup  # noqa: PLC0415 - like every command, it is loaded only when needed
+
+    if plan and plan.k3s.problem:
+        backup.suggest_restore_if_servers_are_lost(context, plan)
     if context.config.backup.is_scheduled and context.report.is_cron:
         backup.create_backup_if_due(context)
-    return context.report.finish()
 
 
 def notify_run_result(env_file: Path | None, report: Report, code: int, now: float) -> None:

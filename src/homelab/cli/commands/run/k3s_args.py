@@ -6,7 +6,7 @@ from homelab import main
 from homelab.context import Context
 from homelab.context.trust import Prompter
 from homelab.errors import HomelabError, Interrupted, run_hint
-from homelab.k3s_manager.backup import directory, safety
+from homelab.k3s_manager.backup import directory
 from homelab.k3s_manager.cluster import args_file
 from homelab.k3s_manager.options.args import PendingChange, find_outdated, plan_args
 from homelab.k3s_manager.options.drop_ins import DropInUpdater, find_interrupted_step
@@ -85,6 +85,8 @@ def _list_pending(changes: Sequence[PendingChange]) -> Iterator[Outcome]:
 
 def _back_up(context: Context, managers: Managers, changes: Sequence[PendingChange]) -> None:
     """Take a backup, unless an earlier run took one for this change and has applied it to some nodes."""
+    from homelab.k3s_manager.backup import safety  # noqa: PLC0415 - slow to load, and most runs take no backup
+
     config = context.config.k3s
     goal = [args_file.digest_of(config.args_for(role)) for role in (Role.SERVER, Role.AGENT)]
     names = {change.node.name for change in changes}
