@@ -11,6 +11,7 @@ import requests
 
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab, over_api_and_ssh
+from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.planting import ONLY_PVE2, unknown_host_key
 from support.scenarios.world import NAME, NO_JOIN, ONLY_PVE3, nodes_with_running_vm, work_on
 
@@ -254,6 +255,7 @@ def test_where_nothing_brings_it_the_upload_s_own_trouble_is_told(
     assert said in run.err
 
 
+@with_sparse_polling
 def test_download_of_a_node_that_does_not_end_is_not_begun_a_second_time(lab: Lab, homelab: Homelab) -> None:
     lab.fault("slow-tasks", kind="download", seconds=9000)
 
