@@ -20,7 +20,7 @@ KEPT_DAYS = 7
 KEPT_WEEKS = 4
 ENCRYPTED_SUFFIX = ".age"
 NAME = re.compile(
-    r"homelab-(?P<home>[0-9a-f]{8})-(?P<day>[\d-]{10})T(?P<time>[\d-]{8})Z(-before-(?P<purpose>[a-z-]+))?"
+    r"homelab-(?P<home>[0-9a-f]{8})-(?P<day>[\d-]{10})T(?P<time>[\d-]{8})Z(-before-(?P<purpose>[a-z0-9-]+))?"
     r"\.tar\.gz(\.age)?(?P<part>\.part)?"
 )
 """The name has everything that retention needs, so that it never has to decrypt a file."""
@@ -54,7 +54,9 @@ class BackupSeries(NamedTuple):
     """New backups are encrypted."""
 
     def path_at(self, now: float, purpose: str = "") -> Path:
-        label = f"-before-{purpose}" if purpose else ""
+        """Return the path for a new backup. `purpose` is reduced to the characters that NAME matches."""
+        words = re.findall("[a-z0-9]+", purpose.lower())
+        label = f"-before-{'-'.join(words)}" if words else ""
         suffix = ENCRYPTED_SUFFIX if self.is_encrypted else ""
         return self.folder / f"homelab-{self.home}-{format_time(now).replace(':', '-')}{label}.tar.gz{suffix}"
 

@@ -47,7 +47,7 @@ def take_safety_backup(context: Context, facts: Facts, cluster: KnownCluster | N
 
 def _label_of(purpose: str, k3s: K3sFacts) -> str:
     is_mixed = len({node.version for node in k3s.nodes}) > 1
-    return MIXED_UPGRADE if purpose == UPGRADE and is_mixed else purpose.replace(" ", "-")
+    return MIXED_UPGRADE if purpose == UPGRADE and is_mixed else purpose
 
 
 def _with_usable_directory(context: Context, cluster: KnownCluster) -> Context:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from homelab.k3s_manager.backup.retention import BackupFile, BackupSeries, find_expired, is_due
 
 DAY = 86_400
@@ -40,3 +42,27 @@ def test_files_from_the_future_neither_count_nor_go(tmp_path):
     assert series.last(NOW).made_at == NOW - DAY
     assert is_due(series.last(NOW), NOW)
     assert find_expired(series.files(), NOW) == []
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize(
+    ("purpose", "label"),
+    [
+        ("", ""),
+        ("change of k3s options", "change-of-k3s-options"),
+        ("change of the virtual IP", "change-of-the-virtual-ip"),
+        ("move to 10.0.0.2/24", "move-to-10-0-0-2-24"),
+    ],
+)
+def test_backup_is_found_whatever_its_purpose(tmp_path, purpose, label, is_encrypted):
+    series = BackupSeries(tmp_path, "0123abcd", is_encrypted)
+    series.path_at(NOW, purpose).touch()
+
+    assert [(file.made_at, file.purpose) for file in series.files()] == [(NOW, label)]
+
+
+def test_backup_that_version_1_8_took_before_a_change_of_options_is_found(tmp_path):
+    path = tmp_path / "homelab-0123abcd-2024-01-02T03-04-05Z-before-change-of-k3s-options.tar.gz"
+    path.touch()
+
+    assert BackupSeries(tmp_path, "0123abcd").last(NOW).path == path
