@@ -296,6 +296,7 @@ def plan(config: Config, facts: Facts) -> Plan:
     included = [node for node in facts.nodes if request.includes_vm(node.config.number)]
     others = tuple(node for node in facts.nodes if not request.includes_vm(node.config.number))
     nodes = [_plan_node(node, config, facts.k3s, is_power_cut=is_power_cut) for node in included]
+    nodes = [_start_server_first(node, facts) for node in nodes]
     limited = _apply_rebuild_limit(nodes, config.policy.max_replacements)
     starting_actions = (Action.START, Action.REPLACE)
     roles = {node.label: _describe_server_role(node, facts) for node in limited if node.action in starting_actions}
@@ -311,6 +312,31 @@ def plan(config: Config, facts: Facts) -> Plan:
     return Plan(node_plans, k3s, (*config.warnings, *facts.warnings), others, is_k3s_started=is_k3s_started)
 
 
+def _start_server_first(node: NodePlan, facts: Facts) -> NodePlan:
+    """Start one of several servers instead of rebuilding it while k3s does not respond, because etcd may need it.
+
+    A rebuild goes ahead if it was requested, has already begun, or follows a failed start.
+    """
+    if facts.k3s.problem is None or node.rule not in (Rule.BY_HAND, Rule.UNATTENDED_REPLACE):
+        return node
+    if not node.counts_as_replacement or node.facts.power.start_failure:
+        return node
+    servers = _list_server_uuids(facts)
+    has_unread_vms = any(
+        other.vm is None and other.verdict in (Verdict.UNREACHABLE, Verdict.UNKNOWN) for other in facts.nodes
+    )
+    may_be_several = len(servers) > 1 or (has_unread_vms and not facts.k3s.known_servers)
+    if node.facts.found.config.uuid in servers and may_be_several:
+        return plan_start(node.facts, f"{node.facts.reason}, and the cluster does not respond without it", node.rule)
+    return node
+
+
+def _list_server_uuids(facts: Facts) -> set[str]:
+    """Return the UUIDs of the servers that are known without asking k3s: from earlier runs, and from the VMs' tags."""
+    tagged_vms = [node.vm for node in facts.nodes if node.vm and TAG_SERVER in node.vm.config.tags]
+    return {*facts.k3s.known_servers, *(vm.config.uuid for vm in tagged_vms)}
+
+
 def _describe_server_role(node: NodePlan, facts: Facts) -> str:
     """Describe the role of a VM that is about to boot, if that may bring back an unreachable k3s cluster.
 
@@ -319,8 +345,7 @@ def _describe_server_role(node: NodePlan, facts: Facts) -> str:
     if facts.k3s.problem is None:
         return ""
     vm = node.facts.found
-    tagged_vms = [other.vm for other in facts.nodes if other.vm and TAG_SERVER in other.vm.config.tags]
-    servers = {*facts.k3s.known_servers, *(tagged_vm.config.uuid for tagged_vm in tagged_vms)}
+    servers = _list_server_uuids(facts)
     if vm.config.uuid in servers:
         return f"it is {'the' if len(servers) == 1 else 'a'} k3s server"
     may_be_server = not servers and has_joined_k3s(vm) and TAG_AGENT not in vm.config.tags

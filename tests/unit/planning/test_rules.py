@@ -10,7 +10,9 @@ from homelab.errors import Problem
 from homelab.model import (
     DAILY_S,
     Action,
+    Facts,
     Guard,
+    K3sFacts,
     NodeFacts,
     NodePlan,
     PowerHistory,
@@ -397,3 +399,39 @@ def test_requested_operation_decides_the_action_for_a_healthy_vm(
 
     assert decided.action is action
     assert reason in decided.reason
+
+
+# --- a server that etcd may need ---------------------------------------------------------------------------------
+
+SERVER = {"tags": "homelab;homelab-server"}
+OWN_UUID = vm().config.uuid
+
+
+@pytest.mark.parametrize(
+    ("down", "known_servers", "asked", "action"),
+    [
+        pytest.param(stopped(), (OWN_UUID, "b", "c"), Request(), Action.START, id="one-of-three"),
+        pytest.param(stopped(1, SERVER), (), Request(), Action.START, id="other-servers-unknown"),
+        pytest.param(
+            stopped(past=past(unattended_start_at=NOW - 60)), (OWN_UUID, "b"), CRON, Action.START, id="down-again"
+        ),
+        pytest.param(stopped(power=switched("qmstop")), (OWN_UUID, "b"), CRON, Action.KEEP, id="stopped-on-purpose"),
+        pytest.param(stopped(), (OWN_UUID,), Request(), Action.REPLACE, id="only-server"),
+        pytest.param(stopped(), ("b", "c"), Request(), Action.REPLACE, id="agent"),
+        pytest.param(stopped(is_changeable=True), (OWN_UUID, "b"), NAMED, Action.REPLACE, id="requested"),
+        pytest.param(
+            stopped(power=replace(LONG_UP, start_failure=BROKEN)),
+            (OWN_UUID, "b"),
+            Request(),
+            Action.REPLACE,
+            id="start-failed",
+        ),
+    ],
+)
+def test_one_of_several_servers_is_started_first_while_k3s_does_not_respond(down, known_servers, asked, action):
+    on_dead_host = node_facts(Verdict.UNREACHABLE, number=2)
+    k3s = K3sFacts(is_wanted=True, problem=Problem("k3s does not respond", "", ""), known_servers=known_servers)
+
+    decided = plan(config(down.config, on_dead_host.config, request=asked), Facts((down, on_dead_host), k3s))
+
+    assert decided.nodes[0].action is action
