@@ -9,6 +9,8 @@ from support.clock import SteppingClock
 
 pytestmark = pytest.mark.real_guests
 
+CAP_SYS_TIME = 25
+
 
 @pytest.fixture(scope="module")
 def labs(tmp_path_factory):
@@ -30,3 +32,12 @@ def test_both_guests_answer_the_same(labs, title):
 
     if differences:
         pytest.fail("\n".join(differences), pytrace=False)
+
+
+def test_real_guest_lacks_the_capability_to_set_the_clock(labs):
+    _, real = labs
+    fresh_vm(real, "9")
+
+    bounding_set = int(typed(real, "grep CapBnd /proc/1/status").out.split()[1], 16)
+
+    assert not bounding_set & (1 << CAP_SYS_TIME)
