@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 
 from homelab.clients.proxmox.client import Proxmox
+from homelab.clients.proxmox.errors import NO_QUORUM, lacks_quorum
 from homelab.errors import (
     HomelabError,
     Locked,
@@ -48,7 +49,8 @@ class ClusterLock:
     def acquire(self) -> None:
         """Take or renew the lock before a write. Raises Locked while a run on another machine holds it.
 
-        If the pool cannot be created, report that and continue without the lock.
+        Raises HomelabError if Proxmox has no quorum. If the pool cannot be created for another reason, such as a
+        missing privilege, report that and continue without the lock.
         """
         with self._lock:
             if self._renewed_at is None:
@@ -82,6 +84,8 @@ class ClusterLock:
         except Locked:
             raise
         except HomelabError as error:
+            if lacks_quorum(error):
+                raise HomelabError(*NO_QUORUM) from error
             self.progress(f"cannot lock out runs from other machines: {error}")
         self._renewed_at = self.clock.now()
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from homelab.clients.proxmox.errors import QEMU_FAILED, cure_for_missing_privileges, has_external_cause
+from homelab.clients.proxmox.errors import NO_QUORUM, QEMU_FAILED, cure_for_missing_privileges, has_external_cause
 from homelab.clients.proxmox.errors import extract_failure_reason as failure_of
 from homelab.clients.proxmox.queries import OfflineVms, fill_in_name, find_creation_task
 from homelab.compat import OPENED, DeprecatedHealthMethods, shows_call
@@ -104,14 +104,6 @@ def power_verdict(vm: VmFacts) -> tuple[Verdict, str, str]:
 PARALLEL_READS = 64
 RECENT_BOOT_S = 300
 """If a VM has been up for less than this, k3s may have been down and a Ready status may be stale."""
-NO_QUORUM = Problem(
-    "the Proxmox cluster has no quorum",
-    "Proxmox allows no changes until a majority of its nodes are online",
-    join_hints(
-        run_hint("Start the missing Proxmox nodes. To see which are missing, run this on a node:", "pvecm status"),
-        run_hint("If they are permanently lost, run this on a remaining node:", "pvecm expected 1"),
-    ),
-)
 
 
 class VMHealthChecker(DeprecatedHealthMethods):
@@ -244,8 +236,9 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def _observe_for_change(self, facts: NodeFacts, vm: VmFacts) -> NodeFacts:
         """Add what is needed to decide on starting or deleting: quorum, running tasks, uptimes."""
-        if not self._is_quorate():
-            return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}; {NO_QUORUM}", cure=NO_QUORUM.cure)
+        if not self._is_quorate() or self._is_cut_off(facts.config):
+            problem = _cut_off_problem(facts.config) if self._is_quorate() else NO_QUORUM
+            return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}; {problem}", cure=problem.cure)
         if running := self._pve.tasks(vm.node, vmid=vm.vmid, is_active=True):
             reason = f"a Proxmox task is running on the VM ({running[0].kind})"
             cure = run_hint(
@@ -526,7 +519,7 @@ def _on_another_node(facts: NodeFacts, actual_host: str) -> NodeFacts:
 def _cut_off_problem(node: NodeConfig) -> Problem:
     return Problem(
         f"{node.name} is disconnected from the Proxmox cluster",
-        "it responds, but the cluster reports it as offline, so a VM created there would not belong to the cluster",
+        "it responds, but the cluster reports it as offline, so no VM can be created or changed there",
         join_hints(
             run_hint(
                 f"Check that this is the right machine. Then run this on {node.name}:", "systemctl status corosync"

@@ -248,6 +248,8 @@ def _power_off(pve: Proxmox, vm: VmFacts) -> VmFacts:
 def check_unchanged(pve: Proxmox, seen: VmFacts, verb: str = "delete") -> None:
     """Raise InUse if the VM has changed since it was read, or if a task is running on it.
 
+    Raises NodeFailed if its host has lost quorum.
+
     `verb` names the planned operation in messages. HA and replication are checked separately, because they are not part
     of the VM's config and its digest does not cover them.
     """
@@ -262,6 +264,8 @@ def check_unchanged(pve: Proxmox, seen: VmFacts, verb: str = "delete") -> None:
             guards.replication_cure(jobs),
         )
     refuse_if_busy(pve, seen, verb)
+    if verb == "delete" or current.is_running:  # the rebuild of a VM that is down begins with a write that needs quorum
+        pve.require_quorum(seen.node)
 
 
 def _identity_and_state(vm: VmFacts) -> tuple[object, ...]:

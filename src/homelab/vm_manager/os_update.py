@@ -41,6 +41,7 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     title = node.facts.vm_title
     context.report.progress(f"{node.label}: restarting {title} to complete its updates")
     shell = k3s.data_disks.ensure_mounted(node.config, vm)
+    context.pve.require_quorum(vm.node)
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         power.stop_k3s(context, k3s, node)
         old_boot_id = os_update.reboot(shell)

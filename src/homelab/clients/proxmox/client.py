@@ -13,6 +13,7 @@ from homelab.clients.proxmox.errors import (
     is_permission_denied,
     is_proxmox_timeout,
     is_stale_digest,
+    lacks_quorum,
 )
 from homelab.clients.proxmox.parsers import expect_list, get_text
 from homelab.clients.proxmox.queries import ProxmoxQueries
@@ -22,6 +23,7 @@ from homelab.clients.ssh.files import hash_remote_file, remove_parts
 from homelab.errors import (
     HomelabError,
     Misunderstood,
+    NoNodeReached,
     NotThere,
     Refused,
     TaskFailed,
@@ -488,12 +490,19 @@ class Proxmox(ProxmoxQueries):
         self._change_pool("DELETE", f"/pools/{pool}", None)
 
     def _change_pool(self, method: str, path: str, params: Params | None) -> None:
-        """Send a write to the first reachable node. If none is reachable, raise the last node's error."""
-        *others, last = self.links.values()
-        for link in others:
-            with suppress(Unreachable):
+        """Send a write to the first node that is reachable and has quorum. Raises HomelabError if there is none."""
+        unreachable: Unreachable = NoNodeReached(f"{method} {path}")
+        without_quorum = None
+        for link in self.links.values():
+            try:
                 return self._send(link, method, path, params, POOL_TIMEOUT_S)
-        return self._send(last, method, path, params, POOL_TIMEOUT_S)
+            except Unreachable as error:
+                unreachable = error
+            except Refused as error:
+                if not lacks_quorum(error):
+                    raise
+                without_quorum = error
+        raise without_quorum or unreachable
 
     # --- sending and verifying writes ----------------------------------------------------------------------
 

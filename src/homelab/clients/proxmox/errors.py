@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping, Sequence
 
-from homelab.errors import HomelabError, NotThere, Refused, join_hints, run_hint
+from homelab.errors import HomelabError, NotThere, Problem, Refused, join_hints, run_hint
 from homelab.model.settings import ApiToken
 
 NOT_FOUND_MESSAGE = re.compile(
@@ -28,6 +28,15 @@ QEMU_FAILED = "QEMU exited with code"
 QEMU_MESSAGE = re.compile(r"(?:kvm|qemu[\w-]*): ")
 NO_CLUSTER_FILES = r"ipcc_send_rec|Connection refused.*pve-cluster|[Uu]nable to load access control"
 UNKNOWN_STORAGE = r"storage '([^']+)' does not exist"
+QUORUM_LOST = r"no quorum"
+NO_QUORUM = Problem(
+    "the Proxmox cluster has no quorum",
+    "Proxmox allows no changes until a majority of its nodes are online",
+    join_hints(
+        run_hint("Start the missing Proxmox nodes. To see which are missing, run this on a node:", "pvecm status"),
+        run_hint("If they are permanently lost, run this on a remaining node:", "pvecm expected 1"),
+    ),
+)
 CURES: tuple[tuple[str, str], ...] = (
     (
         LOCKED,
@@ -82,7 +91,7 @@ CURES: tuple[tuple[str, str], ...] = (
         ),
     ),
     (
-        r"no quorum|not ready - no quorum",
+        QUORUM_LOST,
         join_hints(
             'Start the other Proxmox nodes until `pvecm status` shows "Quorate: Yes".',
             run_hint("If all of them are off and will stay off, run this on the remaining node:", "pvecm expected 1"),
@@ -236,6 +245,11 @@ def has_external_cause(failure: str) -> bool:
 def lacks_cluster_files(error: HomelabError) -> bool:
     """Return whether a node refused because its /etc/pve is not mounted. Another node can then serve the request."""
     return re.search(NO_CLUSTER_FILES, error.why) is not None
+
+
+def lacks_quorum(error: HomelabError) -> bool:
+    """Return whether a node refused a write because it cannot reach a majority of the Proxmox cluster."""
+    return re.search(QUORUM_LOST, error.why) is not None
 
 
 def build_refusal(

@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.connection import NodeConnection, WriteRecorder, record_nothing
-from homelab.clients.proxmox.errors import is_unknown_storage, lacks_cluster_files
+from homelab.clients.proxmox.errors import NO_QUORUM, is_unknown_storage, lacks_cluster_files
 from homelab.clients.proxmox.parsers import (
     AgentFileSystem,
     AgentInterface,
@@ -127,6 +127,14 @@ class ProxmoxQueries:
     def members(self) -> tuple[ProxmoxHost, ...]:
         """Return all nodes of the cluster, including those that are offline."""
         return parsers.parse_cluster_status(self._read("", "/cluster/status")).members
+
+    def require_quorum(self, node: str) -> None:
+        """Raise NodeFailed unless the node has quorum now. Call this just before draining, stopping or deleting.
+
+        Without quorum, Proxmox still stops a VM and deletes its disks, but can neither start it nor save its config.
+        """
+        if not parsers.parse_cluster_status(self._read(node, "/cluster/status")).is_quorate:
+            raise NodeFailed(*NO_QUORUM)
 
     def member_names(self) -> frozenset[str]:
         return frozenset(member.name for member in self.members())

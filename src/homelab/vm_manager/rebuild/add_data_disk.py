@@ -96,6 +96,7 @@ def _restart(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> 
     pve.wait_for_backup(vm.node, vm.vmid)
     context.report.progress(f"{node.label}: restarting {node.facts.vm_title} to attach its data disk")
     with k3s.changes.paused(vm.config.uuid, is_running=True):
+        pve.require_quorum(vm.node)
         power.stop_k3s(context, k3s, node)
         pve.shut_down_vm(vm.node, vm.vmid)
         pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
