@@ -1,7 +1,6 @@
 """Loads settings from the environment, systemd credentials and `.env`."""
 
 import os
-from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,8 @@ from homelab.config.env_file import (
     is_known,
     node_number_of,
 )
+from homelab.config.unusable import describe_unusable, to_notice, without_unusable
+from homelab.config.variables import expand_variables, undefined_variable_problem
 from homelab.errors import ConfigError, Problem, join_hints, run_hint
 from homelab.model.settings import Config, NotificationConfig, Via
 from homelab.runtime import invocation
@@ -34,23 +35,26 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     environment, problems = _with_corrected_keys(os.environ if environment is None else environment)
     path = env_file.file_to_read(named, environment)
     file = env_file.read(path) if path else EnvFile()
-    texts = _merge_sources(file.lines, environment)
+    texts, unusable = _merge_sources(file.lines, environment)
     misspelled, maybe_misspelled = _misspelled_keys(path, file.lines, texts)
     problems += [*file.problems, *misspelled]
     warnings = [*file.unreadable, *maybe_misspelled]
+    texts = without_unusable(texts, unusable)
     try:
         config = build(RawValues(texts, _why_missing(path), path.absolute().parent if path else Path()), via)
     except ConfigError as error:
         if path is None and not any(key.startswith("NODE_") and is_known(key) for key in texts):
             raise ConfigError([*problems, _missing_file_problem()]) from None
-        raise ConfigError([*error.problems, *problems, *warnings]) from None
+        raise ConfigError([*unusable.values(), *error.problems, *problems, *warnings]) from None
     if problems:
         node_problems = [problem for node in config.dropped for problem in node.problems]
         raise ConfigError([*node_problems, *problems, *warnings])
     non_secret = {key: text for key, text in texts.items() if is_known(key) and key not in SECRET_KEYS and text.strip()}
-    return replace(
+    config = replace(
         config, warnings=(*config.warnings, *map(str, warnings), *file.warnings), file=path, texts=non_secret
     )
+    settings = tuple(describe_unusable(key, problem, config) for key, problem in unusable.items())
+    return replace(config, unusable=settings, notices=tuple(map(to_notice, settings)))
 
 
 def _missing_file_problem() -> Problem:
@@ -70,7 +74,8 @@ def load_message_config(named: Path | None) -> NotificationConfig:
     """Return the notification settings for a run whose `.env` is invalid. They are empty if it cannot even be read."""
     try:
         path = env_file.file_to_read(named, os.environ)
-        return build_message_config(RawValues(_merge_sources(env_file.read(path).lines if path else (), os.environ)))
+        texts, unusable = _merge_sources(env_file.read(path).lines if path else (), os.environ)
+        return build_message_config(RawValues(without_unusable(texts, unusable)))
     except ConfigError:
         return NotificationConfig()
 
@@ -137,24 +142,24 @@ def _with_corrected_keys(environment: Mapping[str, str]) -> tuple[Mapping[str, s
     return {**corrected, **environment}, problems
 
 
-def _merge_sources(lines: Iterable[EnvLine], environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the values from all sources by key. API_TOKEN_FILE overrides a token in the systemd credentials."""
-    texts = {**expand_variables(lines, environment), **environment}
+def _merge_sources(
+    lines: Iterable[EnvLine], environment: Mapping[str, str]
+) -> tuple[dict[str, str], dict[str, Problem]]:
+    """Return the values from all sources, and the problems of the unusable ones, both by key.
+
+    API_TOKEN_FILE overrides a token in the systemd credentials.
+    """
+    expansion = expand_variables(lines, environment)
+    texts = {**expansion.texts, **environment}
     credentials = read_systemd_credentials(environment)
     if texts.get("API_TOKEN_FILE", "").strip():
         credentials.pop("API_TOKEN", None)
-    return {**texts, **credentials, **environment}
-
-
-def expand_variables(lines: Iterable[EnvLine], environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the values with ${NAME} and ${NAME:-default} expanded from the environment, or from earlier lines."""
-    from dotenv.variables import parse_variables
-
-    texts: dict[str, str] = {}
-    variables = ChainMap(dict(environment), texts)
-    for line in lines:
-        texts[line.key] = "".join(atom.resolve(variables) for atom in parse_variables(line.value))
-    return texts
+    unusable = {
+        key: undefined_variable_problem(key, names)
+        for key, names in expansion.undefined.items()
+        if is_known(key) and key not in credentials
+    }
+    return {**texts, **credentials, **environment}, unusable
 
 
 def read_systemd_credentials(environment: Mapping[str, str]) -> dict[str, str]:

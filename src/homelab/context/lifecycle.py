@@ -99,6 +99,8 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
     """
     report.secrets = collect_secrets(config, report)
     report.dropped(config)
+    for notice in config.notices:
+        report.warn(join_hints(str(notice), notice.cure))
     identities = TrustManager(open_trust_store(report), None if is_dry_run else Prompter(report), is_dry_run)
     cluster = _configured_cluster(config)
     dir_by_name = locate_state_dir(config)

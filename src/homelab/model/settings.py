@@ -8,7 +8,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from homelab.errors import Problem
+from homelab.errors import NodeFailed, Problem
 from homelab.model.k3s_args import Flags
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
@@ -293,6 +293,34 @@ class DroppedNode(NamedTuple):
         return (self.vm_name or f"NODE_{self.number}") if self.shares_node else self.name
 
 
+class Step(Enum):
+    """Work that an unusable setting can block. The value completes the sentence "homelab will not ..."."""
+
+    NEW_OS = "create or rebuild a VM"
+    REBUILD = "rebuild a stopped VM"
+    SETUP_SCRIPT = "run the setup script"
+    NEW_CLUSTER = "create a cluster"
+    JOIN = "add a k3s node"
+    SERVER_FLAGS = "set the flags of k3s servers"
+    AGENT_FLAGS = "set the flags of k3s agents"
+    VIRTUAL_IP = "change the virtual IP"
+    BACKUP = "create a backup"
+
+    @classmethod
+    def flags_of(cls, role: Role) -> "Step":
+        return cls.SERVER_FLAGS if role is Role.SERVER else cls.AGENT_FLAGS
+
+
+class UnusableSetting(NamedTuple):
+    """A key whose value is unknown or wrong. It blocks the steps that would use it, and nothing else."""
+
+    key: str
+    problem: Problem
+    steps: tuple[Step, ...]
+    numbers: frozenset[int] | None = None
+    """The blocks that the key applies to, or None for all."""
+
+
 class RequestByName(NamedTuple):
     """The command-line options, with nodes and VMs still identified by name."""
 
@@ -393,6 +421,22 @@ class Config:
     backup: BackupConfig = DEFAULT_BACKUP_CONFIG
     texts: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     """The raw values of the keys that are set, without secrets."""
+    unusable: tuple[UnusableSetting, ...] = ()
+    """The fields of these keys do not have what the user meant. Call `require` before a step that uses them."""
+    notices: tuple[Problem, ...] = ()
+    """Input that is not used, with the reason. Unlike `warnings`, these do not make `doctor` fail."""
+
+    def find_blocker(self, step: Step, number: int | None = None) -> Problem | None:
+        """Return why an unusable setting blocks the step for the VM with this number, or by default for any VM."""
+        for setting in self.unusable:
+            if step in setting.steps and (number is None or setting.numbers is None or number in setting.numbers):
+                return setting.problem
+        return None
+
+    def require(self, step: Step, number: int | None = None) -> None:
+        """Raise NodeFailed if an unusable setting blocks the step."""
+        if problem := self.find_blocker(step, number):
+            raise NodeFailed(*problem)
 
     @property
     def hosts(self) -> tuple[NodeConfig, ...]:

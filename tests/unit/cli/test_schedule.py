@@ -357,6 +357,16 @@ def test_settings_of_the_shell_do_not_count(with_cron, monkeypatch):
     assert "API_TOKEN is not set" in said
 
 
+def test_variable_that_only_the_shell_defines_is_reported(with_cron, monkeypatch):
+    with_cron.env_file.write_text(with_cron.env_file.read_text() + "BACKUP_DIR=${HOME}/${NAS}\n")
+    monkeypatch.setenv("NAS", "nas")
+
+    code, said = with_cron.schedule()
+
+    assert code == 0
+    assert "in scheduled runs, BACKUP_DIR cannot be used: the variable NAS is not defined" in said
+
+
 def test_wrong_option_ends_in_two(machine):
     assert machine.schedule("--on")[0] == 2
 

@@ -19,7 +19,7 @@ from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.manifest import Backup, VolumeRecord, volume_to_json
 from homelab.main import Managers
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
-from homelab.model.settings import Request
+from homelab.model.settings import Request, Step
 from homelab.model.sizes import UNITS
 from homelab.planning.data_disk import is_restored
 from homelab.report.redact import redact_text
@@ -211,6 +211,7 @@ def create_backup_if_due(context: Context) -> None:
             return
         series = retention.series_of(context, cluster)
         if retention.is_due(series.last(now), now):
+            context.config.require(Step.BACKUP)  # here, so that the next run does not wait to retry
             retention.prepare(context, series)
             interruption.run_to_completion(
                 lambda: _create_unless_recently_failed(all_nodes_context), report.on_interrupt

@@ -24,7 +24,7 @@ from homelab.k3s_manager.cluster.tokens import read_tokens
 from homelab.k3s_manager.cluster.versions import etcd_version_of
 from homelab.k3s_manager.cluster.workloads import WORKLOAD_KINDS
 from homelab.model import Facts, K3sNode, KnownCluster, NodeFacts, Verdict
-from homelab.model.settings import Secret
+from homelab.model.settings import Secret, Step
 from homelab.report.redact import redact_text
 
 MEASURE_TIMEOUT_S = 60
@@ -51,6 +51,8 @@ class BackupWriter:
 
         Return the path and contents. Raises HomelabError.
         """
+        self._context.config.require(Step.BACKUP)
+        self.gaps += (f"{setting.key} ({setting.problem.why})" for setting in self._context.config.unusable)
         retention.prepare(self._context, self._series)
         (node, shell, files), *others = self._read_servers()
         server = K3sServer(shell, shell.machine.host)

@@ -25,7 +25,7 @@ from homelab.k3s_manager.service.download import create_downloader
 from homelab.k3s_manager.service.install import JoinConfig, LocalK3s, inspect_k3s
 from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
 from homelab.model import TAG_SERVER, K3sNode, KnownCluster, KnownServer, VmFacts
-from homelab.model.settings import NodeConfig, Role, Secret
+from homelab.model.settings import NodeConfig, Role, Secret, Step
 from homelab.planning.vm_spec import static_address
 from homelab.runtime.invocation import command
 from homelab.state.journal import BOOTSTRAPPING, end_cluster_creation, find_bootstrap_uuid
@@ -63,7 +63,8 @@ class ClusterCreator:
         return (known,) if known else tuple(map(self._running_k3s_problem, answering, answering.values()))
 
     def check_release(self) -> None:
-        """Raise HomelabError unless k3s can be downloaded. Call before a VM is created."""
+        """Raise HomelabError unless k3s can be configured and downloaded. Call before a VM is created."""
+        self._context.config.require(Step.NEW_CLUSTER)
         self._releases.check(self._releases.version_for_new_cluster())
         self._releases.install_script()
 

@@ -393,6 +393,7 @@ class Joiner:
         """
         name = vm.config.name.lower()
         clock = self._context.clock
+        self.join_configs.check_settings(plan.config.number, role)
         server_url = self.join_configs.server_url(name, shell)
         credentials = self.join_configs.credentials()
         join_checks.check_vm(shell, join_checks.ExpectedIdentity(name, server_url, credentials.authorities), clock)

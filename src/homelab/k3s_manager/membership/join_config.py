@@ -25,7 +25,7 @@ from homelab.k3s_manager.service.download import ReleaseDownloader
 from homelab.k3s_manager.service.install import JoinConfig
 from homelab.model import K3sNode, NodePlan, VmFacts
 from homelab.model.k3s_args import Flags
-from homelab.model.settings import Role, Secret, is_address
+from homelab.model.settings import Role, Secret, Step, is_address
 from homelab.runtime.invocation import command
 
 NO_ANSWER = (7, join_checks.TIMED_OUT)
@@ -86,6 +86,13 @@ class JoinConfigBuilder:
                 args,
                 self._context.config.k3s.virtual_ip,
             )
+
+    def check_settings(self, number: int, role: Role) -> None:
+        """Raise NodeFailed if the VM with this number needs an unusable setting to join as a new node."""
+        config = self._context.config
+        config.require(Step.JOIN, number)
+        if role is not Role.SERVER or self.credentials().server_args is None:
+            config.require(Step.flags_of(role))
 
     def args_for(self, name: str, role: Role) -> Flags:
         """Return the flags for a new node. Raise NodeFailed if the existing servers would disagree with them.
@@ -184,10 +191,12 @@ class JoinConfigBuilder:
         return list(dict.fromkeys(versions))
 
     def check_shared_config(self, name: str) -> None:
-        """Raise NodeFailed if a replacement for the named VM would lack its server role or its VPN."""
+        """Raise NodeFailed if a replacement for the named VM would lack a setting, its server role or its VPN."""
         shared = self.credentials().inherited
         node = self._servers.node(name)
         config = next((host for host in self._context.config.nodes if host.vm_name == name), None)
+        if config and node:
+            self.check_settings(config.number, roles.role_of(node))
         if shared.obstacle and node and node.is_server and config and config.role is not Role.AGENT:
             _, why, cure = shared.obstacle.problem
             cure = join_hints(cure, f"To rebuild the VM as an agent instead, set {config.key('K3S_ROLE')}=agent.")

@@ -12,7 +12,7 @@ from homelab.k3s_manager.manager import K3sManager
 from homelab.k3s_manager.options.drop_ins import DropInChange
 from homelab.model import K3sNode, NodePlan, Outcome, Plan
 from homelab.model.k3s_args import COMPONENTS, ArgsChange, Flag, Flags
-from homelab.model.settings import K3sConfig, Role, Secret
+from homelab.model.settings import Config, Role, Secret, Step
 from homelab.runtime.invocation import command
 
 
@@ -48,19 +48,19 @@ class ArgsPlan(NamedTuple):
         return [Outcome.failed("k3s", problem) for problem in self.problems]
 
 
-def find_outdated(config: K3sConfig, plan: Plan) -> list[tuple[NodePlan, K3sNode]]:
+def find_outdated(config: Config, plan: Plan) -> list[tuple[NodePlan, K3sNode]]:
     """Return the VMs that will be running, and whose k3s was started with other flags than those in `.env`. Pure."""
     outdated = []
     for vm in plan.nodes:
         node = plan.k3s.node(vm.config.vm_name)
         is_ours = vm.ends_running and not vm.problem and vm.facts.vm and plan.k3s.has_member(vm.facts.vm)
-        if node and is_ours and node.settings is not None:
-            wanted = args_file.digest_of(config.args_for(role_of(node)))
+        if node and is_ours and node.settings is not None and not config.find_blocker(Step.flags_of(role_of(node))):
+            wanted = args_file.digest_of(config.k3s.args_for(role_of(node)))
             outdated += [(vm, node)] if k3s_config.running_digest(node) != wanted else []
     return outdated
 
 
-def list_pending_warnings(config: K3sConfig, plan: Plan) -> list[str]:
+def list_pending_warnings(config: Config, plan: Plan) -> list[str]:
     """Return a warning for each key whose flags some nodes do not have yet. Pure."""
     names_by_key: dict[str, list[str]] = {}
     for _, node in find_outdated(config, plan):
@@ -74,7 +74,7 @@ def list_pending_warnings(config: K3sConfig, plan: Plan) -> list[str]:
 
 def plan_args(context: Context, k3s: K3sManager, plan: Plan) -> ArgsPlan:
     """Compare each outdated node with `.env`, and check the new flags. Only those nodes are logged in to."""
-    outdated = find_outdated(context.config.k3s, plan)
+    outdated = find_outdated(context.config, plan)
     names = {node.name for _, node in outdated}
     others = [node for node in plan.k3s.nodes if node.is_server and node.name not in names]
     checked: set[tuple[Role, str]] = set()

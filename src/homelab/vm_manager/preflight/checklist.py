@@ -15,7 +15,7 @@ from homelab.errors import HomelabError, Problem, join_hints, run_hint
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager.membership.name_conflicts import find_name_conflict
 from homelab.model import MIB, K3sFacts, NodePlan, Severity, StorageState, VmFacts
-from homelab.model.settings import NodeConfig
+from homelab.model.settings import NodeConfig, Step
 from homelab.network_validator import to_permission_path
 from homelab.planning import vm_spec
 from homelab.vm_manager.preflight import addresses, host, vm_config
@@ -74,6 +74,7 @@ def run_preflight_checks(
     joins_k3s = config.k3s.are_members_wanted
     run, plan, doctor = CheckLevel
     checks: tuple[tuple[CheckLevel, Callable[[], object]], ...] = (
+        (run, lambda: _check_settings(context, node) if check_level < doctor else None),
         (run, lambda: host.check_keys(name, config.guest, config.ssh.key_path)),
         (run, lambda: _check_disk_space(preflight, image_bytes)),
         (run, lambda: preflight.cores),
@@ -110,6 +111,17 @@ def run_preflight_checks(
         if min_level <= check_level:
             preflight.ask(check)
     return preflight
+
+
+def _check_settings(context: Context, node: NodePlan) -> None:
+    """Raise NodeFailed if the new OS needs an unusable setting. `doctor` has already warned about those."""
+    config = context.config
+    number = node.config.number
+    config.require(Step.NEW_OS, number)
+    if not config.request.skips_setup_script:
+        config.require(Step.SETUP_SCRIPT, number)
+    if node.facts.vm and not config.request.for_vm(number).has_operation:
+        config.require(Step.REBUILD, number)
 
 
 def check_setup_scripts(context: Context, node: NodePlan) -> None:

@@ -9,6 +9,7 @@ from homelab.errors import HomelabError, Interrupted, Problem, join_hints
 from homelab.guest import keepalived
 from homelab.k3s_manager import K3sManager
 from homelab.model import K3sFacts, NodeFacts, Plan
+from homelab.model.settings import Step
 from homelab.planning.virtual_ip import Member, VirtualIpPlan, describe_member, plan_virtual_ip
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -29,10 +30,10 @@ def read_member(facts: NodeFacts, k3s: K3sFacts) -> Member:
 
 
 def plan_changes(context: Context, vms: Iterable[NodeFacts], k3s: K3sFacts) -> VirtualIpPlan:
-    """Return the changes that this run makes to the virtual IP. There are none while the cluster is unknown."""
+    """Return the changes that this run makes to the virtual IP: none while the cluster or K3S_VIP is unknown."""
     config = context.config
     address = config.k3s.virtual_ip or ""
-    if not k3s.is_known:
+    if not k3s.is_known or config.find_blocker(Step.VIRTUAL_IP):
         return VirtualIpPlan(address)
     limit = ""
     if config.request.is_unattended:

@@ -18,6 +18,7 @@ from homelab.k3s_manager.cluster import k3s_config, vip_file
 from homelab.k3s_manager.cluster.admin_kubeconfig import update_kubeconfigs
 from homelab.k3s_manager.options.drop_ins import DropInChange, DropInUpdater
 from homelab.model import K3sFacts, NodeFacts, NodePlan, Outcome, Plan, Status, VmFacts
+from homelab.model.settings import Step
 from homelab.model.vm_record import VirtualIp
 from homelab.planning.virtual_ip import Member, VirtualIpPlan, has_in_certificate
 from homelab.runtime.clock import Backoff, Wait, wait_for
@@ -43,6 +44,8 @@ class VirtualIpWorkflow:
     def restore(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
         """Start keepalived again after a rebuild or undo, before the next server stops. `apply` retries a failure."""
         record = vm_notes.read(vm.config).virtual_ip
+        if record and self._context.config.find_blocker(Step.VIRTUAL_IP):
+            self._address = record.address  # K3S_VIP is unknown, so the server keeps the address that it had
         if not (plan.is_write and record and record.address == self._address):
             return ()
         with suppress(HomelabError):

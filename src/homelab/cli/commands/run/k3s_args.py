@@ -27,7 +27,7 @@ def apply_changes(context: Context, plan: Plan, *, is_confirmed: bool) -> None:
     `plan` is that of the run. If it shows no outdated node, nothing is contacted.
     """
     report = context.report
-    if context.journal.interruption.is_requested or not find_outdated(context.config.k3s, plan):
+    if context.journal.interruption.is_requested or not find_outdated(context.config, plan):
         return
     if find_interrupted_step(context.journal) and context.result.count(Status.FAILED):
         return  # a node that could not be rolled back comes first

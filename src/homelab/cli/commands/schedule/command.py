@@ -12,7 +12,12 @@ from pathlib import Path
 from homelab import config
 from homelab.cli import run_history
 from homelab.cli.commands.schedule import crontab, launchd, systemd
-from homelab.cli.commands.schedule.command_line import INHERITED_VARIABLES, ScheduledCommand, build_scheduled_command
+from homelab.cli.commands.schedule.command_line import (
+    INHERITED_VARIABLES,
+    SCHEDULER_VARIABLES,
+    ScheduledCommand,
+    build_scheduled_command,
+)
 from homelab.cli.commands.schedule.entries import NAME_ENV_FILE_HINT, ScheduleEntry
 from homelab.cli.commands.schedule.required_paths import list_configured_paths, list_required_paths
 from homelab.cli.common import App
@@ -20,7 +25,7 @@ from homelab.cli.options import CommandParser, parse_path
 from homelab.clients.ssh.private_keys import find_login_keys, opens_without_passphrase
 from homelab.config.env_file import file_to_read, is_known, read
 from homelab.config.files import format_for_shell
-from homelab.config.loader import expand_variables
+from homelab.config.variables import expand_variables
 from homelab.errors import ExitCode, HomelabError, Problem, join_hints, run_hint
 from homelab.model.settings import Config, NotificationConfig, Via
 from homelab.report import Report, notifications
@@ -113,13 +118,18 @@ def install(env_file: Path | None, via: Via, report: Report) -> bool:
 
 
 def _load_scheduled_config(env_file: Path | None, via: Via, report: Report) -> Config:
-    """Load the config without this shell's variables, and warn about those that differ from `.env`."""
+    """Load the config as a scheduled run will, without this shell's variables, and warn about what it then lacks."""
     shell_variables = {name for name in os.environ if is_known(name) and name not in INHERITED_VARIABLES}
-    environment = {name: text for name, text in os.environ.items() if name not in shell_variables}
-    in_file = expand_variables(read(env_file).lines, environment) if env_file else {}
+    environment = {
+        name: text for name, text in os.environ.items() if name in (*INHERITED_VARIABLES, *SCHEDULER_VARIABLES)
+    }
+    in_file = expand_variables(read(env_file).lines, environment).texts if env_file else {}
     if ignored := sorted(name for name in shell_variables if os.environ[name].strip() != in_file.get(name, "").strip()):
         report.warn(f"scheduled runs read only .env and will ignore these environment variables: {', '.join(ignored)}")
-    return config.load(env_file, via, environment)
+    settings = config.load(env_file, via, environment)
+    for notice in settings.notices:
+        report.problem(notice._replace(what=f"in scheduled runs, {notice.what}"), "warning")
+    return settings
 
 
 def _find_usable_keys(settings: Config, report: Report) -> list[Path]:

@@ -11,8 +11,10 @@ from typing import NamedTuple
 from homelab.errors import HomelabError
 from homelab.model.settings import Via
 
-INHERITED_VARIABLES = ("XDG_STATE_HOME", "XDG_DATA_HOME", "KUBECONFIG")
+INHERITED_VARIABLES = ("XDG_STATE_HOME", "XDG_DATA_HOME", "KUBECONFIG", "USER")
 """The shell variables that scheduled runs inherit. They also get PATH, which an SSH ProxyCommand may need."""
+SCHEDULER_VARIABLES = ("HOME", "LOGNAME", "PATH", "SHELL")
+"""The variables that cron, systemd and launchd all set."""
 WINDOWS_DRIVES = "/mnt/"
 """WSL adds all Windows directories to PATH, which makes it too long for a crontab line."""
 

@@ -107,7 +107,7 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     rows = {number: row._replace(old_systems=kept_disks.get(row.vmid or 0, ())) for number, row in rows.items()}
     rows |= {node.number: build_dropped_row(node) for node in config.dropped if config.request.includes_vm(node.number)}
     outdated, script_warnings = outdated_scripts.find(node.facts for node in plan.nodes)
-    plan = plan._replace(warnings=(*plan.warnings, *script_warnings, *list_pending_warnings(config.k3s, plan)))
+    plan = plan._replace(warnings=(*plan.warnings, *script_warnings, *list_pending_warnings(config, plan)))
     newer = find_updates(plan, wait_for_published())._replace(setup_scripts=outdated)
     sorted_rows = tuple(rows[number] for number in sorted(rows))
     status = StatusSnapshot(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)

@@ -1,0 +1,60 @@
+"""A setting with an undefined variable blocks the steps that would use it, and repairs continue."""
+
+import pytest
+
+from support.scenarios.restore_small_home import ONE_NODE
+from support.scenarios.virtual_ip import holders
+from support.scenarios.world import power_off, ready_members
+
+VM = "k3s-vm-pve1"
+
+
+@pytest.fixture
+def run_with(lab, homelab):
+    def run(*arguments, **settings):
+        return homelab.with_file(lab.write_env(homelab.home / "lab.env", **ONE_NODE, **settings), {}, *arguments)
+
+    return run
+
+
+def test_no_backup_is_written_without_its_recipients(lab, homelab, run_with):
+    lab.reset("self-founded", servers=1)
+    settings = {"BACKUP_RECIPIENTS": "${AGE_KEY}", "K3S_SERVER_ARGS": "--disable traefik"}
+
+    runs = [run_with(argument, **settings) for argument in ("--cron", "backup", "--yes")]
+
+    assert all(run.exit_code != 0 and "AGE_KEY is not defined" in run.text for run in runs)
+    assert list(homelab.home.rglob("*.tar.gz*")) == []
+
+
+def test_rebuilt_server_keeps_its_flags_and_virtual_ip(lab, run_with):
+    lab.reset("self-founded", servers=1)
+    vip = lab.network.guest(200)
+    run_with("--yes", K3S_SERVER_ARGS="--tls-san=k3s.lan", K3S_VIP=vip)
+    power_off(lab, "pve1")
+
+    run = run_with("--yes", K3S_SERVER_ARGS="--tls-san=${NAME}.lan", K3S_VIP="${VIP}")
+
+    assert run.exit_code == 0, run.text
+    assert "rebuilt" in run.text
+    assert "k3s.lan" in lab.shell(VM, "cat /etc/rancher/k3s/config.yaml.d/zz-homelab-args.yaml")
+    assert list(holders(lab, vip)) == [VM]
+
+
+def test_vm_is_started_if_its_new_os_would_need_the_variable(lab, run_with):
+    lab.reset("self-founded", servers=1)
+    doctor = run_with("doctor", CLOUD_PASSWORD="${VM_PASSWORD}")
+    assert (doctor.exit_code, "VM_PASSWORD is not defined" in doctor.text) == (0, True), doctor.text
+    power_off(lab, "pve1")
+
+    run = run_with(CLOUD_PASSWORD="${VM_PASSWORD}")
+
+    assert "not rebuilt" in run.text
+    assert VM in ready_members(lab)
+
+
+def test_new_agent_does_not_join_without_its_flags(lab, run_with):
+    run = run_with(K3S_ROLE_1="agent", K3S_AGENT_ARGS="--node-label site=${SITE}")
+
+    assert run.exit_code != 0
+    assert VM not in ready_members(lab)
