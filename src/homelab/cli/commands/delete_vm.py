@@ -8,6 +8,7 @@ from homelab.cli.common import NO_TERMINAL, App, Ask, can_prompt, prompt_text
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.cli.vm_names import find_named_vm
 from homelab.context import Context
+from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere, join_hints, run_hint
 from homelab.health_checker.risks import RiskAssessor
 from homelab.health_checker.vm_lookup import misspelled_node_problem
@@ -66,20 +67,23 @@ def run(args: argparse.Namespace, app: App) -> int:
 def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
     """Show the VM, check the guards, prompt for confirmation and delete the VM. Return the exit code."""
     report = context.report
+    host, vmid, title = _select_vm(context, args, will_prompt=not args.yes and can_prompt(ask))
+    context = connect_extra_hosts(context, [host])
     k3s = K3sManager(context)
-    node, vmid = _select_vm(context, args, will_prompt=not args.yes and can_prompt(ask))
-    runner.refuse_changed_identity(context.pve, node.name)
+    runner.refuse_changed_identity(context.pve, host)
     recovery.finish_earlier_writes(context)
-    vm = None if vmid is None else _find_vm(context, node, vmid)
+    vm = None if vmid is None else _find_vm(context, host, vmid)
     if vm is None:
         context.marker.note_pools(context.pve.resources().pools)  # a killed run may have left its lock behind
-        report.say(f"VM {node.vm_name if vmid is None else vmid} does not exist, so there is nothing to delete.")
+        report.say(f"VM {vmid or title} does not exist, so there is nothing to delete.")
         return EXIT_NOT_FOUND
-    on_node = (block for block in context.config.nodes if block.name == node.name)
-    node = next((block for block in on_node if block.vm_name == vm.config.name.lower()), node)
+    if problem := context.unreached.get(host):  # other nodes can report on the VM, but cannot delete it
+        raise NodeFailed(*problem)
+    expected_name = _expected_name(context, vm)
+    block = next((node for node in context.config.nodes if node.vm_name == vm.config.name.lower()), None)
     for line in describe_vm(vm):
         report.say(line)
-    check_guards = partial(_refuse_if_guarded, context, k3s, _expected_name(context, node, vm), vm, args)
+    check_guards = partial(_refuse_if_guarded, context, k3s, expected_name, vm, args)
     membership = check_guards()
     if data := membership.risks.data:
         report.say(f"  k3s volumes that exist only on this VM: {len(data)} ({'; '.join(data[: guards.MAX_LISTED])})")
@@ -91,7 +95,7 @@ def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
             return ExitCode.FAILED
         membership = check_guards()  # things may have changed while the prompt was open
     if cluster_problem := args.force and membership.cluster.problem:
-        name = vm.config.name.lower() or node.vm_name
+        name = vm.config.name.lower() or expected_name
         hint = run_hint(
             "The VM's k3s node stays in the cluster. To remove it later, run:", f"kubectl delete node {name}"
         )
@@ -99,22 +103,25 @@ def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
 
     def delete_and_report() -> None:
         decommission_vm(context, vm, None if cluster_problem else membership, check_guards)
-        report.say(f"Deleted {vm.title} on {vm.node}.{_recreation_note(vm, node)}")
+        report.say(f"Deleted {vm.title} on {vm.node}.{_recreation_note(block)}")
         if problem := find_remaining_disks(context.pve, vm):
             report.problem(problem, "warning")
 
     context.marker.acquire()  # before k3s is changed: another machine's run may be changing it
     interruption = context.journal.interruption
-    with report.at_work(node.label if vm.config.name.lower() == node.vm_name else vm.node):
+    with report.at_work(block.label if block else vm.node):
         interruption.run_to_completion(delete_and_report, report.on_interrupt)
     return ExitCode.INTERRUPTED if interruption.is_requested else ExitCode.OK
 
 
-def _expected_name(context: Context, node: NodeConfig, vm: VmFacts) -> str:
+def _expected_name(context: Context, vm: VmFacts) -> str:
     """Return the name that the VM should have. A VM of homelab whose block was removed from .env keeps its own."""
     name = vm.config.name.lower()
     has_block = any(block.vm_name == name for block in context.config.nodes)
-    return name if name and vm.is_ours and not has_block else node.vm_name
+    names_on_node = [block.vm_name for block in context.config.nodes if block.name == vm.node]
+    if name in names_on_node or not names_on_node or (name and vm.is_ours and not has_block):
+        return name
+    return names_on_node[0]
 
 
 def _refuse_if_guarded(
@@ -139,11 +146,12 @@ def _refuse_if_guarded(
     return membership
 
 
-def _recreation_note(vm: VmFacts, node: NodeConfig) -> str:
-    will_be_recreated = node.is_enabled and vm.config.name.lower() == node.vm_name
-    if will_be_recreated and misspelled_node_problem(node):  # a new VM is never named after a misspelled node
-        return f" To have the next run create it again, set {node.key('VM_NAME')}={node.vm_name}."
-    return " The next run will create it again." if will_be_recreated else ""
+def _recreation_note(block: NodeConfig | None) -> str:
+    if block is None or not block.is_enabled:
+        return ""
+    if misspelled_node_problem(block):  # a new VM is never named after a misspelled node
+        return f" To have the next run create it again, set {block.key('VM_NAME')}={block.vm_name}."
+    return " The next run will create it again."
 
 
 def describe_vm(vm: VmFacts) -> list[str]:
@@ -177,57 +185,63 @@ def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
     return answer == expected
 
 
-def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool) -> tuple[NodeConfig, int | None]:
-    """Return the node and the VMID that the command line names. The VMID is None if the node has no VM.
+def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool) -> tuple[str, int | None, str]:
+    """Return the Proxmox node, VMID and name that the command line refers to. The VMID is None if there is no VM.
 
     A node name alone is accepted only if the user will be prompted. In a script, it could come from `$NODE $VMID` with
     an empty VMID.
     """
     if args.vm is not None:
-        node = _find_configured_node(context, args.name)
+        host = _find_host(context, args.name)
         if args.vm.isdecimal():
-            return node, int(args.vm)
+            return host, int(args.vm), args.vm
         facts = find_named_vm(context, DELETE_VM, args.vm)
     else:
         facts = find_named_vm(context, DELETE_VM, args.name)
         node = facts.config
+        host = node.name
         if not will_prompt and args.name.lower() != node.vm_name and not args.name.isdecimal():
             why = f"{args.name} is a Proxmox node, and deleting a VM without confirmation requires the VM's own name"
             cure = run_hint("To delete the node's VM, run:", command(DELETE_VM, node.vm_name, "--yes"))
             raise CannotBegin("nothing was deleted", why, cure)
-    return node, facts.vm.vmid if facts.vm else None
+    return host, facts.vm.vmid if facts.vm else None, facts.config.vm_name
 
 
-def _find_configured_node(context: Context, name: str) -> NodeConfig:
+def _find_host(context: Context, name: str) -> str:
+    """Return the Proxmox name of the node with this name or address. It needs no block in .env."""
     short_name = name if is_address(name) else name.partition(".")[0].lower()
     hosts = context.cluster.members if context.cluster else ()
     matching_names = {host.name for host in hosts if short_name in (host.name.lower(), host.address)}
     for node in context.config.hosts:
         if name in (node.name, node.host) or node.name in matching_names:
-            return node
+            return node.name
     if problem := next((node.problems[0] for node in context.config.dropped if name == node.name), None):
         raise NodeFailed(problem.what, problem.why, problem.cure)
+    if matching_names:
+        return min(matching_names)
     names = ", ".join(node.name for node in context.config.hosts)
-    raise NodeFailed(f"{name} is not a configured node", f"the nodes in .env are {names}", "Use one of these names.")
+    raise NodeFailed(
+        f"{name} is not a node of this Proxmox cluster", f"the nodes in .env are {names}", "Use one of these names."
+    )
 
 
-def _find_vm(context: Context, node: NodeConfig, vmid: int) -> VmFacts | None:
+def _find_vm(context: Context, host: str, vmid: int) -> VmFacts | None:
     """Return the VM, or None if it does not exist. Raise NodeFailed if it is a container or on another node."""
     pve = context.pve
     row = next((row for row in pve.cluster_vms() if row.vmid == vmid), None)
-    if row and (row.node != node.name or row.is_container):
+    if row and (row.node != host or row.is_container):
         found = (
             "a container"
             if row.is_container
-            else f"VM {row.name or '(no name)'}, which is on {row.node}, not on {node.name}"
+            else f"VM {row.name or '(no name)'}, which is on {row.node}, not on {host}"
         )
-        cure = run_hint(f"To find the right VMID, run on {node.name}:", "qm list")
+        cure = run_hint(f"To find the right VMID, run on {host}:", "qm list")
         raise NodeFailed("nothing was deleted", f"{vmid} is {found}", cure)
     try:
-        return pve.vm(node.name, vmid)
+        return pve.vm(host, vmid)
     except NotThere:
         return None
     except HomelabError as error:
-        if problem := context.unreached.get(node.name):
+        if problem := context.unreached.get(host):
             raise NodeFailed(*problem) from error
         raise

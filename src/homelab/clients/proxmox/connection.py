@@ -46,6 +46,7 @@ class NodeConnection:
         self, node: str, api: ApiTransport | None, ssh: SshTransport | None, via: Via, on_fallback: FallbackCallback
     ) -> None:
         self.node = node
+        self.via = via
         self._api = api if via is not Via.SSH else None
         self._ssh = ssh
         self._may_fall_back = via is Via.AUTO
