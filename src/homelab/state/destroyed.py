@@ -1,6 +1,7 @@
 """The marker file that `destroy` leaves in a state directory, so that later runs do not create the VMs again."""
 
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 from homelab.state.directory import CLUSTER_FILE, replace_file, state_dir_error
@@ -8,13 +9,30 @@ from homelab.state.directory import CLUSTER_FILE, replace_file, state_dir_error
 MARKER_FILE = "destroyed"
 KEPT_FILES = frozenset({MARKER_FILE, CLUSTER_FILE})
 """The files that `destroy` leaves in the directory: the marker, and the identity of the Proxmox cluster."""
+NOTICE = "While this file exists, homelab does not create anything on this Proxmox cluster."
+LIMITED_NOTICE = "While this file exists, homelab does not create anything for a .env that has only these VMs:"
 
 
-def write_marker(state_dir: Path) -> None:
-    """Write the marker file. Raises HomelabError."""
-    replace_file(
-        state_dir / MARKER_FILE, "While this file exists, homelab does not create anything on this Proxmox cluster."
-    )
+def write_marker(state_dir: Path, only_names: Collection[str] = ()) -> None:
+    """Write the marker file. With `only_names`, it does not block a `.env` that has other VMs. Raises HomelabError."""
+    lines = [LIMITED_NOTICE, *sorted({*_read_names(state_dir), *only_names})] if only_names else [NOTICE]
+    replace_file(state_dir / MARKER_FILE, "\n".join(lines))
+
+
+def is_blocked(state_dir: Path, vm_names: Collection[str]) -> bool:
+    """Return whether the marker blocks the runs of a `.env` with these VMs."""
+    if not has_marker(state_dir):
+        return False
+    only_names = _read_names(state_dir)
+    return not only_names or only_names.issuperset(vm_names)
+
+
+def _read_names(state_dir: Path) -> set[str]:
+    """Return the names that the marker is limited to. A marker that cannot be read has no limit."""
+    try:
+        return set((state_dir / MARKER_FILE).read_text(encoding="utf-8", errors="replace").splitlines()[1:])
+    except OSError:
+        return set()
 
 
 def has_marker(state_dir: Path) -> bool:

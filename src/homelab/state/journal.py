@@ -3,7 +3,7 @@
 import json
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from errno import ENOSPC
 from pathlib import Path
@@ -202,6 +202,13 @@ class Journal:
                 if all(entry.get(name) == value for name, value in fields.items()):
                     return entry
         return None
+
+    def end_cluster_operations(self) -> None:
+        """End every unfinished operation on the k3s cluster as a whole, because that cluster no longer exists."""
+        for end in (BOOTSTRAPPED, RESTORED, UPGRADED, RECONFIGURED):
+            entry = self.latest((START_OF[end], end))
+            if entry and entry["event"] != end:
+                self.note(end, uuid=entry.get("uuid"))
 
     def _rewrite(self, stored: Sequence[JournalEntry]) -> None:
         """Rewrite the file without its old entries. Unfinished work and all later entries are kept."""
@@ -467,20 +474,3 @@ def is_being_destroyed(journal: Journal) -> bool:
     """Return whether a `destroy` has started and not finished."""
     entry = journal.latest((DESTROYING, DESTROYED))
     return entry is not None and entry["event"] == DESTROYING
-
-
-def list_uuids_being_destroyed(journal: Journal) -> list[str]:
-    """Return the system UUIDs of the VMs whose k3s cluster an unfinished `destroy` has started to delete."""
-    entry = journal.latest((DESTROYING, DESTROYED))
-    return [str(uuid) for uuid in entry.get("uuids", ())] if entry and entry["event"] == DESTROYING else []
-
-
-def record_destroy_start(journal: Journal, uuids: Iterable[str]) -> None:
-    """Record that VMs are about to be deleted. Deleting those with these system UUIDs ends the k3s cluster."""
-    journal.note(DESTROYING, uuids=sorted({*list_uuids_being_destroyed(journal), *uuids}))
-
-
-def record_destroy_end(journal: Journal) -> None:
-    """Record that `destroy` is complete, or that the remaining VMs are to be kept."""
-    if is_being_destroyed(journal):
-        journal.note(DESTROYED)

@@ -14,6 +14,7 @@ from homelab.k3s_manager.backup import retention
 from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation
 from homelab.runtime.invocation import command
 from homelab.state import destroyed, restore_progress, rollback_progress
+from homelab.state.destroy_progress import find_unfinished_destroy
 from homelab.state.journal import Journal, PendingWrite, find_creation, is_being_destroyed
 
 
@@ -64,7 +65,7 @@ def check_run_allowed(context: Context) -> None:
 
 def find_run_blocker(context: Context) -> Problem | None:
     """Return why runs are blocked by a `restore` or `destroy`, or None if they are allowed."""
-    if is_being_destroyed(context.journal):
+    if (destroy := find_unfinished_destroy(context.journal)) and destroy.concerns(context.config):
         cure = join_hints(
             run_hint("To resume it, run:", command("destroy")),
             run_hint("To keep what is left, run:", command("destroy --keep-rest")),
@@ -78,7 +79,7 @@ def find_run_blocker(context: Context) -> Problem | None:
             run_hint("To abandon that cluster instead, run:", command("forget-cluster")),
         )
         return Problem("no changes were made", "an earlier `homelab restore` is not finished", cure)
-    if destroyed.has_marker(context.folder):
+    if destroyed.is_blocked(context.folder, [node.vm_name for node in context.config.nodes]):
         cure = run_hint("To start over, run:", command("init"))
         if context.config.request.is_unattended:
             cure = join_hints(cure, "Otherwise, remove the timer or crontab entry that starts this run.")

@@ -48,7 +48,7 @@ def test_vm_is_homelab_s_by_its_tag_and_notes_with_its_name_or_host_key(values: 
 def test_summary_warns_about_a_vm_that_is_not_in_env(is_in_env: bool) -> None:
     managed = plan.ManagedVm(vm({"description": DESCRIPTION}), is_in_env=is_in_env)
 
-    warnings = [line for line in messages._describe_vm(managed) if "not in .env" in line]
+    warnings = [line for line in messages.warn_of_vms_without_block([managed]) if "not in .env" in line]
 
     assert len(warnings) == (0 if is_in_env else 1)
 

@@ -4,12 +4,18 @@ import argparse
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 
 from homelab import config, context
 from homelab.cli.commands import kubeconfig
 from homelab.cli.commands.create_cluster import SERVERS_KEY
 from homelab.cli.commands.destroy import api_token, local_files, messages, storage_files
-from homelab.cli.commands.destroy.inventory import DestroyInventory, take_inventory, with_known_servers
+from homelab.cli.commands.destroy.inventory import (
+    DestroyInventory,
+    load_known_cluster,
+    take_inventory,
+    with_known_servers,
+)
 from homelab.cli.commands.destroy.plan import changes_to_unmark
 from homelab.cli.commands.schedule.command import is_scheduled
 from homelab.cli.common import NO_TERMINAL, App, Ask, prompt_text
@@ -17,6 +23,7 @@ from homelab.cli.options import CommandParser, add_connection_options
 from homelab.clients.kubeconfig import KUBECTL_FILE
 from homelab.config.writer import is_in_environment
 from homelab.context import Context
+from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.lifecycle import cache_root
 from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Problem, Refused, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
@@ -26,12 +33,13 @@ from homelab.model.settings import ApiToken, Via
 from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
-from homelab.state.journal import (
-    is_being_destroyed,
-    list_uuids_being_destroyed,
+from homelab.state.destroy_progress import (
+    DestroyRecord,
+    find_unfinished_destroy,
     record_destroy_end,
     record_destroy_start,
 )
+from homelab.state.trust_store import ClusterStore
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager import recovery
 from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
@@ -44,10 +52,9 @@ UNAUTHORIZED = 401
 def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = (
-        "Delete everything that homelab created: its VMs with their disks, the images, the API token created "
-        "by `init`, "
-        "and its directories on this machine. Disks that you added are kept. If it is interrupted, run it "
-        "again to resume."
+        "Delete everything that homelab created for this .env: its VMs with their disks, the images, the API token "
+        "created by `init`, and its directories on this machine. Disks that you added are kept, as is whatever "
+        "another cluster uses. If it is interrupted, run it again to resume."
     )
     parser.epilog = (
         "exit codes: 0 everything deleted, 1 nothing deleted, 2 invalid settings or usage, 3 partly deleted, "
@@ -89,31 +96,26 @@ def destroy(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
     k3s = K3sManager(with_known_servers(context))
     if args.keep_rest:
         return _keep_rest(context, k3s)
+    _refuse_other_destroy(context)
     if not args.dry_run:
         recovery.finish_earlier_writes(context)
     with report.at_work(text="finding what homelab has created"):
         inventory = take_inventory(context, k3s)
-        token = api_token.find_token_to_delete(context)
+        connected = connect_extra_hosts(context, [vm.node for vm in _list_covered_vms(inventory)])
+        if connected is not context:
+            context = connected
+            k3s = K3sManager(with_known_servers(context))
+            inventory = take_inventory(context, k3s)
+        token = None if inventory.is_shared else api_token.find_token_to_delete(context)
     if inventory.is_empty and token is None:
-        report.say("Nothing that homelab created is left in Proxmox.")
-        for line in (*api_token.describe_other_tokens(context), *local_files.describe_kept_backups(context.config)):
-            report.say(line)
-        if args.dry_run:
-            return ExitCode.OK
-        local_files.remove_schedule(context.config.file, report)
-        destroyed.write_marker(context.folder)
-        if local_files.has_snapshots(context.folder):
-            remove_command = f"rm -r {shlex.quote(str(context.folder))}"
-            report.say(f"KEEP: {context.folder}, which contains etcd snapshots")
-            report.say_cure(run_hint("To delete it, run:", remove_command))
-        else:
-            _delete_local_state(context)
-        return ExitCode.OK
+        return _finish_without_deleting(context, inventory)
     summary = list(messages.describe_inventory(inventory))
     for line in (*summary, *_describe_tokens_and_local_files(context, inventory, token)):
         report.say(line)
     for problem in inventory.unread:
         report.problem(problem, "warning")
+    for line in messages.warn_of_vms_without_block(inventory.going):
+        report.say(line)
     if args.dry_run:
         return ExitCode.OK
     if not inventory.going and (inventory.staying or (inventory.unread and not inventory.files)):
@@ -130,17 +132,68 @@ def destroy(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
     return _delete_all(context, k3s, inventory, token)
 
 
+def _refuse_other_destroy(context: Context) -> None:
+    """Raise HomelabError if the `destroy` of a `.env` with other VMs is unfinished."""
+    record = find_unfinished_destroy(context.journal)
+    if record is None or record.concerns(context.config):
+        return
+    resume_hint = "To resume it, use a .env file that names those VMs."
+    if record.env_file != _format_env_path(context) and Path(record.env_file).is_file():
+        resume_hint = run_hint("To resume it, run:", command(f"--env {shlex.quote(record.env_file)} destroy"))
+    raise HomelabError(
+        "nothing was deleted",
+        f"a `destroy` of other VMs is not finished ({', '.join(sorted(record.names or ()))})",
+        join_hints(resume_hint, run_hint("To keep what is left of them, run:", command("destroy --keep-rest"))),
+    )
+
+
+def _format_env_path(context: Context) -> str:
+    return str(context.config.file.resolve()) if context.config.file else ""
+
+
+def _list_covered_vms(inventory: DestroyInventory) -> list[VmFacts]:
+    return [*(managed.vm for managed in inventory.own), *inventory.marked]
+
+
+def _finish_without_deleting(context: Context, inventory: DestroyInventory) -> int:
+    """Clean up this machine when Proxmox has nothing of this setup, unless another setup may use it."""
+    report = context.report
+    if inventory.is_shared:
+        report.say("There is nothing to delete in Proxmox.")
+        for line in messages.describe_excluded(inventory):
+            report.say(line)
+        if context.is_dry_run or not find_unfinished_destroy(context.journal):
+            return ExitCode.OK
+        _stop_runs(context, inventory)
+        return _finish(context, inventory, None, are_disks_gone=True)
+    report.say("Nothing that homelab created is left in Proxmox.")
+    for line in (*api_token.describe_other_tokens(context), *local_files.describe_kept_backups(context.config)):
+        report.say(line)
+    if context.is_dry_run:
+        return ExitCode.OK
+    _stop_runs(context, inventory)
+    _remove_cluster_settings(context, inventory)
+    if local_files.has_snapshots(context.folder):
+        _end_records(context)
+        report.say(f"KEEP: {context.folder}, which contains etcd snapshots")
+        report.say_cure(run_hint("To delete it, run:", f"rm -r {shlex.quote(str(context.folder))}"))
+    else:
+        _delete_local_state(context)
+    return ExitCode.OK
+
+
 def _keep_rest(context: Context, k3s: K3sManager) -> int:
     """Cancel an interrupted `destroy`, so that runs manage what is left.
 
     Raise HomelabError if new VMs could not join the remaining cluster.
     """
-    if not is_being_destroyed(context.journal):
+    record = find_unfinished_destroy(context.journal)
+    if record is None:
         context.report.say("There is no interrupted `destroy` to cancel.")
         return ExitCode.OK
-    if problem := k3s.observe().problem:
+    if record.concerns(context.config) and (problem := k3s.observe().problem):
         cure = problem.cure
-        if list_uuids_being_destroyed(context.journal):
+        if record.ending_uuids:
             cure = join_hints(
                 cure,
                 run_hint(
@@ -195,12 +248,8 @@ def _delete_all(context: Context, k3s: K3sManager, inventory: DestroyInventory, 
     report = context.report
     interruption = context.journal.interruption
     context.marker.acquire()
-    local_files.remove_schedule(context.config.file, report)
-    destroyed.write_marker(context.folder)  # stops manual runs, and schedules that homelab cannot see
-    ending_uuids = (
-        [managed.vm.config.uuid for managed in inventory.going] if inventory.member_removal.is_whole_cluster else []
-    )
-    record_destroy_start(context.journal, ending_uuids)
+    _stop_runs(context, inventory)
+    record_destroy_start(context.journal, _build_record(context, inventory))
     disk_problems: list[Problem] = []
     steps = [
         (managed.vm.node, partial(_delete_vm, context, k3s, managed.vm, inventory, disk_problems))
@@ -210,7 +259,7 @@ def _delete_all(context: Context, k3s: K3sManager, inventory: DestroyInventory, 
     succeeded = _run_steps(context, steps)
     for problem in disk_problems:
         report.problem(problem)
-    if succeeded == len(steps) and not inventory.member_removal.is_whole_cluster:
+    if succeeded == len(steps) and not (inventory.member_removal.is_whole_cluster or inventory.is_complete):
         record_destroy_end(context.journal)  # the remaining cluster keeps running
     is_complete = inventory.is_complete and succeeded == len(steps)
     if is_complete:  # until then, a user's VM may still be a Node of homelab's cluster
@@ -224,6 +273,30 @@ def _delete_all(context: Context, k3s: K3sManager, inventory: DestroyInventory, 
         report.say(run_hint("To resume, run:", command("destroy")))
         return ExitCode.PARTLY if succeeded else ExitCode.FAILED
     return _finish(context, inventory, token, are_disks_gone=not disk_problems)
+
+
+def _stop_runs(context: Context, inventory: DestroyInventory) -> None:
+    """Remove the schedule, and write the marker that stops manual runs and schedules that homelab cannot see."""
+    if not inventory.ends_env:
+        destroyed.remove_marker(context.folder)
+        return
+    local_files.remove_schedule(context.config.file, context.report)
+    only_names = [node.vm_name for node in context.config.nodes] if inventory.is_shared else []
+    destroyed.write_marker(context.folder, only_names)
+
+
+def _build_record(context: Context, inventory: DestroyInventory) -> DestroyRecord:
+    covered = _list_covered_vms(inventory)
+    ending = inventory.going if inventory.member_removal.is_whole_cluster else ()
+    names = frozenset(node.vm_name for node in context.config.nodes_in_run)
+    seen_names = {vm.config.name.lower() for vm in (*covered, *(excluded.vm for excluded in inventory.excluded))}
+    return DestroyRecord(
+        ending_uuids=frozenset(managed.vm.config.uuid for managed in ending),
+        uuids=frozenset(vm.config.uuid for vm in covered),
+        unseen_names=names - seen_names if inventory.unread else frozenset(),
+        names=names,
+        env_file=_format_env_path(context),
+    )
 
 
 def _run_steps(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
@@ -290,21 +363,19 @@ def _remove_marks(context: Context, vm: VmFacts) -> None:
 def _finish(context: Context, inventory: DestroyInventory, token: ApiToken | None, *, are_disks_gone: bool) -> int:
     """Release the cluster lock and clean up this machine. Delete the API token last, because the rest needs it."""
     report = context.report
-    env_file = context.config.file
-    servers = context.config.k3s.existing_servers
-    if inventory.member_removal.is_whole_cluster and servers and env_file and not is_in_environment(SERVERS_KEY):
-        try:
-            backup = local_files.clear_servers(env_file, format_time(context.clock.now()))
-            report.say(f"Cleared {SERVERS_KEY} in {env_file} (backup: {backup.name}).")
-        except HomelabError as error:
-            report.problem(error.problem, "warning")
-    if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).remove():
-        report.say(f"Deleted {KUBECTL_FILE}, which homelab had written.")
+    exception = "" if are_disks_gone else ", except for the disks listed above"
+    exit_code = ExitCode.OK if are_disks_gone else ExitCode.PARTLY
+    _remove_cluster_settings(context, inventory)
+    if inventory.is_shared:
+        _end_records(context)
+        report.say(f"Everything that is not marked KEEP has been deleted{exception}.")
+        if inventory.ends_env:
+            report.say(run_hint("homelab will not create these VMs again. To start over, run:", command("init")))
+        return exit_code
     _delete_local_state(context)
     if token:
         api_token.delete(context, token)
         report.say(f"Deleted the API token {token.user}!{token.token_id}.")
-    exception = "" if are_disks_gone else ", except for the disks listed above"
     report.say(f"Everything that homelab created has been deleted{exception}.")
     for line in local_files.describe_kept_files(
         context.config, is_cluster_gone=inventory.member_removal.is_whole_cluster
@@ -312,7 +383,33 @@ def _finish(context: Context, inventory: DestroyInventory, token: ApiToken | Non
         report.say(line)
     with_token = " with a new API token" if token else ""
     report.say(run_hint(f"homelab will not create VMs from now on. To start over{with_token}, run:", command("init")))
-    return ExitCode.OK if are_disks_gone else ExitCode.PARTLY
+    return exit_code
+
+
+def _remove_cluster_settings(context: Context, inventory: DestroyInventory) -> None:
+    """If the k3s cluster has ended, clear its servers in `.env` and delete the kubeconfig that homelab wrote."""
+    if not (inventory.member_removal.is_whole_cluster and inventory.ends_env):
+        return
+    report = context.report
+    env_file = context.config.file
+    if context.config.k3s.existing_servers and env_file and not is_in_environment(SERVERS_KEY):
+        try:
+            backup = local_files.clear_servers(env_file, format_time(context.clock.now()))
+            report.say(f"Cleared {SERVERS_KEY} in {env_file} (backup: {backup.name}).")
+        except HomelabError as error:
+            report.problem(error.problem, "warning")
+    if kubeconfig.locate_default_file(context.config).remove():
+        report.say(f"Deleted {KUBECTL_FILE}, which homelab had written.")
+
+
+def _end_records(context: Context) -> None:
+    """End this `destroy` in a state directory that is kept, and forget the remembered cluster if it was deleted."""
+    record = find_unfinished_destroy(context.journal)
+    known = load_known_cluster(context)
+    if record and known and any(server.uuid in record.ending_uuids for server in known.servers):
+        context.journal.end_cluster_operations()
+        ClusterStore(context.folder).forget()
+    record_destroy_end(context.journal)
 
 
 def _delete_local_state(context: Context) -> None:
@@ -329,13 +426,15 @@ def _describe_tokens_and_local_files(
     configured = context.config.api.token
     if token:
         yield f"API token {token.user}!{token.token_id}, created by `init`"
-    elif configured and not api_token.is_created_by_init(context.config):
-        yield f"KEEP: API token {configured.user}!{configured.token_id}, which `init` did not create"
-    yield from api_token.describe_other_tokens(context)
-    if is_scheduled(context.config.file):
-        yield "On this machine: the schedule for automatic runs"
-    if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).is_ours():
-        yield f"On this machine: {KUBECTL_FILE}, which homelab wrote"
-    snapshot_note = " (including its etcd snapshots)" if local_files.has_snapshots(context.folder) else ""
-    yield f"On this machine: {context.folder}{snapshot_note}, {cache_root()}"
+    if not inventory.is_shared:
+        if configured and not api_token.is_created_by_init(context.config):
+            yield f"KEEP: API token {configured.user}!{configured.token_id}, which `init` did not create"
+        yield from api_token.describe_other_tokens(context)
+        snapshot_note = " (including its etcd snapshots)" if local_files.has_snapshots(context.folder) else ""
+        yield f"On this machine: {context.folder}{snapshot_note}, {cache_root()}"
+    if inventory.ends_env:
+        if is_scheduled(context.config.file):
+            yield "On this machine: the schedule for automatic runs"
+        if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).is_ours():
+            yield f"On this machine: {KUBECTL_FILE}, which homelab wrote"
     yield from local_files.describe_kept_backups(context.config)

@@ -6,8 +6,9 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from homelab.cli.commands.destroy import plan, storage_files
+from homelab.cli.commands.destroy import plan, scope, storage_files
 from homelab.cli.commands.destroy.plan import ClusterRemoval, ManagedVm
+from homelab.cli.commands.destroy.scope import ExcludedVm, Exclusion
 from homelab.cli.commands.destroy.storage_files import StorageFile
 from homelab.clients.proxmox.errors import cure_for_missing_privileges
 from homelab.context import Context
@@ -23,14 +24,14 @@ from homelab.model.settings import is_address
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
-from homelab.state.journal import list_uuids_being_destroyed
+from homelab.state.destroy_progress import DestroyRecord, find_unfinished_destroy
 from homelab.state.trust_store import ClusterStore
 from homelab.vm_manager.decommission import mark_down_nodes
 from homelab.vm_manager.rebuild import os_changes
 
 
 class DestroyInventory(NamedTuple):
-    """Everything that homelab has created."""
+    """What homelab has created for this `.env`, and what must not be mistaken for it."""
 
     own: tuple[ManagedVm, ...]
     others: tuple[VmFacts, ...]
@@ -45,6 +46,11 @@ class DestroyInventory(NamedTuple):
     has_pool: bool
     unread: tuple[Problem, ...]
     """What could not be inspected, and so may still contain something."""
+    marked: tuple[VmFacts, ...]
+    """The VMs among `others` from which homelab's tags and notes are removed."""
+    excluded: tuple[ExcludedVm, ...]
+    unchecked_nodes: tuple[str, ...]
+    """Proxmox nodes without a block whose VMs cannot be read."""
 
     @property
     def going(self) -> tuple[ManagedVm, ...]:
@@ -55,9 +61,14 @@ class DestroyInventory(NamedTuple):
         return tuple(managed for managed in self.own if managed.reasons)
 
     @property
-    def marked(self) -> tuple[VmFacts, ...]:
-        """Users' VMs that have homelab's tags or notes."""
-        return tuple(vm for vm in self.others if plan.changes_to_unmark(vm.config))
+    def is_shared(self) -> bool:
+        """Whether another setup may use the images, the API token and the state directory."""
+        return bool(self.excluded or self.unchecked_nodes)
+
+    @property
+    def ends_env(self) -> bool:
+        """False if `.env` has VMs that a resumed `destroy` leaves alone, so that it remains in use."""
+        return all(excluded.reason is not Exclusion.NOT_RECORDED for excluded in self.excluded)
 
     @property
     def is_complete(self) -> bool:
@@ -75,40 +86,82 @@ def take_inventory(context: Context, k3s: K3sManager) -> DestroyInventory:
     names = {node.vm_name for node in context.config.nodes}
     resources = pve.resources()
     rows = [row for row in resources.guests if not row.is_container]
-    nodes = sorted(pve.links)
     with ThreadPool() as pool:
         k3s_future = pool.submit(k3s.observe)
-        vm_results = list(pool.map(lambda row: _read_vm(context, row), rows))
-        storage_results = dict(
-            zip(nodes, pool.map(lambda node: storage_files.list_usable_storages(context, node), nodes), strict=True)
-        )
-        usable = {node: states for node, states in storage_results.items() if not isinstance(states, Problem)}
-        files = list(storage_files.find_files(context, usable))
+        vm_results = dict(zip(rows, pool.map(partial(_read_vm, context), rows), strict=True))
         facts = k3s_future.result()
-        all_vms = [result for result in vm_results if isinstance(result, VmFacts)]
-        managed_vms = [vm for vm in all_vms if plan.is_created_by_homelab(vm.config, names)]
-        copy_results = list(pool.map(partial(_is_copy, context, all_vms), managed_vms))
-        copies = [vm for vm, is_copy in zip(managed_vms, copy_results, strict=True) if is_copy]
-        vms = [vm for vm in all_vms if vm not in copies]
-        managed_vms = [vm for vm in managed_vms if vm not in copies]
-        assessed = list(pool.map(partial(_assess_vm, context, k3s, facts, all_vms), managed_vms))
+        all_vms = [result for result in vm_results.values() if isinstance(result, VmFacts)]
+        created = [vm for vm in all_vms if plan.is_created_by_homelab(vm.config, names)]
+        copy_results = list(pool.map(partial(_is_copy, context, all_vms), created))
+    copies = [vm for vm, is_copy in zip(created, copy_results, strict=True) if is_copy]
+    vms = [vm for vm in all_vms if vm not in copies]
+    unread_rows = [row for row, result in vm_results.items() if isinstance(result, VmRow | Problem)]
+    unnamed_rows = [row for row in unread_rows if row.name.lower() not in names]
+    unchecked = [row for row in unnamed_rows if row.node not in {*pve.links, *context.unreached}]
+
+    marked = [vm for vm in vms if vm not in created and plan.changes_to_unmark(vm.config)]
+    candidates = [vm for vm in vms if vm in created or (vm in marked and not plan.is_clone(vm.config))]
+    excluded = tuple(_find_excluded(context, k3s.cluster, facts, candidates, unnamed_rows))
+    included = [vm for vm in vms if all(vm != other.vm for other in excluded)]
+
+    if scope.is_about_another_cluster(_read_record(context), {node.system_uuid for node in facts.nodes}):
+        facts = K3sFacts(is_wanted=False)
+    with ThreadPool() as pool:
+        own = [vm for vm in included if vm in created]
+        assessed = list(pool.map(partial(_assess_vm, context, k3s, facts, all_vms), own))
     member_removal, assessed = _apply_cluster_guards(context, facts, plan.sort_for_deletion(assessed, facts), vms)
-    problems = [
-        result
-        for result in (*vm_results, *copy_results, *storage_results.values(), *files)
-        if isinstance(result, Problem)
-    ]
+    files = [] if excluded or unchecked else _find_files(context)
+    results = (*(vm_results[row] for row in unread_rows if row not in unchecked), *copy_results, *files)
+    problems = [result for result in results if isinstance(result, Problem)]
     return DestroyInventory(
         own=tuple(assessed),
-        others=tuple(vm for vm in vms if vm not in managed_vms and plan.looks_like_homelab(vm.config, names)),
+        others=tuple(vm for vm in included if vm not in own and plan.looks_like_homelab(vm.config, names)),
         copies=tuple(copies),
-        hidden=tuple(result for result in vm_results if isinstance(result, VmRow) and result.name.lower() in names),
+        hidden=tuple(row for row in unread_rows if row.node in context.unreached and row.name.lower() in names),
         files=tuple(file for file in files if isinstance(file, StorageFile)),
         k3s=facts,
         member_removal=member_removal,
         has_pool=POOL in resources.pools,
         unread=(*_find_visibility_problems(context), *dict.fromkeys(problems)),
+        # A clone may be that of an excluded VM.
+        marked=tuple(vm for vm in marked if vm in included and (vm in candidates or not excluded)),
+        excluded=excluded,
+        unchecked_nodes=tuple(sorted({row.node for row in unchecked})),
     )
+
+
+def _find_excluded(
+    context: Context, cluster: KnownCluster | None, facts: K3sFacts, vms: Sequence[VmFacts], unread: Sequence[VmRow]
+) -> Iterator[ExcludedVm]:
+    """Yield the VMs that this `destroy` must leave alone. `unread` are VMs without a block that could not be read."""
+    record = find_unfinished_destroy(context.journal)
+    ca_hash = cluster.ca_hash if cluster else ""
+    member_uuids = {*facts.known_servers, *(node.system_uuid for node in facts.nodes)}
+    unread_count = sum(not (row.name and facts.is_known) or bool(facts.node(row.name.lower())) for row in unread)
+    candidates = [scope.identify(vm, context.config, cluster, facts) for vm in vms]
+    reachable_cluster = ca_hash if context.config.k3s.is_join_wanted else ""
+    for candidate in candidates:
+        if record:
+            reason = scope.find_exclusion_on_resume(candidate, record, member_uuids)
+        else:
+            reason = scope.find_exclusion(candidate, candidates, ca_hash, unread_count)
+        if reason:
+            is_reachable = candidate.cluster == reachable_cluster != ""
+            yield ExcludedVm(candidate.vm, reason, membership_of(candidate.vm.config).is_member and not is_reachable)
+
+
+def _find_files(context: Context) -> list[StorageFile | Problem]:
+    """Return homelab's files on all nodes, and a problem for whatever cannot be read."""
+    nodes = sorted(context.pve.links)
+    with ThreadPool() as pool:
+        results = dict(zip(nodes, pool.map(partial(storage_files.list_usable_storages, context), nodes), strict=True))
+    usable = {node: states for node, states in results.items() if not isinstance(states, Problem)}
+    problems = [result for result in results.values() if isinstance(result, Problem)]
+    return [*problems, *storage_files.find_files(context, usable)]
+
+
+def _read_record(context: Context) -> DestroyRecord:
+    return find_unfinished_destroy(context.journal) or DestroyRecord()
 
 
 def _apply_cluster_guards(
@@ -119,14 +172,14 @@ def _apply_cluster_guards(
     `vms` are all VMs except restored copies.
     """
     cluster_facts = mark_down_nodes(context, facts, vms) if facts.is_known else facts
-    known = _known_cluster(context)
+    known = load_known_cluster(context)
     to_delete = [managed.vm for managed in managed_vms if not managed.reasons]
     kept = {managed.vm.config.uuid for managed in managed_vms if managed.reasons}
     staying = {vm.config.name.lower() for vm in vms} - {vm.config.name.lower() for vm in to_delete}
-    pending_uuids = list_uuids_being_destroyed(context.journal)
+    pending_uuids = _read_record(context).ending_uuids
     removal = plan.plan_cluster_removal(
         cluster_facts,
-        {*(vm.config.uuid for vm in to_delete), *set(pending_uuids) - kept},  # a VM may have become blocked since
+        {*(vm.config.uuid for vm in to_delete), *pending_uuids - kept},  # a VM may have become blocked since
         silent={node.vm_name for node in context.config.nodes_in_run if node.name in context.unreached} - staying,
         start_cure=plan.server_start_cure(vms, known.servers if known else ()),
         is_resumed=bool(pending_uuids),
@@ -194,7 +247,7 @@ def _find_visibility_problems(context: Context) -> Iterator[Problem]:
 def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence[VmFacts], vm: VmFacts) -> ManagedVm:
     """Return the VM with its volumes, its newest backup, and all guards except those for the cluster as a whole."""
     verdict, why, cure = power_verdict(vm)
-    known = _known_cluster(context)
+    known = k3s.cluster
     vm_guards = [*plan.disabled_node_guards(vm, context.config.nodes), *plan.config_guards(vm)]
     if verdict is Verdict.UNKNOWN and not vm.status.lock:  # a lock has its own guard
         vm_guards.append(Guard(why, cure))
@@ -217,7 +270,7 @@ def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence
     is_in_other_cluster = risks.other_cluster != "" or (
         known and membership.ca_hash and not known.has_ca_prefix(membership.ca_hash)
     )
-    if is_in_other_cluster:
+    if is_in_other_cluster and vm.config.uuid not in _read_record(context).ending_uuids:
         cure = join_hints(
             run_hint("Use the .env file of that cluster:", command("--env FILE destroy")),
             run_hint("If that cluster no longer exists, run this and try again:", command("forget-cluster")),
@@ -234,14 +287,15 @@ def _assess_vm(context: Context, k3s: K3sManager, facts: K3sFacts, vms: Sequence
 def with_known_servers(context: Context) -> Context:
     """Return a context with the stored servers if `.env` lists none, as during an unfinished `create-cluster`."""
     k3s = context.config.k3s
-    known = _known_cluster(context)
+    known = load_known_cluster(context)
     if k3s.existing_servers or known is None:
         return context
     addresses = tuple(next(filter(is_address, server.addresses), server.name) for server in known.servers)
     return replace(context, config=replace(context.config, k3s=k3s._replace(existing_servers=addresses)))
 
 
-def _known_cluster(context: Context) -> KnownCluster | None:
+def load_known_cluster(context: Context) -> KnownCluster | None:
+    """Return the remembered k3s cluster, or None if there is none or it cannot be read."""
     with suppress(HomelabError):
         return ClusterStore(context.folder).load()
     return None

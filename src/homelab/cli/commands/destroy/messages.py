@@ -2,14 +2,14 @@
 
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from homelab.cli.commands.destroy.inventory import DestroyInventory
 from homelab.cli.commands.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
 from homelab.context.cluster_lock import POOL
 from homelab.errors import run_hint
-from homelab.model import MIB, TAG_KEEP, Drive, VmFacts
+from homelab.model import MIB, TAG_KEEP, TAG_SERVER, Drive, VmFacts
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.vm_manager.delete import LEFTOVER_VM_PREFIX
@@ -56,6 +56,34 @@ def describe_inventory(inventory: DestroyInventory) -> Iterator[str]:
             undo_command = command(f"undo {vm.config.name.lower()}")
             hint = run_hint(f"Its previous OS is on {old_os.volume}. To roll back to it first, run:", undo_command)
             yield textwrap.indent(hint, "  ")
+    yield from describe_excluded(inventory)
+
+
+def describe_excluded(inventory: DestroyInventory) -> Iterator[str]:
+    """Yield the VMs that may belong to another setup, each with the command that deletes it."""
+    for vm, reason, needs_other_env in inventory.excluded:
+        yield f"KEEP: {format_vm_title(vm)}: {reason.value}"
+        words = f"delete-vm {vm.node} {vm.vmid}"
+        if needs_other_env:
+            hint = run_hint("To delete it, use the .env file of its cluster:", command(f"--env FILE {words}"))
+        else:
+            hint = run_hint("To delete it, run:", command(words))
+        yield textwrap.indent(hint, "  ")
+    if any(TAG_SERVER in excluded.vm.config.tags for excluded in inventory.excluded):
+        yield "  Deleting one of a cluster's last two servers needs --force."
+        yield "  The last server of a cluster can be deleted only by `destroy`, with a .env file that names it."
+    for node in inventory.unchecked_nodes:
+        yield f"KEEP: the VMs on {node}: that node is not in .env, and its VMs cannot be read"
+    if inventory.is_shared:
+        yield "KEEP: the images, the API token and homelab's state on this machine, which those VMs may need"
+
+
+def warn_of_vms_without_block(going: Iterable[ManagedVm]) -> Iterator[str]:
+    """Yield the list of the VMs that will be deleted although `.env` does not name them, if there are any."""
+    if vms := [managed.vm for managed in going if not managed.is_in_env and has_creation_note(managed.vm.config)]:
+        yield "WARNING: These VMs are not in .env, but will be deleted because they are in the same k3s cluster:"
+        yield from (f"  {format_vm_title(vm)}" for vm in vms)
+        yield f"  To keep one, add the tag {TAG_KEEP} to it first."
 
 
 def format_vm_title(vm: VmFacts) -> str:
@@ -70,8 +98,6 @@ def _describe_vm(managed: ManagedVm) -> Iterator[str]:
     if managed.backup:
         backup = f"newest backup: {managed.backup}"
     yield f"{format_vm_title(vm)}, {vm.status.qmpstatus}; {backup}"
-    if not managed.is_in_env and has_creation_note(vm.config):
-        yield f"  WARNING: This VM is not in .env. To keep it, add the tag {TAG_KEEP} to it first."
     pod_drives = [drive for drive in vm.config.drives if guards.CSI_VOLUME.search(drive.volume)]
     disks = [drive for drive in vm.config.drives if drive not in (*added, *pod_drives) and not drive.is_cdrom]
     yield f"  disks: {', '.join(map(_describe_disk, disks)) or 'none'}"

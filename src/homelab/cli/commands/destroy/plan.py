@@ -48,7 +48,7 @@ class ManagedVm(NamedTuple):
     local_files: str = ""
     """A description of what the user has on its OS disk."""
     is_in_env: bool = True
-    """False if its block was removed, or if it was renamed or belongs to another `.env`."""
+    """False if its block was removed, or if it was renamed."""
 
 
 # --- VM ownership -----------------------------------------------------------------------------------------------------
@@ -69,6 +69,12 @@ def is_created_by_homelab(config: VmConfig, names: Collection[str]) -> bool:
 def has_creation_note(config: VmConfig) -> bool:
     """Return whether the VM's notes say that homelab created it. homelab writes that only at creation."""
     return DESCRIPTION in config.notes
+
+
+def is_clone(config: VmConfig) -> bool:
+    """Return whether the VM's notes were written for a VM with another UUID."""
+    key = vm_notes.read(config).noted_key
+    return key is not None and key.system.partition(" ")[0] != config.uuid
 
 
 def is_restored_copy(vm: VmFacts, tasks: Iterable[TaskRow], *, has_twin: bool = False) -> bool:

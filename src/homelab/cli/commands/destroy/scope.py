@@ -1,0 +1,96 @@
+"""Decides which of homelab's VMs belong to the setup that `.env` describes. Pure functions.
+
+Several setups can share a Proxmox cluster, and with it the images, the API token and the state directory.
+"""
+
+from collections.abc import Collection, Sequence
+from enum import Enum
+from typing import NamedTuple
+
+from homelab.k3s_manager.cluster.vm_membership import membership_of
+from homelab.model import START_TEST_VM, K3sFacts, KnownCluster, VmFacts
+from homelab.model.settings import Config
+from homelab.state.destroy_progress import DestroyRecord
+
+
+class Candidate(NamedTuple):
+    """A VM that homelab created or joined to k3s."""
+
+    vm: VmFacts
+    cluster: str
+    """The CA hash of its k3s cluster. Empty if it has none, or if that is unknown."""
+    is_named: bool
+    """A block of `.env` describes it."""
+    is_enabled: bool
+    """That block is valid and enabled."""
+
+
+class Exclusion(Enum):
+    """Why `destroy` leaves a VM alone."""
+
+    NO_BLOCK = "it is not in .env"
+    MINORITY = "it is not in .env, which does not name most of the VMs in its k3s cluster"
+    OTHER_CLUSTER = "it is a member of another k3s cluster"
+    NOT_RECORDED = "the interrupted `destroy` did not include it"
+
+
+class ExcludedVm(NamedTuple):
+    """A VM that may belong to another setup."""
+
+    vm: VmFacts
+    reason: Exclusion
+    needs_other_env: bool
+    """It cannot leave its k3s cluster through the servers in this `.env`."""
+
+
+def identify(vm: VmFacts, config: Config, cluster: KnownCluster | None, k3s: K3sFacts) -> Candidate:
+    """Match the VM to a block and to a k3s cluster. `cluster` is the one that responds, or else the remembered one."""
+    name = vm.config.name.lower()
+    blocks = [node for node in config.nodes if node.vm_name == name and node.vmid in (None, vm.vmid)]
+    is_named = bool(blocks) or any(node.vm_name == name for node in config.dropped)
+    membership = membership_of(vm.config)
+    ca_hash = cluster.ca_hash if cluster and membership.is_in(cluster, k3s.nodes) else membership.ca_hash
+    return Candidate(vm, ca_hash, is_named, any(node.is_enabled for node in blocks))
+
+
+def find_exclusion(
+    candidate: Candidate, candidates: Sequence[Candidate], cluster: str, unread_count: int = 0
+) -> Exclusion | None:
+    """Return why a new `destroy` must leave the VM alone, or None if it belongs to this setup.
+
+    `cluster` is the CA hash of the cluster that responds or is remembered. `unread_count` VMs without a block could not
+    be read, and may be its members too.
+    """
+    members = [other for other in candidates if other.cluster == cluster != ""]
+    enabled_count = sum(member.is_enabled for member in members)
+    if enabled_count and candidate.cluster not in ("", cluster):
+        return Exclusion.OTHER_CLUSTER
+    if candidate.is_named or candidate.vm.config.name == START_TEST_VM:
+        return None
+    if candidate not in members:
+        return Exclusion.NO_BLOCK
+    return None if 2 * enabled_count > len(members) + unread_count else Exclusion.MINORITY
+
+
+def find_exclusion_on_resume(
+    candidate: Candidate, record: DestroyRecord, member_uuids: Collection[str]
+) -> Exclusion | None:
+    """Return why a resumed `destroy` must leave the VM alone, or None if it had set out to delete it.
+
+    `member_uuids` are the known machines of the cluster that responds or is remembered.
+    """
+    config = candidate.vm.config
+    if config.uuid in record.uuids:
+        return None
+    if not candidate.is_named:
+        return Exclusion.NO_BLOCK
+    if record.names is None:  # 1.8.1 recorded neither unreachable VMs nor those of a cluster that keeps running
+        is_included = not is_about_another_cluster(record, member_uuids)
+    else:
+        is_included = config.name.lower() in record.unseen_names
+    return None if is_included else Exclusion.NOT_RECORDED
+
+
+def is_about_another_cluster(record: DestroyRecord, member_uuids: Collection[str]) -> bool:
+    """Return whether the `destroy` is known to be ending another k3s cluster than the one with these machines."""
+    return bool(record.ending_uuids and member_uuids) and record.ending_uuids.isdisjoint(member_uuids)
