@@ -19,7 +19,8 @@ from homelab.clients.proxmox.transport import ChangedCertificate
 from homelab.clients.ssh.host_keys import HostKey, PresentedKey
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
-from homelab.context.trust import Prompter, TrustManager, describe_host_key
+from homelab.context.prompts import Prompter
+from homelab.context.trust import TrustManager, describe_host_key
 from homelab.errors import ChangedIdentity, HomelabError, Unreachable
 from homelab.model.settings import ApiConfig, ApiToken, Secret, Via
 from homelab.report import Report

@@ -17,7 +17,8 @@ from homelab.clients.ssh.host_keys import RevokedHostKey
 from homelab.clients.ssh.shell import CheckedKey, Shell, SshPool
 from homelab.clients.tcp_probe import TcpProber
 from homelab.context import lifecycle
-from homelab.context.trust import TRUST_QUESTION, Prompter, TrustManager, describe_certificate, describe_host_key
+from homelab.context.prompts import Prompter
+from homelab.context.trust import TRUST_QUESTION, TrustManager, describe_certificate, describe_host_key
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, Problem, Unreachable, join_hints, run_hint
 from homelab.model import ProxmoxHost
 from homelab.model.settings import Config, NodeConfig, Via
