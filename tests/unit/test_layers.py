@@ -38,6 +38,7 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "config.setup_scripts": FILES,
     "config.writer": FILES,
     "context.lifecycle": FILES,
+    "context.prompts": frozenset({"os"}),
     "k3s_manager.backup": FILES,
     "report.report": FILES,
     "report.terminal": FILES,

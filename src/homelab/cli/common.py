@@ -62,7 +62,7 @@ class App:
 def run_command(name: str, args: Namespace, argv: Sequence[str], clock: Clock | None, ask: Ask | None) -> int:
     """Run a command and return its exit code. An error that ends the command is reported, and the run is logged."""
     command = COMMANDS[name].load()
-    report = Report(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose)
+    report = Report(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, ask=ask)
     app = App(report, clock or SystemClock(), ask, args.env, Via(args.via))
 
     def run() -> int:

@@ -3,6 +3,7 @@
 import json
 import sys
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TextIO
 
@@ -17,6 +18,9 @@ from homelab.runtime import activity
 MAIL_COLUMNS = 80
 """The width at which a scheduled run wraps its output."""
 
+Ask = Callable[[str], str]
+"""Shows a prompt and returns the answer, as `input` does."""
+
 
 @dataclass(slots=True)
 class Printer:
@@ -28,6 +32,8 @@ class Printer:
     is_dry_run: bool = False
     is_cron: bool = False
     secrets: tuple[Secret, ...] = ()
+    ask: Ask | None = field(default=None, kw_only=True)
+    """Answers confirmations in place of the terminal."""
     _warnings: list[str] = field(default_factory=list, init=False)
     _has_printed_error: bool = field(default=False, init=False)
     _printed: list[str] = field(default_factory=list, init=False)
