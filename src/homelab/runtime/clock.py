@@ -66,19 +66,21 @@ class Interruption:
             on_interrupt()
             _wait(ended)
 
-    def run_to_completion(self, work: Callable[[], object], on_interrupt: Callable[[], None]) -> None:
-        """Run `work` in a thread, where Ctrl-C does not interrupt it, and wait for it. Raises what `work` raises."""
+    def run_to_completion(self, work: Callable[[], Result], on_interrupt: Callable[[], None]) -> Result:
+        """Run `work` in a thread, where Ctrl-C does not interrupt it, and return or raise what it does."""
+        results: list[Result] = []
         errors: list[BaseException] = []
 
         def catch_errors() -> None:
             try:
-                work()
+                results.append(work())
             except BaseException as error:  # noqa: BLE001
                 errors.append(error)
 
         self.wait_for([start_thread(catch_errors, "work")], on_interrupt)
         for error in errors:
             raise error
+        return results[0]
 
 
 def start_thread(work: Callable[[], None], name: str) -> threading.Event:

@@ -1,0 +1,119 @@
+"""Takes every disruptive operation through the same steps, from the check for unfinished work to the result."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from homelab.context import Context
+from homelab.context.prompts import Confirmation, Prompter
+from homelab.errors import ExitCode
+from homelab.health_checker import VMHealthChecker
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.backup import directory
+from homelab.runtime.invocation import command
+from homelab.vm_manager import recovery
+
+Result = TypeVar("Result")
+NOTHING_CHANGED = "Nothing was changed."
+
+
+class SafetyBackup(NamedTuple):
+    """The backup of the cluster as it was before an operation first changed it."""
+
+    purpose: str
+    """The operation in lowercase words, for messages and the file's name."""
+    k3s: K3sManager
+    find_earlier: Callable[[], Path | None]
+    """Returns the backup of an interrupted attempt. A new one would replace it with a half-changed cluster."""
+    record: Callable[[Path], None]
+    """Stores the path of a new backup for `find_earlier`."""
+
+
+class Procedure(NamedTuple):
+    """What an operation has decided to do. Building one changes nothing."""
+
+    work: Callable[[], object]
+    plan: Sequence[str] = ()
+    """What will happen and its consequences, as sentences and hints."""
+    confirmation: Confirmation | None = None
+    prepare: Callable[[], object] | None = None
+    """The last checks and downloads. They run under the lock, and before the backup."""
+    backup: SafetyBackup | None = None
+    conclude: Callable[[], int] | None = None
+    """Reports the result and returns the exit code. The default prints the outcomes that the work has added."""
+
+
+def run(
+    context: Context, name: str, make_procedure: Callable[[], Procedure | int], *, is_confirmed: bool = False
+) -> int:
+    """Run the operation of the command `name`, and return the exit code. A dry run stops after the plan.
+
+    If there is nothing to carry out, `make_procedure` reports why and returns the exit code itself.
+    """
+    report = context.report
+    report.resumed_by = report.resumed_by or command(name)
+    recovery.recover_earlier_runs(context)
+    procedure = make_procedure()
+    if isinstance(procedure, int):
+        return procedure
+    for text in procedure.plan:
+        report.say(text)
+    if context.is_dry_run:
+        return ExitCode.OK
+    try:
+        if not (is_confirmed or _confirm(context, procedure)):
+            report.say(NOTHING_CHANGED)
+            return ExitCode.FAILED
+    except KeyboardInterrupt:
+        report.say(NOTHING_CHANGED)
+        return ExitCode.INTERRUPTED
+    _execute(context, procedure)
+    return procedure.conclude() if procedure.conclude else report.finish()
+
+
+def carry_out(context: Context, procedure: Procedure, *, is_confirmed: bool = False) -> bool:
+    """Carry out one step of a command that reports its own result. Return False if it is declined, or in a dry run.
+
+    The plan goes to stderr, because stdout belongs to that result.
+    """
+    for text in procedure.plan:
+        context.report.note(text)
+    if context.is_dry_run or not (is_confirmed or _confirm(context, procedure)):
+        return False
+    _execute(context, procedure)
+    return True
+
+
+def shield(context: Context, work: Callable[[], Result]) -> Result:
+    """Return the result of `work`. Ctrl-C stops it only before its next write or wait, unless it is pressed twice."""
+    return context.journal.interruption.run_to_completion(work, context.report.on_interrupt)
+
+
+def _confirm(context: Context, procedure: Procedure) -> bool:
+    return procedure.confirmation is None or Prompter(context.report).confirm(procedure.confirmation)
+
+
+def _execute(context: Context, procedure: Procedure) -> None:
+    def run_steps() -> None:
+        if procedure.prepare:
+            procedure.prepare()
+        if procedure.backup:
+            _back_up(context, procedure.backup)
+        context.journal.interruption.check()
+        procedure.work()
+
+    context.marker.acquire()
+    shield(context, run_steps)
+
+
+def _back_up(context: Context, backup: SafetyBackup) -> None:
+    from homelab.k3s_manager.backup import safety  # noqa: PLC0415 - slow to load, and most operations take no backup
+
+    if earlier := backup.find_earlier():
+        context.report.note(f"Resuming the {backup.purpose}. Its backup is {earlier}")
+        if not directory.has_file(earlier):
+            context.report.warn(f"{earlier} is not available. The {backup.purpose} cannot be undone without it.")
+        return
+    facts = VMHealthChecker(context, backup.k3s).observe()  # the prompt may have been open for a long time
+    if path := safety.take_safety_backup(context, facts, backup.k3s.cluster, backup.purpose):
+        backup.record(path)

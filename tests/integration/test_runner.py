@@ -1,0 +1,93 @@
+"""Checks the order of the runner's steps, and that each one can stop those after it."""
+
+import os
+import signal
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from homelab import config
+from homelab.context import opened
+from homelab.context.prompts import Question
+from homelab.errors import ExitCode, Interrupted
+from homelab.k3s_manager import K3sManager
+from homelab.model.settings import Via
+from homelab.operations import runner
+from homelab.operations.runner import Procedure, SafetyBackup
+from homelab.report import Report
+from homelab.runtime.clock import handle_termination_signals
+
+
+@pytest.fixture
+def open_context(lab, shared_clock, tmp_path, monkeypatch):
+    lab.reset("healthy")
+    for name in list(os.environ):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    settings = config.load(lab.write_env(tmp_path / "lab.env"), Via.API)
+    with ExitStack() as stack:
+        yield lambda ask=None, is_dry_run=False: stack.enter_context(
+            opened(settings, Via.API, Report(ask=ask), shared_clock, is_dry_run=is_dry_run)
+        )
+
+
+def must_not_run(*_):
+    pytest.fail("this step must not run")
+
+
+def press_ctrl_c(_question):
+    raise KeyboardInterrupt
+
+
+def test_lock_is_taken_after_the_question_and_the_backup_before_the_work(lab, open_context):
+    steps = []
+
+    def step(name, result=None):
+        return lambda *_: steps.append((name, bool(lab.snapshot()["pools"]))) or result
+
+    context = open_context(step("ask", "y"))
+    backup = SafetyBackup("test", K3sManager(context), lambda: None, step("backup"))
+    procedure = Procedure(step("work"), (), Question("Start?"), step("prepare"), backup, step("conclude", 7))
+
+    assert runner.run(context, "upgrade", lambda: procedure) == 7
+    assert steps == [("ask", False), ("prepare", True), ("backup", True), ("work", True), ("conclude", True)]
+
+
+@pytest.mark.parametrize(
+    ("ask", "is_dry_run", "code"),
+    [(lambda _: "n", False, ExitCode.FAILED), (press_ctrl_c, False, ExitCode.INTERRUPTED), (must_not_run, True, 0)],
+    ids=["declined", "ctrl-c", "dry-run"],
+)
+def test_operation_that_is_not_confirmed_only_shows_its_plan(lab, open_context, ask, is_dry_run, code):
+    context = open_context(ask, is_dry_run)
+    procedure = Procedure(must_not_run, ["The plan."], Question("Start?"), prepare=must_not_run)
+
+    assert runner.run(context, "upgrade", lambda: procedure) == code
+    assert "The plan." in context.report.printed
+    assert lab.writes == []
+
+
+def test_resumed_operation_keeps_its_first_backup_and_warns_if_that_is_gone(open_context, tmp_path):
+    context = open_context()
+    backup = SafetyBackup("test", K3sManager(context), lambda: tmp_path / "gone.tar", must_not_run)
+
+    assert runner.carry_out(context, Procedure(lambda: None, backup=backup))
+    assert "gone.tar is not available" in context.report.warnings[0]
+
+
+def test_ctrl_c_lets_the_current_step_end_and_starts_no_other(open_context, monkeypatch):
+    context = open_context()
+    is_noticed = threading.Event()
+    monkeypatch.setattr(Report, "on_interrupt", lambda _: is_noticed.set())
+    ended = []
+
+    def prepare():
+        context.pve.cluster_vms()
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+        ended.append(is_noticed.wait(60))
+
+    with handle_termination_signals(), pytest.raises(Interrupted):
+        runner.carry_out(context, Procedure(must_not_run, prepare=prepare))
+
+    assert ended == [True]
