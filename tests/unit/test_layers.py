@@ -26,7 +26,6 @@ FILE_CALLS = frozenset(
 ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "cli.commands.demo": FILES,
     "cli.commands.destroy.local_files": FILES,
-    "cli.commands.kubeconfig": FILES,
     "cli.commands.schedule.command": FILES,
     "cli.commands.schedule.command_line": FILES,
     "cli.commands.schedule.crontab": FILES,
@@ -40,6 +39,7 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "context.lifecycle": FILES,
     "context.prompts": frozenset({"os"}),
     "k3s_manager.backup": FILES,
+    "operations.kubeconfig": FILES,
     "report.report": FILES,
     "report.terminal": FILES,
     "runtime.activity": TIME,

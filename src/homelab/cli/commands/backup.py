@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.cli import backup_list, backup_status
+from homelab.cli import backup_list
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_connection_options
 from homelab.config import files
@@ -21,6 +21,7 @@ from homelab.main import Managers
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
 from homelab.model.settings import Request, Step
 from homelab.model.sizes import UNITS
+from homelab.operations import backup_status
 from homelab.planning.data_disk import is_restored
 from homelab.report.redact import redact_text
 from homelab.report.text import count_of

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from homelab import context, main
 from homelab.cli.command_table import CREATE_CLUSTER
-from homelab.cli.commands import kubeconfig
 from homelab.cli.commands.run import command as run_command
 from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, CommandParser, add_shared_options, read_request
@@ -22,6 +21,7 @@ from homelab.k3s_manager.finalize import describe_cluster, list_final_states
 from homelab.k3s_manager.membership.bootstrap import ClusterCreator
 from homelab.model import KnownCluster, Outcome, Status, VmFacts
 from homelab.model.settings import Config, NodeConfig, Via, is_address
+from homelab.operations import kubeconfig
 from homelab.report import Conclusion, Report
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command

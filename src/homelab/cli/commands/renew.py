@@ -4,7 +4,6 @@ import argparse
 from collections.abc import Sequence
 from functools import cache, partial
 
-from homelab.cli import backup_status
 from homelab.cli.common import App
 from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.clients.proxmox.vm_locks import is_backup_running
@@ -17,6 +16,7 @@ from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome, Plan, Status, strip_name_prefix
 from homelab.model.settings import Operation, RequestByName, VmRequest
+from homelab.operations import backup_status
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.renew import (
     RenewalKind,

@@ -5,7 +5,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from homelab.cli import backup_status
 from homelab.cli.common import App, Ask, can_prompt, prompt_yes_no
 from homelab.cli.options import CommandParser, add_connection_options
 from homelab.context import Context
@@ -18,6 +17,7 @@ from homelab.k3s_manager.upgrade.removed_flags import unchecked_minor_versions
 from homelab.k3s_manager.upgrade.workflow import Upgrader
 from homelab.main import Managers
 from homelab.model import Facts, K3sFacts, K3sNode, Outcome, Status
+from homelab.operations import backup_status
 from homelab.report import Conclusion
 from homelab.report.text import count_of
 from homelab.runtime.clock import Clock

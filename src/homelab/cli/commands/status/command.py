@@ -6,8 +6,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from homelab import context, main
-from homelab.cli import backup_status, run_history
-from homelab.cli.backup_status import VmBackupStatus
+from homelab.cli import run_history
 from homelab.cli.commands import backup, create_cluster
 from homelab.cli.commands.status import latest_releases, old_disks, outdated_scripts
 from homelab.cli.commands.status.latest_releases import LatestReleases
@@ -43,6 +42,8 @@ from homelab.model import (
     strip_name_prefix,
 )
 from homelab.model.settings import Config, DroppedNode, Role, Via, is_address
+from homelab.operations import backup_status
+from homelab.operations.backup_status import VmBackupStatus
 from homelab.planning.vm_spec import find_changed_settings
 from homelab.report import Report
 from homelab.report.json_output import problem_to_json

@@ -1,0 +1,91 @@
+"""Writes the cluster's admin kubeconfig to this machine."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.clients import kubeconfig
+from homelab.clients.kubeconfig import DEFAULT_OUTPUT, KUBECTL_FILE
+from homelab.config.files import file_identity, file_path, format_for_shell
+from homelab.context import Context
+from homelab.errors import HomelabError, join_hints, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.admin_kubeconfig import fetch_admin_access
+from homelab.model.settings import Config
+from homelab.runtime import activity
+from homelab.runtime.invocation import command
+
+KUBECTL_INSTALL_URL = "https://kubernetes.io/docs/tasks/tools/"
+
+
+class FetchedKubeconfig(NamedTuple):
+    """A kubeconfig file that was written."""
+
+    path: Path
+    command: str
+    """A kubectl command that names the file explicitly."""
+    next_line: str
+    """The command line that makes kubectl work in the user's shell."""
+
+
+def fetch(context: Context, output: Path | None = None) -> FetchedKubeconfig:
+    """Add the cluster to a kubeconfig file. Without `output`, also try to make plain `kubectl` use the cluster."""
+    activity.mark_change()
+    config = context.config
+    report = context.report
+    path = output or file_path(DEFAULT_OUTPUT)
+    secret, url = fetch_admin_access(context, K3sManager(context).servers)
+    text = secret.reveal()
+    added = kubeconfig.add_context(path, text, url, config.k3s.kubeconfigs)
+    report.progress(f"Wrote {format_for_shell(path)} with the context {added.name} for the k3s cluster at {url}.")
+    option = "" if added.is_current else f" --context {added.name}"
+    explicit_command = f"kubectl --kubeconfig {format_for_shell(path)}{option} get nodes"
+    if output:
+        next_line = explicit_command
+    elif _configure_kubectl(context, text, url):
+        next_line = "kubectl get nodes"
+    else:
+        use_context = "" if added.is_current else f" && kubectl config use-context {added.name}"
+        next_line = f"export KUBECONFIG={format_for_shell(path)}{use_context} && kubectl get nodes"
+    if not shutil.which("kubectl"):
+        install = "brew install kubectl" if sys.platform == "darwin" else "sudo snap install kubectl --classic"
+        report.note(
+            join_hints(
+                run_hint("kubectl is not installed. To install it, run:", install),
+                f"For other methods, see {KUBECTL_INSTALL_URL}",
+            )
+        )
+    return FetchedKubeconfig(path, explicit_command, next_line)
+
+
+def fetch_or_warn(context: Context) -> str:
+    """Fetch the kubeconfig and return a command that uses it. On failure, warn and return the command to retry."""
+    try:
+        return fetch(context).next_line
+    except HomelabError as error:
+        context.report.problem(error.problem, "warning")
+        return command("kubeconfig")
+
+
+def locate_default_file(config: Config) -> kubeconfig.DefaultKubeconfig:
+    return kubeconfig.DefaultKubeconfig(file_path(KUBECTL_FILE), file_identity(config.file))
+
+
+def _configure_kubectl(context: Context, text: str, url: str) -> bool:
+    """Write ~/.kube/config if that overwrites nothing of the user's. Return True if plain kubectl uses the cluster."""
+    default = locate_default_file(context.config)
+    report = context.report
+    env_paths = [Path(name) for name in os.environ.get("KUBECONFIG", "").split(os.pathsep) if name]
+    try:
+        if default.write(kubeconfig.render_standalone(text, url), may_create=not env_paths):
+            report.progress(f"Wrote {KUBECTL_FILE}.")
+    except HomelabError as error:
+        report.problem(error.problem, "warning")
+        return False
+    is_current = kubeconfig.is_current(env_paths or [default.path], text, url)
+    if not is_current:
+        source = "KUBECONFIG" if env_paths else KUBECTL_FILE
+        report.progress(f"Your {source} does not point to this cluster, and was left unchanged.")
+    return is_current
