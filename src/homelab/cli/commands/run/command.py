@@ -4,7 +4,6 @@ import argparse
 from pathlib import Path
 
 from homelab import config
-from homelab.cli.commands import renew
 from homelab.cli.commands.run import k3s_args, unresponsive_vms
 from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, RUN_OPTIONS, CommandParser, add_shared_options, read_request
@@ -15,6 +14,7 @@ from homelab.k3s_manager import K3sManager
 from homelab.main import reconcile
 from homelab.model import Plan
 from homelab.model.settings import DEFAULT_REQUEST, Request
+from homelab.operations import renew
 from homelab.report import Report, notifications
 from homelab.runtime.invocation import command
 

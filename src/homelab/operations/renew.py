@@ -1,0 +1,264 @@
+"""Rebuilds VMs with a fresh Ubuntu or updates their packages, one at a time."""
+
+from collections.abc import Sequence
+from functools import cache, partial
+
+from homelab.clients.proxmox.vm_locks import is_backup_running
+from homelab.context import Context
+from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut, run_hint
+from homelab.guest.user_data import os_scan
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster import disruption
+from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
+from homelab.main import Managers, make_plan, reconcile
+from homelab.model import Outcome, Plan, Status, strip_name_prefix
+from homelab.model.settings import Operation, VmRequest
+from homelab.operations import backup_status
+from homelab.planning.data_disk import is_in_use
+from homelab.planning.renew import (
+    RenewalKind,
+    RenewalStep,
+    is_due,
+    plan_renewal,
+    sort_steps,
+    with_customizations,
+    without_rebuild,
+)
+from homelab.runtime.clock import minute_of_day
+from homelab.runtime.invocation import command
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.vm_manager.rebuild import os_changes
+from homelab.vm_manager.rebuild.add_data_disk import check_space_for_rebuild
+from homelab.vm_manager.rebuild.user_data import fetch_command
+from homelab.vm_manager.recovery import recover_earlier_runs
+
+
+def renew_vms(context: Context, names: Sequence[str]) -> int:
+    """Print the step for each VM, then carry the steps out. Raise HomelabError if the cluster cannot be queried."""
+    report = context.report
+    k3s = K3sManager(context)
+    report.resumed_by = command("renew", *names)
+    recover_earlier_runs(context)
+    plan, steps = _plan_steps(context, k3s)
+    if plan.k3s.problem and not any(step.is_begun for step in steps):  # that VM may be the only server
+        raise HomelabError(*plan.k3s.problem)
+    with report.at_work(text="scanning the OS disks"), ThreadPool() as pool:
+        steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
+        steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
+    for step in steps:
+        report.say(step.description)
+    pending_steps = [step for step in steps if step.work is not RenewalKind.NOTHING]
+    if pending_steps:
+        report.resumed_by = command("renew", *(step.name for step in pending_steps if step.is_named))
+        _announce_downtime(context, pending_steps)
+    if context.is_dry_run:
+        return ExitCode.OK
+    context.result.add_plan(plan)
+    for step in steps:
+        if step.node.facts.vm and step.node.facts.vm.is_running:
+            context.result.running[step.node.config.number] = step.node.facts.vm.vmid
+        if step.work is RenewalKind.NOTHING:
+            status = _status_when_not_renewed(step)
+            report.add([Outcome(step.node.label, status, f"{step.name} was not renewed", step.why, step.cure)])
+    context.journal.interruption.run_to_completion(lambda: _run_steps(context, k3s, pending_steps), report.on_interrupt)
+    return report.finish()
+
+
+def _status_when_not_renewed(step: RenewalStep) -> Status:
+    if step.is_named:
+        return Status.FAILED
+    return Status.SKIPPED if step.cure else Status.OK
+
+
+def _announce_downtime(context: Context, steps: Sequence[RenewalStep]) -> None:
+    rollbacks = {
+        RenewalKind.FRESH: f"`{command('undo NAME')}` restores the old OS",
+        RenewalKind.UPDATES: "package updates can only be undone by restoring a backup",
+    }
+    backup_status.announce_downtime(
+        context,
+        [step.node.facts.found for step in steps],
+        "VMs are renewed one at a time. Apps that cannot move to another VM are down for up to about 8 minutes",
+        "; ".join(dict.fromkeys(rollbacks[step.work] for step in steps)),
+    )
+
+
+def renew_next_due_vm(context: Context) -> None:
+    """Renew the next VM that is due under RENEW_AFTER_DAYS, if this unattended run found everything healthy."""
+    policy = context.config.policy
+    now = context.clock.now()
+    is_in_window = policy.renew_window is None or policy.renew_window.has(minute_of_day(now))
+    if not (policy.renew_after_days and is_in_window and context.result.is_clean):
+        return
+    k3s = K3sManager(context)
+    try:
+        plan, steps = _plan_steps(context, k3s)
+    except Interrupted:
+        raise
+    except HomelabError as error:  # e.g. the image server is down; the cluster itself is healthy
+        context.report.note(f"No VM is renewed in this run: {error}")
+        return
+    if plan.k3s.problem:
+        return
+    for step in steps:
+        if step.work is RenewalKind.NOTHING or not is_due(step.node, now, policy.renew_after_days):
+            continue
+        if step.work is RenewalKind.FRESH and plan.k3s.is_wanted and not is_in_use(step.node.facts.found.config):
+            continue  # only a manual run copies its k3s data
+        if budgets := "; ".join(disruption.budgets_to_wait_for(k3s.servers, step.name)):
+            cure = run_hint("To find out why these pods are not ready, run:", "kubectl get pods -A")
+            context.report.add(
+                [Outcome(step.node.label, Status.SKIPPED, f"{step.name} was not renewed yet", budgets, cure)]
+            )
+            continue
+        scanned = _with_scan(context, k3s, step)
+        if scanned.work is not RenewalKind.NOTHING:
+            _run_steps(context, k3s, [scanned])
+            return
+        context.report.note(f"{step.name} was not renewed: {scanned.why}")
+
+
+# --- planning ---------------------------------------------------------------------------------------------------------
+
+
+def _plan_steps(context: Context, k3s: K3sManager) -> tuple[Plan, list[RenewalStep]]:
+    """Return the plan and the ordered steps for the named VMs, or for all VMs if none is named."""
+    named = frozenset(context.config.request.vms)
+    renew_context = _context_for_renewal(
+        context, named or frozenset(node.number for node in context.config.nodes_in_run)
+    )
+    managers = Managers.create(renew_context, k3s)
+    plan = make_plan(renew_context, managers)
+    newest = managers.images.newest()
+    return plan, sort_steps([plan_renewal(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
+
+
+def _context_for_renewal(context: Context, numbers: frozenset[int]) -> Context:
+    """Return a context for a run that rebuilds the VMs of these nodes and leaves the others alone."""
+    named = context.config.request.vms
+    return context.asking({number: named.get(number, VmRequest(Operation.RENEW)) for number in numbers})
+
+
+def _with_scan(context: Context, k3s: K3sManager, step: RenewalStep) -> RenewalStep:
+    """Add what a rebuild would not keep. A customized OS gets updates instead, unless its VM was named."""
+    if step.work is not RenewalKind.FRESH or step.is_begun:
+        return step
+    try:
+        with context.report.at_work(step.node.label, vm_name=step.name):
+            scan = os_changes.scan_now(k3s, step.node.config, step.node.facts.found)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        why = f"the changes on its OS disk are unknown: {error}"
+        return step._replace(work=RenewalKind.FRESH if step.is_named else RenewalKind.NOTHING, why=why)
+    scan = os_changes.with_unsaved_home(scan, step.node)
+    if scan.is_customized and not step.is_named:
+        return with_customizations(step, os_scan.describe(scan))
+    if scan.is_empty:
+        return step
+    cure = (
+        run_hint("To download those files first, run:", fetch_command(step.name, scan.too_large))
+        if scan.too_large
+        else ""
+    )
+    return step._replace(why=f"not kept: {os_scan.describe(scan)}", cure=cure)
+
+
+def _with_room_for_data(context: Context, k3s: K3sManager, step: RenewalStep) -> RenewalStep:
+    """Cancel the rebuild of a single-disk VM unless there is room for both a copy of its k3s data and the new OS."""
+    if not step.moves_data:
+        return step
+    problem = step.node.problem
+    try:
+        with context.report.at_work(step.node.label):
+            check_space_for_rebuild(context, k3s, step.node)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        problem = error.problem
+    return (
+        without_rebuild(step, strip_name_prefix(str(problem), step.node.name, step.node.label), problem.cure)
+        if problem
+        else step
+    )
+
+
+# --- execution --------------------------------------------------------------------------------------------------------
+
+
+def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[RenewalStep]) -> None:
+    """Renew one VM at a time, until one fails or the cluster is unhealthy. Add all outcomes to the report."""
+    report = context.report
+    workloads_before = cache(partial(disruption.read_ready_pods, k3s.servers))
+
+    def reasons_to_wait(step: RenewalStep) -> tuple[str, ...]:
+        vm = step.node.facts.found
+        reasons = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
+        return (
+            (*reasons, f"a backup is running on {vm.node}")
+            if is_backup_running(context.pve, vm.node, vm.vmid)
+            else reasons
+        )
+
+    def renew(step: RenewalStep) -> bool:
+        _renew_vm(context, step)
+        if context.result.has_failed(step.node.label):
+            return False
+        if step.is_named and (remaining := steps[steps.index(step) + 1 :]):  # a VM named again would be rebuilt again
+            report.resumed_by = command("renew", *(later_step.name for later_step in remaining))
+        return True
+
+    turns = [
+        RollingStep(step.node.label, partial(renew, step), None if step.is_begun else partial(reasons_to_wait, step))
+        for step in steps
+    ]
+    started_count, error = run_rolling(context, turns)
+    if started_count == len(steps) or isinstance(error, Interrupted):
+        return
+    if error is None:
+        remaining = ", ".join(step.name for step in steps[started_count:])
+        report.add(
+            [
+                Outcome(
+                    steps[started_count - 1].node.label,
+                    Status.SKIPPED,
+                    f"not renewed because of this failure: {remaining}",
+                )
+            ]
+        )
+    elif isinstance(error, TimedOut):
+        status = Status.SKIPPED if context.config.request.is_unattended else Status.FAILED
+        cure = run_hint(
+            "This may resolve on its own. To resume afterwards, run:", report.resumed_by or command("renew")
+        )
+        report.add(
+            [
+                Outcome(
+                    turns[started_count].node,
+                    status,
+                    f"{steps[started_count].name} was not renewed yet",
+                    error.why,
+                    cure,
+                )
+            ]
+        )
+    else:
+        report.add([Outcome.failed(turns[started_count].node, error.problem)])
+
+
+def _renew_vm(context: Context, step: RenewalStep) -> None:
+    """Inspect the VM again and rebuild or update it. A rebuild that an earlier run started is resolved first."""
+    number = step.node.config.number
+    node_context = _context_for_renewal(context, frozenset({number}))
+    if step.is_begun and (pending_rebuild := step.node.facts.past.rebuild):
+        result = reconcile(node_context)
+        vm = result.usable_vms.get(number)
+        if (
+            vm is None
+            or vm.config.volume(pending_rebuild.drive) != pending_rebuild.volume
+            or result.has_failed(step.node.label)
+        ):
+            return
+    if step.work is RenewalKind.UPDATES:
+        node_context = context.asking({number: VmRequest(Operation.UPDATE_OS)})
+    reconcile(node_context)
