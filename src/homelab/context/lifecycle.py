@@ -20,7 +20,8 @@ from homelab.clients.ssh.shell import SshPool
 from homelab.config.files import home
 from homelab.context.cluster_lock import ClusterLock
 from homelab.context.privileges import missing_privileges_error
-from homelab.context.trust import Prompter, TrustManager
+from homelab.context.prompts import Prompter
+from homelab.context.trust import TrustManager
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable, join_hints
 from homelab.model import ClusterStatus, RunResult
 from homelab.model.settings import Config, Request, Role, Secret, Via, VmRequest

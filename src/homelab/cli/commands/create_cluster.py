@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from homelab import context, main
 from homelab.cli.command_table import CREATE_CLUSTER
-from homelab.cli.commands.run import command as run_command
 from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.config.files import format_for_shell
@@ -22,6 +21,7 @@ from homelab.k3s_manager.membership.bootstrap import ClusterCreator
 from homelab.model import KnownCluster, Outcome, Status, VmFacts
 from homelab.model.settings import Config, NodeConfig, Via, is_address
 from homelab.operations import kubeconfig
+from homelab.operations.run import describe_how_to_apply, run_workflow
 from homelab.report import Conclusion, Report
 from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
@@ -58,14 +58,14 @@ def _create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> i
     cluster exists or existed, refuse to start and print the command that abandons it.
     """
     report.resumed_by = command(CREATE_CLUSTER)
-    report.next_step = run_command.describe_how_to_apply(config.request, CREATE_CLUSTER)
+    report.next_step = describe_how_to_apply(config.request, CREATE_CLUSTER)
     k3s = config.k3s
     servers = config.k3s.existing_servers
     config = replace(config, k3s=k3s._replace(existing_servers=(), is_new_cluster=True))
     with context.opened(config, via, report, clock, is_dry_run=report.is_dry_run) as opened:
         creation = ClusterCreator(opened)
         if not creation.is_begun and creation.has_created(servers):
-            return run_command.run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
+            return run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
         if not creation.is_begun:
             blockers = [_already_configured_problem(config, servers)] if servers else creation.obstacles()
             if blockers:

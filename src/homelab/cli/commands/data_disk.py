@@ -2,13 +2,13 @@
 
 import argparse
 
-from homelab.cli.commands.run.command import run_workflow
 from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.context import Context
 from homelab.main import Managers
 from homelab.model.settings import RequestByName
 from homelab.operations import backup_status
+from homelab.operations.run import run_workflow
 from homelab.planning.data_disk import is_in_use
 
 

@@ -2,7 +2,6 @@
 
 import argparse
 
-from homelab.cli.commands.run.command import run_workflow
 from homelab.cli.common import App, Ask, prompt_yes_no
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.context import Context
@@ -10,6 +9,7 @@ from homelab.errors import ExitCode
 from homelab.main import Managers, make_plan
 from homelab.model import Action, NodePlan
 from homelab.model.settings import RequestByName
+from homelab.operations.run import run_workflow
 from homelab.planning.data_disk import is_in_use
 from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time

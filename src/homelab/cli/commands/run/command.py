@@ -1,22 +1,15 @@
-"""Runs the workflow in main.py, then the tasks that follow a run: offers to rebuild, renewal and backup."""
+"""`homelab run`, the default command: gives every block in `.env` a healthy VM in the k3s cluster."""
 
 import argparse
 from pathlib import Path
 
 from homelab import config
-from homelab.cli.commands.run import k3s_args, unresponsive_vms
 from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, RUN_OPTIONS, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox import offline
-from homelab.context import Context, lifecycle
-from homelab.errors import run_hint
-from homelab.k3s_manager import K3sManager
-from homelab.main import reconcile
-from homelab.model import Plan
-from homelab.model.settings import DEFAULT_REQUEST, Request
-from homelab.operations import renew
+from homelab.context import lifecycle
+from homelab.operations.run import describe_how_to_apply, run_workflow
 from homelab.report import Report, notifications
-from homelab.runtime.invocation import command
 
 _SETTINGS = """\
 Settings are read from the file named by --env or HOMELAB_ENV. Otherwise homelab
@@ -62,40 +55,6 @@ def run(args: argparse.Namespace, app: App) -> int:
     if report.is_cron and not is_offline:
         notify_run_result(args.env, report, code, app.clock.now())
     return code
-
-
-def describe_how_to_apply(request: Request, *words: str) -> str:
-    """Return the next step after a dry run of the command `words`."""
-    if request == DEFAULT_REQUEST:
-        return run_hint("To apply this plan, run:", command(*words))
-    return "To apply this plan, repeat the command without `plan` or `--dry-run`."
-
-
-def run_workflow(context: Context, *, is_confirmed: bool = False) -> int:
-    """Reconcile every node, run the follow-up tasks, print the result and return the exit code."""
-    result = reconcile(context)
-    if result.unresponsive:
-        unresponsive_vms.offer_rebuilds(context, result)
-    if result.plan and not context.is_dry_run:
-        k3s_args.apply_changes(context, result.plan, is_confirmed=is_confirmed)
-    if context.config.policy.renew_after_days and context.config.request.is_unattended:
-        renew.renew_next_due_vm(context)
-    if result.plan and context.report.is_cron:
-        for warning in K3sManager(context).check_certificates(result.plan):
-            context.report.warn(warning)
-    if context.report.is_cron or (result.plan and result.plan.k3s.problem):
-        _run_backup_tasks(context, result.plan)
-    return context.report.finish()
-
-
-def _run_backup_tasks(context: Context, plan: Plan | None) -> None:
-    """Suggest a restore if all servers are lost, and take the scheduled backup if one is due."""
-    from homelab.cli.commands import backup  # noqa: PLC0415 - like every command, it is loaded only when needed
-
-    if plan and plan.k3s.problem:
-        backup.suggest_restore_if_servers_are_lost(context, plan)
-    if context.config.backup.is_scheduled and context.report.is_cron:
-        backup.create_backup_if_due(context)
 
 
 def notify_run_result(env_file: Path | None, report: Report, code: int, now: float) -> None:

@@ -2,7 +2,7 @@
 
 from homelab import main
 from homelab.context import Context
-from homelab.context.trust import Prompter
+from homelab.context.prompts import Prompter
 from homelab.errors import Problem
 from homelab.main import Managers
 from homelab.model import Action, NodePlan, Outcome, RunResult

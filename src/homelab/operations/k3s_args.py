@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from homelab import main
 from homelab.context import Context
-from homelab.context.trust import Prompter
+from homelab.context.prompts import Prompter
 from homelab.errors import HomelabError, Interrupted, run_hint
 from homelab.k3s_manager.backup import directory
 from homelab.k3s_manager.cluster import args_file
