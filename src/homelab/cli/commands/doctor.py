@@ -4,7 +4,6 @@ import argparse
 from collections.abc import Iterable, Mapping, Sequence
 
 from homelab import context, vm_manager
-from homelab.cli.commands import create_cluster
 from homelab.cli.common import App
 from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox.discovery import substitute_node_keys
@@ -17,6 +16,7 @@ from homelab.k3s_manager.preflight import check_joinable, find_settings_problems
 from homelab.main import Managers
 from homelab.model import Action, Facts, Finding, NodePlan, Severity, Verdict, strip_name_prefix
 from homelab.model.settings import Config, DroppedNode, NodeConfig, Via
+from homelab.operations import create_cluster
 from homelab.report import Report
 from homelab.report.json_output import problem_to_json
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure, create_cluster_cure

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 
 from homelab import context
-from homelab.cli.commands import create_cluster
 from homelab.cli.commands.restore import messages, rollback, setup_scripts, source, vzdump, write_env
 from homelab.cli.commands.restore.checks import NOT_RESTORED, find_blockers
 from homelab.cli.commands.restore.inventory import RestoreInventory, take_inventory
@@ -26,7 +25,7 @@ from homelab.k3s_manager.service.download import create_downloader
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome
 from homelab.model.settings import Config, NodeConfig, Role, Secret, StoppedVm, is_address
-from homelab.operations import kubeconfig
+from homelab.operations import create_cluster, kubeconfig
 from homelab.report import Conclusion, Report
 from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command

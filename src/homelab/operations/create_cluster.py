@@ -1,0 +1,206 @@
+"""Creates a k3s cluster on the first server's VM and joins the other VMs to it."""
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from homelab import context, main
+from homelab.config.files import format_for_shell
+from homelab.config.writer import is_in_environment, set_key
+from homelab.context import Context
+from homelab.errors import RESUME_CURE, HomelabError, Interrupted, NodeFailed, Problem, join_hints, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.node_sync import dhcp_reservation_advice
+from homelab.k3s_manager.cluster.roles import choose_first_server
+from homelab.k3s_manager.finalize import describe_cluster, list_final_states
+from homelab.k3s_manager.membership.bootstrap import ClusterCreator
+from homelab.model import KnownCluster, Outcome, Status, VmFacts
+from homelab.model.settings import Config, NodeConfig, Via, is_address
+from homelab.operations import kubeconfig
+from homelab.operations.run import describe_how_to_apply, run_workflow
+from homelab.report import Conclusion, Report
+from homelab.runtime.clock import Clock
+from homelab.runtime.invocation import command
+from homelab.state import destroyed
+from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager.virtual_ip.checks import check_for_new_cluster
+
+CREATE_CLUSTER = "create-cluster"
+SERVERS_KEY = "K3S_EXISTING_NODE_IP"
+INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", RESUME_CURE))
+
+
+def create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> int:
+    """Create the VMs and the cluster, join the other VMs, and write the servers to `.env`.
+
+    An interrupted creation is resumed. Once `.env` names the cluster on these VMs, this is an ordinary run. If another
+    cluster exists or existed, refuse to start and print the command that abandons it.
+    """
+    report.resumed_by = command(CREATE_CLUSTER)
+    report.next_step = describe_how_to_apply(config.request, CREATE_CLUSTER)
+    k3s = config.k3s
+    servers = config.k3s.existing_servers
+    config = replace(config, k3s=k3s._replace(existing_servers=(), is_new_cluster=True))
+    with context.opened(config, via, report, clock, is_dry_run=report.is_dry_run) as opened:
+        creation = ClusterCreator(opened)
+        if not creation.is_begun and creation.has_created(servers):
+            return run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
+        if not creation.is_begun:
+            blockers = [_already_configured_problem(config, servers)] if servers else creation.obstacles()
+            if blockers:
+                return report.refuse_to_start(blockers)
+        if opened.is_dry_run:
+            return _preview(opened, creation)
+        destroyed.remove_marker(opened.folder)
+        cluster = creation.known()
+        if cluster is None:
+            creation.check_release()
+            check_for_new_cluster(opened)
+            vms = main.reconcile(opened).usable_vms
+            cluster = _bootstrap_first_server(opened, creation, vms)
+            if cluster is None:
+                return report.finish()
+            opened.result.keep_only_changes()
+        joined = replace(opened, config=_with_servers(opened.config, cluster))
+        main.reconcile(joined)
+        if opened.journal.interruption.is_requested:
+            report.add([INTERRUPTED])
+            return report.finish()
+        cluster = creation.known() or cluster
+        env_message = ""
+        try:
+            env_message = save_servers(config, list_server_addresses(cluster), format_time(clock.now()))
+        except HomelabError as error:
+            report.add([Outcome.failed("k3s", error.problem)])
+        end_cluster_creation(opened.journal)
+        return report.finish(_conclude(joined, cluster, env_message))
+
+
+def _preview(context: Context, creation: ClusterCreator) -> int:
+    """Print the VMs that would be created or joined, with their roles. Change nothing."""
+    _first_server_node(context.config)
+    if cluster := creation.known():
+        context = replace(context, config=_with_servers(context.config, cluster))
+    else:
+        creation.check_release()
+        check_for_new_cluster(context)
+    main.show_plan(context, main.Managers.create(context))
+    return context.report.finish()
+
+
+def find_unfinished_creation(context: Context) -> Iterator[Problem]:
+    """Yield a problem if `create-cluster` was interrupted, unless `.env` names a cluster, so that a run can resume."""
+    if find_bootstrap_uuid(context.journal) and not context.config.k3s.is_join_wanted:
+        yield Problem("the new k3s cluster is not finished", "", run_hint("To resume, run:", command(CREATE_CLUSTER)))
+
+
+def _already_configured_problem(config: Config, servers: Sequence[str]) -> Problem:
+    """Return the problem to report when K3S_EXISTING_NODE_IP is already set."""
+    is_set_in_file = config.file is not None and not is_in_environment(SERVERS_KEY)
+    clear_command = (
+        rf"sed -i.old 's/^ *\(export  *\)\{{0,1\}}{SERVERS_KEY} *=.*/{SERVERS_KEY}=/' {shlex.quote(str(config.file))}"
+    )
+    abandon_command = clear_command if is_set_in_file else f"unset {SERVERS_KEY}"
+    cure = join_hints(
+        run_hint("To join the VMs to that cluster, run:", command()),
+        run_hint("To abandon the existing cluster, run:", abandon_command),
+    )
+    return Problem("cannot create a second k3s cluster", f"{SERVERS_KEY} is {', '.join(servers)}", cure)
+
+
+def _first_server_node(config: Config) -> NodeConfig:
+    """Return the first node whose VM may be a k3s server. Raise NodeFailed if there is none."""
+    if node := choose_first_server(config.nodes_in_run):
+        return node
+    raise NodeFailed(
+        "no VM can become the first k3s server",
+        "K3S_ROLE_n=agent is set for every VM",
+        "Remove that setting for at least one VM.",
+    )
+
+
+def _bootstrap_first_server(
+    context: Context, creation: ClusterCreator, vms: Mapping[int, VmFacts]
+) -> KnownCluster | None:
+    """Create the cluster on the first server's VM. On failure, add an outcome to the report and return None."""
+    report = context.report
+    interruption = context.journal.interruption
+    clusters: list[KnownCluster] = []
+    try:
+        interruption.check()
+        node = _first_server_node(context.config)
+        if node.number not in vms:
+            why = f"its first server, {node.vm_name}, is not running"
+            cure = f"Fix that VM, or skip it with {node.key('NODE_ENABLED')}=0. Then run the same command again."
+            raise NodeFailed("cannot create the k3s cluster", why, cure)
+        with report.at_work(node.label):
+            interruption.run_to_completion(
+                lambda: clusters.append(creation.create_cluster(node, vms[node.number])), report.on_interrupt
+            )
+        report.add([Outcome(node.label, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
+    except Interrupted:
+        report.add([INTERRUPTED])
+        return None
+    except HomelabError as error:
+        report.add([Outcome.failed("k3s", error.problem)])
+        return None
+    return clusters[0]
+
+
+def list_server_addresses(cluster: KnownCluster) -> tuple[str, ...]:
+    """Return the first IP address of each server, or its name if it has none."""
+    return tuple(next(filter(is_address, server.addresses), server.name) for server in cluster.servers)
+
+
+def _with_servers(config: Config, cluster: KnownCluster) -> Config:
+    return replace(
+        config, k3s=config.k3s._replace(existing_servers=list_server_addresses(cluster), is_new_cluster=False)
+    )
+
+
+def _conclude(context: Context, cluster: KnownCluster, env_message: str) -> Conclusion:
+    """Fetch the kubeconfig, and return the final state and the next steps. `env_message` says what became of `.env`."""
+    joined = replace(context, config=_with_servers(context.config, cluster))
+    notes: list[str] = []
+    try:
+        notes += _addresses_to_reserve(joined, cluster)
+    except HomelabError as error:
+        context.report.problem(error.problem, "warning")
+    kubectl_command = kubeconfig.fetch_or_warn(joined)
+    schedule_command = f"{command('schedule')}  # check and repair every 30 minutes"
+    k3s = K3sManager(joined).observe()
+    return Conclusion(
+        "Cluster created" if any(node.awaits_cni for node in k3s.nodes) else "Cluster ready",
+        describe_cluster(k3s),
+        list_final_states(joined.config.nodes_in_run, k3s),
+        notes=(*notes, env_message),
+        next_commands=(kubectl_command, schedule_command),
+    )
+
+
+def save_servers(config: Config, addresses: Sequence[str], now: str) -> str:
+    """Write the servers to `.env` and return a message. On failure, raise NodeFailed with the line to add manually."""
+    line = f"{SERVERS_KEY}={','.join(addresses)}"
+    if config.file is None or is_in_environment(SERVERS_KEY):
+        return run_hint("Add this to your settings, so that later runs find the cluster:", line)
+    try:
+        backup = set_key(config.file, SERVERS_KEY, ",".join(addresses), now.replace(":", "-"))
+    except (OSError, UnicodeDecodeError) as error:
+        why = (error.strerror if isinstance(error, OSError) else None) or "it is not a text file"
+        cure = run_hint("Add this line to the file, so that later runs find the cluster:", line)
+        raise NodeFailed(f"cannot write {config.file}", why, cure) from error
+    return f"Added {line} to {format_for_shell(config.file)} (backup: {backup.name})."
+
+
+def _addresses_to_reserve(context: Context, cluster: KnownCluster) -> Iterator[str]:
+    """Yield a message for each server that gets its address from DHCP."""
+    nodes = {node.vm_name: node for node in context.config.nodes}
+    for server, address in zip(cluster.servers, list_server_addresses(cluster), strict=True):
+        node = nodes.get(server.name)
+        if node is None:
+            continue
+        rows = [row for row in context.pve.cluster_vms() if row.name.lower() == server.name]
+        for row in rows:
+            if message := dhcp_reservation_advice(node, context.pve.vm_config(row.node, row.vmid), address):
+                yield message
