@@ -2,9 +2,10 @@
 
 import argparse
 
-from homelab.cli.common import App, Ask, prompt_yes_no
+from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.context import Context
+from homelab.context.prompts import Prompter, Question
 from homelab.errors import ExitCode
 from homelab.main import Managers, make_plan
 from homelab.model import Action, NodePlan
@@ -27,13 +28,17 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Ask for confirmation, then run the workflow for this VM alone."""
     with app.open_context(RequestByName(undone=(args.name,))) as context:
-        if not args.yes and not _confirm_undo(context, app.ask):
-            app.report.say("Nothing was changed.")
-            return ExitCode.FAILED
-        return run_workflow(context)
+        return undo_rebuild(context, is_confirmed=args.yes)
 
 
-def _confirm_undo(context: Context, ask: Ask | None) -> bool:
+def undo_rebuild(context: Context, *, is_confirmed: bool) -> int:
+    if not is_confirmed and not _confirm_undo(context):
+        context.report.say("Nothing was changed.")
+        return ExitCode.FAILED
+    return run_workflow(context)
+
+
+def _confirm_undo(context: Context) -> bool:
     """Print what would be rolled back and prompt for confirmation. Return True at once if nothing would change."""
     managers = Managers.create(context)
     k3s = managers.k3s
@@ -44,7 +49,7 @@ def _confirm_undo(context: Context, ask: Ask | None) -> bool:
     context.report.say_cure(_describe_undo(node), indent="")
     for line in os_changes.preview(context, k3s, node):
         context.report.say_cure(str(line))
-    return prompt_yes_no("Roll back?", ask)
+    return Prompter(context.report).confirm(Question("Roll back?"))
 
 
 def _describe_undo(node: NodePlan) -> str:

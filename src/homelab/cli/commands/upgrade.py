@@ -5,9 +5,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from homelab.cli.common import App, Ask, can_prompt, prompt_yes_no
+from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_connection_options
 from homelab.context import Context
+from homelab.context.prompts import Prompter, Question, WithoutTerminal
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory, retention, rollback_point, safety
@@ -47,13 +48,13 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Upgrade k3s, or with --dry-run only list the releases that would be installed."""
     with app.open_context(is_dry_run=args.dry_run) as context:
-        return _upgrade(context, app.clock, args, app.ask)
+        return upgrade_cluster(context, app.clock, args.to or "", is_confirmed=args.yes)
 
 
-def _upgrade(context: Context, clock: Clock, args: argparse.Namespace, ask: Ask | None) -> int:
+def upgrade_cluster(context: Context, clock: Clock, target: str, *, is_confirmed: bool) -> int:
     report = context.report
     k3s = K3sManager(context)
-    report.resumed_by = command(f"upgrade --to {args.to}" if args.to else "upgrade")
+    report.resumed_by = command(f"upgrade --to {target}" if target else "upgrade")
     if blocker := find_run_blocker(context):
         return report.refuse_to_start([blocker])
     facts = Managers.create(context, k3s).health.observe()
@@ -63,7 +64,7 @@ def _upgrade(context: Context, clock: Clock, args: argparse.Namespace, ask: Ask 
         cure = "Set it to the address of a k3s server."
         raise NodeFailed("there is no k3s cluster to upgrade", "K3S_EXISTING_NODE_IP is not set", cure)
     upgrader = Upgrader(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes, clock)
-    plan = upgrader.plan(args.to or "")
+    plan = upgrader.plan(target)
     running = min((node.version for node in facts.k3s.nodes), key=parse_version)
     if plan.stops:
         report.say(f"Upgrade path: {' -> '.join((running, *plan.stops))}")
@@ -73,17 +74,17 @@ def _upgrade(context: Context, clock: Clock, args: argparse.Namespace, ask: Ask 
         newer_command = command(f"upgrade --to {minor_version_of(plan.newer)}")
         report.say(run_hint(f"k3s {plan.newer} is also available. To upgrade to it, run:", newer_command))
     if not plan.stops:
-        if not args.dry_run:
+        if not context.is_dry_run:
             upgrader.uncordon()
             record_upgrade_end(context.journal)
         return ExitCode.OK
     if blockers := upgrader.obstacles(plan.goal):
         return report.refuse_to_start(blockers)
     _announce(context, facts, running, plan.goal)
-    if args.dry_run:
+    if context.is_dry_run:
         upgrader.check()
         return ExitCode.OK
-    if not (args.yes or _is_confirmed(upgrader.outside(), plan.goal, ask)):
+    if not (is_confirmed or Prompter(report).confirm(_choose_question(upgrader.outside(), plan.goal))):
         report.say("Nothing was changed.")
         return ExitCode.FAILED
     context.marker.acquire()
@@ -125,12 +126,11 @@ def _announce(context: Context, facts: Facts, running: str, goal: str) -> None:
     backup_status.announce_downtime(context, vms, _describe_downtime(running, goal), _describe_rollback(facts.k3s))
 
 
-def _is_confirmed(external_nodes: Sequence[str], goal: str, ask: Ask | None) -> bool:
+def _choose_question(external_nodes: Sequence[str], goal: str) -> Question:
     """Ask on a terminal. Without one, proceed unless machines other than homelab's VMs would be changed."""
     if external_nodes:
-        question = f"This also upgrades nodes that are not VMs in .env: {', '.join(external_nodes)}. Continue?"
-        return prompt_yes_no(question, ask)
-    return not can_prompt(ask) or prompt_yes_no(f"Upgrade all nodes to k3s {goal}?", ask)
+        return Question(f"This also upgrades nodes that are not VMs in .env: {', '.join(external_nodes)}. Continue?")
+    return Question(f"Upgrade all nodes to k3s {goal}?", WithoutTerminal.PROCEED)
 
 
 def _describe_nodes(before: Sequence[K3sNode], after: K3sFacts, goal: str) -> Iterator[Outcome]:
