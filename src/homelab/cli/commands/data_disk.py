@@ -4,12 +4,8 @@ import argparse
 
 from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
-from homelab.context import Context
-from homelab.main import Managers
 from homelab.model.settings import RequestByName
-from homelab.operations import backup_status
-from homelab.operations.run import run_workflow
-from homelab.planning.data_disk import is_in_use
+from homelab.operations.data_disk import move_to_data_disk
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -31,15 +27,4 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Run the workflow for this VM alone, moving its k3s data to a new disk."""
     with app.open_context(RequestByName(moved=(args.name,), data_storage=args.storage)) as context:
-        return _move_to_data_disk(context)
-
-
-def _move_to_data_disk(context: Context) -> int:
-    nodes = Managers.create(context).health.observe().nodes
-    named_vms = [node.vm for node in nodes if node.vm and node.config.number in context.config.request.vms]
-    if vms := [vm for vm in named_vms if vm.is_running and not is_in_use(vm.config)]:
-        downtime = "The apps in this VM will be down for about a minute after the copy"
-        backup_status.announce_downtime(
-            context, vms, downtime, "if the copy fails, k3s keeps using its data on the OS disk"
-        )
-    return run_workflow(context)
+        return move_to_data_disk(context)
