@@ -61,7 +61,6 @@ PLAN = "plan"
 SSH = "ssh"
 LOGS = "logs"
 CREATE_CLUSTER = "create-cluster"
-KUBECONFIG = "kubeconfig"
 DELETE_VM = "delete-vm"
 
 

@@ -7,7 +7,8 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.discovery import find_nodes
 from homelab.clients.proxmox.vm_locks import LockWait
 from homelab.context.lifecycle import Context, open_trust_store
-from homelab.context.trust import Prompter, TrustManager
+from homelab.context.prompts import Prompter
+from homelab.context.trust import TrustManager
 from homelab.errors import join_hints
 
 

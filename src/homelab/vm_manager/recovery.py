@@ -8,7 +8,7 @@ from pathlib import Path
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.context.trust import Prompter
+from homelab.context.prompts import Prompter
 from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, Unreachable, join_hints, run_hint
 from homelab.k3s_manager.backup import retention
 from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation

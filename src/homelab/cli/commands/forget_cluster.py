@@ -7,7 +7,7 @@ from homelab.cli.common import App
 from homelab.cli.options import TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.context import Context
-from homelab.context.trust import Prompter
+from homelab.context.prompts import Prompter
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader

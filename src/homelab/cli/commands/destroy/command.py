@@ -7,8 +7,6 @@ from functools import partial
 from pathlib import Path
 
 from homelab import config, context
-from homelab.cli.commands import kubeconfig
-from homelab.cli.commands.create_cluster import SERVERS_KEY
 from homelab.cli.commands.destroy import api_token, local_files, messages, storage_files
 from homelab.cli.commands.destroy.inventory import (
     DestroyInventory,
@@ -30,6 +28,8 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.model import VmFacts
 from homelab.model.settings import ApiToken, Via
+from homelab.operations import kubeconfig
+from homelab.operations.create_cluster import SERVERS_KEY
 from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command
 from homelab.state import destroyed

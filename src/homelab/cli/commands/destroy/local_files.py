@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from homelab.cli.commands.create_cluster import SERVERS_KEY
 from homelab.cli.commands.schedule import command as schedule_command
 from homelab.clients.kubeconfig import CONTEXT_NAME, DEFAULT_OUTPUT
 from homelab.config import files
@@ -16,6 +15,7 @@ from homelab.context.lifecycle import state_root
 from homelab.errors import HomelabError, run_hint
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model.settings import Config
+from homelab.operations.create_cluster import SERVERS_KEY
 from homelab.report import Report
 from homelab.state import destroyed, log_files
 

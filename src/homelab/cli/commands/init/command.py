@@ -32,7 +32,8 @@ from homelab.cli.options import CommandParser, parse_path
 from homelab.config.files import format_for_shell
 from homelab.config.parsers import BadValue
 from homelab.context import lifecycle
-from homelab.context.trust import Prompter, TrustManager
+from homelab.context.prompts import Prompter
+from homelab.context.trust import TrustManager
 from homelab.errors import CannotBegin, ConfigError, ExitCode, HomelabError, Interrupted, run_hint
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from homelab.config.parsers import BadValue
-from homelab.context.trust import Prompter
+from homelab.context.prompts import Prompter
 from homelab.errors import CannotBegin, HomelabError
 
 Answer = TypeVar("Answer")
