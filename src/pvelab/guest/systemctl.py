@@ -39,13 +39,15 @@ _NEEDS_ROOT = ("start", "stop", "restart", "reset-failed", "enable", "disable", 
 
 async def systemctl(guest: GuestMachine, process: Process) -> int:
     """systemctl [--now] [--no-block] [-p NAMES] [--value] VERB UNIT...: the exit code of the last that failed"""
-    options, words = read_options(process, "p:", ["now", "no-block", "value"])
+    options, words = read_options(process, "p:", ["now", "no-block", "no-legend", "value"])
     verb, *names = words or [""]
     if verb in _NEEDS_ROOT and process.user != "root":
         process.complain(f"Failed to {verb} {' '.join(names)}: Interactive authentication required.")
         return 1
     if verb == "reboot":
         return _reboot(guest, process)
+    if verb == "list-jobs" and "--no-legend" in options:
+        return _list_jobs(guest, process)
     if verb == "daemon-reload":
         guest.systemd.reload()
     code = 0
@@ -55,6 +57,14 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
         full = mount_unit(name) if name.startswith("/") else name if "." in name else f"{name}.service"
         code = await _do(guest, process, options, (verb, full)) or code
     return code if names or verb == "daemon-reload" else _complain(process, f"Unknown command verb '{verb}'.", 1)
+
+
+def _list_jobs(guest: GuestMachine, process: Process) -> int:
+    """Print the jobs that stop a unit. Other jobs are not emulated."""
+    for number, unit in enumerate(guest.systemd.units.values(), start=100):
+        if unit.active == "deactivating":
+            process.print(f"{number} {unit.name} stop running")
+    return 0
 
 
 def _reboot(guest: GuestMachine, process: Process) -> int:

@@ -1,7 +1,8 @@
 """Command lines as people and tests type them: programs with their arguments, joined by `;` `&&` `||` and `|`.
 
 Redirections are `<` `>` `>>` `2>` and `2>&1`; `*` stands for file names, `$?` for the last exit code. The lab refuses
-variables, substitutions, loops and functions by name. A script is such lines, with `cd` and `exit`.
+variables, substitutions, loops and functions by name. A script is such lines, with `cd` and `exit`. Under `timeout`,
+it may end in one `while true; do` loop.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pvelab.machine import Command, Executed, Input, Machine, Misused, Output, P
 from pvelab.shell.files import FileSystem, Writer
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-NOT_FOUND, NOT_EXECUTABLE, REFUSED = 127, 126, 2
+NOT_FOUND, NOT_EXECUTABLE, TIMED_OUT, REFUSED = 127, 126, 124, 2
 _TOKEN = re.compile(
     r"""[ \t]*(?:
         (?P<sign> && | \|\| | [;|\n])
@@ -35,6 +36,7 @@ _UNKNOWN = re.compile(r"\$(?:\w+|\{\w*|\(|[@*#!])|`|^~(?=/|$)")
 _SPECIAL = frozenset("'\"\\$*")
 _GRAMMAR = frozenset({"if", "while", "until", "for", "case", "{", "!", "function"})
 _ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=.*", re.DOTALL)
+_LOOP = re.compile(r"(?P<start>.*)^while true; do\n(?P<body>.*)^done\n", re.MULTILINE | re.DOTALL)
 _CALL = re.compile(r'^\s*(pvelab-\S+)\s*(.*?)\s*(?:"\$@")?$', re.MULTILINE)
 """What a script of the lab does: it calls a program that only the lab's machines have."""
 
@@ -342,7 +344,17 @@ async def _run_script(path: str, name: str, process: Process) -> int:
     if call := _CALL.search(text):
         process.argv = [call[1], *shlex.split(call[2]), *process.argv[1:]]
         return await start(process)
-    return await _inner_shell(process).run_script(name, text)
+    shell = _inner_shell(process)
+    loop = _LOOP.fullmatch(text)
+    if loop is None or process.limit_s is None:
+        return await shell.run_script(name, text)
+    clock = process.machine.clock
+    deadline = clock.now() + process.limit_s
+    code = await shell.run_script(name, loop["start"])
+    while not shell.has_ended and clock.now() < deadline:
+        code = await shell.run_script(name, loop["body"])
+        await clock.sleep(0.001)  # a body that never waits would otherwise stop the emulator's clock
+    return code if shell.has_ended else TIMED_OUT
 
 
 def _inner_shell(process: Process) -> Terminal:
