@@ -10,6 +10,7 @@ import posixpath
 import re
 from collections.abc import Iterable
 
+from homelab.guest.files.scan_os_disk import PLUGIN_DIRECTORIES
 from homelab.guest.paths import is_below
 
 SYSTEM_TREES = (
@@ -17,8 +18,8 @@ SYSTEM_TREES = (
     *("/boot", "/dev", "/proc", "/sys", "/run", "/var/run", "/var/lock", "/tmp", "/var/log", "/lost+found", "/snap"),
     *("/usr/lib/modules", "/usr/lib/firmware"),
     # Container runtimes, the kubelet and CNI plugins
-    *("/var/lib/containerd", "/var/lib/docker/containers", "/var/lib/kubelet", "/usr/libexec/kubernetes"),
-    *("/etc/cni", "/opt/cni", "/var/lib/cni", "/var/lib/calico"),
+    *("/var/lib/containerd", "/var/lib/docker/containers", "/var/lib/kubelet"),
+    *PLUGIN_DIRECTORIES,
     # OS configuration that pods often share with their host
     *("/etc/ssl/certs", "/usr/share/zoneinfo", "/etc/iscsi", "/var/lib/iscsi", "/var/lib/dbus"),
 )

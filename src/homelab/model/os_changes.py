@@ -3,6 +3,11 @@
 from enum import Enum
 from typing import NamedTuple
 
+SCAN_VERSION = 2
+"""Only a scan of at least this version proves that a disk holds nothing unique.
+
+Version 1 missed directories that were moved, and what services wrote during the shutdown.
+"""
 CONTAINER_STORAGE = ("/var/lib/docker", "/var/lib/containers")
 
 
@@ -50,6 +55,7 @@ class OsScan(NamedTuple):
     """A mount may hide files on the disk, which the scan cannot see."""
     is_cached: bool = False
     """The VM could not be scanned now, so this is an earlier result."""
+    version: int = SCAN_VERSION
 
     @property
     def is_empty(self) -> bool:

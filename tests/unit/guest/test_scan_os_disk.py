@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import json
 import os
 import random
 import shutil
@@ -14,7 +15,7 @@ import pytest
 from homelab.guest.files import record_pod_mounts, scan_os_disk, select_home_files
 from homelab.guest.files.scan_os_disk import MARKER, Disk, Scan, condense
 from homelab.guest.user_data import os_scan
-from homelab.model.os_changes import Change, ChangeKind, OsScan
+from homelab.model.os_changes import SCAN_VERSION, Change, ChangeKind, OsScan
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the scan runs in Linux VMs")
 
@@ -42,7 +43,8 @@ IMAGE_PACKAGES = {
 class Ubuntu:
     """An OS in a directory, with dpkg's database."""
 
-    def __init__(self, root):
+    def __init__(self, root, *, gets_inventory=True):
+        self.gets_inventory = gets_inventory
         self.root = root
         self.status = {}
         for name in ("bin", "lib"):
@@ -69,6 +71,10 @@ class Ubuntu:
         self.path(path).parent.mkdir(parents=True, exist_ok=True)
         self.path(path).symlink_to(target)
 
+    def move(self, old, new):
+        self.path(new).parent.mkdir(parents=True, exist_ok=True)
+        self.path(old).rename(self.path(new))
+
     def install(self, package, *paths, text="text"):
         """Install or update a package. Directories end with a slash."""
         paths = (*paths, f"/usr/share/doc/{package}/")
@@ -92,6 +98,9 @@ class Ubuntu:
 
     def provision(self):
         scan_os_disk.write_marker(Disk(str(self.root)))
+        marker = json.loads(self.path(MARKER).read_text())
+        if not self.gets_inventory and marker.pop("inventory", None):
+            self.write(MARKER, json.dumps(marker))
         self.tick()
 
     def scan(self, **options):
@@ -110,6 +119,12 @@ def image(tmp_path):
     return Ubuntu(tmp_path)
 
 
+@pytest.fixture(params=[True, False], ids=["inventory", "1.8.1"])
+def any_image(tmp_path, request):
+    """An OS that this version provisions, and one that gets the marker of 1.8.1, which has no inventory."""
+    return Ubuntu(tmp_path, gets_inventory=request.param)
+
+
 @pytest.fixture
 def ubuntu(image):
     image.provision()
@@ -117,6 +132,8 @@ def ubuntu(image):
 
 
 GENERATED_FILES = (
+    *("/etc/xml/catalog", "/etc/xml/polkitd.xml.old", "/etc/sgml/xml-core.cat", "/var/lib/xml-core/polkitd"),
+    *("/var/lib/sgml-base/supercatalog", "/usr/libexec/kubernetes/kubelet-plugins/volume/exec/nodeagent~uds/uds"),
     *("/etc/timezone", "/var/lib/swcatalog/yaml/a", "/etc/multipath/conf.d/homelab-longhorn.conf"),
     *("/etc/ld.so.cache", "/etc/shadow-", "/etc/ssh/ssh_host_rsa_key", "/etc/ssl/certs/ca-certificates.crt"),
     *("/etc/hosts", "/etc/fstab", "/etc/crontab.dpkg-dist", "/etc/iscsi/initiatorname.iscsi", "/tmp/a", "/var/log/a/b"),
@@ -129,7 +146,11 @@ GENERATED_FILES = (
 )
 
 
-def test_untouched_os_has_no_changes_after_updates_and_k3s(ubuntu):
+def test_untouched_os_has_no_changes_after_updates_and_k3s(any_image):
+    ubuntu = any_image
+    ubuntu.write("/etc/locale.gen")
+    ubuntu.provision()
+    ubuntu.write("/etc/locale.gen")
     for name, paths in IMAGE_PACKAGES.items():
         ubuntu.install(name, *paths, text="newer")
     ubuntu.install("linux-image-6.8.0-84-generic", "/boot/vmlinuz-6.8.0-84-generic")
@@ -160,7 +181,7 @@ def test_untouched_os_has_no_changes_after_updates_and_k3s(ubuntu):
         ("/var/www/html/index.html", "/var/www"),
         ("/var/lib/homelab/pihole/a", "/var/lib/homelab/pihole"),
         ("/var/lib/cloud/scripts/per-boot/a", "/var/lib/cloud/scripts"),
-        ("/etc/iscsi/nodes/iqn.2005-10.org.freenas.ctl:nas/default", "/etc/iscsi"),
+        ("/usr/libexec/kubernetes/kubelet-plugins/credential-provider/exec/ecr", "/usr/libexec"),
         ("/home/ubuntu/.ssh/authorized_keys.d/anna", "/home/ubuntu/.ssh/authorized_keys.d"),
         (f"{UNITS}/ssh.service.d/override.conf", f"{UNITS}/ssh.service.d"),
         *(
@@ -218,6 +239,104 @@ def test_what_the_setup_script_did_is_not_reported_until_it_changes(image):
     image.provision()
 
     assert image.changes() == [("file", "/opt/tool")]
+
+
+@pytest.mark.parametrize("path", ["/etc/default/keyboard", "/etc/sudoers", "/etc/locale.gen"])
+def test_rewritten_file_is_reported_only_if_its_content_differs(image, path):
+    image.write(path, "one")
+    image.provision()
+    image.write(path, "one")
+    assert image.changes() == []
+
+    image.write(path, "two")
+
+    assert image.changes() == [("file", path)]
+
+
+def test_file_beyond_the_checksum_limit_is_reported_once_it_is_written(image, monkeypatch):
+    monkeypatch.setattr(scan_os_disk, "MAX_CHECKSUMMED_BYTES", 50_000)
+    image.write("/opt/model", "x" * 60_000)
+    image.provision()
+    assert image.changes() == []
+
+    image.write("/opt/model", "y" * 60_000)
+
+    assert image.changes() == [("file", "/opt/model")]
+
+
+@pytest.mark.parametrize(
+    ("target", "reported"),
+    [
+        ("/srv/photos", "/srv/photos"),
+        ("/opt/tool/photos", "/opt/tool"),
+        ("/srv", "/srv/2025"),
+        ("/var/backups", "/var/backups/2025"),
+        ("/var/lib/cloud/scripts", "/var/lib/cloud/scripts"),
+    ],
+)
+def test_directory_that_is_moved_out_of_home_is_reported(any_image, target, reported):
+    for path in ("/etc/machine-id", "/opt/tool/config", "/home/ubuntu/photos/2025/wedding.jpg"):
+        any_image.write(path)
+    any_image.provision()
+
+    any_image.move("/home/ubuntu/photos", target)
+
+    assert any_image.changes() == [("file", reported)]
+
+
+def test_directory_that_replaces_that_of_a_package_is_compared_with_the_package(any_image):
+    any_image.write("/home/ubuntu/site/index.html", "mine")
+    any_image.install("nginx", "/usr/share/html/index.html")
+    any_image.provision()
+
+    shutil.rmtree(any_image.path("/usr/share/html"))
+    any_image.move("/home/ubuntu/site", "/usr/share/html")
+
+    assert any_image.changes() == [("file", "/usr/share/html/index.html")]
+
+
+def test_files_of_the_image_are_not_reported_when_their_directory_changes(any_image):
+    any_image.write("/boot/grub/device.map")
+    any_image.tick()
+    any_image.write("/etc/machine-id")
+    any_image.provision()
+
+    any_image.write("/boot/grub/grub.cfg")
+
+    assert any_image.changes() == []
+
+
+@pytest.mark.parametrize("edited", ["/usr/share/vim/help.txt", "/usr/share/vim/help.txt.vim-tiny"])
+def test_diverted_file_and_its_replacement_are_each_compared_with_their_own_package(any_image, edited):
+    path = "/usr/share/vim/help.txt"
+    any_image.install("vim-tiny", path, text="short")
+    any_image.install("vim-runtime", path, text="long")
+    any_image.write("/var/lib/dpkg/diversions", f"{path}\n{path}.vim-tiny\nvim-runtime\n")
+    any_image.provision()
+    any_image.write(path, "long")
+    any_image.write(f"{path}.vim-tiny", "short")
+    assert any_image.changes() == []
+
+    any_image.write(edited, "mine")
+
+    assert any_image.changes() == [("file", edited)]
+
+
+@pytest.mark.parametrize("directory", ["/etc/iscsi", "/var/lib/iscsi"])
+@pytest.mark.parametrize(("startup", "is_reported"), [("manual", False), ("automatic", True)])
+def test_iscsi_target_is_reported_only_if_the_os_connects_it_at_boot(ubuntu, directory, startup, is_reported):
+    record = f"{directory}/nodes/iqn.2005-10.org.freenas.ctl:nas/10.0.0.5,3260,1/default"
+    ubuntu.write(record, f"node.tpgt = 1\nnode.startup = {startup}\nnode.conn[0].startup = manual\n")
+
+    assert ubuntu.changes() == ([("file", directory)] if is_reported else [])
+
+
+def test_result_names_the_version_of_the_scan_unless_it_is_from_1_8_1(ubuntu, capsys, monkeypatch):
+    monkeypatch.setattr(os, "umask", lambda mask: mask)
+    scan_os_disk.main("print", json.dumps({"root": str(ubuntu.root)}))
+
+    assert os_scan.parse(capsys.readouterr().out).version == SCAN_VERSION
+    assert os_scan.parse('{"scanned_at": 1, "changes": [], "has_home_files": false}').version == 1
 
 
 def test_os_without_a_marker_counts_from_its_image_and_ignores_the_first_boot(image):
@@ -321,20 +440,49 @@ PLACES = ("", "/etc", "/etc/cron.d", "/usr/share", "/usr/local/bin", "/usr/lib",
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_every_planted_file_is_covered_by_a_reported_path(ubuntu, seed):
+def test_every_written_moved_renamed_or_linked_file_is_covered_by_a_reported_path(any_image, seed):
     choose = random.Random(seed)
+    # What a rebuild restored, what the setup script wrote, and what the scan ignores all exist before the marker.
+    origins = ("/home/ubuntu", "/opt", "/var/cache")
+    sources = [f"{choose.choice(origins)}/old{number}" for number in range(choose.choice([3, 30, 300]))]
+    for source in sources:
+        any_image.write(f"{source}/inner/file")
+    any_image.provision()
     planted = []
-    for number in range(choose.choice([3, 30, 300])):
+    touched = []
+    for number, source in enumerate(sources):
         names = [f"{choose.choice(AWKWARD_NAMES)} {depth}" for depth in range(choose.randrange(4))]
-        planted.append("/".join([choose.choice(PLACES), *names, f"{choose.choice(AWKWARD_NAMES)}{number}"]))
-        ubuntu.write(planted[-1])
+        target = "/".join([choose.choice(PLACES), *names, f"{choose.choice(AWKWARD_NAMES)}{number}"])
+        how = choose.choice(["write", "move file", "move directory", "link", *["rename"] * source.startswith("/opt")])
+        planted.append(plant(any_image, how, source, target))
+        if how == "link" and not any_image.gets_inventory:  # a new link changes the time of the original too
+            touched.append(source)
 
-    reported = [name for _, name in ubuntu.changes()]
+    reported = [name for _, name in any_image.changes() if name not in touched]
 
     for paths in (reported, condense(reported, os_scan.MAX_LISTED_PATHS)):
         assert [file for file in planted if not any(is_below(file, path) for path in paths)] == []
         assert [path for path in paths if not any(is_below(file, path) for file in planted)] == []
     assert len(condense(reported, os_scan.MAX_LISTED_PATHS)) <= os_scan.MAX_LISTED_PATHS
+
+
+def plant(ubuntu, how, source, target):
+    """Put a file at or below `target`, or rename a directory within `source`. Return the path of the file."""
+    match how:
+        case "write":
+            ubuntu.write(target)
+        case "move file":
+            ubuntu.move(f"{source}/inner/file", target)
+        case "link":
+            ubuntu.path(target).parent.mkdir(parents=True, exist_ok=True)
+            ubuntu.path(target).hardlink_to(ubuntu.path(f"{source}/inner/file"))
+        case "move directory":
+            ubuntu.move(source, target)
+            return f"{target}/inner/file"
+        case "rename":
+            ubuntu.move(f"{source}/inner", f"{source}/renamed")
+            return f"{source}/renamed/file"
+    return target
 
 
 def is_below(path, top):

@@ -2,12 +2,15 @@
 
 homelab installs this program in each VM, where it runs as root. It needs only the standard library of Python 3.10.
 
-    scan_os_disk.py mark             Write the marker that ends provisioning, unless it exists.
+    scan_os_disk.py mark             Write the marker, with an inventory of the provisioned OS, unless it exists.
     scan_os_disk.py print [OPTIONS]  Print the result as JSON, and write nothing.
     scan_os_disk.py save [OPTIONS]   Save the result, and an archive of the small changed files, on the data disk.
 
 OPTIONS is a JSON object. `root` is where the disk is mounted, `preserved` lists further directories that the next OS
 gets, `image_time` is the Unix time that counts if there is no marker, and `time` replaces the time of the scan.
+
+A file is unchanged if it matches its package or the inventory. An OS from homelab 1.8.1 or earlier has no inventory, so
+there a file that no package owns is judged by when it, or a directory above it, last changed.
 
 There is no list of places to look at, only lists of generated paths to ignore. An entry that is missing adds a line to
 the report, but one that is too broad hides the user's data, so keep them narrow.
@@ -26,6 +29,7 @@ import sys
 import tarfile
 import time
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import IO, Any
 
 MARKER = "/var/lib/homelab/provisioned"
@@ -41,6 +45,8 @@ LEFT_OUT_FILE = f"{DATA_DISK}/belongings/left-out"
 RESULT_FILE = f"{DATA_DISK}/belongings/scan.json"
 ARCHIVE_FILE = f"{DATA_DISK}/belongings/changes.tar.gz"
 
+VERSION = 2
+"""Raise this, and SCAN_VERSION in model/os_changes.py, after fixing a fault that made the scan miss the user's data."""
 IMAGE_BUILD_S = 3600
 """How long an image takes to build, from creating its file system to writing its last file."""
 MAX_REPORTED_PATHS = 1000
@@ -49,6 +55,9 @@ MAX_ARCHIVED_FILE_BYTES = 1 << 20
 MAX_ARCHIVE_BYTES = 20 << 20
 MAX_ARCHIVED_FILES = 2000
 MAX_FILES_VISITED_PER_PATH = 5000
+MAX_CHECKSUMMED_BYTES = 64 << 20
+"""Every scan reads the inventory's files again. Those beyond this total are recorded by their size and time instead."""
+BLOCK_BYTES = 4096
 
 # In these lists, `*` matches within a name, `**` matches across directories, and `{a,b}` matches either. An entry that
 # ends in `@` matches only symbolic links.
@@ -73,6 +82,8 @@ GENERATED = """
     /etc/runit/runsvdir/default/*@
     /etc/ssl/certs/ca-certificates.crt
     /etc/console-setup/cached_*
+    /etc/{xml/catalog,xml/*.xml,sgml/catalog,sgml/*.cat}{,.old}
+    /var/lib/{xml-core,sgml-base}/**
     /etc/{timezone,apt/apt.conf.d/01autoremove-kernels,apparmor.d/tunables/home.d/ubuntu,cloud/cloud.cfg.d/90_dpkg.cfg}
     /usr/lib/{locale/locale-archive,udev/hwdb.bin,*/gconv/gconv-modules.cache,*/gio/modules/giomodule.cache}
     /usr/share/info/dir{,.old}
@@ -113,7 +124,6 @@ GENERATED = """
     /usr/local/bin/{k3s,k3s.before,k3s.new,k3s-killall.sh,k3s-uninstall.sh,k3s-agent-uninstall.sh,.k3s.*.part}
     /usr/local/bin/{kubectl,crictl,ctr}@
     /etc/systemd/system/{,*.wants/}{k3s,k3s-agent}.service{,.env}
-    /{opt/cni/bin,etc/cni/net.d,var/lib/cni,var/lib/calico}/**
     /etc/sysctl.d/99-zzz-override_cilium.conf
 
     # homelab
@@ -127,6 +137,17 @@ GENERATED = """
     /etc/systemd/system/{k3s,k3s-agent}.service.d/homelab-data.conf
     /etc/systemd/system/{homelab-vip.service,k3s.service.d/homelab-vip.conf}
 """
+PLUGIN_DIRECTORIES = {
+    "/etc/cni": "net.d/**",
+    "/opt/cni": "bin/**",
+    "/usr/libexec/kubernetes": "kubelet-plugins/volume/**",
+    "/var/lib/calico": "**",
+    "/var/lib/cni": "**",
+}
+"""The directories that network plugins such as Calico mount, each with a pattern for what they generate there."""
+GENERATED += "".join(f"{directory}/{pattern}\n" for directory, pattern in PLUGIN_DIRECTORIES.items())
+ISCSI_RECORDS = ("/etc/iscsi/nodes/", "/var/lib/iscsi/nodes/")
+ISCSI_LOGIN_AT_BOOT = re.compile(r"\s*node\.(conn\[0]\.)?startup\s*=\s*(automatic|onboot)")
 NOT_GENERATED = (
     "/var/lib/cloud/scripts",
     "/var/lib/systemd/linger",
@@ -178,6 +199,19 @@ def parents_of(path: str) -> Iterator[str]:
         yield path
 
 
+def is_file_or_link(status: os.stat_result) -> bool:
+    return stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)
+
+
+def matches(patterns: re.Pattern[str], path: str, status: os.stat_result) -> bool:
+    return patterns.fullmatch(f"{path}\0" if stat.S_ISLNK(status.st_mode) else path) is not None
+
+
+def unread_entry(status: os.stat_result) -> str:
+    """Return the inventory's entry for a file that is beyond MAX_CHECKSUMMED_BYTES."""
+    return f"unread {status.st_size} {status.st_ctime}"
+
+
 class Disk:
     """Reads the files of an OS that is mounted at `root`, by the paths that they have in that OS."""
 
@@ -221,6 +255,13 @@ class Disk:
         """Return the target of a link or the checksum of a file."""
         return self.link_target(path) or self.md5(path)
 
+    def inventory_entry(self, path: str, status: os.stat_result) -> str:
+        """Return the type and the fingerprint of a file or link, or an empty string if it has disappeared."""
+        try:
+            return f"{'link' if stat.S_ISLNK(status.st_mode) else 'file'} {self.fingerprint(path)}"
+        except FileNotFoundError:
+            return ""
+
     def link_target(self, path: str) -> str:
         """Return where a symbolic link points, or an empty string for anything else."""
         status = self.status(path)
@@ -239,16 +280,18 @@ class Disk:
             times[path.removeprefix(self.root)] = float(seconds)
         return times
 
-    def files_below(self, top: str, skipped: set[str]) -> Iterator[tuple[str, os.stat_result]]:
-        """Yield the files and links at or below a path."""
+    def files_below(
+        self, top: str, skipped: set[str], ignored: re.Pattern[str] | None = None
+    ) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the files and links at or below a path, except in the directories that match `ignored`."""
         pending = [top]
         while pending:
             path = pending.pop()
             status = None if path in skipped else self.status(path)
-            if status and stat.S_ISDIR(status.st_mode):
-                pending += (f"{path}/{name}" for name in self.names(path))
-            elif status and (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):
+            if status and is_file_or_link(status):
                 yield path, status
+            elif status and stat.S_ISDIR(status.st_mode) and not (ignored and ignored.fullmatch(f"{path}/")):
+                pending += (f"{path}/{name}" for name in self.names(path))
 
 
 class Packages:
@@ -259,6 +302,8 @@ class Packages:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._merged = tuple(f"/{name}/" for name in ("bin", "sbin", "lib", "lib64") if disk.link_target(f"/{name}"))
+        rows = disk.lines("/var/lib/dpkg/diversions")
+        self._diversions = {rows[at]: (rows[at + 1], rows[at + 2]) for at in range(0, len(rows) - 2, 3)}
         self._checksums: dict[str, dict[str, str]] = {}
         self._unpacked_at: dict[str, float] = {}
         self.owners: dict[str, str] = {}
@@ -269,8 +314,15 @@ class Packages:
         if not (self.owners and self.installed):
             raise OSError("dpkg's database is missing")
 
-    def _real_path(self, path: str) -> str:
-        """Resolve /bin and /lib, which are links into /usr."""
+    def _real_path(self, package: str, path: str) -> str:
+        """Return where a file that a package lists is on the disk.
+
+        A diversion renames the file of every package except the one that made it. /bin and /lib are links into /usr.
+        """
+        if path in self._diversions:
+            new_name, diverting_package = self._diversions[path]
+            if package.partition(":")[0] != diverting_package:
+                path = new_name
         return f"/usr{path}" if path.startswith(self._merged) else path
 
     def _read_file_lists(self) -> None:
@@ -278,12 +330,8 @@ class Packages:
             if name.endswith(".list"):
                 package = name.removesuffix(".list")
                 self._unpacked_at[package] = self._disk.changed_at(f"{self.INFO}/{name}")
-                paths = map(self._real_path, self._disk.lines(f"{self.INFO}/{name}"))
-                self.owners.update(dict.fromkeys(paths, package))
-        diversions = self._disk.lines("/var/lib/dpkg/diversions")
-        for original, diverted in zip(diversions[0::3], diversions[1::3], strict=False):
-            if owner := self.owners.get(self._real_path(original)):
-                self.owners[self._real_path(diverted)] = owner
+                for path in self._disk.lines(f"{self.INFO}/{name}"):
+                    self.owners[self._real_path(package, path)] = package
 
     def _read_status(self) -> None:
         package = ""
@@ -293,22 +341,25 @@ class Packages:
             elif line.startswith("Status: ") and not line.endswith((" config-files", " not-installed")):
                 self.installed.append(package)
             elif line.startswith(" /") and (conffile := re.fullmatch(r" (/.*) ([0-9a-f]{32})( [a-z-]+)*", line)):
-                self.config_checksums[conffile[1]] = conffile[2]
+                self.config_checksums[self._real_path(package, conffile[1])] = conffile[2]
         for line in self._disk.lines("/var/lib/ucf/hashfile"):
             checksum, _, path = line.partition("  ")
             self.config_checksums[path] = checksum
 
-    def is_edited(self, path: str, status: os.stat_result) -> bool:
-        """Tell whether a package's file, changed after provisioning, differs from what the package installed."""
+    def owns(self, path: str) -> bool:
+        return path in self.owners or path in self.config_checksums
+
+    def is_edited(self, path: str, status: os.stat_result, changed_at: float) -> bool:
+        """Tell whether a package's file, last written or moved at that time, differs from what was installed."""
         is_regular = stat.S_ISREG(status.st_mode)
         if path in self.config_checksums:
             return not is_regular or self._disk.md5(path) != self.config_checksums[path]
         package = self.owners[path]
-        if status.st_ctime <= self._unpacked_at[package]:  # dpkg writes the list after the files
+        if changed_at <= self._unpacked_at[package]:  # dpkg writes the list after the files
             return False
         if package not in self._checksums:
             rows = (line.partition("  ") for line in self._disk.lines(f"{self.INFO}/{package}.md5sums"))
-            self._checksums[package] = {self._real_path(f"/{name}"): checksum for checksum, _, name in rows}
+            self._checksums[package] = {self._real_path(package, f"/{name}"): checksum for checksum, _, name in rows}
         if not is_regular:
             return path in self._checksums[package]
         return self._disk.md5(path) != self._checksums[package].get(path)
@@ -344,6 +395,10 @@ class Scan:
         self.packages = Packages(disk)
         self.since = provisioning_time(disk, options.get("image_time"))
         self._baseline = read_json(disk.root + MARKER, {})
+        self._inventory: dict[str, str] | None = self._baseline.get("inventory")
+        self._first_boot_at = first_boot_time(disk, self.since)
+        self._moved_at = {"": 0.0}
+        self._mounted = mounted_paths(disk)
         self.skipped = {*PRESERVED, *options.get("preserved", ()), *mount_points(disk)}
         self._generated = compile_patterns(GENERATED)
         self._standard = compile_patterns(STANDARD_DIRECTORIES)
@@ -380,36 +435,76 @@ class Scan:
             if status is None:
                 continue
             if not stat.S_ISDIR(status.st_mode):
-                if status.st_ctime > self.since and self._is_change(path, status):
+                if is_file_or_link(status) and self._is_change(path, status):
                     yield path
             elif self._generated.fullmatch(f"{path}/"):
                 continue
-            elif path in self.packages.owners or path in self._mixed_directories or self._is_standard(path):
+            elif self._is_shared(path):
                 yield from self._changed_paths(path)
             elif any(self._is_change(*file) for file in self.disk.files_below(path, self.skipped)):
                 yield path
 
-    def _is_standard(self, directory: str) -> bool:
+    def _is_shared(self, directory: str) -> bool:
+        """Tell whether the OS uses the directory too, so that it does not belong to the user as a whole."""
+        if directory in self.packages.owners or directory in self._mixed_directories:
+            return True
         is_for_links = directory.startswith(f"{UNIT_DIRECTORY}/") and directory.endswith((".wants", ".requires"))
         return is_for_links or self._standard.fullmatch(directory) is not None
 
+    def _changed_at(self, path: str, status: os.stat_result) -> float:
+        """Return when a file was last written or may have been moved. Moving a directory leaves its files' times."""
+        if status.st_ctime < self._first_boot_at:  # it is from the image, so it is never the only copy
+            return status.st_ctime
+        undated = takewhile(lambda directory: directory not in self._moved_at, parents_of(path))
+        for directory in reversed(list(undated)):
+            self._moved_at[directory] = max(self._move_time(directory), self._moved_at[directory.rpartition("/")[0]])
+        return max(status.st_ctime, self._moved_at[path.rpartition("/")[0]])
+
+    def _move_time(self, directory: str) -> float:
+        """Return when the directory itself may have been moved, or 0.
+
+        The OS keeps adding files to the directories it uses. That sets both of their times, but a move sets only ctime.
+        """
+        status = self.disk.status(directory)
+        is_used_by_os = self._is_shared(directory) or self._generated.fullmatch(f"{directory}/")
+        if status is None or (is_used_by_os and status.st_ctime == status.st_mtime):
+            return 0
+        return status.st_ctime
+
     def _is_change(self, path: str, status: os.stat_result) -> bool:
-        is_link = stat.S_ISLNK(status.st_mode)
-        if status.st_ctime <= self.since or not (is_link or stat.S_ISREG(status.st_mode)):
-            return False
+        """Tell whether the user has added or edited this file or link."""
         if path in self._baseline.get("fingerprints", {}):
             return bool(self.disk.fingerprint(path) != self._baseline["fingerprints"][path])
+        if self._is_as_provisioned(path, status):
+            return False
         if path == "/etc/localtime" and self.disk.link_target(path).endswith("/UTC"):  # tzdata's updates rewrite it
             return False
         if status.st_ctime <= self._cloud_init_at and self._of_cloud_init.fullmatch(path):
             return False
+        is_link = stat.S_ISLNK(status.st_mode)
         if self._system_files.get(path) == (0 if is_link else status.st_size, int(status.st_mtime)):
             return False
-        if path in self.packages.owners or path in self.packages.config_checksums:
-            return self.packages.is_edited(path, status) and not self._generated.fullmatch(path)
-        if (is_link and self._is_link_of_package(path)) or self._is_generated_pam_file(path, status):
+        if self.packages.owns(path):
+            is_edited = self.packages.is_edited(path, status, self._changed_at(path, status))
+            return is_edited and not self._generated.fullmatch(path)
+        if matches(self._generated, path, status) or self._is_generated_pam_file(path, status):
             return False
-        return not self._generated.fullmatch(f"{path}\0" if is_link else path)
+        return not (self._is_link_of_package(path) if is_link else self._is_record_of_iscsi_driver(path))
+
+    def _is_as_provisioned(self, path: str, status: os.stat_result) -> bool:
+        if self._inventory is None:
+            is_rewritten_by_updates = path == "/etc/locale.gen"
+            return is_rewritten_by_updates or self._changed_at(path, status) <= self.since
+        entry = self._inventory.get(path)
+        if entry is None:
+            return self.packages.owns(path) and self._changed_at(path, status) <= self.since
+        if entry.startswith("unread ") or status.st_size > MAX_CHECKSUMMED_BYTES:
+            return entry == unread_entry(status)
+        return entry == self.disk.inventory_entry(path, status)
+
+    def _is_record_of_iscsi_driver(self, path: str) -> bool:
+        """Tell whether this is an iSCSI target that the OS does not connect at boot. Storage drivers recreate those."""
+        return path.startswith(ISCSI_RECORDS) and not any(map(ISCSI_LOGIN_AT_BOOT.match, self.disk.lines(path)))
 
     def _is_link_of_package(self, path: str) -> bool:
         """Tell whether update-alternatives or deb-systemd-helper made the link. The latter keeps a file for each."""
@@ -430,7 +525,7 @@ class Scan:
         for top in (*NOT_GENERATED, *filter(POD_DATA_AMONG_GENERATED.fullmatch, self._pod_mounts)):
             is_mounted = not self.skipped.isdisjoint(parents_of(top))
             files = () if is_mounted else self.disk.files_below(top, self.skipped)
-            if any(status.st_ctime > self.since for _, status in files):
+            if any(self._changed_at(*file) > self.since for file in files):
                 yield top
 
     def _changed_login_keys(self) -> Iterator[str]:
@@ -470,7 +565,7 @@ class Scan:
 
     def may_have_covered_files(self) -> bool:
         """Tell whether a mount may hide files on this disk, such as those written while a share was offline."""
-        mounted = mounted_paths(self.disk) - {"/", "/boot", "/boot/efi", DATA_DISK}
+        mounted = self._mounted - {"/", "/boot", "/boot/efi", DATA_DISK}
         entries = parse_mount_table(self.disk.lines("/etc/fstab"))
         has_user_mounts = any(target in mounted and source != DATA_DISK + target for source, target in entries)
         return has_user_mounts or self.disk.status(COVERED_FILES_FLAG) is not None
@@ -500,6 +595,14 @@ def provisioning_time(disk: Disk, image_time: float | None) -> float:
     if not created_at:
         raise OSError("stat cannot tell when the file system was created")
     return created_at["/"] + IMAGE_BUILD_S
+
+
+def first_boot_time(disk: Disk, provisioned_at: float) -> float:
+    """Return a time before which every file on the disk came from the image."""
+    if not disk.status(MARKER):
+        return provisioned_at
+    machine_id = disk.status("/etc/machine-id")
+    return machine_id.st_mtime if machine_id and machine_id.st_mtime <= provisioned_at else 0
 
 
 def cloud_init_time(disk: Disk) -> float:
@@ -638,19 +741,43 @@ def write_json(path: str, document: object) -> None:
     os.replace(f"{path}.new", path)
 
 
+def take_inventory(disk: Disk, packages: Packages) -> dict[str, str]:
+    """Return an entry for each file that no package owns, and each edited configuration file, unless it is ignored."""
+    generated = compile_patterns(GENERATED)
+    skipped = {*PRESERVED, *mount_points(disk)}
+    files = []
+    for name in disk.names(""):
+        for path, status in disk.files_below(f"/{name}", skipped, generated):
+            is_edited = path in packages.config_checksums and packages.is_edited(path, status, status.st_ctime)
+            if (is_edited or not packages.owns(path)) and not matches(generated, path, status):
+                files.append((path, status))
+    inventory = {}
+    remaining_bytes = MAX_CHECKSUMMED_BYTES
+    # Settings and small files come first, because those are what updates rewrite.
+    for path, status in sorted(files, key=lambda file: (not file[0].startswith("/etc/"), file[1].st_size)):
+        read_bytes = max(status.st_size, BLOCK_BYTES)
+        if read_bytes <= remaining_bytes:
+            remaining_bytes -= read_bytes
+            inventory[path] = disk.inventory_entry(path, status)
+        else:
+            inventory[path] = unread_entry(status)
+    return inventory
+
+
 def write_marker(disk: Disk) -> None:
-    """Record the end of provisioning, and the things that have no time of their own by which to date them."""
+    """Record what the provisioned OS contains. The marker's own time is when provisioning ended."""
     if disk.status(MARKER):
         return
     units = [path for path, status in disk.files_below(UNIT_DIRECTORY, set()) if stat.S_ISLNK(status.st_mode)]
     packages = Packages(disk)
     conffiles = [path for path in packages.config_checksums if path and disk.status(path)]
     snaps = {name.rpartition("_")[0] for name in disk.names("/var/lib/snapd/snaps") if name.endswith(".snap")}
-    # cloud-init and tzdata can rewrite these without changing them, so their times prove nothing.
+    # Any difference in these is the user's, even if cloud-init or tzdata wrote them last.
     rewritten = (path for top in ("/etc/localtime", *login_key_paths(disk)) for path, _ in disk.files_below(top, set()))
     baseline = {
         "accounts": login_accounts(disk),
         "fingerprints": {path: disk.fingerprint(path) for path in rewritten},
+        "inventory": take_inventory(disk, packages),
         "packages": packages.installed,
         "settings": sorted(units + conffiles),
         "snaps": sorted(snaps),
@@ -669,6 +796,7 @@ def main(action: str, options_json: str = "{}") -> None:
     scan = Scan(disk, options)
     changes = scan.changes()
     result = {
+        "version": VERSION,
         "scanned_at": started_at,
         "changes": [{"kind": kind, "name": name} for kind, name in changes],
         "has_home_files": scan.has_home_files(),

@@ -23,7 +23,10 @@ MAX_LISTED_PATHS = 20
 
 
 def write_marker(shell: Shell) -> None:
-    """Record that provisioning has ended, unless that is done. Later changes are the user's. Raises HomelabError."""
+    """Record what the provisioned OS contains, unless that is done. Later changes are the user's.
+
+    Raises HomelabError.
+    """
     _run_program(shell, "scan_os_disk.py", "mark")
 
 
@@ -97,6 +100,7 @@ def from_json(document: Any) -> OsScan | None:
             has_home_files=bool(document["has_home_files"]),
             may_have_covered_files=bool(document.get("may_have_covered_files")),
             archived_files=int(document.get("archived_files", 0)),
+            version=int(document.get("version", 1)),
         )
     except (KeyError, TypeError, ValueError):
         return None
@@ -104,6 +108,7 @@ def from_json(document: Any) -> OsScan | None:
 
 def to_json(scan: OsScan) -> Mapping[str, object]:
     return {
+        "version": scan.version,
         "scanned_at": scan.scanned_at,
         "changes": [{"kind": change.kind.value, "name": change.name} for change in scan.changes],
         "too_large": list(scan.too_large),
