@@ -7,13 +7,14 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from homelab.model.history import DAY_S, DataDisk, KnownImage, PreviousOs, Rebuild
+from homelab.model.os_changes import SCAN_VERSION
 from homelab.model.proxmox import VmConfig
 
 CLAIM_DURATION_S = 1800
 """How long other runs leave a VM alone while it is being created. Creation takes less time than this."""
 NO_DISK = "none"
 """The volume name of an old OS whose disk no longer exists."""
-HOURLY_JOB_VERSION = 2
+HOURLY_JOB_VERSION = 3
 """The version of the job that saves user data in each VM. A run installs the job where an older one is recorded."""
 DISK_NUMBER = re.compile(r"vm-\d+-disk-\d+")
 
@@ -54,6 +55,7 @@ class RedundantDisk(NamedTuple):
     replaced_at: int
     written_bytes: int = 0
     """The exact amount of data on a ZFS volume after its OS last ran. 0 on other storages, or if it is unknown."""
+    scan_version: int = SCAN_VERSION
 
 
 class VirtualIp(NamedTuple):
@@ -268,7 +270,8 @@ class VmRecord(NamedTuple):
         if old.volume in self.only_copies:
             return None
         wanted = (old.volume, int(old.replaced_at))
-        return next((disk for disk in self.redundant_disks if (disk.volume, disk.replaced_at) == wanted), None)
+        proven = (disk for disk in self.redundant_disks if disk.scan_version >= SCAN_VERSION)
+        return next((disk for disk in proven if (disk.volume, disk.replaced_at) == wanted), None)
 
     def with_redundant_disk(self, old: PreviousOs, written_bytes: int = 0) -> VmRecord:
         """Return the record with this disk marked as redundant. A disk that is already marked keeps its entry."""

@@ -115,6 +115,7 @@ IMAGE_ON = _line_pattern(rf"{IMAGE_PATTERN} is on (?P<volume>\S+)")
 ONLY_COPIES = _line_pattern(r"files that did not come along are on (?P<volumes>\S+(?: \S+)*)")
 REDUNDANT_DISK = _line_pattern(
     r"nothing exists only on (?P<volume>\S+), replaced (?P<when>\S+)(?: with (?P<written>[0-9]{1,18}) bytes)?"
+    r"(?:, scan version (?P<scan>[0-9]{1,9}))?"
 )
 HOURLY_JOB = _line_pattern(r"hourly job (?P<version>[0-9]{1,9}) installed on (?P<volume>\S+)")
 VIRTUAL_IP = _line_pattern(
@@ -173,8 +174,7 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
     if record.only_copies:
         yield ONLY_COPIES, f"files that did not come along are on {' '.join(sorted(record.only_copies))}"
     for disk in sorted(record.redundant_disks):
-        written = f" with {disk.written_bytes} bytes" if disk.written_bytes else ""
-        yield REDUNDANT_DISK, f"nothing exists only on {disk.volume}, replaced {format_time(disk.replaced_at)}{written}"
+        yield REDUNDANT_DISK, _format_redundant_disk(disk)
     if record.refused_image:
         yield REFUSED_IMAGE, f"not renewed with image {record.refused_image[:IMAGE_DIGITS]}"
     if record.image:
@@ -223,6 +223,12 @@ def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield CLUSTER, f"member of k3s cluster {record.cluster}"
     elif record.forgotten_cluster:
         yield CLUSTER, f"forgot k3s cluster {record.forgotten_cluster}"
+
+
+def _format_redundant_disk(disk: RedundantDisk) -> str:
+    written = f" with {disk.written_bytes} bytes" if disk.written_bytes else ""
+    scan = f", scan version {disk.scan_version}" if disk.scan_version > 1 else ""
+    return f"nothing exists only on {disk.volume}, replaced {format_time(disk.replaced_at)}{written}{scan}"
 
 
 def _format_image(image: KnownImage) -> str:
@@ -284,7 +290,8 @@ def _parse_notes(text: str) -> VmRecord:
         ),
         only_copies=frozenset(first(ONLY_COPIES)["volumes"].split()),
         redundant_disks=frozenset(
-            RedundantDisk(line["volume"], int(at), int(line["written"] or 0)) for line, at in dated(REDUNDANT_DISK)
+            RedundantDisk(line["volume"], int(at), int(line["written"] or 0), int(line["scan"] or 1))
+            for line, at in dated(REDUNDANT_DISK)
         ),
         hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
         virtual_ip=VirtualIp(vip["address"], int(vip["id"]), vip["volume"]) if vip["address"] else None,

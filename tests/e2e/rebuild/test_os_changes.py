@@ -16,7 +16,7 @@ from support.scenarios.interruptions import killed_at_command
 from support.scenarios.one_agent import reset_to_one_agent
 from support.scenarios.os_changes import not_kept
 from support.scenarios.user_data import add_pod, as_made_by_1_1_0, hourly_job, read, succeeds, switch_off
-from support.scenarios.world import NAME, ONLY_PVE3, system_disk, vm_on
+from support.scenarios.world import NAME, ONLY_PVE3, change, system_disk, vm_on
 
 MONTH_S = 31 * 86_400
 NAMES = ("a b", "é", ".hidden", "[x]", "it's", "a\\b", "-rf", "x y z", "#1", "100%")
@@ -110,6 +110,51 @@ def test_scan_that_fails_is_reported_as_unknown_and_the_old_disk_never_expires(
 
     assert expire(lab, homelab, shared_clock) == [old]
     assert "it never expires" in succeeds(homelab, "status")
+
+
+AS_SCANNED_BY_1_8_1 = """
+import json
+for path, key in (("provisioned", "inventory"), ("data/belongings/scan.json", "version")):
+    document = json.load(open(f"/var/lib/homelab/{path}"))
+    del document[key]
+    with open(f"/var/lib/homelab/{path}", "w") as file:
+        json.dump(document, file)
+"""
+
+
+@pytest.mark.parametrize(
+    ("settings", "listed"),
+    [({}, "file /var/photos"), ({"hotplug": "0"}, "any directory that you moved out of /home")],
+    ids=["old-disk-is-scanned-again", "old-disk-cannot-be-read"],
+)
+def test_directory_that_the_last_scan_of_1_8_1_missed_keeps_the_old_disk(
+    lab: Lab, homelab: Homelab, shared_clock: SteppingClock, settings: dict[str, str], listed: str
+) -> None:
+    lab.shell(NAME, "mkdir /home/ubuntu/photos; echo only-copy > /home/ubuntu/photos/wedding.jpg")
+    lab.shell(NAME, f"systemctl stop homelab-belongings; python3 -c {shlex.quote(AS_SCANNED_BY_1_8_1)}")
+    lab.shell(NAME, "sleep 1; mv /home/ubuntu/photos /var/photos; sync")
+    switch_off(lab, "stop")
+    vmid, vm = vm_on(lab, "pve3")
+    change(lab, vmid, description=re.sub(r"hourly job \d+", "hourly job 2", vm["config"]["description"]), **settings)
+
+    assert not_kept(succeeds(homelab)).startswith(listed)
+
+    assert "inventory" in json.loads(read(lab, "/var/lib/homelab/provisioned"))
+    assert expire(lab, homelab, shared_clock) == [system_disk(vm)]
+
+
+@pytest.mark.parametrize(("stop_s", "listed"), [(20, "file /srv/dump"), (130, "any change to /etc/fstab and /home")])
+def test_write_of_a_service_during_the_shutdown_is_listed_or_the_scan_is_not_final(
+    lab: Lab, homelab: Homelab, stop_s: int, listed: str
+) -> None:
+    dump = f'ExecStop=/bin/sh -c "sleep {stop_s}; echo rows > /srv/dump"'
+    for line in ("[Service]", "Type=oneshot", "RemainAfterExit=yes", "ExecStart=/bin/true", dump):
+        lab.shell(NAME, f"echo '{line}' >> /etc/systemd/system/database.service")
+    lab.shell(NAME, "rm /var/lib/homelab/provisioned; python3 /var/lib/homelab/scan_os_disk.py mark")
+    lab.shell(NAME, "systemctl start database")
+    lab.shell("pve3", f"qm shutdown {vm_on(lab, 'pve3')[0]} --timeout 300")
+
+    assert not_kept(succeeds(homelab)).startswith(listed)
 
 
 def test_run_installs_the_hourly_job_once_in_a_vm_of_an_earlier_version(lab: Lab, homelab: Homelab) -> None:

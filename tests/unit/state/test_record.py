@@ -29,11 +29,15 @@ LINES = [
     ("host_paths", frozenset({"/srv", "/data"}), "data disk also has /data /srv"),
     ("host_paths", frozenset({"/my app", "/é%20"}), "data disk also has, percent-encoded: /%C3%A9%2520 /my%20app"),
     ("hourly_job", HourlyJob(1, "a:b"), "hourly job 1 installed on a:b"),
-    ("redundant_disks", frozenset({RedundantDisk("a:b", int(AT))}), f"nothing exists only on a:b, replaced {WHEN}"),
+    (
+        "redundant_disks",
+        frozenset({RedundantDisk("a:b", int(AT), 0, 1)}),
+        f"nothing exists only on a:b, replaced {WHEN}",
+    ),
     (
         "redundant_disks",
         frozenset({RedundantDisk("a:b", int(AT), 4096)}),
-        f"nothing exists only on a:b, replaced {WHEN} with 4096 bytes",
+        f"nothing exists only on a:b, replaced {WHEN} with 4096 bytes, scan version 2",
     ),
     ("due", RebuildDue(AT, ""), f"due for a new system since {WHEN}, generation none"),
     ("only_copies", frozenset({"a:c", "a:b"}), "files that did not come along are on a:b a:c"),

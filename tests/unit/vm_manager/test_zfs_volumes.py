@@ -48,7 +48,7 @@ def mark(host: Host, delay_s: float) -> frozenset[RedundantDisk]:
     ("written_bytes", "delay_s", "recorded"), [(8192, 60, 8192), (8192, MAX_MEASURE_DELAY_S + 1, 0), (None, 60, 0)]
 )
 def test_volume_is_measured_only_soon_after_the_rebuild(written_bytes: int | None, delay_s: int, recorded: int) -> None:
-    assert mark(Host(written_bytes), delay_s) == {(OLD.volume, OLD.replaced_at, recorded)}
+    assert mark(Host(written_bytes), delay_s) == {RedundantDisk(OLD.volume, OLD.replaced_at, recorded)}
 
 
 def test_resumed_rebuild_keeps_the_first_measurement() -> None:

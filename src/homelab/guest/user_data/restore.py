@@ -23,7 +23,7 @@ from homelab.guest.paths import is_below
 from homelab.guest.user_data import os_scan
 from homelab.guest.user_data.mounts import check_mounts, find_missing_entries, list_user_entries, with_mounts
 from homelab.guest.user_data.save import SAVE_TIMEOUT_S, USER_DATA_DIR, read_scan
-from homelab.model.os_changes import OsScan
+from homelab.model.os_changes import SCAN_VERSION, OsScan
 from homelab.planning.data_disk import MOUNTED_DIRS
 from homelab.runtime import safe_json
 from homelab.state.vm_notes import format_time
@@ -67,7 +67,7 @@ class RestoredUserData(NamedTuple):
     @property
     def is_old_disk_redundant(self) -> bool:
         """True if it is certain that nothing exists only on the previous OS disk."""
-        if self.scan is None or not self.is_scan_final:
+        if self.scan is None or self.scan.version < SCAN_VERSION or not self.is_scan_final:
             return False
         return not (self.scan.changes or self.scan.may_have_covered_files or self.left_out)
 

@@ -24,6 +24,7 @@ SOURCES = {
     "/var/lib/homelab/record_pod_mounts.py": "record_pod_mounts.py",
     "/var/lib/homelab/scan_os_disk.py": "scan_os_disk.py",
     "/var/lib/homelab/select_home_files.py": "select_home_files.py",
+    "/var/lib/homelab/wait-for-services.sh": "wait-for-services.sh",
     "/etc/cron.d/homelab-belongings": "homelab-belongings.cron",
     f"/etc/systemd/system/{UNIT}": UNIT,
 }

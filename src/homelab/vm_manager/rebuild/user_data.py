@@ -10,7 +10,7 @@ from homelab.guest.user_data import os_scan, save
 from homelab.guest.user_data.restore import UNREADABLE, RestoredUserData, read_restore_result
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAILY_S, TAG_UNFINISHED, NodePlan, Outcome, Rebuild, Status, VmFacts
-from homelab.model.os_changes import Change, ChangeKind
+from homelab.model.os_changes import SCAN_VERSION, Change, ChangeKind
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -151,6 +151,8 @@ def _not_preserved(plan: NodePlan, vm: VmFacts, rebuild: Rebuild, restored: Rest
         listed.append("any other change, since the OS disk could not be scanned")
     elif not restored.is_scan_final:
         listed.append(f"any other change after {format_time(scan.scanned_at)}")
+    if scan and scan.version < SCAN_VERSION:
+        listed.append("any directory that you moved out of /home, which the scan of an earlier homelab could miss")
     if listed:
         what = f"{vm.title}: {subject} were not kept and exist only on its old OS disk {rebuild.volume}"
         yield Outcome(plan.label, Status.SKIPPED, what, "; ".join(listed), _recovery_hint(plan, vm, rebuild, paths))

@@ -1,0 +1,10 @@
+# Written by homelab. During a shutdown, this waits until the other services and the pods have stopped.
+# systemd cannot order a unit after all pods. Ordering it after all services would make a boot wait for the data disk.
+while true; do
+    # Look twice, because no job is running for a moment when one unit has stopped and the next is about to.
+    systemctl list-jobs --no-legend >/run/homelab-jobs || exit 1
+    sleep 0.2
+    systemctl list-jobs --no-legend >>/run/homelab-jobs || exit 1
+    grep -vF homelab-belongings.service /run/homelab-jobs | grep -qE ' stop +running' || exit 0
+    sleep 0.5
+done
