@@ -250,6 +250,15 @@ def apt_lock(site: Site, machine: str = ALL, seconds: float = 0.0) -> None:
     _plant(site, machine, Ailment.APT_LOCK, float(seconds))
 
 
+@FAULTS.add("apt-lists-lock")
+def apt_lists_lock(site: Site, machine: str = ALL, seconds: float = 0.0) -> None:
+    """Another process updates the package lists in a guest for `seconds` after boot (0: until the fault is cleared).
+
+    `apt-get update` fails at once, whatever its lock timeout.
+    """
+    _plant(site, machine, Ailment.APT_LISTS_LOCK, float(seconds))
+
+
 @FAULTS.add("no-internet")
 def no_internet(site: Site, machine: str = ALL) -> None:
     """A guest can reach only the local network, so it gets no packages, downloads or container images."""

@@ -106,7 +106,10 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
     data_loss = numbers(by_name.data_loss) | undone  # after an undo, the volumes stay on the disk that is detached
     vms = {
         number: VmRequest(
-            operations.get(number, Operation.RECONCILE), force=number in forced, allow_data_loss=number in data_loss
+            operations.get(number, Operation.RECONCILE),
+            force=number in forced,
+            allow_data_loss=number in data_loss,
+            is_named_to_renew=number in numbers(by_name.renewed),
         )
         for number in {*operations, *data_loss}
     }

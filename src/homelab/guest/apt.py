@@ -4,8 +4,9 @@ import re
 from collections.abc import Callable, Sequence
 
 from homelab.clients.ssh.shell import CommandResult, Shell
-from homelab.errors import run_hint
-from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
+from homelab.errors import TimedOut, run_hint
+from homelab.runtime.clock import Clock
+from homelab.runtime.durations import format_duration
 
 AGENT_PACKAGE = "qemu-guest-agent"
 SERVICES = {"open-iscsi": ("enable", "--now", "iscsid"), AGENT_PACKAGE: ("start", AGENT_PACKAGE)}
@@ -13,8 +14,10 @@ SERVICES = {"open-iscsi": ("enable", "--now", "iscsid"), AGENT_PACKAGE: ("start"
 
 Longhorn requires a running iscsid. At later boots, udev starts the guest agent.
 """
-LOCK_TIMEOUT_S = 120
+LOCK_TIMEOUT_S = 600
 """How long to wait for apt's lock. Ubuntu installs updates automatically soon after the first boot."""
+LOCK_POLL_S = 10
+LOCKED = re.compile(r"^E: (Could not get lock |.*is another process using it)", re.MULTILINE)
 INSTALL_TIMEOUT_S = 900
 START_TIMEOUT_S = 100
 """Longer than the 90 s that systemd waits for a device to appear."""
@@ -26,18 +29,70 @@ APT = (
 )
 
 
-def install(shell: Shell, packages: Sequence[str], clock: Clock) -> dict[str, str]:
+class AptLocked(TimedOut):
+    """Another program has held apt's lock for too long. Nothing is wrong with the packages or the OS."""
+
+
+class AptGet:
+    """Runs apt-get in one VM. All its commands together wait at most `lock_timeout_s` for apt's locks.
+
+    It retries them itself, because apt's own lock timeout does not apply to `update` or to downloads.
+    """
+
+    def __init__(
+        self,
+        shell: Shell,
+        clock: Clock,
+        say: Callable[[str], None],
+        *,
+        timeout_s: float = INSTALL_TIMEOUT_S,
+        lock_timeout_s: float = LOCK_TIMEOUT_S,
+    ) -> None:
+        self._shell = shell
+        self._clock = clock
+        self._say = say
+        self._timeout_s = timeout_s
+        self._lock_timeout_s = lock_timeout_s
+        self._waited_s = 0.0
+
+    def run(self, *args: str) -> CommandResult:
+        """Return the result of the first attempt that gets the lock. Raises AptLocked or another HomelabError."""
+        while True:
+            started_at = self._clock.now()
+            result = self._shell.run([*APT, *args], timeout_s=self._timeout_s)
+            if result.exit_code == 0 or not LOCKED.search(result.stderr):
+                return result
+            if self._waited_s >= self._lock_timeout_s:
+                raise self._locked_error(result)
+            if not self._waited_s:
+                self._say(f"{self._shell.where}: waiting for the apt lock: {extract_error(result)}")
+            self._clock.sleep(LOCK_POLL_S)
+            self._waited_s += max(self._clock.now() - started_at, LOCK_POLL_S)
+
+    def _locked_error(self, result: CommandResult) -> AptLocked:
+        why = f"timed out after {format_duration(self._lock_timeout_s)}; last seen: {extract_error(result)}"
+        cure = run_hint(
+            "Check which process holds the lock, then run again:",
+            f"{self._shell.login} \"pgrep -a 'apt|dpkg|unattended'\"",
+        )
+        return AptLocked("apt is locked by another process", why, cure)
+
+
+def install(
+    shell: Shell, packages: Sequence[str], clock: Clock, say: Callable[[str], None] = lambda _: None
+) -> dict[str, str]:
     """Install packages and start their services. Return the reason for each package that failed.
 
     If apt cannot install them together, finish any interrupted installation and try each package separately. Waits
-    while another program holds apt's lock. Raises HomelabError if that takes too long or the connection is lost.
+    while another program holds apt's lock. Raises AptLocked if that takes too long, or another HomelabError.
     """
-    updated = apt_get(shell, clock, "update")
+    apt_get = AptGet(shell, clock, say)
+    updated = apt_get.run("update")
     missing = {}
-    if apt_get(shell, clock, "install", *packages).exit_code:
+    if apt_get.run("install", *packages).exit_code:
         shell.run([*AS_ROOT, "dpkg", "--configure", "-a"], timeout_s=INSTALL_TIMEOUT_S)
         for package in packages:
-            result = apt_get(shell, clock, "install", package)
+            result = apt_get.run("install", package)
             if result.exit_code:
                 missing[package] = extract_error(updated, result)
     for package in packages:
@@ -47,34 +102,6 @@ def install(shell: Shell, packages: Sequence[str], clock: Clock) -> dict[str, st
             if result.exit_code:
                 missing[package] = extract_error(result)
     return missing
-
-
-def apt_get(
-    shell: Shell,
-    clock: Clock,
-    *args: str,
-    timeout_s: float = INSTALL_TIMEOUT_S,
-    lock_timeout_s: float = LOCK_TIMEOUT_S,
-    say: Callable[[str], None] = lambda _: None,
-) -> CommandResult:
-    """Run apt-get, and retry while another program holds its lock. Each wait is reported. Raises HomelabError."""
-
-    def run() -> CommandResult:
-        result = shell.run([*APT, *args], timeout_s=timeout_s)
-        if is_locked(result):
-            say(f"{shell.where}: waiting for the apt lock: {extract_error(result)}")
-        return result
-
-    cure = run_hint(
-        "Check which process holds the lock, then run again:", f"{shell.login} \"pgrep -a 'apt|dpkg|unattended'\""
-    )
-    wait = Wait("apt is locked by another process", lock_timeout_s, clock, cure, Backoff(first_s=5, longest_s=10))
-    return wait_for(run, lambda attempt: not is_locked(attempt), wait, extract_error)
-
-
-def is_locked(result: CommandResult) -> bool:
-    """Check whether apt failed with `Could not get lock` or `Unable to acquire the dpkg frontend lock`."""
-    return result.exit_code != 0 and re.search(r"^E: .*\block\b", result.stderr, re.MULTILINE) is not None
 
 
 def extract_error(*results: CommandResult) -> str:

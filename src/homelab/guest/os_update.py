@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
 from homelab.clients.ssh.shell import Shell
 from homelab.errors import HomelabError, Misunderstood, Refused, TimedOut, Undecided, run_hint
-from homelab.guest.apt import AS_ROOT, apt_get, extract_error
+from homelab.guest.apt import AS_ROOT, AptGet, extract_error
 from homelab.runtime.clock import Clock
 
 TIMEOUT_S = 1800
@@ -34,7 +33,7 @@ class OsUpdateResult(NamedTuple):
 
 def install_updates(shell: Shell, clock: Clock, say: Callable[[str], None]) -> OsUpdateResult:
     """Install all updates, and finish any that were interrupted. Raises HomelabError."""
-    apt = partial(apt_get, shell, clock, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S, say=say)
+    apt = AptGet(shell, clock, say, timeout_s=TIMEOUT_S, lock_timeout_s=TIMEOUT_S).run
     say(f"{shell.where}: checking for Ubuntu updates")
     updated = apt("update")
     if not FETCHED.search(updated.stdout):

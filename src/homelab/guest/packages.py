@@ -7,12 +7,13 @@ from contextlib import contextmanager, suppress
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, join_hints, run_hint
-from homelab.guest.apt import AGENT_PACKAGE, install
+from homelab.guest.apt import AGENT_PACKAGE, AptLocked, install
 from homelab.guest.cloud_init import preserve_host_keys
 from homelab.guest.login import EnsureMounted, has_new_os
 from homelab.guest.qemu_agent import AgentStatus, has_agent_enabled, query_agent
 from homelab.model import DAILY_S, NodePlan, Outcome, Status, VmFacts
 from homelab.model.settings import NodeConfig, deduplicate_packages
+from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.journal import Journal
 
@@ -20,14 +21,22 @@ STORAGE_PACKAGES = ("nfs-common", "open-iscsi")
 """The clients for NFS and iSCSI volumes. Longhorn needs both."""
 NOT_INSTALLED = "no-packages"
 """The journal event for a VM in which some packages could not be installed."""
+INSTALLED = "packages-installed"
+"""The journal event for a VM that has received the packages which its renewal could not install."""
 
 
 def needs_packages(context: Context, vm: VmFacts, agent: AgentStatus) -> bool:
-    """Check whether the OS is new or lacks the guest agent. With --cron, a failure is retried only after a day."""
+    """Check whether the OS is new or is known to lack packages. With --cron, a failure is retried after a day."""
     if has_new_os(vm):
         return True
     is_waiting = context.config.request.is_unattended and _has_failed_today(context.journal, vm)
-    return not is_waiting and agent.is_missing
+    return not is_waiting and (agent.is_missing or lacks_packages_since_renewal(context.journal, vm))
+
+
+def lacks_packages_since_renewal(journal: Journal, vm: VmFacts) -> bool:
+    """Check whether a renewal could not install all of the VM's packages, and no run has done so since."""
+    entry = journal.latest((NOT_INSTALLED, INSTALLED), uuid=vm.config.uuid)
+    return entry is not None and bool(entry.get("since_renewal"))
 
 
 def _has_failed_today(journal: Journal, vm: VmFacts) -> bool:
@@ -56,7 +65,7 @@ class PackageInstaller:
             yield
             if not installed.done():
                 self._say(f"{vm.config.name}: waiting for the package installation to finish")
-        with suppress(Interrupted):
+        with suppress(Interrupted, AptLocked):
             installed.result()
 
     def finish(self, plan: NodePlan, vm: VmFacts) -> tuple[Outcome, ...]:
@@ -66,7 +75,8 @@ class PackageInstaller:
                 shell = self._ensure_mounted(plan.config, vm)
                 # The guest agent may have started since it was last queried.
                 if has_new_os(vm) or needs_packages(self._context, vm, query_agent(self._context.pve, vm)):
-                    self.install(plan, vm, shell)
+                    with suppress(AptLocked):
+                        self.install(plan, vm, shell)
             except Interrupted:
                 raise
             except HomelabError as error:
@@ -74,7 +84,10 @@ class PackageInstaller:
         return self._missing.get(vm.config.uuid, ())
 
     def install(self, plan: NodePlan, vm: VmFacts, shell: Shell) -> None:
-        """Install the packages now. `finish` reports those that are unavailable. Raises Interrupted."""
+        """Install the packages now. `finish` reports those that are missing.
+
+        Raises Interrupted, or AptLocked, after which no setup script may run.
+        """
         self._say(f"{vm.config.name}: installing packages")
         self._install(plan.config, vm, shell)
 
@@ -83,26 +96,53 @@ class PackageInstaller:
         title = vm.title
         why = str(error).replace(f"{title}: ", "").replace(f"{title} ", "it ")
         what = f"cannot install packages in {title}"
-        self._record_result(vm, Outcome(plan.label, Status.SKIPPED, what, why, error.cure or "Run again."))
+        self._record_failure(
+            plan.config, vm, Outcome(plan.label, Status.SKIPPED, what, why, error.cure or "Run again.")
+        )
 
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
         agent = [AGENT_PACKAGE] if has_agent_enabled(vm) else []
         packages = deduplicate_packages([*STORAGE_PACKAGES, *agent, *node.packages])
         try:
             preserve_host_keys(shell)
-            missing = install(shell, packages, self._context.clock)
+            missing = install(shell, packages, self._context.clock, self._say)
         except Interrupted:
             raise
         except HomelabError as error:
             missing = dict.fromkeys(packages, str(error))
-        self._record_result(vm, *([_missing_packages_outcome(node, vm, missing, shell.login)] if missing else []))
-
-    def _record_result(self, vm: VmFacts, *missing: Outcome) -> None:
-        with self._lock:
-            self._missing[vm.config.uuid] = missing
+            if isinstance(error, AptLocked):
+                self._record_failure(node, vm, _missing_packages_outcome(node, vm, missing, shell.login))
+                raise
         if missing:
+            self._record_failure(node, vm, _missing_packages_outcome(node, vm, missing, shell.login))
+        else:
+            self._record_success(vm)
+
+    def _record_success(self, vm: VmFacts) -> None:
+        with self._lock:
+            self._missing[vm.config.uuid] = ()
+        if lacks_packages_since_renewal(self._context.journal, vm):
             with suppress(HomelabError):
-                self._context.journal.note(NOT_INSTALLED, uuid=vm.config.uuid)
+                self._context.journal.note(INSTALLED, uuid=vm.config.uuid)
+
+    def _record_failure(self, node: NodeConfig, vm: VmFacts, warning: Outcome) -> None:
+        """Keep the warning for `finish`. It fails a renewal, which would otherwise take the packages from every VM."""
+        journal = self._context.journal
+        is_renewal = self._context.config.request.for_vm(node.number).is_renewal
+        with self._lock:
+            self._missing[vm.config.uuid] = (_as_failed_renewal(node, warning) if is_renewal else warning,)
+        since_renewal = is_renewal or lacks_packages_since_renewal(journal, vm)
+        with suppress(HomelabError):
+            journal.note(NOT_INSTALLED, uuid=vm.config.uuid, since_renewal=since_renewal)
+
+
+def _as_failed_renewal(node: NodeConfig, warning: Outcome) -> Outcome:
+    cure = join_hints(
+        "If a name or version is wrong, correct CLOUD_PACKAGES." if node.packages else "",
+        run_hint("To retry the installation before you renew another VM, run:", command("--node", node.label)),
+        run_hint("To go back to the old OS instead, run:", command("undo", node.vm_name)),
+    )
+    return warning._replace(status=Status.FAILED, cure=cure)
 
 
 def _missing_packages_outcome(node: NodeConfig, vm: VmFacts, missing: Mapping[str, str], login: str) -> Outcome:

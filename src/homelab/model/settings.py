@@ -361,6 +361,13 @@ class VmRequest(NamedTuple):
     """--force-replace"""
     allow_data_loss: bool = False
     """--allow-data-loss"""
+    is_named_to_renew: bool = False
+    """`renew NAME`, whose operation is REBUILD."""
+
+    @property
+    def is_renewal(self) -> bool:
+        """Return True if `renew` or RENEW_AFTER_DAYS rebuilds the VM."""
+        return self.is_named_to_renew or self.operation is Operation.RENEW
 
     @property
     def has_operation(self) -> bool:

@@ -26,6 +26,7 @@ class Ailment(Enum):
     SLOW = "how many seconds the first start of k3s takes"
     CLOUD_INIT = "error, degraded or hang"
     APT_LOCK = "until how many seconds after the boot something holds dpkg's lock; 0.0: for ever"
+    APT_LISTS_LOCK = "the same for the lock of apt's package lists"
     OFFLINE = "no internet"
     HOSTNAME = "the name that it boots with"
     SLOW_DISK = "how many bytes it copies in a second"

@@ -48,9 +48,12 @@ _UNRESOLVED = "Temporary failure resolving 'archive.ubuntu.com'"
 
 def lock_holder(guest: GuestMachine) -> str:
     """The process that installs packages now, as apt names it; empty if there is none."""
+    return "1187 (unattended-upgr)" if _is_held(guest, Ailment.APT_LOCK) else guest.installing
+
+
+def _is_held(guest: GuestMachine, lock: Ailment) -> bool:
     up_s = guest.clock.now() - guest.booted_at
-    is_held = any(isinstance(how, float) and (how == 0 or up_s < how) for how in guest.ails(Ailment.APT_LOCK))
-    return "1187 (unattended-upgr)" if is_held else guest.installing
+    return any(isinstance(how, float) and (how == 0 or up_s < how) for how in guest.ails(lock))
 
 
 def is_offline(guest: GuestMachine) -> bool:
@@ -177,7 +180,12 @@ def _cut_off(guest: GuestMachine) -> list[str]:
 
 
 async def _update(guest: GuestMachine, process: Process) -> int:
-    """It succeeds without a network too, and needs no lock of dpkg."""
+    """It succeeds without a network too, and needs no lock of dpkg. It never waits for the lock of the lists."""
+    if _is_held(guest, Ailment.APT_LISTS_LOCK):
+        process.print("Reading package lists...")
+        process.complain("E: Could not get lock /var/lib/apt/lists/lock. It is held by process 1102 (apt-get)")
+        process.complain("E: Unable to lock directory /var/lib/apt/lists/")
+        return _FAILED
     await guest.clock.sleep(OFFLINE_S if is_offline(guest) else UPDATE_S)
     refresh(guest)
     if is_offline(guest):

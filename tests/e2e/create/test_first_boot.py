@@ -8,6 +8,7 @@ import pytest
 
 from support.scenarios.harness import over_api_and_ssh
 from support.scenarios.interruptions import killed_at_command, tags
+from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import NAME, NO_JOIN, ONLY_PVE3, change, ready_members, uuids
 
 START = {"method": "POST", "path": "/nodes/pve3/qemu/*/status/start", "command": "qm start"}
@@ -37,6 +38,7 @@ def test_proxmox_as_its_installer_leaves_it_ends_in_a_ready_member(lab, homelab,
     assert len(lab.writes) == written
 
 
+@with_sparse_polling
 def test_vm_that_gets_no_packages_joins_and_has_its_agent_from_a_later_run(lab, homelab, via):
     lab.fault("apt-lock")
 
@@ -72,7 +74,8 @@ def test_vm_without_internet_joins_and_its_missing_agent_is_one_line(lab, homela
 
 
 def test_packages_that_ubuntu_installs_by_itself_are_waited_for(lab, homelab):
-    lab.fault("apt-lock", seconds=120)
+    lab.fault("apt-lists-lock", seconds=120)
+    lab.fault("apt-lock", seconds=300)
 
     run = homelab(**ONLY_PVE3)
 
@@ -161,6 +164,7 @@ def test_vm_that_answers_only_after_its_first_run_is_let_in_by_a_later_one(lab, 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("is_killed", [False, True], ids=["ended", "killed"])
 @pytest.mark.parametrize("has_new_key", [False, True], ids=["same-key", "other-key"])
+@with_sparse_polling
 def test_vm_that_one_machine_has_logged_in_to_is_not_new_to_another(lab, homelab, shared_clock, is_killed, has_new_key):
     """Without a guest agent, which could tell its host key."""
     lab.fault("apt-lock")

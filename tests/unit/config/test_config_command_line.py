@@ -58,7 +58,7 @@ def test_what_is_to_be_replaced_goes_by_its_own_name_too_and_force_is_replacing(
     [
         (RequestByName(undone=("worker",)), VmRequest(Operation.UNDO, allow_data_loss=True)),
         (RequestByName(moved=("worker",)), VmRequest(Operation.ADD_DATA_DISK)),
-        (RequestByName(renewed=("worker",)), VmRequest(Operation.REBUILD)),
+        (RequestByName(renewed=("worker",)), VmRequest(Operation.REBUILD, is_named_to_renew=True)),
         (RequestByName(forced=("worker",), data_loss=("worker",)), VmRequest(Operation.REBUILD, True, True)),
     ],
 )

@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from homelab.errors import TimedOut
 from homelab.guest import apt
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
@@ -12,7 +11,10 @@ from support.fake_shell import FakeShell, done
 LISTS_LOCKED = done(
     stderr="E: Could not get lock /var/lib/apt/lists/lock. It is held by process 9 (apt-get)\n", exit_code=100
 )
-BUSY = done(stderr="E: Unable to acquire the dpkg frontend lock (/var/lib/dpkg/lock-frontend), is", exit_code=100)
+BUSY = done(
+    stderr="E: Unable to acquire the dpkg frontend lock (/var/lib/dpkg/lock-frontend), is another process using it?",
+    exit_code=100,
+)
 AGENT = "qemu-guest-agent"
 
 
@@ -32,13 +34,19 @@ def test_packages_are_installed_together_once_others_are_done_with_apt():
     assert missing == {}
 
 
-def test_apt_that_stays_locked_is_waited_for_in_vain():
+def test_all_commands_together_wait_ten_minutes_for_the_lock_and_say_so_once():
     clock = SteppingClock()
     began = clock.now()
+    said = []
 
-    with pytest.raises(TimedOut, match="apt is locked by another process"):
-        apt.install(FakeShell(lambda *_: BUSY), (AGENT,), clock)
-    assert clock.now() - began < 200
+    def answer(line, _):
+        if "install" in line:
+            return BUSY
+        return LISTS_LOCKED if clock.now() - began < 400 else done()
+
+    with pytest.raises(apt.AptLocked, match="apt is locked by another process"):
+        apt.install(FakeShell(answer), (AGENT,), clock, said.append)
+    assert (round(clock.now() - began), len(said)) == (600, 1)
 
 
 @pytest.mark.parametrize(
@@ -52,6 +60,8 @@ def test_apt_that_stays_locked_is_waited_for_in_vain():
             "Failed to f",
         ),
         ("", "sudo: a password is required\n", "sudo: a password is required"),
+        ("", "E: Unable to locate package nope-lock\n", "Unable to locate "),
+        ("", "E: Could not open lock file /var/lib/dpkg/lock - open (28: No space left)\n", "Could not open"),
         ("", "", "exit code 100"),
     ],
 )
