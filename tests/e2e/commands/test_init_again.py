@@ -1,5 +1,9 @@
 """`init` on another machine, for a home that homelab has made before."""
 
+from support.scenarios.world import change, vm_on
+
+DROP_INS = "/etc/rancher/k3s/config.yaml.d"
+
 
 def test_home_that_is_found_again_is_not_promised_new_vms(lab, homelab):
     lab.reset("self-founded")
@@ -10,3 +14,25 @@ def test_home_that_is_found_again_is_not_promised_new_vms(lab, homelab):
     assert "Next, create the VMs" not in run.out
     assert "homelab already manages VMs on this cluster." in run.out
     assert run.out.endswith("new.env status\n")
+    assert "_ARGS" not in run.text
+
+
+def test_settings_come_from_the_own_cluster_without_showing_secrets_and_unread_ones_are_named(lab, homelab, tmp_path):
+    lab.reset("healthy")
+    for node, line in (("pve1", "disable+: [traefik]"), ("pve2", "etcd-s3-secret-key: hunter22")):
+        lab.shell(f"k3s-vm-{node}", f"mkdir -p {DROP_INS}; echo '{line}' > {DROP_INS}/zz-homelab-args.yaml")
+    virtual_ip = "\n\nhomelab: virtual IP {}, router ID 7, not set up yet"
+    other_cluster = f"homelab: member of k3s cluster {'a' * 12}{virtual_ip.format('10.0.0.8')}"
+    change(lab, vm_on(lab, "pve1")[0], name="a-test-server", description=other_cluster)
+    vmid, vm = vm_on(lab, "pve2")
+    change(lab, vmid, description=vm["config"]["description"] + virtual_ip.format("10.0.0.9"))
+    lab.shell("k3s-vm-pve3", "systemctl stop qemu-guest-agent")
+    file = tmp_path / "new.env"
+
+    run = homelab.without_file(lab.env_before_init, "--env", str(file), "init", lab.network.node(1), "--yes", "-v")
+
+    assert run.exit_code == 0, run.text
+    lines = file.read_text().replace("'", "").splitlines()
+    assert {"K3S_VIP=10.0.0.9", "K3S_SERVER_ARGS=--etcd-s3-secret-key=hunter22"} <= set(lines)
+    assert "hunter22" not in run.text
+    assert "Cannot read K3S_AGENT_ARGS" in run.text

@@ -18,6 +18,7 @@ from homelab.cli.commands.init.add_nodes import CurrentEnvFile, add_new_nodes, l
 from homelab.cli.commands.init.connection import FirstNodeConnector
 from homelab.cli.commands.init.defaults import unique_vm_name_block, vm_names
 from homelab.cli.commands.init.discovery import ClusterDiscovery
+from homelab.cli.commands.init.k3s_settings import SettingsRecovery
 from homelab.cli.commands.init.node_keys import ExistingNodes
 from homelab.cli.commands.init.prompts import Declined, Prompts
 from homelab.cli.commands.init.write_env import (
@@ -30,6 +31,7 @@ from homelab.cli.commands.init.write_env import (
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser, parse_path
 from homelab.config.files import format_for_shell
+from homelab.config.k3s_args import has_secret_flag
 from homelab.config.parsers import BadValue
 from homelab.context import lifecycle
 from homelab.context.prompts import Prompter
@@ -201,8 +203,14 @@ def write_first_file(options: InitOptions, report: Report, clock: Clock) -> tupl
         is_name_at_risk = servers and len(first_node.members) == 1
         if name_block := unique_vm_name_block(nodes[0], pve.cluster_vms()) if is_name_at_risk else []:
             node_blocks = [*vm_layout.rename_vms(node_blocks, *vm_names(nodes[0])), name_block]
-        blocks = [connection_block(environment), servers_block(servers), *node_blocks]
-        file = NewEnvFile(prompts, path, format_date(clock.now()), blocks, only_in_environment(environment))
+        names = {name for vm in vms for name in inventory.possible_vm_names(vm)}
+        recovered = SettingsRecovery(pve, prompts).recover(names, servers.split(","))
+        secrets = [setting for setting in recovered if has_secret_flag(setting.key, setting.value)]
+        k3s_block = [*servers_block(servers), *(setting for setting in recovered if setting not in secrets)]
+        blocks = [connection_block(environment), k3s_block, *node_blocks]
+        file = NewEnvFile(
+            prompts, path, format_date(clock.now()), blocks, only_in_environment(environment), secrets=secrets
+        )
         file.confirm_and_write(first_node, base_config)
     return path, bool(servers), bool(servers and managed_servers)
 

@@ -147,7 +147,7 @@ class ClusterDiscovery:
         self.prompts.say("Looking for free addresses ...")
         guests = read_guest_networks(self.first.pve)
         by_name = {guest.row.name.lower(): guest.settings for guest in guests if not guest.row.is_container}
-        vms = {node.label: by_name[name] for node in nodes for name in self._vm_names(node) if name in by_name}
+        vms = {node.label: by_name[name] for node in nodes for name in self.possible_vm_names(node) if name in by_name}
         current = {name: settings.get("ipconfig0", "") for name, settings in vms.items()}
         ip_configs = {name: config if static_address(config) else "" for name, config in current.items()}
         if ip_configs:
@@ -194,7 +194,7 @@ class ClusterDiscovery:
             self.prompts.say(f"  {CREATE_CLUSTER} will show the MAC addresses to reserve in your router.")
         return {node.label: ip_config(node, chosen[node.label]) for node in nodes if node.label in chosen}
 
-    def _vm_names(self, node: DiscoveredNode) -> tuple[str, ...]:
+    def possible_vm_names(self, node: DiscoveredNode) -> tuple[str, ...]:
         """Return the possible names of the node's VM, with the default name last. See `own_vm_name`."""
         default_name, unique_name = vm_names(node)
         name = node.vm_name or default_name

@@ -1,0 +1,113 @@
+"""Recovers K3S_VIP and the k3s flags from the VMs of a cluster that homelab built, for the `.env` of a new machine.
+
+A run would take a file without them as a request to remove them. The VMs may not accept this machine's SSH key yet,
+so everything is read through Proxmox.
+"""
+
+import shlex
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from homelab.cli.commands.init.defaults import EnvSetting
+from homelab.cli.commands.init.prompts import Prompts
+from homelab.clients.proxmox.client import Proxmox
+from homelab.config.k3s_args import parse_flags
+from homelab.config.parsers import BadValue
+from homelab.errors import HomelabError, Interrupted, Misunderstood, or_none, run_hint
+from homelab.guest.address import find_known_address
+from homelab.k3s_manager.cluster import args_file
+from homelab.model import MEMBER_TAGS, TAG_SERVER, VmRecord, VmRow
+from homelab.model.settings import Role
+from homelab.runtime.invocation import command
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.state import vm_notes
+
+
+class Member(NamedTuple):
+    """A VM that homelab has joined to a k3s cluster."""
+
+    row: VmRow
+    record: VmRecord
+
+    @property
+    def role(self) -> Role:
+        return Role.SERVER if TAG_SERVER in self.record.tags else Role.AGENT
+
+
+class SettingsRecovery(NamedTuple):
+    """Reads the settings of an existing cluster, and says which of them it could not read."""
+
+    pve: Proxmox
+    prompts: Prompts
+
+    def recover(self, vm_names: Collection[str], servers: Collection[str]) -> list[EnvSetting]:
+        """Return the settings of the cluster that has VMs with these names, or otherwise servers at these addresses."""
+        members = self._find_members(vm_names, servers)
+        addresses = {vm.row.name: vm.record.virtual_ip.address for vm in members if vm.record.virtual_ip}
+        settings = [self._choose("K3S_VIP", addresses)]
+        for role in (Role.SERVER, Role.AGENT):
+            key = args_file.key_of(role)
+            settings.append(self._choose(key, self._read_all_flags(key, [vm for vm in members if vm.role is role])))
+        return [setting for setting in settings if setting.value]
+
+    def _find_members(self, vm_names: Collection[str], servers: Collection[str]) -> list[Member]:
+        rows = sorted((row for row in self.pve.cluster_vms() if not row.is_container), key=lambda row: row.name)
+        with ThreadPool() as pool:
+            members = [vm for vm in pool.map(self._read_member, rows) if vm]
+        own = [vm for vm in members if vm.row.name.lower() in vm_names]
+        own = own or [vm for vm in members if vm.role is Role.SERVER and self._find_address(vm) in servers]
+        clusters = {vm.record.cluster for vm in own}
+        if len(clusters) > 1:
+            self.prompts.say("The VMs belong to several k3s clusters. Add K3S_VIP and k3s flags to the file yourself.")
+            return []
+        return [vm for vm in members if vm.record.cluster in clusters]
+
+    def _read_member(self, row: VmRow) -> Member | None:
+        config = or_none(lambda: self.pve.vm_config(row.node, row.vmid))
+        return Member(row, vm_notes.read(config)) if config and MEMBER_TAGS & config.tags else None
+
+    def _find_address(self, vm: Member) -> str | None:
+        return or_none(lambda: find_known_address(self.pve, vm.row.node, vm.row.vmid, vm.record.config)) or None
+
+    def _read_all_flags(self, key: str, vms: Sequence[Member]) -> dict[str, str]:
+        """Return the value of the key for each VM that could be read, by its name."""
+        with ThreadPool() as pool:
+            results = zip(vms, pool.map(self._read_flags, vms), strict=True)
+            values = {vm.row.name: value for vm, value in results if value is not None}
+        if vms and not values:
+            hint = run_hint("If you used it, add it to the file. To see which flags are missing, run:", command("plan"))
+            self.prompts.say(f"Cannot read {key} through the guest agent of {vms[0].row.name}. {hint}")
+        return values
+
+    def _read_flags(self, vm: Member) -> str | None:
+        try:
+            return to_env_value(self.pve.agent_file_read(vm.row.node, vm.row.vmid, args_file.PATH), vm.role)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            return "" if "No such file" in error.why else None
+
+    def _choose(self, key: str, value_by_vm: Mapping[str, str]) -> EnvSetting:
+        """Return the most common value that is not empty. VMs differ if a change has reached only some of them."""
+        counts = Counter(filter(None, value_by_vm.values()))
+        if not counts:
+            return EnvSetting(key, "")
+        source = max(value_by_vm, key=lambda name: counts[value_by_vm[name]])
+        if len(set(value_by_vm.values())) > 1:
+            self.prompts.say(f"The VMs differ in {key}, so the file gets the value of {source}.")
+        return EnvSetting(key, value_by_vm[source], f"Recovered from the VM {source}")
+
+
+def to_env_value(drop_in: str, role: Role) -> str | None:
+    """Return the flags in a drop-in as a value for `.env`, or None if `.env` would not give them back."""
+    with suppress(UnicodeError):  # Proxmox returns each byte of the file as one character
+        drop_in = drop_in.encode("latin-1").decode()
+    try:
+        flags = args_file.parse(drop_in)
+        text = " ".join(f"--{name}" if value == "true" else f"--{name}={shlex.quote(value)}" for name, value in flags)
+        parse_flags(text, role)
+    except (Misunderstood, BadValue):
+        return None
+    return None if "${" in text else text
