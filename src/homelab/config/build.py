@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from homelab.config import files
+from homelab.config.k3s_args import ROLE_OF_KEY
 from homelab.config.keys import GENERAL_KEYS, NAMES, NODE_KEYS, Key
 from homelab.config.parsers import (
     Address,
@@ -52,7 +53,7 @@ MAX_SHOWN_LENGTH = 80
 _SECRET_NAME = re.compile(r"TOKEN|PASSW|SECRET|_KEY$|_RECIPIENTS$|PING_URL|NOTIFY_URL")
 _LOOKS_SECRET = re.compile(
     r"!\S*=|://[^/\s]*@|PRIVATE KEY|[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-|\bK10[0-9a-f]{16}"
-    r"|token|passw|secret|access.?key|vpn.auth",
+    r"|token|passw|secret|access.?key|vpn.auth|tskey-|://[^?\s]{0,2000}\?",
     re.IGNORECASE,
 )
 
@@ -96,7 +97,8 @@ class RawValues(NamedTuple):
 
     def invalid(self, key: str, error: BadValue) -> Problem:
         """Return the problem to report for an invalid value of `key`."""
-        shown = "" if _SECRET_NAME.search(key) else self.shown(self.get(key))
+        may_be_secret = _SECRET_NAME.search(key) or key in ROLE_OF_KEY
+        shown = "" if may_be_secret else self.shown(self.get(key))
         if not shown:
             value = ""
         elif shown.startswith("("):

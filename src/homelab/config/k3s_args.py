@@ -5,13 +5,16 @@ Only the k3s in a VM knows which flags exist, so their names are checked later. 
 
 import re
 import shlex
+from collections import Counter
 from collections.abc import Iterator
 from difflib import get_close_matches
+from ipaddress import ip_network
 
-from homelab.config.parsers import BadValue
-from homelab.model.k3s_args import COMPONENTS, NETWORK_FLAGS, SHORT_NAMES, Flag, Flags, is_repeatable
+from homelab.config.parsers import BadValue, UnusableValue, labels, taint
+from homelab.model.k3s_args import COMPONENTS, LIST_FLAGS, NETWORK_FLAGS, SHORT_NAMES, Flag, Flags, is_repeatable
 from homelab.model.settings import Role
 
+ROLE_OF_KEY = {"K3S_SERVER_ARGS": Role.SERVER, "K3S_AGENT_ARGS": Role.AGENT}
 MAX_LENGTH = 16_384
 EXAMPLE = "k3s flags, such as --disable traefik --disable servicelb"
 DASHES = "\u2010\u2011\u2012\u2013\u2014\u2015\u2212"
@@ -53,6 +56,11 @@ NOT_COMPONENTS = {
     },
 }
 """Values of --disable that k3s silently ignores, each with the flag that was meant."""
+REMOVED_FLAGS = {"no-deploy": "--disable", "no-flannel": "--flannel-backend=none"}
+
+
+class ManagedFlag(BadValue):
+    """The value has a flag that is listed in MANAGED."""
 
 
 def server_args(text: str) -> Flags:
@@ -65,17 +73,23 @@ def agent_args(text: str) -> Flags:
 
 def parse_flags(text: str, role: Role) -> Flags:
     """Return the flags without duplicates, with long names and with comma-separated lists split. Raises BadValue."""
-    flags = tuple(dict.fromkeys(item for flag in _pair_up(_split_words(text, role)) for item in _split_list(flag)))
-    for flag in flags:
-        _check(flag)
-        if not is_repeatable(flag.name) and sum(other.name == flag.name for other in flags) > 1:
-            raise BadValue(f"--{flag.name} has several values", f"the same flags with only one --{flag.name}")
+    words = _split_words(text, role)
+    try:
+        flags = tuple(dict.fromkeys(item for flag in _pair_up(list(words)) for item in _split_list(flag)))
+        for flag in flags:
+            _check(flag)
+        _check_repeats(flags)
+    except BadValue as error:
+        if words[0].endswith("/k3s") and not isinstance(error, ManagedFlag):  # up to 1.8.1, that word was skipped
+            raise UnusableValue(error.why, error.wanted) from None
+        raise
+    _check_k3s_accepts(flags)
     return flags
 
 
 def has_secret_flag(key: str, text: str) -> bool:
     """Return whether this is K3S_SERVER_ARGS or K3S_AGENT_ARGS with a valid value that has a secret."""
-    role = {"K3S_SERVER_ARGS": Role.SERVER, "K3S_AGENT_ARGS": Role.AGENT}.get(key)
+    role = ROLE_OF_KEY.get(key)
     try:
         return role is not None and any(flag.secret for flag in parse_flags(text, role))
     except BadValue:
@@ -99,7 +113,7 @@ def _split_words(text: str, role: Role) -> list[str]:
         raise BadValue("a closing quote is missing", EXAMPLE) from None
     if words and re.match(r"curl$|sh$|(INSTALL_)?K3S_\w+=", words[0]):
         raise BadValue("it contains the install command", "only the flags from that command, such as --disable traefik")
-    while words and re.fullmatch(rf"sudo|(.*/)?k3s|{role.value}|--?", words[0]):
+    while words and re.fullmatch(rf"sudo|([^-=][^=]*/|/)?k3s|{role.value}|--?", words[0]):
         words.pop(0)
     if words and words[0] in ("server", "agent"):
         other_key = f"K3S_{words[0].upper()}_ARGS"
@@ -134,10 +148,11 @@ def _pair_up(words: list[str]) -> Iterator[Flag]:
 
 
 def _split_list(flag: Flag) -> list[Flag]:
-    if flag.name not in ("disable", "tls-san", *NETWORK_FLAGS):
+    if flag.name not in ("disable", "tls-san", "node-label", "node-taint", *NETWORK_FLAGS):
         return [flag]
-    items = flag.value.replace(",", " ").split() or [""]
-    return [Flag(flag.name, item) for item in items]
+    separator = "," if flag.name.startswith("node-") else "[, ]"
+    items = [item.strip() for item in re.split(separator, flag.value) if item.strip()]
+    return [Flag(flag.name, item) for item in items or [""]]
 
 
 def _check(flag: Flag) -> None:
@@ -145,7 +160,7 @@ def _check(flag: Flag) -> None:
     for pattern, why, instead in MANAGED:
         if re.fullmatch(pattern, name) and flag not in (("bind-address", "0.0.0.0"), ("bind-address", "::")):
             wanted = f"the same flags without --{name}" + (f", and use {instead} instead" if instead else "")
-            raise BadValue(f"--{name} is not allowed, because {why}", wanted)
+            raise ManagedFlag(f"--{name} is not allowed, because {why}", wanted)
     if not value or (value == "true" and is_repeatable(name)):
         raise BadValue(f"--{name} has no value", f"the same flags with a value after --{name}")
     if PLACEHOLDER.search(value) and not flag.secret:
@@ -155,6 +170,48 @@ def _check(flag: Flag) -> None:
         similar = [f"--disable {component}" for component in get_close_matches(value.lower(), COMPONENTS, 1, 0.82)]
         if meant := NOT_COMPONENTS.get(value) or "".join(similar):
             raise BadValue("--disable names a component that k3s does not have", f"the same flags, but with {meant}")
+
+
+def _check_repeats(flags: Flags) -> None:
+    for name, count in Counter(flag.name for flag in flags).items():
+        if count > 1 and not is_repeatable(name) and name not in REMOVED_FLAGS:
+            similar = get_close_matches(name, LIST_FLAGS, 1, 0.8)
+            alternative = f", or with --{similar[0]} if you meant that" if similar else ""
+            raise BadValue(f"--{name} has several values", f"the same flags with only one --{name}{alternative}")
+
+
+def _check_k3s_accepts(flags: Flags) -> None:
+    """Raise UnusableValue for a flag that k3s no longer has, or for an invalid label, taint or network."""
+    for name in dict.fromkeys(flag.name for flag in flags):
+        values = [flag.value for flag in flags if flag.name == name]
+        if name in REMOVED_FLAGS:
+            raise UnusableValue(
+                f"k3s no longer has --{name}", f"the same flags, but with {REMOVED_FLAGS[name]} instead"
+            )
+        try:
+            _check_values(name, values)
+        except BadValue as error:
+            raise UnusableValue(
+                f"--{name} is invalid: {error.why}", f"the same flags, but with {error.wanted}"
+            ) from None
+
+
+def _check_values(name: str, values: list[str]) -> None:
+    if name == "node-label":
+        labels(",".join(value if "=" in value else f"{value}=" for value in values))  # k3s allows a key alone
+    for value in values:
+        if name == "node-taint":
+            taint(value)
+        elif name in ("cluster-cidr", "service-cidr") and not _is_network(value):
+            raise BadValue("it is not a network", "a network such as 10.52.0.0/16")
+
+
+def _is_network(text: str) -> bool:
+    try:
+        ip_network(text, strict=False)
+    except ValueError:
+        return False
+    return "/" in text
 
 
 def join_continued_lines(text: str) -> str:

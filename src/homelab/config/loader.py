@@ -16,7 +16,7 @@ from homelab.config.env_file import (
     is_known,
     node_number_of,
 )
-from homelab.config.unusable import describe_unusable, to_notice, without_unusable
+from homelab.config.unusable import describe_unusable, find_unusable_flags, to_notice, without_unusable
 from homelab.config.variables import expand_variables, undefined_variable_problem
 from homelab.errors import ConfigError, Problem, join_hints, run_hint
 from homelab.model.settings import Config, NotificationConfig, Via
@@ -123,6 +123,7 @@ def load_without_file(environment: Mapping[str, str] | None = None) -> tuple[Con
         raise ConfigError(problems)
     values = {key: text for key, text in environment.items() if is_known(key) and text.strip()}
     general = {key: text for key, text in values.items() if not node_number_of(key)}
+    general = without_unusable(general, find_unusable_flags(general))
     via = Via.AUTO if any(key in values for key in TOKEN_KEYS) else Via.SSH
     return build(RawValues({**general, "NODE_1": "pve", "STORAGE_1": "local"}), via), values
 
@@ -159,7 +160,7 @@ def _merge_sources(
         for key, names in expansion.undefined.items()
         if is_known(key) and key not in credentials
     }
-    return {**texts, **credentials, **environment}, unusable
+    return {**texts, **credentials, **environment}, find_unusable_flags(texts) | unusable
 
 
 def read_systemd_credentials(environment: Mapping[str, str]) -> dict[str, str]:

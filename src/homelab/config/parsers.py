@@ -33,6 +33,10 @@ class BadValue(ValueError):
         self.wanted = wanted
 
 
+class UnusableValue(BadValue):
+    """An invalid value that earlier versions accepted. It blocks only the steps that use it, so repairs continue."""
+
+
 def check_characters(text: str) -> None:
     """Raise BadValue if the value has unprintable characters, or is still in quotes."""
     if not text.isprintable():
@@ -568,6 +572,17 @@ def labels(text: str) -> tuple[tuple[str, str], ...]:
     if not pairs:
         raise BadValue("it contains no label", _LABELS_WANTED)
     return tuple(pairs.items())
+
+
+def taint(text: str) -> str:
+    """Check one Kubernetes taint, written as key=value:effect or key:effect."""
+    match = re.fullmatch(
+        rf"(?:(.*)/)?{_LABEL_NAME}(?:=(?:{_LABEL_NAME})?)?:(?:NoSchedule|PreferNoSchedule|NoExecute)", text
+    )
+    if not match or (match[1] is not None and not re.fullmatch(_LABEL_PREFIX, match[1])):
+        wanted = "taints such as gpu=true:NoSchedule. The other effects are PreferNoSchedule and NoExecute"
+        raise BadValue("a taint is not in key=value:effect format", wanted)
+    return text
 
 
 def _check_label_key(key: str) -> None:

@@ -2,9 +2,11 @@
 
 from collections.abc import Iterable, Mapping
 
-from homelab.config.build import INHERITED_KEYS
+from homelab.config.build import INHERITED_KEYS, RawValues
 from homelab.config.env_file import node_number_of
+from homelab.config.k3s_args import ROLE_OF_KEY, parse_flags
 from homelab.config.keys import BY_NAME, Key
+from homelab.config.parsers import BadValue, UnusableValue
 from homelab.errors import Problem, join_hints
 from homelab.model.settings import Config, UnusableSetting
 
@@ -14,6 +16,20 @@ DEPENDENT_KEYS = {
     "IMAGE_SIGNING_FINGERPRINT": "IMAGE_SIGNING_KEY",
 }
 """For a key, the other one that must not be used without it."""
+
+
+def find_unusable_flags(texts: Mapping[str, str]) -> dict[str, Problem]:
+    """Return the problems of K3S_SERVER_ARGS and K3S_AGENT_ARGS that must not stop a run, by key."""
+    values = RawValues(texts)
+    problems = {}
+    for key, role in ROLE_OF_KEY.items():
+        try:
+            parse_flags(values.get(key), role)
+        except UnusableValue as error:
+            problems[key] = values.invalid(key, error)
+        except BadValue:
+            continue  # build() reports it together with all other errors
+    return problems
 
 
 def without_unusable(texts: Mapping[str, str], unusable: Iterable[str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ from homelab.config.k3s_args import MAX_LENGTH, agent_args, server_args
 from homelab.config.parsers import BadValue
 from homelab.errors import ConfigError
 from homelab.model.k3s_args import ArgsChange, Flag
-from homelab.model.settings import Config, Via
+from homelab.model.settings import Config, Step, Via
 
 BOTH = (Flag("disable", "traefik"), Flag("disable", "servicelb"))
 
@@ -58,6 +58,13 @@ def test_pasted_forms_give_the_same_flags(tmp_path: Path, value: str) -> None:
         ("--etcd-snapshot-schedule-cron '0 */6 * * *'", [("etcd-snapshot-schedule-cron", "0 */6 * * *")]),
         ("--etcd-s3-secret-key 'a$b`c'", [("etcd-s3-secret-key", "a$b`c")]),
         ("--etcd-s3-secret-key 'a #b\\ c'", [("etcd-s3-secret-key", "a #b\\ c")]),
+        ("--root=/mnt/k3s --debug", [("root", "/mnt/k3s"), ("debug", "true")]),
+        ("/usr/local/bin/k3s agent --root=/k3s", [("root", "/k3s")]),
+        ("--node-label a=b,c=d, e", [("node-label", "a=b"), ("node-label", "c=d"), ("node-label", "e")]),
+        (
+            "--node-taint a=b:NoExecute,x.io/c:NoSchedule",
+            [("node-taint", "a=b:NoExecute"), ("node-taint", "x.io/c:NoSchedule")],
+        ),
         ("--bind-address 0.0.0.0 --disable my-app", [("bind-address", "0.0.0.0"), ("disable", "my-app")]),
     ],
 )
@@ -71,6 +78,8 @@ def test_values_are_kept_as_written(text: str, flags: list[tuple[str, str]]) -> 
         ("-t abc", "--token is not allowed", "without --token"),
         ("--server https://x:6443", "--server is not allowed", "K3S_SERVER_URL"),
         ("--node-ip=192.0.2.1", "an address of its own", "CLOUD_IP_CONFIG_n"),
+        ("--data-dir=/mnt/k3s", "--data-dir is not allowed", "without --data-dir"),
+        ("--tls-sans a --tls-sans b", "several values", "--tls-san if you meant"),
         ("--node-name a", "a name of its own", "VM_NAME_n"),
         ("--disable traefik servicelb", "the word after the value of --disable is not a flag", "k3s flags"),
         ("disable: traefik", "the first word is not a flag", "k3s flags"),
@@ -98,7 +107,7 @@ def test_bad_value_is_rejected_with_the_fix(text: str, why: str, wanted: str) ->
     assert wanted in caught.value.wanted
 
 
-@pytest.mark.parametrize("flag", ["--etcd-s3-access-key", "--vpn-auth", "--token", "--etcd-s3-secretkey"])
+@pytest.mark.parametrize("flag", ["--etcd-s3-access-key", "--vpn-auth", "--token", "-t", "--etcd-s3-secretkey"])
 def test_error_does_not_show_a_secret(tmp_path: Path, flag: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, f"K3S_SERVER_ARGS={flag} hunter2 hunter3")
@@ -115,3 +124,26 @@ def test_change_is_described_without_secrets() -> None:
         "remove --etcd-s3-secret-key=***. A note"
     )
     assert "hunter2" not in repr(change)
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("--node-label a=b,node-role.kubernetes.io/worker=true", "kubectl label node"),
+        ("--node-label a=b --node-label a=c", "the same label twice"),
+        ("--node-label 'site=living room'", "a label value"),
+        ("--node-taint gpu=true", "key=value:effect"),
+        ("--cluster-cidr 10.52.0.0", "not a network"),
+        ("--no-deploy traefik", "with --disable instead"),
+        ("--no-deploy traefik --no-deploy servicelb", "with --disable instead"),
+        ("--etcd-snapshot-dir=$HOME/k3s", "no shell expands it"),
+        ("etcd-snapshot-dir=/mnt/k3s --debug", "the first word is not a flag"),
+    ],
+)
+def test_flag_that_cannot_work_blocks_only_the_steps_that_use_it(tmp_path: Path, text: str, advice: str) -> None:
+    settings = load(tmp_path, f"K3S_SERVER_ARGS={text}")
+
+    (notice,) = settings.notices
+    assert notice.what == "K3S_SERVER_ARGS cannot be used"
+    assert advice in notice.why + notice.cure
+    assert set(filter(settings.find_blocker, Step)) == {Step.NEW_CLUSTER, Step.SERVER_FLAGS}

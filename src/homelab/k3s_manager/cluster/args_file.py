@@ -28,9 +28,15 @@ NAME = "zz-homelab-args.yaml"
 """k3s reads drop-ins in alphabetical order, so this one overrides the user's files."""
 PATH = f"{k3s_config.CONFIG_FILE}.d/{NAME}"
 HEADER = "# Written by homelab. To change these options, edit K3S_SERVER_ARGS or K3S_AGENT_ARGS in .env.\n"
-HIDDEN_FLAGS = {"airgap-extra-registry": True, "kube-cloud-controller-arg": True, "kube-controller-arg": True}
-"""Flags that `k3s server --help` does not list. Source: k3s, pkg/cli/cmds/server.go."""
-RENAMED_FLAGS = {"no-deploy": "disable", "no-flannel": "flannel-backend"}
+HIDDEN_FLAGS = {
+    Role.SERVER: ("airgap-extra-registry", "kube-cloud-controller-arg", "kube-controller-arg"),
+    Role.AGENT: ("airgap-extra-registry",),
+}
+"""Flags that --help does not list. All take a value. Source: k3s, pkg/cli/cmds/server.go and agent.go."""
+ENCRYPTION_HINT = (
+    "Since v1.33.10, v1.34.6 and v1.35.3, k3s can enable secrets encryption in an existing cluster. Follow "
+    "https://docs.k3s.io/cli/secrets-encrypt on the servers, and add the flag to .env afterwards."
+)
 HELP_TIMEOUT_S = 900
 """k3s unpacks itself before it prints its help for the first time."""
 DEFAULTS: Mapping[str, str] = {
@@ -150,7 +156,7 @@ def check_names(shell: Shell, name: str, role: Role, flags: Flags) -> None:
         why = f"`k3s {role.value} --help` printed no list of flags on {name}: {result.stderr.strip()[-200:]}"
         cure = run_hint("To see its output, run:", f"{shell.login} 'sudo k3s {role.value} --help'")
         raise Misunderstood(f"cannot check {key_of(role)}", why.removesuffix(": "), cure)
-    if mistakes := dict(find_mistakes(flags, role, known | HIDDEN_FLAGS if role is Role.SERVER else known)):
+    if mistakes := dict(find_mistakes(flags, role, known | dict.fromkeys(HIDDEN_FLAGS[role], True))):
         list_hint = run_hint("To list the valid flags, run:", f"{shell.login} 'sudo k3s {role.value} --help'")
         raise NodeFailed(f"{key_of(role)} is invalid", "; ".join(mistakes), join_hints(*mistakes.values(), list_hint))
 
@@ -168,7 +174,7 @@ def find_mistakes(flags: Flags, role: Role, known: Mapping[str, bool]) -> Iterat
     """Yield the reason and a hint for each flag that is unknown, lacks a value or must not have one."""
     for name, value in flags:
         if name not in known:
-            similar = RENAMED_FLAGS.get(name) or "".join(get_close_matches(name, known, 1, 0.75))
+            similar = "".join(get_close_matches(name, known, 1, 0.75))
             fallback = f"If --{name} is a server flag, move it to K3S_SERVER_ARGS." if role is Role.AGENT else ""
             hint = f"Did you mean --{similar}?" if similar in known else fallback
             yield f"`k3s {role.value}` has no flag --{name}", hint
@@ -190,9 +196,13 @@ def find_conflict(before: Mapping[str, object], after: K3sSettings, others: Sequ
     changed = _list_differences(before, after)
     if fixed := [name for name in changed if name in DEFAULTS]:
         changes = (f"--{name} from {_value_of(before, name)} to {_value_of(after, name)}" for name in fixed)
-        why = f"it changes {' and '.join(changes)}, which is not possible once a cluster exists"
+        change = f"it changes {' and '.join(changes)}"
+        is_about_encryption = all(name.startswith("secrets-encryption") for name in fixed)
+        if is_about_encryption and _value_of(before, "secrets-encryption") == "false":
+            why = f"{change}, which homelab cannot do once a cluster exists"
+            return Problem(what, why, join_hints("Revert that change in .env.", ENCRYPTION_HINT))
         cure = join_hints("Revert that change in .env.", "To use the new value, create a new cluster with it.")
-        return Problem(what, why, cure)
+        return Problem(what, f"{change}, which is not possible once a cluster exists", cure)
     for server in others:
         differing = changed if server.settings is None else _list_differences(server.settings, after)
         if names := ", ".join(f"--{name}" for name in changed if name in differing):

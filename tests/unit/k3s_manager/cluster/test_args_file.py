@@ -71,7 +71,6 @@ def test_help_of_older_releases_is_read() -> None:
     ("role", "text", "message"),
     [
         (Role.SERVER, "--tls-sans a", "Did you mean --tls-san?"),
-        (Role.SERVER, "--no-deploy traefik", "Did you mean --disable?"),
         (Role.SERVER, "--xyzzy", "has no flag --xyzzy"),
         (Role.SERVER, "--flannel-backend --debug", "--flannel-backend needs a value"),
         (Role.SERVER, "--secrets-encryption yes", "takes no value"),
@@ -80,12 +79,21 @@ def test_help_of_older_releases_is_read() -> None:
 )
 def test_flag_is_checked_against_the_help_of_its_role(role: Role, text: str, message: str) -> None:
     shell = FakeShell(lambda *_: done(help_text(role.value)))
-    args_file.check_names(shell, "vm", Role.AGENT, server_args("--kubelet-arg a=b -v 2 --debug=false"))
+    args_file.check_names(
+        shell, "vm", Role.AGENT, server_args("--kubelet-arg a=b -v 2 --debug=false --airgap-extra-registry a")
+    )
 
     with pytest.raises(NodeFailed) as caught:
         args_file.check_names(shell, "vm", role, server_args(text))
 
     assert message in f"{caught.value.why} {caught.value.cure}"
+
+
+def test_enabling_secrets_encryption_points_to_the_procedure_of_k3s() -> None:
+    encrypted = args_file.merge({}, server_args("--secrets-encryption"))
+
+    assert "docs.k3s.io/cli/secrets-encrypt" in args_file.find_conflict({}, encrypted, []).cure
+    assert args_file.find_conflict({"secrets-encryption": True}, encrypted, []) is None
 
 
 def test_unreadable_help_does_not_accept_the_flags() -> None:
