@@ -158,7 +158,7 @@ class NodeEntry(NamedTuple):
 
 def list_node_numbers(texts: RawValues) -> list[int]:
     """Return the n of every NODE_n that is set, in ascending order."""
-    return sorted(int(number) for number in _numbers_in_keys(texts) if _is_node_number(number))
+    return sorted(int(number) for number in _numbers_in_keys(texts) if is_node_number(number))
 
 
 def find_invalid_numbers(texts: RawValues) -> list[Problem]:
@@ -170,7 +170,7 @@ def find_invalid_numbers(texts: RawValues) -> list[Problem]:
             "Give the node another number.",
         )
         for number in sorted(_numbers_in_keys(texts))
-        if not _is_node_number(number)
+        if not is_node_number(number)
     ]
 
 
@@ -180,7 +180,7 @@ def number_warnings(texts: RawValues) -> list[str]:
     unused: dict[int, list[str]] = {}
     for key in sorted(filter(texts.get, texts.by_key)):
         name, _, number = key.rpartition("_")
-        if f"{name}_n" in NAMES and _is_node_number(number) and int(number) not in numbers:
+        if f"{name}_n" in NAMES and is_node_number(number) and int(number) not in numbers:
             unused.setdefault(int(number), []).append(key)
     warnings = [
         f"NODE_{number} is not set, so {', '.join(keys)} {'is' if len(keys) == 1 else 'are'} not used"
@@ -200,7 +200,7 @@ def _numbers_in_keys(texts: RawValues) -> list[str]:
     return [key.removeprefix("NODE_") for key in texts.by_key if re.fullmatch("NODE_[0-9]+", key) and texts.get(key)]
 
 
-def _is_node_number(number: str) -> bool:
+def is_node_number(number: str) -> bool:
     return re.fullmatch("[1-9][0-9]{0,3}", number) is not None
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from homelab.config import files
 from homelab.config.k3s_args import DASHES, TYPOGRAPHY, has_secret_flag, join_continued_lines
-from homelab.config.keys import NAMES
+from homelab.config.keys import BY_NAME, NAMES, Key
 from homelab.errors import ConfigError, Problem, join_hints, run_hint
 from homelab.runtime import invocation
 
@@ -50,6 +50,11 @@ def node_number_of(key: str) -> str:
 def is_known(key: str) -> bool:
     """Return whether the key is in the table in keys.py, which lists STORAGE_1 as STORAGE_n."""
     return not _is_placeholder(key) and _NODE_SUFFIX.sub("_n", key) in NAMES
+
+
+def row_of(key: str) -> Key:
+    """Return the row of a known key in the table in keys.py."""
+    return BY_NAME[_NODE_SUFFIX.sub("_n", key)]
 
 
 def _is_placeholder(key: str) -> bool:
@@ -166,11 +171,16 @@ class EnvFile(NamedTuple):
     """Syntax errors in other lines."""
     warnings: tuple[str, ...] = ()
 
+    @property
+    def is_foreign(self) -> bool:
+        """Return whether the file has none of homelab's keys, not even in a line with a mistake."""
+        return not self.problems and not any(is_known(line.key) for line in self.lines)
+
 
 def search_path() -> list[Path]:
     """Return the candidates for `.env`: in the Git checkout, the current directory and the user's config directory."""
     in_project = (invocation.PACKAGE, invocation.PROJECT) if invocation.IS_CHECKOUT else ()
-    directories = (*in_project, *_current_dir(), config_home() / "homelab")
+    directories = (*in_project, *_current_dir(), own_dir())
     return list(dict.fromkeys(directory / ".env" for directory in directories))
 
 
@@ -188,6 +198,11 @@ def config_home() -> Path:
     """Return $XDG_CONFIG_HOME if it is an absolute path, or otherwise ~/.config."""
     configured = Path(os.environ.get("XDG_CONFIG_HOME", ""))
     return configured if configured.is_absolute() else files.home() / ".config"
+
+
+def own_dir() -> Path:
+    """Return homelab's config directory. No other program reads the files there."""
+    return config_home() / "homelab"
 
 
 def default_path() -> Path:
@@ -326,6 +341,9 @@ def similar_key_problem(path: Path | None, key: str, intended: str, *, is_error:
     if intended == f"{key}_n":
         why = f"it needs the number of a VM, as in {key}_1, and has no effect without one"
         return Problem(f"{path}: unknown key {key}", why, f"Set {key}_1, {key}_2 and so on, one for each VM.")
+    if _NODE_SUFFIX.sub("", key) == intended and not is_error:
+        why = f"{intended} applies to all VMs, and has no effect with a number"
+        return Problem(f"{path}: unknown key {key}", why, f"Use {intended} instead.")
     alternative = f"If another program uses {key}, keep it and add the line {intended}= as well." if is_error else ""
     return Problem(
         f"{path}: unknown key {key}",

@@ -1,12 +1,13 @@
 """Loads settings from the environment, systemd credentials and `.env`."""
 
 import os
+import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from homelab.config import env_file, files
-from homelab.config.build import TOKEN_KEYS, RawValues, build, build_message_config
+from homelab.config.build import TOKEN_KEYS, RawValues, build, build_message_config, list_node_numbers
 from homelab.config.env_file import (
     SECRET_KEYS,
     EnvFile,
@@ -16,6 +17,8 @@ from homelab.config.env_file import (
     is_known,
     node_number_of,
 )
+from homelab.config.ineffective import find_ineffective
+from homelab.config.unknown_keys import find_unknown_keys
 from homelab.config.unusable import describe_unusable, find_unusable_flags, to_notice, without_unusable
 from homelab.config.variables import expand_variables, undefined_variable_problem
 from homelab.errors import ConfigError, Problem, join_hints, run_hint
@@ -36,7 +39,8 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     path = env_file.file_to_read(named, environment)
     file = env_file.read(path) if path else EnvFile()
     texts, unusable = _merge_sources(file.lines, environment)
-    misspelled, maybe_misspelled = _misspelled_keys(path, file.lines, texts)
+    similar = find_similar_keys(line.key for line in file.lines)
+    misspelled, maybe_misspelled = _misspelled_keys(path, similar, texts)
     problems += [*file.problems, *misspelled]
     warnings = [*file.unreadable, *maybe_misspelled]
     texts = without_unusable(texts, unusable)
@@ -45,6 +49,8 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
     except ConfigError as error:
         if path is None and not any(key.startswith("NODE_") and is_known(key) for key in texts):
             raise ConfigError([*problems, _missing_file_problem()]) from None
+        if path and file.lines and file.is_foreign and not (similar or list_node_numbers(RawValues(texts))):
+            raise ConfigError([*problems, _foreign_file_problem(path)]) from None
         raise ConfigError([*unusable.values(), *error.problems, *problems, *warnings]) from None
     if problems:
         node_problems = [problem for node in config.dropped for problem in node.problems]
@@ -54,7 +60,36 @@ def load(named: Path | None, via: Via, environment: Mapping[str, str] | None = N
         config, warnings=(*config.warnings, *map(str, warnings), *file.warnings), file=path, texts=non_secret
     )
     settings = tuple(describe_unusable(key, problem, config) for key, problem in unusable.items())
-    return replace(config, unusable=settings, notices=tuple(map(to_notice, settings)))
+    notices = [*map(to_notice, settings), *find_ineffective(RawValues(texts))]
+    if path:
+        is_own_file = path.absolute().parent == env_file.own_dir()
+        notices += find_unknown_keys(path, file.lines, similar, is_own_file=is_own_file)
+    return replace(config, unusable=settings, notices=tuple(notices))
+
+
+def skip_foreign_file(named: Path | None, *, is_read_only: bool) -> Path | None:
+    """Return homelab's `.env` if the file of another program comes first in the search path, and otherwise `named`.
+
+    Only a read-only command may skip a file, because it could be an unfinished one for another cluster. For other
+    commands, raise ConfigError.
+    """
+    if env_file.named_file(named, os.environ) or list_node_numbers(RawValues(os.environ)):
+        return named
+    found = list(filter(files.is_file, env_file.search_path()))
+    own = next((path for path in found if not env_file.read(path).is_foreign), None) if len(found) > 1 else None
+    if own is None or own == found[0]:
+        return None
+    if is_read_only:
+        return own
+    why = f"{found[0]} comes first but has no homelab settings, while {own} has"
+    cure = f"Add --env {shlex.quote(str(own))} to the command, or run it in another directory."
+    raise ConfigError([Problem("cannot tell which .env to use", why, cure)])
+
+
+def _foreign_file_problem(path: Path) -> Problem:
+    init = invocation.command("--env", shlex.quote(str(env_file.own_dir() / ".env")), "init")
+    cure = join_hints("If you have a file for homelab, name it with --env.", run_hint("To create one, run:", init))
+    return Problem(f"{path} has no homelab settings", "it probably belongs to another program", cure)
 
 
 def _missing_file_problem() -> Problem:
@@ -185,7 +220,7 @@ def _read_credential(path: Path) -> str:
 
 
 def _misspelled_keys(
-    path: Path | None, lines: Iterable[EnvLine], texts: Mapping[str, str]
+    path: Path | None, similar: Mapping[str, str], texts: Mapping[str, str]
 ) -> tuple[list[Problem], list[Problem]]:
     """Return the errors and the warnings for unknown keys in the file that resemble a known key.
 
@@ -195,7 +230,7 @@ def _misspelled_keys(
     errors: list[Problem] = []
     warnings: list[Problem] = []
     numbers = {node_number_of(key) for key in texts if is_known(key)} - {""}
-    for key, name in find_similar_keys(line.key for line in lines).items():
+    for key, name in similar.items():
         is_error = name not in texts and (node_number_of(name) in numbers or name in PROTECTING_KEYS)
         problem = env_file.similar_key_problem(path, key, name, is_error=is_error)
         if is_error:

@@ -3,9 +3,8 @@
 from collections.abc import Iterable, Mapping
 
 from homelab.config.build import INHERITED_KEYS, RawValues
-from homelab.config.env_file import node_number_of
+from homelab.config.env_file import node_number_of, row_of
 from homelab.config.k3s_args import ROLE_OF_KEY, parse_flags
-from homelab.config.keys import BY_NAME, Key
 from homelab.config.parsers import BadValue, UnusableValue
 from homelab.errors import Problem, join_hints
 from homelab.model.settings import Config, UnusableSetting
@@ -34,14 +33,14 @@ def find_unusable_flags(texts: Mapping[str, str]) -> dict[str, Problem]:
 
 def without_unusable(texts: Mapping[str, str], unusable: Iterable[str]) -> dict[str, str]:
     """Return the values without the unusable keys, unless they are essential."""
-    omitted = {key for key in unusable if not _row_of(key).is_essential}
+    omitted = {key for key in unusable if not row_of(key).is_essential}
     omitted |= {dependent for key, dependent in DEPENDENT_KEYS.items() if key in omitted}
     return {key: text for key, text in texts.items() if key not in omitted}
 
 
 def describe_unusable(key: str, problem: Problem, config: Config) -> UnusableSetting:
     """Return the steps and the VMs that the key blocks. A block's key also blocks the VMs that inherit it."""
-    row = _row_of(key)
+    row = row_of(key)
     if not node_number_of(key):
         return UnusableSetting(key, problem, row.blocks)
     numbers = {node.number for node in config.nodes if row.of_node(node.number) == key}
@@ -56,13 +55,8 @@ def to_notice(setting: UnusableSetting) -> Problem:
     """Return the setting's problem together with its consequence."""
     if setting.steps:
         consequence = f"homelab will not {' or '.join(step.value for step in setting.steps)}"
-    elif _row_of(setting.key).is_essential:
+    elif row_of(setting.key).is_essential:
         consequence = "homelab tries the rest of the value"
     else:
         consequence = f"homelab ignores {DEPENDENT_KEYS.get(setting.key, setting.key)}"
     return setting.problem._replace(cure=join_hints(f"Until this is fixed, {consequence}.", setting.problem.cure))
-
-
-def _row_of(key: str) -> Key:
-    number = node_number_of(key)
-    return BY_NAME[f"{key.removesuffix(number)}n" if number else key]

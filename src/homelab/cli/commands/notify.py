@@ -21,7 +21,10 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Show or test the notification targets. Return 0 if all of them responded."""
-    return _show_or_test(app.report, config.load(args.env, Via.SSH).messages, is_test=args.test)
+    settings = config.load(args.env, Via.SSH)
+    for notice in settings.notices:
+        app.report.problem(notice, "warning")
+    return _show_or_test(app.report, settings.messages, is_test=args.test)
 
 
 def _show_or_test(report: Report, targets: NotificationConfig, *, is_test: bool) -> int:
