@@ -13,13 +13,17 @@ from homelab.cli.command_table import COMMANDS, LOGS, SSH
 from homelab.cli.vm_names import resolve_request_by_vmid
 from homelab.config.node_names import needs_vmids
 from homelab.context import Context
-from homelab.errors import CannotBegin, HomelabError
+from homelab.errors import CannotBegin, ConfigError, HomelabError
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
 from homelab.runtime.clock import Clock, SystemClock, handle_termination_signals
 from homelab.runtime.invocation import use_env_file
 from homelab.state.last_scheduled_run import ScheduledRun
 
+WITHOUT_SETTINGS = ("completion", "demo", "version", LOGS)
+READ_ONLY = ("doctor", "notify", "status", SSH)
+READ_ONLY_OPTIONS = ("dry_run", "list", "show")
+"""The options that make any other command read-only."""
 NO_REQUEST = RequestByName()
 NO_TERMINAL = "there is no terminal to ask for confirmation"
 Ask = Callable[[str], str]
@@ -63,6 +67,12 @@ def run_command(name: str, args: Namespace, argv: Sequence[str], clock: Clock | 
     """Run a command and return its exit code. An error that ends the command is reported, and the run is logged."""
     command = COMMANDS[name].load()
     report = Report(is_json=args.json, is_quiet=args.quiet, is_verbose=args.verbose, ask=ask)
+    if name not in WITHOUT_SETTINGS and not getattr(args, "example", False):
+        is_read_only = name in READ_ONLY or any(getattr(args, option, False) for option in READ_ONLY_OPTIONS)
+        try:
+            args.env = config.skip_foreign_file(args.env, is_read_only=is_read_only)
+        except ConfigError as error:
+            return report.refuse(error)
     app = App(report, clock or SystemClock(), ask, args.env, Via(args.via))
 
     def run() -> int:

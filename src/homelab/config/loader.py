@@ -21,7 +21,7 @@ from homelab.config.ineffective import find_ineffective
 from homelab.config.unknown_keys import find_unknown_keys
 from homelab.config.unusable import describe_unusable, find_unusable_flags, to_notice, without_unusable
 from homelab.config.variables import expand_variables, undefined_variable_problem
-from homelab.errors import ConfigError, Problem, join_hints, run_hint
+from homelab.errors import ConfigError, Problem, join_hints, or_none, run_hint
 from homelab.model.settings import Config, NotificationConfig, Via
 from homelab.runtime import invocation
 
@@ -76,14 +76,21 @@ def skip_foreign_file(named: Path | None, *, is_read_only: bool) -> Path | None:
     if env_file.named_file(named, os.environ) or list_node_numbers(RawValues(os.environ)):
         return named
     found = list(filter(files.is_file, env_file.search_path()))
-    own = next((path for path in found if not env_file.read(path).is_foreign), None) if len(found) > 1 else None
+    if len(found) < 2:
+        return None
+    own = next((path for path in found if not _is_foreign(path)), None)
     if own is None or own == found[0]:
         return None
     if is_read_only:
         return own
-    why = f"{found[0]} comes first but has no homelab settings, while {own} has"
+    why = f"{found[0]} comes first but has no homelab settings, unlike {own}"
     cure = f"Add --env {shlex.quote(str(own))} to the command, or run it in another directory."
     raise ConfigError([Problem("cannot tell which .env to use", why, cure)])
+
+
+def _is_foreign(path: Path) -> bool:
+    file = or_none(lambda: env_file.read(path))  # load() reports why a file cannot be read
+    return file is not None and file.is_foreign
 
 
 def _foreign_file_problem(path: Path) -> Problem:

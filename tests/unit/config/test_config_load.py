@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from homelab.config import env_file, load
+from homelab.config import env_file, load, skip_foreign_file
 from homelab.errors import ConfigError
 from homelab.model.settings import Via
 from homelab.runtime import invocation
@@ -357,3 +357,14 @@ def test_required_key_without_its_number_is_named_with_the_error(project: Path) 
 
     with pytest.raises(ConfigError, match="unknown key STORAGE: it needs the number of a VM, as in STORAGE_1"):
         load(None, Via.SSH, {})
+
+
+def test_foreign_file_is_not_skipped_if_the_environment_has_a_node(project, monkeypatch):
+    own_file = project / "home/.config/homelab/.env"
+    own_file.write_text(NODE.format("a"))
+    (project / "elsewhere/.env").write_text("TZ=UTC\n")
+    assert skip_foreign_file(None, is_read_only=True) == own_file
+
+    monkeypatch.setenv("NODE_1", "b")
+
+    assert [skip_foreign_file(None, is_read_only=value) for value in (True, False)] == [None, None]
