@@ -3,6 +3,7 @@
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, NodeFailed, Problem, join_hints
 from homelab.k3s_manager.cluster import k3s_config
+from homelab.k3s_manager.cluster.flag_checks import check_flags
 from homelab.k3s_manager.manager import K3sManager
 from homelab.model import (
     K3sFacts,
@@ -20,7 +21,11 @@ def check_joinable(context: Context, k3s: K3sManager) -> None:
 
 
 def add_join_warnings(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
-    """Return the plan with a warning if it creates VMs that could not join now. They are still created."""
+    """Return the plan with a warning if it creates VMs that could not join now.
+
+    They are still created, unless `check_flags` finds that the cause is in `.env`.
+    """
+    plan = check_flags(context, plan)
     if not plan.k3s.is_known or not any(node.makes_vm and not node.facts.keeps_member for node in plan.nodes):
         return plan
     try:

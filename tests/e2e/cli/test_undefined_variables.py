@@ -54,6 +54,8 @@ def test_vm_is_started_if_its_new_os_would_need_the_variable(lab, run_with):
 
 
 def test_new_agent_does_not_join_without_its_flags(lab, run_with):
+    lab.reset("unjoined")
+
     run = run_with(K3S_ROLE_1="agent", K3S_AGENT_ARGS="--node-label site=${SITE}")
 
     assert run.exit_code != 0

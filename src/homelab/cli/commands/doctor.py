@@ -12,6 +12,7 @@ from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import missing_storage
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
+from homelab.k3s_manager.cluster.flag_checks import check_flags
 from homelab.k3s_manager.preflight import check_joinable, find_settings_problems
 from homelab.main import Managers
 from homelab.model import Action, Facts, Finding, NodePlan, Severity, Verdict, strip_name_prefix
@@ -66,6 +67,7 @@ def run_checks(context: Context) -> list[Finding]:
     preflight = managers.preflight
     facts = managers.health.observe()
     plan = vm_manager.plan(context.config, facts)
+    check_flags(context, plan)  # for its warnings
     nodes = [node for node in plan.nodes if node.config.is_enabled]
     reads = SharedReads()
 

@@ -1,0 +1,101 @@
+"""Checks K3S_SERVER_ARGS and K3S_AGENT_ARGS against the planned cluster, before any VM is created. Read-only."""
+
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from ipaddress import ip_network
+
+from homelab.context import Context
+from homelab.errors import NodeFailed, Problem, join_hints, or_none
+from homelab.k3s_manager.cluster.args_file import key_of
+from homelab.k3s_manager.cluster.role_preview import preview_roles
+from homelab.model import Action, NodePlan, Plan
+from homelab.model.k3s_args import Flags
+from homelab.model.settings import Config, K3sConfig, Role, Step, is_address
+
+CIDR_FLAGS = ("cluster-cidr", "service-cidr")
+
+
+def check_flags(context: Context, plan: Plan) -> Plan:
+    """Warn about flags that do not suit the cluster, and return the plan without the new VMs that could not join.
+
+    Raises NodeFailed if the networks of a new cluster would overlap those of its machines.
+    """
+    config = context.config
+    k3s = config.k3s
+    if not (k3s.server_args or k3s.agent_args or config.unusable):
+        return plan
+    roles = preview_roles(plan, creates_cluster=k3s.is_new_cluster)
+    problems = []
+    if cidr_flags := tuple(flag for flag in k3s.args_for(Role.SERVER) if flag.name in CIDR_FLAGS):
+        overlap = find_overlap(cidr_flags, _read_networks(context, plan), is_new_cluster=k3s.is_new_cluster)
+        if overlap and k3s.is_new_cluster:
+            raise NodeFailed(*overlap)
+        problems += [overlap] if overlap else []
+    if roles and all(node.number in roles for node in config.nodes if node.is_enabled):
+        problems += find_role_problems(k3s, set(roles.values()))
+    for problem in problems:
+        context.report.warn(join_hints(str(problem), problem.cure))
+    return plan._replace(nodes=tuple(_drop_if_blocked(config, node, roles) for node in plan.nodes))
+
+
+def find_overlap(flags: Flags, networks: Mapping[str, str], *, is_new_cluster: bool) -> Problem | None:
+    """Return a problem if a flag's network overlaps one of `networks`, which maps them to their machines. Pure."""
+    for flag in flags:
+        for network, machine in networks.items():
+            if ip_network(flag.value, strict=False).overlaps(ip_network(network, strict=False)):
+                cure = (
+                    "Choose a range that your network does not use, or remove the flag. It cannot be changed later."
+                    if is_new_cluster
+                    else "Only a new cluster can have another range. Until then, keep your machines out of this one."
+                )
+                what = f"{flag} in {key_of(Role.SERVER)} overlaps the network of {machine} ({network})"
+                return Problem(what, "pods may be unable to reach the machines there", cure)
+    return None
+
+
+def find_role_problems(k3s: K3sConfig, roles: Collection[Role]) -> Iterator[Problem]:
+    """Yield the problems of the flags if the VMs have only these roles. Pure."""
+    used = {flag for role in roles for flag in k3s.args_for(role)}
+    for role in (Role.SERVER, Role.AGENT):
+        if not used.issuperset(k3s.args_for(role)):
+            cure = f"Remove the key, or add a VM with K3S_ROLE_n={role.value}."
+            yield Problem(f"{key_of(role)} has no effect", f"none of the VMs in .env is a k3s {role.value}", cure)
+    if k3s.is_new_cluster and all(_repels_pods(k3s.args_for(role)) for role in roles):
+        yield Problem(
+            f"--node-taint in {' and '.join(sorted(map(key_of, roles)))} leaves no node for your apps",
+            "every node of the new cluster gets a taint, so only pods that tolerate it can run",
+            "Remove the flag, or add a VM with K3S_ROLE_n=agent that has no taint.",
+        )
+
+
+def _repels_pods(flags: Flags) -> bool:
+    """Return whether the flags set a lasting taint that keeps pods away. Cilium removes its own once it runs."""
+    taints = (flag.value for flag in flags if flag.name == "node-taint")
+    return any(not taint.endswith(":PreferNoSchedule") and not taint.startswith("node.cilium.io/") for taint in taints)
+
+
+def _read_networks(context: Context, plan: Plan) -> dict[str, str]:
+    """Map the known networks and addresses to their machines. Only for a new cluster are the bridges queried."""
+    config = context.config
+    networks: dict[str, str] = {}
+    for node in config.nodes:
+        values = (part.partition("=")[2] for part in node.ip_config.split(","))
+        networks |= {value: node.vm_name for value in values if "/" in value}
+    if config.k3s.is_new_cluster:
+        for name in dict.fromkeys(node.name for node in config.nodes_in_run):
+            bridges = or_none(partial(context.pve.bridges, name)) or ()
+            networks |= {bridge.cidr: name for bridge in bridges if bridge.cidr}
+    addresses = {address: node.name for node in plan.k3s.nodes for address in node.addresses}
+    addresses |= {host.address: host.name for host in (context.cluster.members if context.cluster else ())}
+    return networks | {address: name for address, name in addresses.items() if is_address(address)}
+
+
+def _drop_if_blocked(config: Config, node: NodePlan, roles: Mapping[int, Role]) -> NodePlan:
+    """Drop a new VM that needs an unusable setting to join. A server can take its flags from the other servers."""
+    number = node.config.number
+    if node.action is not Action.CREATE or number not in roles:
+        return node
+    problem = config.find_blocker(Step.JOIN, number)
+    if roles[number] is Role.AGENT:
+        problem = problem or config.find_blocker(Step.AGENT_FLAGS)
+    return node.dropped(problem) if problem else node
