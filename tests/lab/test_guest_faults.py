@@ -180,7 +180,7 @@ def test_newer_k3s_requests_a_shutdown_and_exits_with_0_when_a_component_fails(b
 
     booted.shell(NAME, f"curl -sfo /usr/local/bin/k3s {binary}; systemctl restart --no-block k3s-agent")
 
-    assert 'level=error msg="Shutdown request received: containerd exited: exit status 1"' in journal(booted)
+    assert r'level=error msg="Shutdown request received: \"containerd exited: exit status 1\""' in journal(booted)
     assert booted.shell(NAME, "systemctl show -p ExecMainStatus --value k3s-agent") == "0\n"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -131,7 +132,7 @@ def k3s_program(run: Run) -> Program | None:
 def _component_failure(run: Run, version: str, reason: str, level: str = "fatal") -> tuple[str, int]:
     """Return the log line and the exit code of a k3s whose API server, kubelet or containerd has failed."""
     if requests_shutdown(version):
-        return log_line(run.guest.now(), "error", f"Shutdown request received: {reason}"), 0
+        return log_line(run.guest.now(), "error", f"Shutdown request received: {json.dumps(reason)}"), 0
     return log_line(run.guest.now(), level, reason), 1
 
 

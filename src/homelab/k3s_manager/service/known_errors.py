@@ -26,6 +26,7 @@ USAGE_HEADINGS = ("Usage:", "Flags:")
 FATAL = ("level=fatal", 'level=error msg="Shutdown request received')
 """How k3s logs the reason for its exit. From 1.33.6 and 1.34.2 on it also uses the second form, with exit code 0."""
 PANIC = ("panic: ", "fatal error: ", "SIGILL")
+QUOTED_REASON = re.compile(r'(Shutdown request received: )"(.*)"')
 MESSAGE = re.compile(r'msg="((?:[^"\\]|\\.)*)"')
 
 
@@ -320,7 +321,7 @@ def find_latest_error(journal: str) -> tuple[KnownError, str] | None:
     errors = [error for error in KNOWN_ERRORS if is_crash_loop or not error.is_crash]
     lines = since_settled.splitlines() if is_crash_loop else journal.splitlines()[-RECENT_LINES:]
     for line in reversed(lines):
-        if any(text in line for text in HARMLESS):
+        if any(text in extract_message(line) for text in HARMLESS):
             continue
         for error in errors:
             if any(text in line for text in error.texts):
@@ -359,6 +360,13 @@ def last_message_before_restart(journal: str) -> str:
 
 
 def extract_message(line: str) -> str:
-    """Return the message of a log line, without its time and level."""
+    """Return the message of a log line, without its time and level, and without the quotes around an exit reason."""
     match = MESSAGE.search(line)
-    return (match[1].replace('\\"', '"') if match else line.strip())[:300]
+    message = _unescape(match[1]) if match else line.strip()
+    if quoted := QUOTED_REASON.fullmatch(message):
+        message = quoted[1] + _unescape(quoted[2])
+    return message[:300]
+
+
+def _unescape(text: str) -> str:
+    return re.sub(r'\\(["\\])', r"\1", text)

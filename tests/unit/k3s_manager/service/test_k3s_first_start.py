@@ -10,7 +10,7 @@ from homelab.k3s_manager.service.first_start import ServiceState, find_os_failur
 from homelab.k3s_manager.service.known_errors import diagnose
 from support.clock import SteppingClock
 
-SHUTDOWN = 'level=error msg="Shutdown request received: {}"'
+SHUTDOWN = r'level=error msg="Shutdown request received: \"{}\""'
 FATAL = 'level=fatal msg="{}"'
 NOISE = 'level=info msg="Waiting to retrieve kube-proxy configuration: 503 Service Unavailable"'
 
@@ -56,6 +56,16 @@ def test_exit_that_the_os_may_cause_is_a_failure(form: str, reason: str) -> None
 )
 def test_exit_that_the_cluster_or_its_data_causes_is_not(form: str, reason: str) -> None:
     assert find_os_failure(journal(form.format(reason))) == ""
+
+
+def test_k3s_that_was_stopped_while_starting_is_not_diagnosed_as_crashing() -> None:
+    assert diagnose("k3s-vm-a", journal(SHUTDOWN.format("context canceled"))) is None
+
+
+def test_quotes_inside_an_exit_reason_are_shown_without_backslashes() -> None:
+    log = journal(SHUTDOWN.format(r"kubelet exited: invalid argument \\\"many\\\""))
+
+    assert find_os_failure(log).endswith('kubelet exited: invalid argument "many"')
 
 
 def test_log_that_cannot_be_read_is_no_failure() -> None:
