@@ -18,9 +18,9 @@ from homelab.k3s_manager.cluster.api_reader import ApiReader
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
 from homelab.k3s_manager.cluster.parsers import find_unlabelled_nodes
 from homelab.k3s_manager.cluster.roles import RoleAssignment
-from homelab.k3s_manager.cluster.server import STARTING, ServerState
+from homelab.k3s_manager.cluster.server import K3sStarting, ServerState
 from homelab.k3s_manager.cluster.server_addresses import ServerAddresses
-from homelab.k3s_manager.cluster.server_pool import ServerPool
+from homelab.k3s_manager.cluster.server_pool import ClusterStarting, ServerPool
 from homelab.k3s_manager.cluster.stopped_servers import StoppedServers
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
 from homelab.k3s_manager.data_disk.access import DataDisks
@@ -136,13 +136,13 @@ class K3sManager(DeprecatedK3sMethods):
     def observe(self) -> K3sFacts:
         """Return the cluster's Nodes, or why they cannot be read. Wait up to a minute for a server that is starting."""
         facts = self._read_facts()
-        if _is_starting(facts):
+        if facts.is_starting:
             self._progress("waiting for k3s to finish starting")
             wait = Wait(
                 "k3s did not start", STARTUP_TIMEOUT_S, self._context.clock, pace=Backoff(first_s=2, longest_s=5)
             )
             with suppress(TimedOut):
-                facts = wait_for(self._read_facts, lambda polled: not _is_starting(polled), wait)
+                facts = wait_for(self._read_facts, lambda polled: not polled.is_starting, wait)
         self.last_facts = facts
         return facts
 
@@ -161,7 +161,12 @@ class K3sManager(DeprecatedK3sMethods):
         except HomelabError as error:
             problem = Problem("cannot query k3s", str(error), error.cure or "Check K3S_EXISTING_NODE_IP.")
             return K3sFacts(
-                is_wanted=True, problem=problem, server_address=listed[0], listed=listed, known_servers=known
+                is_wanted=True,
+                problem=problem,
+                server_address=listed[0],
+                listed=listed,
+                known_servers=known,
+                is_starting=isinstance(error, K3sStarting | ClusterStarting),
             )
         self.addresses.note(answer.nodes)
         return K3sFacts(
@@ -233,7 +238,3 @@ class K3sManager(DeprecatedK3sMethods):
         self._context.report.add(self.joining.wait_for_cloud_init(plan, vm, shell))  # reported even if the join fails
         with self.package_installer.installing(plan, vm, shell):  # in parallel with the join, which saves minutes
             return self.joining.join(plan, vm, shell)
-
-
-def _is_starting(facts: K3sFacts) -> bool:
-    return facts.problem is not None and STARTING in facts.problem.why

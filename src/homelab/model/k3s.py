@@ -106,6 +106,8 @@ class K3sFacts(NamedTuple):
     """The system UUIDs of the servers that earlier runs have seen. Only set if `nodes` is empty."""
     remembered: tuple[str, ...] = ()
     """Those servers' addresses. Only set if K3S_EXISTING_NODE_IP is empty and no `create-cluster` is unfinished."""
+    is_starting: bool = False
+    """The query failed because a server has not finished starting."""
 
     @property
     def is_known(self) -> bool:

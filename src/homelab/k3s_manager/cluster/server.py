@@ -106,6 +106,10 @@ class K3sFailed(Refused):
     """The login and sudo worked, but k3s reported an error."""
 
 
+class K3sStarting(K3sFailed):
+    """k3s is listening, but its Kubernetes API is not up yet."""
+
+
 class ServerState(NamedTuple):
     """The cluster state that a server reports."""
 
@@ -312,7 +316,8 @@ class K3sServer(NamedTuple):
             cure = self._suggest_cure(" ".join(argv), result.stderr)
             if NO_KUBECONFIG in output or argv == CACERTS:
                 self._check_data_disk()
-            raise K3sFailed(f"k3s on {self.where} failed", why, cure, status=result.exit_code)
+            failure = K3sStarting if STARTING in output else K3sFailed
+            raise failure(f"k3s on {self.where} failed", why, cure, status=result.exit_code)
         return result
 
     def _check_data_disk(self) -> None:

@@ -25,7 +25,7 @@ from homelab.errors import (
 )
 from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.agent_discovery import GuestAgentDiscovery
-from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer, ServerState
+from homelab.k3s_manager.cluster.server import K3sFailed, K3sServer, K3sStarting, ServerState
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, is_cluster_of_vms
 from homelab.model import K3sNode, KnownCluster, KnownServer
 from homelab.model.settings import K3sConfig
@@ -45,6 +45,10 @@ Kubernetes waits 50 s, and longer if that machine was the leader.
 SILENCE_VALID_S = 10
 """While all servers are stopped, a search that timed out this recently also counts for the guards."""
 RequestResult = TypeVar("RequestResult")
+
+
+class ClusterStarting(Unreachable):
+    """No server can be queried, but at least one is starting."""
 
 
 @dataclass(slots=True)
@@ -494,12 +498,13 @@ def _no_server_error(
         others = ", ".join(f"{name} at {address}" for address, name in unlisted.items())
         cures.append(f"Or set K3S_EXISTING_NODE_IP to another server of the cluster: {others}.")
     cure = join_hints(*cures)
+    no_server = ClusterStarting if any(isinstance(error, K3sStarting) for error in errors) else Unreachable
     match errors:
         case [Unreachable() as error]:
             return error.reworded(error.what, error.why, cure)
         case [Undecided() | TimedOut() | Refused() as error]:
-            return Unreachable(error.what, error.why, cure)
+            return no_server(error.what, error.why, cure)
         case [error]:
             return error
     why = "; ".join(map(str, errors)) or "no other server is available"
-    return Unreachable("cannot query any k3s server in K3S_EXISTING_NODE_IP", why, cure)
+    return no_server("cannot query any k3s server in K3S_EXISTING_NODE_IP", why, cure)
