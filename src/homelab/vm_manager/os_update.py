@@ -1,12 +1,11 @@
 """Installs package updates in a VM, and reboots it if they require that."""
 
-from contextlib import suppress
-
 from homelab.context import Context
-from homelab.errors import HomelabError, run_hint
+from homelab.errors import or_none, run_hint
 from homelab.guest import os_update
 from homelab.k3s_manager import K3sManager
-from homelab.model import NodePlan, Outcome, Status
+from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
+from homelab.model import K3sNode, NodePlan, Outcome, Status
 from homelab.runtime.clock import Wait, wait_for
 from homelab.state import vm_notes
 from homelab.vm_manager import power
@@ -42,20 +41,28 @@ def _reboot(context: Context, k3s: K3sManager, node: NodePlan) -> None:
     context.report.progress(f"{node.label}: restarting {title} to complete its updates")
     shell = k3s.data_disks.ensure_mounted(node.config, vm)
     context.pve.require_quorum(vm.node)
+    member = k3s.servers.node_of(vm.config.uuid)
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         power.stop_k3s(context, k3s, node)
         old_boot_id = os_update.reboot(shell)
         context.report.progress(f"{node.label}: waiting until {title} has restarted")
-
-        def has_booted() -> bool:
-            """Return whether the VM, and its Node if any, has a new boot ID. Ready may date from before."""
-            with suppress(HomelabError):
-                boot_id = os_update.read_boot_id(shell)
-                return boot_id != old_boot_id and k3s.servers.boot_id(vm.config.uuid) in ("", boot_id)
-            return False
-
         cure = run_hint(f"To open its console, run on {vm.node}:", f"qm terminal {vm.vmid}")
         wait = Wait(f"{title} did not come back after the restart", REBOOT_TIMEOUT_S, context.clock, cure)
-        wait_for(has_booted, bool, wait, lambda _: "the VM or its k3s node has not reported a new boot")
+        wait_for(
+            lambda: or_none(lambda: os_update.read_boot_id(shell)) not in (None, old_boot_id),
+            bool,
+            wait,
+            lambda _: "the VM has not reported a new boot",
+        )
+        if member:
+            _wait_for_node(context, k3s, member.name, old_boot_id)
     k3s.data_disks.mount_again(node.config, vm)
     k3s.members.uncordon_machine(vm.config.uuid)
+
+
+def _wait_for_node(context: Context, k3s: K3sManager, name: str, old_boot_id: str) -> None:
+    def why_pending(node: K3sNode) -> str:
+        return "the node has not reported a new boot" if node.boot_id == old_boot_id else ""
+
+    awaited = WaitTarget(name, None, why_pending=why_pending)
+    wait_until_ready(lambda: k3s.servers.node(name), awaited, context.clock, REBOOT_TIMEOUT_S)

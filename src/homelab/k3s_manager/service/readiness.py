@@ -1,4 +1,4 @@
-"""Waits until a VM's Node is Ready, and gives up early if the k3s log shows a permanent error."""
+"""The wait until a node is Ready, after any start or restart of k3s. It gives up early if k3s has failed for good."""
 
 import re
 from collections.abc import Callable
@@ -15,9 +15,11 @@ from homelab.errors import (
     join_hints,
     run_hint,
 )
+from homelab.k3s_manager.cluster.disruption import is_node_healthy
 from homelab.k3s_manager.cluster.node_sync import is_ready_member
 from homelab.k3s_manager.service import known_errors
 from homelab.k3s_manager.service.known_errors import KnownError
+from homelab.k3s_manager.service.unit_watch import UnitWatch
 from homelab.model import K3sNode, VmFacts
 from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 from homelab.runtime.durations import format_duration
@@ -28,38 +30,58 @@ FIRST_LOG_S = 5
 """The log is not read earlier than this, because k3s has barely started."""
 STALE_READY_S = 60
 """Kubernetes marks a Node NotReady about 40 s after its machine goes down, so one that is Ready after 60 s is up."""
+STEADY_S = 60
+"""How long a restarted node must stay up. Kubernetes notices within that time if its kubelet has stopped."""
 MAX_START_S = 2700
 """The time allowed for the first start of k3s on a small machine, as long as it makes progress."""
 STUCK_S = 300
 """k3s counts as stuck if it logs nothing new for this long."""
 LONG_STEPS = ("Preparing data dir", "Importing images from")
 """Steps during which k3s may log nothing for many minutes, on a slow disk."""
+LOG_HINT = run_hint("To read the k3s log, run this in the VM:", "journalctl -u k3s -u k3s-agent -n 50")
 VARYING = re.compile(r'time="[^"]*"|\b[0-9a-f]{8,}\b|\d+')
+
+NodeCheck = Callable[[K3sNode], str]
+"""Returns how a Node still shows its state from before the start, or an empty string."""
 
 
 @dataclass(frozen=True, slots=True)
 class WaitTarget:
-    """The VM to wait for."""
+    """The node to wait for."""
 
     name: str
-    vm: VmFacts
-    journal: Callable[[], str]
+    vm: VmFacts | None
+    """The VM that the Node must belong to. None accepts the machine that has the name."""
+    journal: Callable[[], str] = lambda: ""
     """Returns the log of its k3s service."""
     stale_boot_id: str = "-"
     """A Ready Node with this boot ID is ignored for STALE_READY_S, since its state may predate the VM's start."""
     report_progress: Callable[[str], None] | None = None
     """Receives progress messages. Set only for the first start of k3s.
 
-    If it is set, the wait is extended while k3s makes progress, up to LONGEST_START_S.
+    If it is set, the wait is extended while k3s makes progress, up to MAX_START_S.
     """
     is_server: bool = False
     """The Node must have the control-plane role. It becomes Ready before it has its roles."""
     is_etcd: bool = False
     """The Node must have the etcd role."""
+    why_pending: NodeCheck | None = None
+    unit: UnitWatch | None = None
+    """Set after a restart. The node must then also stay up for STEADY_S, with the same InvocationID.
 
-    def has_joined(self, node: K3sNode) -> bool:
+    The unit instead of the log then decides that k3s has failed, because the previous process logs errors as it stops.
+    """
+
+    def why_not_ready(self, node: K3sNode | None) -> str:
+        """Return what the Node still lacks, or "" if it is Ready."""
+        if node is None:
+            return "no k3s node with that name"
         has_roles = (node.is_server or not self.is_server) and (node.is_etcd or not self.is_etcd)
-        return has_roles and is_ready_member(node, self.vm)
+        if not (has_roles and (is_ready_member(node, self.vm) if self.vm else is_node_healthy(node))):
+            return _describe_node(node)
+        if self.unit and not self.unit.is_active:
+            return "the k3s service is not active"
+        return self.why_pending(node) if self.why_pending else ""
 
 
 class NotReady(NodeFailed):
@@ -102,52 +124,80 @@ class StartProgress:
             raise NotReady(error.problem(self.name, line), error)
 
 
-def wait_until_ready(look: Callable[[], K3sNode | None], awaited: WaitTarget, clock: Clock, timeout_s: float) -> None:
-    """Wait until the VM's Node is Ready. `look` returns the Node, and is retried if it fails.
+class _Poller:
+    """The state of one wait."""
 
-    Raise NotReady on timeout, or earlier if the VM's log keeps showing a permanent error.
-    """
-    started_at = clock.now()
-    last_state = ""
-    has_reported_restart = False
-    progress = StartProgress(awaited.name, started_at)
+    def __init__(self, look: Callable[[], K3sNode | None], awaited: WaitTarget, clock: Clock) -> None:
+        self._look = look
+        self._awaited = awaited
+        self._clock = clock
+        self._has_reported_restart = False
+        self.started_at = clock.now()
+        self.progress = StartProgress(awaited.name, self.started_at)
+        self.last_state = ""
 
-    def is_ready() -> bool:
-        nonlocal last_state, has_reported_restart
+    def is_up(self) -> bool:
+        """Check whether the wait is over. Raise NotReady if it cannot succeed."""
+        unit = self._awaited.unit
+        if not self._is_ready():
+            return False
+        if unit is None:
+            return True
+        invocation = unit.invocation
+        self._clock.sleep(STEADY_S)
+        if self._is_ready() and unit.invocation != invocation:
+            self.last_state = f"k3s exited within {format_duration(STEADY_S)} of becoming Ready"
+        return not self.last_state
+
+    def _is_ready(self) -> bool:
+        awaited = self._awaited
         node = None
         try:
-            node = look()
-            last_state = _describe_node(node)
+            self._check_unit()
+            node = self._look()
+            self.last_state = awaited.why_not_ready(node)
         except (Unreachable, Undecided, Refused, TimedOut) as error:
-            last_state = str(error)
-        waited_s = clock.now() - started_at
-        if node and awaited.has_joined(node):
-            return node.boot_id != awaited.stale_boot_id or waited_s >= STALE_READY_S
-        if waited_s >= FIRST_LOG_S:
-            journal = _read_log(awaited)
-            progress.look(journal, clock.now())
-            if (
-                awaited.report_progress
-                and not has_reported_restart
-                and (message := known_errors.last_message_before_restart(journal))
-            ):
-                has_reported_restart = True
-                awaited.report_progress(
-                    f"{awaited.name}: k3s exited and is restarting; its last message was: {message}"
-                )
-        return False
+            self.last_state = str(error)
+        waited_s = self._clock.now() - self.started_at
+        if self.last_state:
+            if waited_s >= FIRST_LOG_S and awaited.unit is None:
+                self._check_log()
+        elif node and node.boot_id == awaited.stale_boot_id and waited_s < STALE_READY_S:
+            self.last_state = _describe_node(node)
+        return not self.last_state
 
+    def _check_unit(self) -> None:
+        if unit := self._awaited.unit:
+            unit.look()
+            if unit.has_failed:
+                raise _crash_loop_error(self._awaited)
+
+    def _check_log(self) -> None:
+        awaited = self._awaited
+        journal = _read_log(awaited)
+        self.progress.look(journal, self._clock.now())
+        message = known_errors.last_message_before_restart(journal)
+        if message and awaited.report_progress and not self._has_reported_restart:
+            self._has_reported_restart = True
+            awaited.report_progress(f"{awaited.name}: k3s exited and is restarting; its last message was: {message}")
+
+
+def wait_until_ready(look: Callable[[], K3sNode | None], awaited: WaitTarget, clock: Clock, timeout_s: float) -> None:
+    """Wait until the Node is Ready. `look` returns the Node, and is retried if it fails.
+
+    Raise NotReady on timeout, or earlier if k3s keeps exiting or its log keeps showing a permanent error.
+    """
+    poller = _Poller(look, awaited, clock)
     while True:
         try:
-            wait_for(is_ready, bool, Wait(awaited.name, timeout_s, clock, pace=PACE))
+            wait_for(poller.is_up, bool, Wait(awaited.name, timeout_s, clock, pace=PACE))
             return
         except TimedOut as error:
             now = clock.now()
-            timeout_s = min(progress.last_progress_at + STUCK_S, started_at + MAX_START_S) - now
+            timeout_s = min(poller.progress.last_progress_at + STUCK_S, poller.started_at + MAX_START_S) - now
             if timeout_s <= 0 or awaited.report_progress is None:
-                raise _timeout_error(
-                    awaited, f"timed out after {format_duration(round(now - started_at))}; last seen: {last_state}"
-                ) from error
+                waited = format_duration(round(now - poller.started_at))
+                raise _timeout_error(awaited, f"timed out after {waited}; last seen: {poller.last_state}") from error
             awaited.report_progress(
                 f"{awaited.name}: k3s is starting slowly, waiting up to {MAX_START_S // 60} minutes"
             )
@@ -163,6 +213,13 @@ def _read_log(awaited: WaitTarget) -> str:
         return ""
 
 
+def _crash_loop_error(awaited: WaitTarget) -> NotReady:
+    journal = _read_log(awaited)
+    problem = known_errors.diagnose(awaited.name, journal)
+    why = problem.why if problem and problem.why else known_errors.last_line_before_exit(journal)
+    return NotReady(Problem(f"k3s keeps crashing on {awaited.name}", why, problem.cure if problem else LOG_HINT))
+
+
 def _timeout_error(awaited: WaitTarget, why: str) -> NotReady:
     """Build the timeout error, with the known error in the VM's log or, failing that, the last line that k3s logged."""
     journal = _read_log(awaited)
@@ -173,16 +230,14 @@ def _timeout_error(awaited: WaitTarget, why: str) -> NotReady:
     last_line = known_errors.last_log_line(journal)
     cure = join_hints(
         run_hint("To see the status of the node, run:", f"kubectl describe node {awaited.name}"),
-        run_hint("To read the k3s log, run this in the VM:", "journalctl -u k3s -u k3s-agent -n 50"),
+        LOG_HINT,
     )
     return NotReady(
         Problem(f"{awaited.name} did not become Ready", f"{why}{LOG}{last_line}" if last_line else why, cure)
     )
 
 
-def _describe_node(node: K3sNode | None) -> str:
-    if node is None:
-        return "no k3s node with that name"
+def _describe_node(node: K3sNode) -> str:
     state = "Ready" if node.is_ready else "not Ready"
     if node.is_etcd and not (node.is_etcd_voter and node.is_etcd_healthy):
         state += " and not a healthy etcd voter"

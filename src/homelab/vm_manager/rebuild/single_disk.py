@@ -11,25 +11,23 @@ from homelab.errors import (
     NodeFailed,
     StillMember,
     TaskFailed,
-    TimedOut,
     join_hints,
     run_hint,
 )
 from homelab.health_checker.risks import RiskAssessor
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.membership.leave import check_quorum_during_restart
-from homelab.model import GIB, DataMigration, Guard, K3sFacts, NodePlan, RebuildDue, VmFacts
+from homelab.k3s_manager.service.readiness import NotReady, WaitTarget, wait_until_ready
+from homelab.model import GIB, DataMigration, Guard, K3sFacts, K3sNode, NodePlan, RebuildDue, VmFacts
 from homelab.model.settings import Operation
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import combine_guards, respected_by_allow_data_loss
-from homelab.runtime.clock import Backoff, Wait, wait_for
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
 from homelab.vm_manager import power
 from homelab.vm_manager.delete import check_unchanged, refuse_if_guarded
 from homelab.vm_manager.rebuild.add_data_disk import check_space_for_rebuild, measure_data_bytes, move_to_data_disk
 
-PACE = Backoff(first_s=2, longest_s=5)
 MAX_UNATTENDED_BYTES = 15 * GIB
 """What a single hard disk copies in 10 minutes, at 25 MiB per second."""
 
@@ -163,10 +161,15 @@ class SingleDiskMigrator:
         self._report.progress(f"{node.config.vm_name}: waiting for its old OS to boot")
         limit_s = self._context.config.guest.start_timeout_s
         remaining_s = limit_s if node.facts.is_down else max(limit_s - node.facts.found.status.uptime_s, 0)
-        with suppress(TimedOut):
-            wait = Wait("", remaining_s, self._context.clock, pace=PACE)
-            return wait_for(self._k3s.observe, lambda cluster: cluster.has_ready(node.facts.found), wait)
-        return self._k3s.observe()
+        awaited = WaitTarget(node.config.vm_name, None)
+
+        def find_node() -> K3sNode | None:
+            uuid = node.facts.found.config.uuid
+            return next((member for member in self._k3s.observe().nodes if member.system_uuid == uuid != ""), None)
+
+        with suppress(NotReady):
+            wait_until_ready(find_node, awaited, self._context.clock, remaining_s)
+        return self._k3s.last_facts
 
     def _try_login(self, node: NodePlan, cluster: K3sFacts) -> HomelabError | None:
         """Log in to the running VM, and return the error if that fails.

@@ -6,8 +6,9 @@ from itertools import chain, repeat
 
 import pytest
 
-from homelab.k3s_manager.service.first_start import ServiceState, find_os_failure, keeps_exiting
+from homelab.k3s_manager.service.first_start import find_os_failure, keeps_exiting
 from homelab.k3s_manager.service.known_errors import diagnose
+from homelab.k3s_manager.service.unit_watch import ServiceState
 from support.clock import SteppingClock
 
 SHUTDOWN = r'level=error msg="Shutdown request received: \"{}\""'
