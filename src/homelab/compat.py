@@ -369,8 +369,8 @@ class DeprecatedK3sMethods:
                 self._k3s.members.uncordon(node)
 
     @deprecated
-    def upgrading(self, vms: Sequence[NodeFacts], clock: Clock) -> Upgrader:
+    def upgrading(self, vms: Sequence[NodeFacts], clock: Clock) -> Upgrader:  # noqa: ARG002 - a public parameter
         from homelab.k3s_manager.upgrade.workflow import Upgrader
 
         k3s = self._k3s
-        return Upgrader(self._context, (k3s.servers, k3s.joining, k3s.members), vms, clock)
+        return Upgrader(self._context, (k3s.servers, k3s.joining, k3s.members), vms)

@@ -22,11 +22,11 @@ from homelab.k3s_manager.cluster.role_preview import list_new_cluster_warnings, 
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Finalizer
 from homelab.k3s_manager.options.args import with_args_changes
-from homelab.k3s_manager.options.drop_ins import DropInUpdater, find_interrupted_step
 from homelab.k3s_manager.preflight import add_join_warnings
 from homelab.model import K3sFacts, NodePlan, Outcome, Plan, RunResult, Status, VmFacts
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, recovery
+from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.preflight.runner import Preflight
 from homelab.vm_manager.rebuild import host_paths, os_changes, user_data
 from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
@@ -59,18 +59,13 @@ class Managers:
 def reconcile(context: Context) -> RunResult:
     """Run one pass, and return the command's result so far. A dry run stops after showing the plan."""
     recovery.recover_earlier_runs(context)
-    _finish_interrupted_restart(context)
+    is_waiting_for_vm = finish_k3s_changes(context)
     managers = Managers.create(context)
     plan = show_plan(context, managers)
     context.result.usable_vms = {} if context.is_dry_run else apply_plan(context, managers, plan)
+    if is_waiting_for_vm and not context.journal.interruption.is_requested:
+        finish_k3s_changes(context)
     return context.result
-
-
-def _finish_interrupted_restart(context: Context) -> None:
-    """Finish or roll back a change of k3s options on one node, if an earlier run was killed during it."""
-    if (step := find_interrupted_step(context.journal)) and not context.is_dry_run:
-        managers = Managers.create(context)
-        DropInUpdater(context, managers.k3s).finish_interrupted(step, managers.health.observe().nodes)
 
 
 def show_plan(context: Context, managers: Managers) -> Plan:

@@ -9,7 +9,7 @@ from homelab.errors import HomelabError, Interrupted, run_hint
 from homelab.k3s_manager.backup import directory
 from homelab.k3s_manager.cluster import args_file
 from homelab.k3s_manager.options.args import PendingChange, find_outdated, plan_args
-from homelab.k3s_manager.options.drop_ins import DropInUpdater, find_interrupted_step
+from homelab.k3s_manager.options.drop_ins import DropInUpdater
 from homelab.main import Managers
 from homelab.model import Outcome, Plan, Status
 from homelab.model.k3s_args import ArgsChange
@@ -17,6 +17,7 @@ from homelab.model.settings import Role, VmRequest
 from homelab.report.text import count_of
 from homelab.runtime.invocation import command
 from homelab.state import args_backup
+from homelab.state.k3s_change import list_unfinished_changes
 
 PURPOSE = "change of k3s options"
 
@@ -29,7 +30,7 @@ def apply_changes(context: Context, plan: Plan, *, is_confirmed: bool) -> None:
     report = context.report
     if context.journal.interruption.is_requested or not find_outdated(context.config, plan):
         return
-    if find_interrupted_step(context.journal) and context.result.count(Status.FAILED):
+    if list_unfinished_changes(context.journal) and context.result.count(Status.FAILED):
         return  # a node that could not be rolled back comes first
     context = context.asking({vm.config.number: VmRequest() for vm in plan.nodes})
     managers = Managers.create(context)

@@ -17,25 +17,28 @@ from homelab.model import Facts, K3sFacts, K3sNode, Outcome, Status
 from homelab.operations import backup_status
 from homelab.report import Conclusion
 from homelab.report.text import count_of
-from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.state.upgrade_progress import UpgradeRecord, find_last_upgrade, record_upgrade_end, record_upgrade_start
+from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.recovery import find_run_blocker
 
 
-def upgrade_cluster(context: Context, clock: Clock, target: str, *, is_confirmed: bool) -> int:
+def upgrade_cluster(context: Context, target: str, *, is_confirmed: bool) -> int:
     report = context.report
     k3s = K3sManager(context)
     report.resumed_by = command(f"upgrade --to {target}" if target else "upgrade")
     if blocker := find_run_blocker(context):
         return report.refuse_to_start([blocker])
+    finish_k3s_changes(context)
+    if context.result.count(Status.FAILED):
+        return report.finish()
     facts = Managers.create(context, k3s).health.observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
     if not facts.k3s.is_wanted:
         cure = "Set it to the address of a k3s server."
         raise NodeFailed("there is no k3s cluster to upgrade", "K3S_EXISTING_NODE_IP is not set", cure)
-    upgrader = Upgrader(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes, clock)
+    upgrader = Upgrader(context, (k3s.servers, k3s.joining, k3s.members), facts.nodes)
     plan = upgrader.plan(target)
     running = min((node.version for node in facts.k3s.nodes), key=parse_version)
     if plan.stops:

@@ -18,7 +18,7 @@ class UpgradeRecord(NamedTuple):
 
 
 def record_upgrade_start(journal: Journal, backup: Path, goal: str, releases: Mapping[str, str]) -> None:
-    journal.note(UPGRADING, file=str(backup), goal=goal, releases=dict(releases))
+    journal.note(UPGRADING, file=str(backup), goal=goal, releases=dict(releases), has_steps=True)
 
 
 def record_upgrade_end(journal: Journal) -> None:
@@ -33,3 +33,9 @@ def find_last_upgrade(journal: Journal) -> UpgradeRecord | None:
         return None
     is_finished = journal.latest((UPGRADING, UPGRADED)) is not entry
     return UpgradeRecord(Path(entry["file"]), entry["goal"], entry["releases"], is_finished)
+
+
+def find_upgrade_without_steps(journal: Journal) -> UpgradeRecord | None:
+    """Return an unfinished upgrade by version 1.8.1 or earlier, which did not record the node that it was changing."""
+    entry = journal.latest((UPGRADING, UPGRADED))
+    return find_last_upgrade(journal) if entry and entry["event"] == UPGRADING and "has_steps" not in entry else None

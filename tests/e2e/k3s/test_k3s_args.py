@@ -157,7 +157,7 @@ def test_scheduled_run_rolls_back_what_a_killed_run_left_broken(lab: Lab, homela
 
     run = homelab("--cron", K3S_SERVER_ARGS=MISSING_FILE)
 
-    assert ("rolled back" in run.text) == (later_s > 0)
+    assert "rolled back" in run.text
     assert all_ready(lab)
     assert drop_ins(lab, FIRST) == []
 

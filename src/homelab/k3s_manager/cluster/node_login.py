@@ -1,6 +1,6 @@
 """Opens an SSH session to the machine of any Node, whether or not it is a VM configured in `.env`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
@@ -22,9 +22,18 @@ def log_in_to_node(
     if managed:
         with context.report.at_work(text=f"connecting to {node.name}"):
             return connect(managed.config, managed.found)
+    return log_in_to_address(context, choose_address(context, node.name, node.addresses))
+
+
+def choose_address(context: Context, name: str, addresses: Sequence[str]) -> str:
+    """Return where to log in to a Node that is not a VM in `.env`."""
+    listed = [address for address in addresses if address in context.config.k3s.existing_servers]
+    return next(iter([*listed, *filter(is_address, addresses)]), name)
+
+
+def log_in_to_address(context: Context, address: str) -> Shell:
+    """Return a connected shell on a machine that is not a VM in `.env`. Raises HomelabError."""
     config = context.config
-    listed = [address for address in node.addresses if address in config.k3s.existing_servers]
-    address = next(iter([*listed, *filter(is_address, node.addresses)]), node.name)
     shell = context.shells.server(address, config.ssh.guest_port, config.guest.user)
     shell.connect()
     return shell

@@ -1,0 +1,116 @@
+"""Finds the machine of each interrupted transaction, finishes the transaction, and reports what became of it."""
+
+from homelab.context import Context
+from homelab.errors import HomelabError, RolledBack, Unreachable, join_hints, run_hint
+from homelab.guest.login import MountedShell
+from homelab.k3s_manager.backup import rollback_point
+from homelab.k3s_manager.cluster.node_login import log_in_to_address
+from homelab.k3s_manager.cluster.versions import can_roll_back
+from homelab.k3s_manager.manager import K3sManager
+from homelab.k3s_manager.service.session import NodeSession, unit_name
+from homelab.k3s_manager.service.transaction import Transaction
+from homelab.k3s_manager.upgrade.unrecorded_step import record_interrupted_step
+from homelab.model import TAG_SERVER, Facts, NodeFacts, Outcome, Status, Verdict
+from homelab.state.k3s_change import K3sChange, NewRelease, close_changes, list_unfinished_changes
+from homelab.state.upgrade_progress import find_last_upgrade, find_upgrade_without_steps
+
+
+class ChangeFinisher:
+    """Finishes the transactions in the journal. Failures are reported, not raised."""
+
+    def __init__(self, context: Context, k3s: K3sManager, facts: Facts) -> None:
+        self._context = context
+        self._journal = context.journal
+        self._report = context.report
+        self._k3s = k3s
+        self._facts = facts
+        self.is_waiting_for_vm = False
+        """A change was left open, because a VM that it needs is not running."""
+
+    def finish_all(self) -> None:
+        for change in list_unfinished_changes(self._journal):
+            self._finish(change)
+        if upgrade := find_upgrade_without_steps(self._journal):
+            try:
+                step = record_interrupted_step(
+                    self._context, self._k3s.joining, self._facts, self._k3s.cluster, upgrade
+                )
+            except HomelabError as error:
+                self._report.add([Outcome.failed("k3s", error.problem)])
+                return
+            if step:
+                self._finish(step)
+
+    def _finish(self, change: K3sChange) -> None:
+        vm = next((vm for vm in self._facts.nodes if vm.vm and vm.vm.config.uuid == change.uuid), None)
+        change = self._with_current_releases(change._replace(name=change.name or (vm.config.vm_name if vm else "")))
+        can_log_in = vm.found.is_running if vm else bool(change.outside_address)
+        if vm is None and self._is_gone(change):
+            close_changes(self._journal, change.uuid)
+        elif not can_log_in or (self._needs_other_server(change) and not change.can_roll_back):
+            self.is_waiting_for_vm = True
+        else:
+            label = vm.label if vm else change.name
+            with self._report.at_work(label):
+                self._report.progress(f"finishing {change.title}, which was interrupted")
+                self._report.add([self._run_transaction(change, vm, label)])
+
+    def _run_transaction(self, change: K3sChange, vm: NodeFacts | None, label: str) -> Outcome:
+        k3s = self._k3s
+        try:
+            node = NodeSession(change.name, self._log_in(change, vm), change.unit, change.uuid)
+            transaction = Transaction(
+                self._context, k3s.servers, k3s.joining.releases, node, self._restore_cure(change)
+            )
+            is_kept = transaction.finish(change, can_verify=not self._needs_other_server(change))
+        except RolledBack as error:
+            self._report.warn(join_hints(str(error), error.cure))
+            is_kept = False
+        except HomelabError as error:
+            return Outcome.failed(label, error.problem)
+        k3s.members.uncordon_machine(change.uuid)
+        what = f"{change.title} was interrupted, and is now {'complete' if is_kept else 'rolled back'}"
+        return Outcome(label, Status.CHANGED, what)
+
+    def _log_in(self, change: K3sChange, vm: NodeFacts | None) -> MountedShell:
+        if vm:
+            return self._k3s.data_disks.ensure_mounted(vm.config, vm.found)
+        try:
+            return MountedShell(log_in_to_address(self._context, change.outside_address))
+        except Unreachable as error:
+            gone = run_hint("If the machine is permanently gone, remove it:", f"kubectl delete node {change.name}")
+            cure = join_hints(error.cure, gone if self._facts.k3s.is_known else "")
+            raise error.reworded(f"cannot finish {change.title}", str(error), cure) from error
+
+    def _is_gone(self, change: K3sChange) -> bool:
+        """Check whether a machine that is not among the VMs has certainly left the cluster or `.env`."""
+        if change.outside_address:
+            return self._facts.k3s.is_known and self._facts.k3s.node(change.name) is None
+        blocks = [vm for vm in self._facts.nodes if change.name in ("", vm.config.vm_name)]
+        return not self._context.config.dropped and all(vm.vm or vm.verdict is Verdict.ABSENT for vm in blocks)
+
+    def _needs_other_server(self, change: K3sChange) -> bool:
+        """Check whether the Kubernetes API is down and may stay down whatever happens on this node."""
+        cluster = self._facts.k3s
+        if cluster.is_known:
+            return False
+        stopped = [vm.vm for vm in self._facts.nodes if vm.vm and not vm.vm.is_running]
+        has_stopped_server = any(TAG_SERVER in vm.config.tags or cluster.knows_as_server(vm) for vm in stopped)
+        return has_stopped_server or not cluster.is_wanted or change.unit == unit_name(is_server=False)
+
+    def _with_current_releases(self, change: K3sChange) -> K3sChange:
+        """Rule out a rollback if the other servers have been upgraded since, manually or from another machine."""
+        edit = change.edit
+        members = {node.name: node.version for node in self._facts.k3s.nodes if node.is_etcd}
+        if isinstance(edit, NewRelease) and change.name in members:
+            members[change.name] = edit.new
+            if not can_roll_back(edit.old, members.values()):
+                return change._replace(edit=edit._replace(can_roll_back=False))
+        return change
+
+    def _restore_cure(self, change: K3sChange) -> str:
+        upgrade = find_last_upgrade(self._journal)
+        if upgrade is None or upgrade.is_finished or not isinstance(change.edit, NewRelease):
+            return ""
+        text = "To undo the whole upgrade instead, and lose all changes to Kubernetes objects since its backup, run:"
+        return run_hint(text, rollback_point.format_command(upgrade.backup))

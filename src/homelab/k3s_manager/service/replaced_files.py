@@ -1,0 +1,89 @@
+"""The two kinds of file that a transaction replaces. Each keeps its previous version next to it, as NAME.before."""
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from homelab.clients.ssh.files import SudoRunner, get_text, put_private_file, remove_parts
+from homelab.errors import NodeFailed, or_none
+from homelab.k3s_manager.service.download import BINARY, ReleaseDownloader
+from homelab.k3s_manager.service.session import NodeSession
+from homelab.state.k3s_change import NewOptions, NewRelease
+
+OLD_BINARY = f"{BINARY}.before"
+
+
+class DropInFile(NamedTuple):
+    """A file in config.yaml.d. k3s ignores the copy, because it reads only names that end in .yaml or .yml."""
+
+    node: NodeSession
+    edit: NewOptions
+
+    @property
+    def _copy(self) -> str:
+        return f"{self.edit.path}.before"
+
+    def write(self, text: str) -> None:
+        """Write the file, or remove it if the text is empty."""
+        if text:
+            put_private_file(SudoRunner(self.node.shell), self.edit.path, text.encode())
+        else:
+            self.node.run_as_root("rm", "-f", self.edit.path)
+
+    def keep_previous(self) -> None:
+        previous = get_text(self.node.shell, self.edit.path) or ""
+        put_private_file(SudoRunner(self.node.shell), self._copy, previous.encode())
+
+    def restore_previous(self) -> None:
+        remove_parts(SudoRunner(self.node.shell), self.edit.path)
+        if (previous := get_text(self.node.shell, self._copy)) is not None:
+            self.write(previous)
+
+    def clean_up(self) -> None:
+        self.node.run_as_root("rm", "-f", self._copy)
+
+    def describe_failure(self) -> str:
+        return f"k3s on {self.node.name} did not start with the new {self.edit.subject}"
+
+    def describe_rollback(self) -> str:
+        subject = self.edit.subject
+        return f"The node was rolled back and runs with its previous options. Correct {subject}, then run again."
+
+    def describe_failed_rollback(self) -> str:
+        return f"k3s on {self.node.name} starts neither with the new {self.edit.subject} nor with the previous options"
+
+
+class BinaryFile(NamedTuple):
+    """The k3s binary."""
+
+    node: NodeSession
+    edit: NewRelease
+    releases: ReleaseDownloader
+
+    def keep_previous(self) -> None:
+        if not self._is_installed(self.edit.new):  # otherwise a run on another machine has made the copy
+            self.node.run_as_root("cp", "-p", BINARY, OLD_BINARY)
+
+    def restore_previous(self) -> None:
+        """Put the old release back. It is downloaded if the copy is damaged or missing, as it is after a rebuild."""
+        remove_parts(SudoRunner(self.node.shell), BINARY)
+        if self._is_installed(self.edit.old):
+            return
+        with suppress(NodeFailed):
+            self.node.run_as_root("mv", "-f", OLD_BINARY, BINARY)
+        if not self._is_installed(self.edit.old):
+            self.releases.copy_to(self.node.shell, self.node.name, self.edit.old)
+
+    def clean_up(self) -> None:
+        """Leave the copy, so that the user can still return to it manually."""
+
+    def describe_failure(self) -> str:
+        return f"k3s {self.edit.new} failed to start on {self.node.name}"
+
+    def describe_rollback(self) -> str:
+        return f"The node was rolled back to k3s {self.edit.old}. Fix the cause, then run the upgrade again."
+
+    def describe_failed_rollback(self) -> str:
+        return f"neither k3s {self.edit.new} nor {self.edit.old} starts on {self.node.name}"
+
+    def _is_installed(self, release: str) -> bool:
+        return or_none(self.node.k3s.version) == release

@@ -1,0 +1,65 @@
+"""A k3s node with a shell on its machine."""
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from homelab.errors import NodeFailed, run_hint
+from homelab.guest.login import MountedShell
+from homelab.k3s_manager.cluster import k3s_config
+from homelab.k3s_manager.cluster.server import K3sServer, last_line
+from homelab.k3s_manager.service.download import COPY_TIMEOUT_S
+
+
+def unit_name(*, is_server: bool) -> str:
+    return "k3s" if is_server else "k3s-agent"
+
+
+@dataclass
+class NodeSession:
+    """A k3s node that homelab is logged in to. Whatever reads from its machine raises HomelabError."""
+
+    name: str
+    shell: MountedShell
+    unit: str
+    uuid: str = ""
+    addresses: tuple[str, ...] = ()
+    """The addresses that its Node reports."""
+
+    @property
+    def is_server(self) -> bool:
+        return self.unit == "k3s"
+
+    @property
+    def k3s(self) -> K3sServer:
+        return K3sServer(self.shell, self.shell.machine.host)
+
+    @property
+    def log_hint(self) -> str:
+        return run_hint("To read the k3s log, run:", f"{self.shell.login} 'journalctl -u {self.unit} -n 100'")
+
+    @cached_property
+    def settings(self) -> k3s_config.K3sSettings:
+        """A server's settings when they were first read. Empty for an agent."""
+        return self.k3s.settings() if self.is_server else {}
+
+    @cached_property
+    def config_file(self) -> str:
+        """The path of a server's config.yaml."""
+        unit = self.k3s.unit()
+        files = [self.k3s.file(path) or "" for path in k3s_config.environment_files(unit)]
+        return k3s_config.config_file_path(unit, k3s_config.parse_environment(unit, files))
+
+    @property
+    def data_dir(self) -> str:
+        return k3s_config.data_dir_of(self.settings)
+
+    def read_invocation(self) -> str:
+        """Return an ID that changes with each start of k3s."""
+        return self.k3s.run(["systemctl", "show", "-p", "InvocationID", "--value", self.unit]).stdout.strip()
+
+    def run_as_root(self, *argv: str) -> None:
+        """Run a command, and raise NodeFailed if it fails."""
+        result = self.k3s.attempt(["sudo", "-n", *argv], COPY_TIMEOUT_S)
+        if result.exit_code:
+            cure = run_hint("To investigate, log in to the machine:", self.shell.login)
+            raise NodeFailed(f"`{' '.join(argv[:2])}` failed on {self.name}", last_line(result.stderr), cure)

@@ -1,0 +1,108 @@
+"""Finds the node that an upgrade by version 1.8.1 or earlier was changing. Those versions did not record it."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.errors import HomelabError
+from homelab.guest.login import MountedShell
+from homelab.k3s_manager.cluster.node_login import choose_address, log_in_to_address
+from homelab.k3s_manager.cluster.server import parse_version
+from homelab.k3s_manager.cluster.versions import can_roll_back, find_upgrade_path
+from homelab.k3s_manager.membership.join import Joiner
+from homelab.k3s_manager.service import install
+from homelab.k3s_manager.service.session import NodeSession
+from homelab.model import Facts, KnownCluster
+from homelab.state.k3s_change import K3sChange, NewRelease, find_unfinished_change, record_change
+from homelab.state.upgrade_progress import UpgradeRecord, record_upgrade_start
+
+
+class Installed(NamedTuple):
+    """The release of the binary on one node."""
+
+    release: str
+    node: NodeSession
+    outside_address: str
+
+
+def record_interrupted_step(
+    context: Context, joining: Joiner, facts: Facts, cluster: KnownCluster | None, upgrade: UpgradeRecord
+) -> K3sChange | None:
+    """Inspect the nodes, and record and return the interrupted step, if there is one. Raises HomelabError.
+
+    The next run searches again if no step is found and a node cannot be reached.
+    """
+    found = [one for one in _list_installed(context, joining, facts, cluster) if one.node.name in upgrade.releases]
+    last = _find_last_changed(found, upgrade.releases)
+    step = _describe_step(joining, facts, upgrade, last, found) if last else None
+    names = {node.name for node in facts.k3s.nodes if node.name in upgrade.releases} or set(upgrade.releases)
+    if step and not find_unfinished_change(context.journal, step.uuid):
+        record_change(context.journal, step)
+    elif step or names - {one.node.name for one in found}:
+        return None
+    record_upgrade_start(context.journal, upgrade.backup, upgrade.goal, upgrade.releases)
+    return step
+
+
+def _describe_step(
+    joining: Joiner, facts: Facts, upgrade: UpgradeRecord, last: Installed, found: Sequence[Installed]
+) -> K3sChange | None:
+    """Return the record that a transaction would have left, or None if the node runs its new release."""
+    node = last.node
+    reported = facts.k3s.node(node.name)
+    is_ready = reported is not None and reported.is_ready
+    if parse_version(last.release) > parse_version(upgrade.goal):  # someone else has installed it
+        return None
+    if reported and reported.version != last.release:
+        old = reported.version
+    elif is_ready:
+        return None
+    else:
+        first = upgrade.releases[node.name]
+        *_, old, _ = (first, *find_upgrade_path([first], last.release, joining.releases.newest()))
+    has_etcd = node.is_server and "member" in node.k3s.list_directory(f"{node.data_dir}/server/db/etcd")
+    servers = [one.release for one in found if one.node.is_server]
+    edit = NewRelease(old, last.release, not has_etcd or can_roll_back(old, servers))
+    invocation = node.read_invocation() if is_ready else ""
+    return K3sChange(edit, node.uuid, node.name, node.unit, invocation, last.outside_address)
+
+
+def _find_last_changed(found: Sequence[Installed], before: Mapping[str, str]) -> Installed | None:
+    """Return the node that got a binary last. Each release went to servers first, and to outside machines first."""
+
+    def position(one: Installed) -> tuple[tuple[int, ...], bool, bool, str]:
+        return parse_version(one.release), not one.node.is_server, not one.outside_address, one.node.name
+
+    changed = [one for one in found if parse_version(one.release) > parse_version(before[one.node.name])]
+    return max(changed, key=position, default=None)
+
+
+def _list_installed(
+    context: Context, joining: Joiner, facts: Facts, cluster: KnownCluster | None
+) -> Iterator[Installed]:
+    """Yield the release on each machine that can be reached."""
+    vm_names = {vm.config.vm_name for vm in facts.nodes if vm.vm}
+    for vm in facts.nodes:
+        if vm.vm and vm.vm.is_running:
+            with suppress(HomelabError):
+                shell = joining.data_disks.ensure_mounted(vm.config, vm.vm)
+                yield from _inspect(vm.config.vm_name, shell, vm.vm.config.uuid, "")
+    machines = {server.name: (server.uuid, server.addresses) for server in (cluster.servers if cluster else ())}
+    machines |= {node.name: (node.system_uuid, node.addresses) for node in facts.k3s.nodes}
+    for name, (uuid, addresses) in machines.items():
+        if name not in vm_names:
+            address = choose_address(context, name, addresses)
+            with suppress(HomelabError):
+                yield from _inspect(name, MountedShell(log_in_to_address(context, address)), uuid, address)
+    for address in () if machines else context.config.k3s.existing_servers:  # no run has seen the cluster yet
+        with suppress(HomelabError):
+            shell = MountedShell(log_in_to_address(context, address))
+            name = shell.run(["hostname"]).stdout.strip().lower()
+            yield from () if name in vm_names else _inspect(name, shell, "", address)
+
+
+def _inspect(name: str, shell: MountedShell, uuid: str, outside_address: str) -> Iterator[Installed]:
+    for unit in install.read_unit_states(shell, name):
+        node = NodeSession(name, shell, unit, uuid)
+        yield Installed(node.k3s.version(), node, outside_address)
