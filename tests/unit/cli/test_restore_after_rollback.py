@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from homelab.cli.commands.restore import command
 from homelab.k3s_manager.backup import restore
-from homelab.k3s_manager.backup.rollback_nodes import Machine
+from homelab.k3s_manager.backup.rollback import join_drop_in
 from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE
 from homelab.report import Report
 from homelab.state.journal import Journal
@@ -28,5 +28,5 @@ def test_restored_configuration_is_not_overridden_by_the_rollback_drop_in(monkey
 
     restore.write_config(None, "s1", [], "/data", 0)
 
-    drop_in = Machine(None, None, "k3s", {}, CONFIG_FILE).join_drop_in
+    drop_in = join_drop_in(CONFIG_FILE)
     assert any(argv[0] == "rm" and drop_in in argv for argv in commands)

@@ -7,27 +7,32 @@ Source: https://docs.k3s.io/upgrades/roll-back
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 import yaml
 
 from homelab.clients.ssh.files import PRIVATE_MODE, FileTarget, SudoRunner, put_file, put_private_file
 from homelab.context import Context
-from homelab.errors import TimedOut, join_hints, run_hint
 from homelab.k3s_manager.backup import restore
-from homelab.k3s_manager.backup.rollback_nodes import Machine
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
-from homelab.k3s_manager.cluster.disruption import is_node_healthy
-from homelab.k3s_manager.cluster.server_pool import SERVER_FAILURES
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
-from homelab.k3s_manager.service import install, known_errors
+from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import COPY_TIMEOUT_S, ReleaseDownloader
-from homelab.k3s_manager.service.readiness import PACE
+from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
+from homelab.k3s_manager.service.session import NodeSession
+from homelab.k3s_manager.service.transaction import abandon_change, why_other_release
+from homelab.model import K3sNode
 from homelab.model.settings import is_address
-from homelab.runtime.clock import Wait, wait_for
+from homelab.state.k3s_change import close_changes
 from homelab.state.vm_notes import format_time
 
 START_TIMEOUT_S = 900
 NOT_FOR_RESET = frozenset({"server", "token-file", "config", "etcd-s3"})
+
+
+def join_drop_in(config_file: str) -> str:
+    """Return the file that points a server to the restored cluster during the rollback."""
+    return f"{config_file}.d/{restore.ROLLBACK_DROP_IN}"
 
 
 class ClusterRollback:
@@ -37,8 +42,8 @@ class ClusterRollback:
         self,
         context: Context,
         point: RollbackPoint,
-        machines: Sequence[Machine],
-        first: Machine,
+        machines: Sequence[NodeSession],
+        first: NodeSession,
         releases: ReleaseDownloader,
         started_at: float,
     ) -> None:
@@ -57,7 +62,7 @@ class ClusterRollback:
     def is_prepared(self) -> bool:
         """Check whether the machines are still as an interrupted rollback left them after `load_backup`."""
         return all(machine.k3s.version() == self._point.release_of(machine.name) for machine in self._machines) and all(
-            server.k3s.file(server.join_drop_in) for server in self._other_servers
+            server.k3s.file(join_drop_in(server.config_file)) for server in self._other_servers
         )
 
     def load_backup(self) -> None:
@@ -67,6 +72,7 @@ class ClusterRollback:
             with self._report.at_work(machine.name):
                 self._report.progress(f"{machine.name}: stopping k3s and its pods")
                 restore.stop_k3s(machine.shell, machine.name)
+        self._abandon_changes()
         for machine in self._machines:
             self._context.journal.interruption.check()
             with self._report.at_work(machine.name):
@@ -79,6 +85,7 @@ class ClusterRollback:
 
     def start_cluster(self) -> None:
         """Start the first server, then the other servers one at a time, then the agents."""
+        self._abandon_changes()  # version 1.8.1 loaded the backup without doing that
         for server in (self._first, *self._other_servers):
             self.old_databases[server.name] = self._find_old_database(server)
         self._start(self._first)
@@ -89,27 +96,35 @@ class ClusterRollback:
         for machine in self._machines[1:]:
             self._start(machine)
         for server in self._other_servers:
-            restore.run_as_root(server.shell, server.name, ["rm", "-f", server.join_drop_in])
+            restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server.config_file)])
 
-    def _set_database_aside(self, server: Machine) -> None:
+    def _abandon_changes(self) -> None:
+        """Undo what interrupted runs were changing, since an untested option could keep k3s from starting."""
+        for machine in self._machines:
+            abandon_change(self._context.journal, machine)
+        close_changes(self._context.journal)
+
+    def _set_database_aside(self, server: NodeSession) -> None:
         """Move the server's database away, after making sure that it would not create a new cluster without one."""
         restore.wait_for_earlier_reset(server.shell, server.name)
         if server is self._first:
-            restore.run_as_root(server.shell, server.name, ["rm", "-f", server.join_drop_in])
+            restore.run_as_root(server.shell, server.name, ["rm", "-f", join_drop_in(server.config_file)])
         else:
             settings = {"server": self._first_server_url(), "token": self._point.token.reveal()}
-            put_private_file(SudoRunner(server.shell), server.join_drop_in, yaml.safe_dump(settings).encode())
+            put_private_file(
+                SudoRunner(server.shell), join_drop_in(server.config_file), yaml.safe_dump(settings).encode()
+            )
         stamp = self._stamp
         if self._find_old_database(server):  # the current database is left over from an interrupted attempt
             stamp = f"{format_time(self._context.clock.now())}-partial"
         restore.move_database_aside(server.shell, server.name, stamp, server.data_dir)
 
-    def _find_old_database(self, server: Machine) -> str:
+    def _find_old_database(self, server: NodeSession) -> str:
         return restore.find_old_database(server.shell, server.name, self._stamp, server.data_dir)
 
     def _first_server_url(self) -> str:
         host = self._first.shell.machine.host
-        addresses = self._first.node.addresses
+        addresses = self._first.addresses
         address = host if host in addresses else next(filter(is_address, addresses), host)
         return f"https://[{address}]:{K3S_PORT}" if ":" in address else f"https://{address}:{K3S_PORT}"
 
@@ -125,14 +140,14 @@ class ClusterRollback:
             return
         # The reset needs the settings from the unit and the token, and it rejects a server URL.
         config = f"{first.data_dir}/server/homelab-restore.yaml"
-        kept = {name: value for name, value in first.settings.items() if name not in NOT_FOR_RESET}
+        kept = {name: value for name, value in first.k3s.settings().items() if name not in NOT_FOR_RESET}
         settings = {"node-name": first.name, **kept, "token": point.token.reveal()}
         put_private_file(root, config, yaml.safe_dump(settings).encode())
         restore.run_as_root(first.shell, first.name, ["rm", "-f", f"{first.data_dir}/{restore.SERVED_CERTIFICATE}"])
         restore.reset_etcd(first.shell, first.name, snapshot, [f"--config={config}"])
         restore.run_as_root(first.shell, first.name, ["rm", "-f", snapshot, config])
 
-    def _start(self, machine: Machine) -> None:
+    def _start(self, machine: NodeSession) -> None:
         """Start k3s unless an interrupted rollback has started it, and wait until the node is Ready."""
         name = machine.name
         self._context.journal.interruption.check()
@@ -144,31 +159,18 @@ class ClusterRollback:
                 if machine is not self._first:  # the machine may have been replaced since the backup
                     self._first.k3s.delete_node_password(name)
                 install.restart_service(machine.shell, machine.unit)
-            wait = Wait(f"{name} did not become Ready", START_TIMEOUT_S, self._context.clock, pace=PACE)
-            try:
-                wait_for(lambda: self._why_not_ready(machine, started_at), lambda reason: not reason, wait)
-            except TimedOut as error:
-                log = install.read_service_log(machine.shell, machine.unit, since)
-                problem = known_errors.diagnose(name, log)
-                log_hint = run_hint(
-                    "To read the k3s log, run:", f"{machine.shell.login} 'journalctl -u {machine.unit}'"
-                )
-                why = f"{error.why}; k3s logged: {known_errors.last_log_line(log)}"
-                raise error.reworded(error.what, why, join_hints(problem.cure if problem else "", log_hint)) from error
+            log = partial(install.read_service_log, machine.shell, machine.unit, since)
+            awaited = WaitTarget(name, None, log, why_pending=partial(self._why_pending, started_at))
+            wait_until_ready(partial(self._find_node, name), awaited, self._context.clock, START_TIMEOUT_S)
 
-    def _why_not_ready(self, machine: Machine, started_at: float) -> str:
-        """Return why the node is not ready, or "" if it is.
+    def _find_node(self, name: str) -> K3sNode | None:
+        return next((node for node in self._first.k3s.nodes() if node.name == name), None)
 
-        The Node has its status from the backup until the kubelet reports, so its heartbeat must be newer as well.
-        """
+    def _why_pending(self, started_at: float, node: K3sNode) -> str:
+        """Return why a Ready Node does not count yet. It has its status from the backup until its kubelet reports."""
         server = self._first.k3s
-        try:
-            node = next((node for node in server.nodes() if node.name == machine.name), None)
-            if node is None or (server.last_heartbeat(machine.name) or 0) < started_at:
-                return "its kubelet has not reported yet"
-            members = server.etcd_members() if node.is_etcd else ()
-        except SERVER_FAILURES as error:
-            return str(error)
-        is_voter = not node.is_etcd or any(member.node == node.name and not member.is_learner for member in members)
-        is_ready = is_voter and is_node_healthy(node) and node.version == self._point.release_of(node.name)
-        return "" if is_ready else f"the node reports k3s {node.version}, and is not Ready or not a voting etcd member"
+        if (server.last_heartbeat(node.name) or 0) < started_at:
+            return "its kubelet has not reported yet"
+        if node.is_etcd and all(member.node != node.name or member.is_learner for member in server.etcd_members()):
+            return "the node is not a voting etcd member"
+        return why_other_release(self._point.release_of(node.name), node)

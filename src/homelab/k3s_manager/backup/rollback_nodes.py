@@ -12,46 +12,17 @@ from homelab.k3s_manager.backup import restore
 from homelab.k3s_manager.backup.rollback_point import CANNOT_ROLL_BACK, RollbackPoint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.node_login import log_in_to_node
-from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import BINARY
+from homelab.k3s_manager.service.session import NodeSession, unit_name
 from homelab.model import TAG_SERVER, Facts, KnownCluster, NodeFacts, Verdict
 from homelab.model.settings import is_address
 from homelab.runtime.invocation import command
 from homelab.state.rollback_progress import RollbackNode
 
-
-class Machine(NamedTuple):
-    """A k3s node with a shell on its machine. Only a server has `settings` and `config_file`."""
-
-    node: RollbackNode
-    shell: MountedShell
-    unit: str
-    settings: k3s_config.K3sSettings
-    config_file: str
-
-    @property
-    def name(self) -> str:
-        return self.node.name
-
-    @property
-    def is_server(self) -> bool:
-        return self.unit == "k3s"
-
-    @property
-    def k3s(self) -> K3sServer:
-        return K3sServer(self.shell, self.shell.machine.host)
-
-    @property
-    def data_dir(self) -> str:
-        return k3s_config.data_dir_of(self.settings)
-
-    @property
-    def join_drop_in(self) -> str:
-        """The file that points a server to the restored cluster during the rollback."""
-        return f"{self.config_file}.d/{restore.ROLLBACK_DROP_IN}"
+Machine = NodeSession
 
 
 def list_nodes(
@@ -85,7 +56,7 @@ class MachineFinder(NamedTuple):
     ensure_mounted: EnsureMounted
     off: Collection[str]
 
-    def connect(self, nodes: Sequence[RollbackNode]) -> Iterator[Machine]:
+    def connect(self, nodes: Sequence[RollbackNode]) -> Iterator[NodeSession]:
         """Yield the machines that have k3s. Raise HomelabError for one that is unreachable and not known to be off."""
         for node in nodes:
             managed = self._find_vm(node)
@@ -147,7 +118,7 @@ def _accepts_connections(node: RollbackNode) -> bool:
     return any(map(probes.is_open, targets))
 
 
-def _inspect(node: RollbackNode, shell: MountedShell) -> Machine | None:
+def _inspect(node: RollbackNode, shell: MountedShell) -> NodeSession | None:
     """Return the machine, or None if k3s was uninstalled from it. Raise NodeFailed if it cannot be rolled back."""
     units = install.read_unit_states(shell, node.name)
     if not units and not _accepts_connections(node):
@@ -155,16 +126,10 @@ def _inspect(node: RollbackNode, shell: MountedShell) -> Machine | None:
     if not units or SudoRunner(shell).run(["ls", BINARY]).exit_code:
         why = f"k3s on {node.name} was not installed with its install script"
         raise NodeFailed(CANNOT_ROLL_BACK, why, f"Shut that machine down and add --off {node.name}.")
-    if "k3s" not in units:
-        return Machine(node, shell, "k3s-agent", {}, "")
-    server = K3sServer(shell, shell.machine.host)
-    unit = server.unit()
-    files = [server.file(path) or "" for path in k3s_config.environment_files(unit)]
-    config_file = k3s_config.config_file_path(unit, k3s_config.parse_environment(unit, files))
-    return Machine(node, shell, "k3s", server.settings(), config_file)
+    return NodeSession(node.name, shell, unit_name(is_server="k3s" in units), node.system_uuid, node.addresses)
 
 
-def check_backup_fits(machines: Sequence[Machine], point: RollbackPoint, known: KnownCluster | None) -> None:
+def check_backup_fits(machines: Sequence[NodeSession], point: RollbackPoint, known: KnownCluster | None) -> None:
     """Raise HomelabError unless every machine belongs to the backup's cluster and can use its database."""
     authorities = frozenset(point.authorities or (known.authorities if known else ()))
     servers = [machine for machine in machines if machine.is_server]
@@ -186,7 +151,7 @@ def _password_of(token: str) -> str:
     return token.strip().rpartition(":")[2]
 
 
-def choose_first_server(machines: Sequence[Machine], point: RollbackPoint) -> Machine:
+def choose_first_server(machines: Sequence[NodeSession], point: RollbackPoint) -> NodeSession:
     """Return the server that loads the database. Raise HomelabError if there is none.
 
     k3s loads a snapshot only at the address of one of its etcd members. The server that created the cluster is
@@ -194,8 +159,8 @@ def choose_first_server(machines: Sequence[Machine], point: RollbackPoint) -> Ma
     """
     saved_addresses = {address for node in point.members if node.is_server for address in node.addresses}
 
-    def can_load(server: Machine) -> bool:
-        addresses = {server.shell.machine.host, *filter(is_address, server.node.addresses)}
+    def can_load(server: NodeSession) -> bool:
+        addresses = {server.shell.machine.host, *filter(is_address, server.addresses)}
         has_old_address = not (point.has_etcd and point.members) or bool(addresses & saved_addresses)
         return has_old_address and not (server.settings.get("disable-etcd") or server.settings.get("disable-apiserver"))
 

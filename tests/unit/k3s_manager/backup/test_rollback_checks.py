@@ -10,8 +10,9 @@ from homelab.errors import HomelabError, Unreachable
 from homelab.k3s_manager.backup import rollback_nodes, rollback_point
 from homelab.k3s_manager.backup.archive import BadBackup
 from homelab.k3s_manager.backup.manifest import SavedNode
-from homelab.k3s_manager.backup.rollback_nodes import Machine, MachineFinder, check_backup_fits, choose_first_server
+from homelab.k3s_manager.backup.rollback_nodes import MachineFinder, check_backup_fits, choose_first_server
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
+from homelab.k3s_manager.service.session import NodeSession
 from homelab.model import Verdict
 from homelab.model.settings import Secret
 from homelab.report import Report
@@ -26,7 +27,9 @@ POINT = RollbackPoint(None, 0, "v1.33.5+k3s1", True, Secret("K10ab::server:word"
 def server(number, settings=(), token="word\n"):
     address = f"192.0.2.{number}"
     shell = SimpleNamespace(machine=SimpleNamespace(host=address), run=lambda _: CommandResult(0, token, ""))
-    return Machine(RollbackNode(f"s{number}", True, "", (address,)), shell, "k3s", dict(settings), "")
+    node = NodeSession(f"s{number}", shell, "k3s", addresses=(address,))
+    node.settings = dict(settings)
+    return node
 
 
 @pytest.mark.parametrize(
@@ -78,7 +81,7 @@ def connect(monkeypatch, *, is_reachable, is_listening, off=(), vms=(), k3s_node
     monkeypatch.setattr(rollback_nodes.install, "read_unit_states", lambda *_: {})
     facts = SimpleNamespace(nodes=vms, k3s=SimpleNamespace(nodes=k3s_nodes))
     finder = MachineFinder(SimpleNamespace(report=Report()), facts, None, off)
-    return list(finder.connect([server(1).node]))
+    return list(finder.connect([RollbackNode("s1", True, "", ("192.0.2.1",))]))
 
 
 @pytest.mark.parametrize(
