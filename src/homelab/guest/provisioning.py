@@ -70,7 +70,7 @@ class Provisioner:
         if not has_run_k3s:  # cloud-init's last stage would wait for k3s
             self._progress(f"{name}: waiting for cloud-init to finish")
             problem = wait_for_cloud_init(name, shell, self._context.clock)
-        runner = ScriptRunner(shell, name, self._context.clock, self._progress)
+        runner = ScriptRunner(shell, name, self._context.clock, self._context.report)
         if scripts:
             runner.wait_for_earlier_script()
         elif plan.config.setup_scripts:

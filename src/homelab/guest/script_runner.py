@@ -16,6 +16,7 @@ from homelab.config.files import format_for_shell
 from homelab.config.setup_scripts import SKIP_OPTION, SetupScript
 from homelab.errors import ChangedIdentity, NodeFailed, TimedOut, Undecided, join_hints
 from homelab.guest.login import CONNECTION_ERRORS
+from homelab.report import Report
 from homelab.runtime.clock import Backoff, Clock, Wait, wait_for
 
 logger = logging.getLogger(__name__)
@@ -85,14 +86,19 @@ class ScriptOutput:
 
 
 class ScriptRunner:
-    """Runs scripts in one VM, one at a time."""
+    """Runs scripts in one VM, one at a time.
 
-    def __init__(self, shell: Shell, vm_name: str, clock: Clock, progress: Callable[[str], None]) -> None:
+    A script may print secrets that homelab cannot recognize. Its output always goes to the log, but an error quotes it
+    only if the report stays on this machine.
+    """
+
+    def __init__(self, shell: Shell, vm_name: str, clock: Clock, report: Report) -> None:
         self._shell = shell
         self._root = SudoRunner(shell)
         self._vm_name = vm_name
         self._clock = clock
-        self._progress = progress
+        self._progress = report.progress
+        self._may_quote_output = report.stays_on_this_machine
 
     def wait_for_earlier_script(self) -> None:
         """Wait for a script that an interrupted run started, and stop it at the time limit. Raises HomelabError."""
@@ -121,7 +127,8 @@ class ScriptRunner:
                 "Fix the script, then run again. Add -v to see all of its output.",
                 f"To continue without the script, add {SKIP_OPTION}.",
             )
-            raise NodeFailed(f"the setup script {path} {_describe_failure(exit_code)}", output.describe_end(), cure)
+            why = output.describe_end() if self._may_quote_output else "its output is in the log of this run"
+            raise NodeFailed(f"the setup script {path} {_describe_failure(exit_code)}", why, cure)
 
     def _start(self, script: SetupScript, directory: str) -> None:
         path = f"{directory}/script"

@@ -40,6 +40,11 @@ class Printer:
     _output: Output = field(default_factory=Output, init=False)
     _lock: threading.Lock = field(default_factory=threading.Lock, init=False)
 
+    @property
+    def stays_on_this_machine(self) -> bool:
+        """Whether only the user sees the output. That of a scheduled run goes to NOTIFY_URL, PING_URL and mail."""
+        return not self.is_cron
+
     def note(self, text: str) -> None:
         """Print a line to stderr that stays on the screen. Silent with --quiet and --cron."""
         if not self.is_quiet and not self.is_cron:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from homelab.model.settings import Secret
 from homelab.runtime import safe_json
 from homelab.state.directory import replace_file
-from homelab.state.legacy.notified import migrate_shared_file
+from homelab.state.legacy.notified import drop_script_output, migrate_shared_file
 
 
 class NotificationState(NamedTuple):
@@ -63,7 +63,7 @@ def _from_json(document: Any) -> NotificationState:
     return NotificationState(
         last=fields["last"],
         notified_at=fields["told_at"],
-        unsent=fields["unsent"],
+        unsent=drop_script_output(fields["unsent"]),
         is_failing=fields["is_in_trouble"],
         warned_at=fields["warned_at"],
     )

@@ -11,6 +11,7 @@ from support.clock import SteppingClock
 from support.output import unwrapped
 from support.scenarios.harness import Homelab
 from support.scenarios.messages import Receiver
+from support.scenarios.world import ONLY_PVE3
 
 DAY_S = 86_400.0
 
@@ -143,3 +144,15 @@ def test_receivers_can_be_tried(homelab: Homelab, receiver: Receiver) -> None:
     failed = homelab("notify", "--test", **urls)
     assert (failed.exit_code, failed.err.count("it answered 404")) == (1, 2)
     assert homelab("notify").exit_code == 2
+
+
+def test_output_of_a_failing_setup_script_is_logged_but_not_sent(homelab: Homelab, receiver: Receiver) -> None:
+    script = homelab.home / "setup.sh"
+    script.write_text("echo tailscale up --authkey tskey-secret\nexit 1\n")
+    urls = {"NOTIFY_URL": f"{receiver.url}/home", "PING_URL": f"{receiver.url}/check"}
+
+    homelab("--cron", VM_SETUP_SCRIPT=str(script), **urls, **ONLY_PVE3)
+
+    texts = [unwrapped(message.text) for message in receiver.taken()]
+    assert [("failed with exit code 1" in text, "tskey-secret" in text) for text in texts] == [(True, False)] * 2
+    assert "tskey-secret" in homelab("logs").out

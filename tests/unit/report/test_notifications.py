@@ -84,3 +84,14 @@ def test_memory_of_an_earlier_version_is_taken_over_by_one_env(tmp_path):
     notified.write(tmp_path, receiver, earlier._replace(last="b"), "mine")
 
     assert [notified.read(tmp_path, receiver, env_id).last for env_id in ("mine", "parents")] == ["b", ""]
+
+
+def test_script_output_that_an_earlier_version_could_not_deliver_is_never_sent(tmp_path):
+    target = Secret("https://ntfy.example/home")
+    queued = "error: the setup script s.sh failed with exit code 1: its output\n       ends with: tskey-secret"
+    notified.write(tmp_path, target, NotificationState(unsent=queued))
+
+    unsent = notified.read(tmp_path, target).unsent
+
+    assert "setup script failed" in unsent
+    assert "tskey-secret" not in unsent
