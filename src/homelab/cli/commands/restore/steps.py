@@ -26,9 +26,9 @@ from homelab.k3s_manager.cluster.vm_tags import record_membership
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership import join_checks
 from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
+from homelab.k3s_manager.membership.node_settings import ClusterSettings, build_join_config
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import create_downloader
-from homelab.k3s_manager.service.install import JoinConfig
 from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
 from homelab.model import (
     TAG_SERVER,
@@ -133,7 +133,7 @@ class ClusterRestorer:
         with context.report.at_work(first.config.label):
             shell = self._data_disks.ensure_mounted(first.config, vm)
             if first.step is not RestoreStep.LOADED:
-                self._load_database(first, shell, settings)
+                self._load_database(first, vm, shell, settings)
                 self._progress.note(RestoreStep.LOADED, first.name, vm.config)
             server = self._start_server(first, vm, shell)
             self._remove_other_nodes(server, first, vms)
@@ -237,14 +237,16 @@ class ClusterRestorer:
             why = f"the snapshot was taken at {address}, but the VM now has {shell.machine.host}"
             raise NodeFailed(f"{target.name} needs its old address", why, cure)
 
-    def _load_database(self, target: RestoreTarget, shell: MountedShell, settings: k3s_config.K3sSettings) -> None:
+    def _load_database(
+        self, target: RestoreTarget, vm: VmFacts, shell: MountedShell, settings: k3s_config.K3sSettings
+    ) -> None:
         """Install k3s and the backup's database on the first server, whose configuration has these settings."""
         context = self._context
         manifest = self._manifest
         self._show_progress(f"{target.name}: restoring the database with k3s {manifest.k3s_release}")
         token = Secret(self._inventory.backup.token.reveal().strip())
-        script = self._releases.install_script()
-        join_config = JoinConfig(target.name, Role.SERVER, "", token, manifest.k3s_release, script, settings)
+        cluster = ClusterSettings(manifest.k3s_release, self._releases.install_script(), settings, token)
+        join_config = build_join_config(context.config, target.config, vm.node, Role.SERVER, cluster)
         lost_address = _find_lost_address(target, _list_interfaces(shell)) if self._inventory.allows_new_address else ""
         with archive.open_database(self._file) as content:
             database = restore.Database(content, self._progress.backup, manifest.has_etcd, lost_address)
