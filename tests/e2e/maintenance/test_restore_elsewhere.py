@@ -271,6 +271,16 @@ class TestOneVm:
         home.assert_is_back(FIRST)
         home.save()  # which has to log in to the VM
 
+    def test_place_that_contradicts_a_working_env_or_another_place_is_refused(self, lab, homelab):
+        home = Home(lab, homelab)
+        lab.fault("burnt-down")
+
+        for options in (["--place=pve1=pve2"], ["--place=pve1=pve2", "--place=pve1=pve1"]):
+            run = home.restore("--yes", *options)
+            assert (run.exit_code, "cannot use --place pve1=pve2" in run.err) == (2, True), run.text
+
+        assert lab.snapshot()["vms"] == {}
+
     def test_backup_without_the_data_disk_is_not_offered(self, lab, homelab):
         home = Home(lab, homelab)
         lab.shell("pve1", f"qm set 100 --scsi20 {vm_on(lab, 'pve1')[1]['config']['scsi20']},backup=0")

@@ -4,7 +4,7 @@ import pytest
 
 from homelab.cli.commands.init.defaults import DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
-from homelab.cli.commands.restore.node_mapping import NameMapper, map_to_new_nodes
+from homelab.cli.commands.restore.node_mapping import NameMapper, find_unapplied, map_to_new_nodes
 from homelab.context.trust import Prompter
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm
@@ -82,3 +82,43 @@ def test_vlan_stays_on_the_new_bridge_and_a_lost_storage_for_the_image_is_left_o
     old = {"NETWORK_IFACES_1": "vmbr0.40", "ISO_STORAGE_1": "nas"}
     found = placed([node("a", 1, bridge="br"), node("b", 2)], "vmbr0=br", **old)
     assert found["NETWORK_IFACES_1"] == "br.40" and not found.keys() & {"ISO_STORAGE_1", "NETWORK_IFACES_2"}
+
+
+def with_spares(host):
+    spare = node("", 0, "zfs", "br")
+    return host._replace(storages=host.storages + spare.storages, bridges=host.bridges + spare.bridges)
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("b.lan=a", {"NODE_1": "a", "NODE_2": "a", "VM_NAME_2": "vm-b"}),
+        ("a=b b.lan=a", {"NODE_1": "b", "NODE_2": "a"}),
+        ("a=none", {"NODE_ENABLED_1": "0"}),
+        ("lvm=zfs", {"STORAGE_1": "zfs", "STORAGE_2": "zfs"}),
+        ("b:lvm=zfs", {"STORAGE_1": "lvm", "STORAGE_2": "zfs"}),
+        ("vmbr0=br", {"NETWORK_IFACES_1": "br", "NETWORK_IFACES_2": "br"}),
+    ],
+)
+def test_place_replaces_what_still_exists_and_is_recognized_in_the_result(given, expected):
+    found = placed([with_spares(node("a", 1)), with_spares(node("b", 2))], given)
+
+    places = dict(option.split("=") for option in given.split())
+    assert found.items() >= expected.items()
+    assert (find_unapplied(places, OLD, OLD), find_unapplied(places, OLD, found)) == (given.split(), [])
+
+
+@pytest.mark.parametrize("given", ["nonsense=what", "a=what", "lvm=what", "a:lvm=what", "x:lvm=lvm", "vmbr0=none"])
+def test_place_that_cannot_be_honoured_is_refused(given):
+    with pytest.raises(CannotBegin, match=f"cannot use --place {given}"):
+        placed([node("a", 1), node("b", 2)], given)
+
+
+def test_proposed_options_leave_a_storage_alone_on_the_node_that_still_has_it():
+    nodes = [with_spares(node("a", 1)), node("b", 2, "zfs")]
+    with pytest.raises(CannotBegin) as refused:
+        placed(nodes)
+
+    found = placed(nodes, refused.value.cure.partition("add: ")[2].replace("--place", ""))
+
+    assert (found["STORAGE_1"], found["STORAGE_2"]) == ("lvm", "zfs")

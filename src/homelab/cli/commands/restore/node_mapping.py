@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 
 from homelab import network_validator
 from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
@@ -32,6 +33,16 @@ class NameMapper:
     missing: list[str] = field(default_factory=list)
     """The options that the user could add. Filled with the defaults that were assumed when prompting was impossible."""
     _answers: dict[str, str] = field(default_factory=dict)
+    _used: set[str] = field(default_factory=set)
+    _kept: list[tuple[str, str]] = field(default_factory=list)
+    """The storages and bridges that are not replaced, each after its node."""
+
+    def keeps(self, old: str, options: Sequence[str], node: str) -> bool:
+        """Return whether a storage or bridge that this node still has stays, because no --place replaces it there."""
+        if f"{node}:{old}" in self.given or self.given.get(old) in options:
+            return False
+        self._kept.append((node, old))
+        return True
 
     def choose(self, kind: str, old: str, options: Sequence[str], node: str = "") -> str:
         """Return one of `options`, of which the first is the default. Raise CannotBegin for an invalid --place."""
@@ -42,6 +53,7 @@ class NameMapper:
             return answer
 
         if key := next((candidate for candidate in (f"{node}:{old}", old) if candidate in self.given), ""):
+            self._used.add(key)
             try:
                 return checked(self.given[key])
             except BadValue as bad:
@@ -59,10 +71,11 @@ class NameMapper:
         return answer
 
     def require_all(self) -> None:
-        """Raise CannotBegin if a question is unanswered, because the location of VMs and disks is never guessed."""
+        """Raise CannotBegin if a question is unanswered or a --place had no effect. Locations are never guessed."""
         if self.missing:
             old = dict.fromkeys(mapping.partition("=")[0].rpartition(":")[2] for mapping in self.missing)
-            options = " ".join(f"{PLACE_OPTION} {mapping}" for mapping in self.missing)
+            exceptions = dict.fromkeys(f"{node}:{name}={name}" for node, name in self._kept if name in old)
+            options = " ".join(f"{PLACE_OPTION} {mapping}" for mapping in (*self.missing, *exceptions))
             has_omitted_node = any(mapping.endswith(f"={NONE}") for mapping in self.missing)
             cure = join_hints(
                 "To choose the replacements interactively, run the command in a terminal without --yes.",
@@ -70,6 +83,41 @@ class NameMapper:
                 f"Instead of `{NONE}`, you can name a node or bridge that is already used." if has_omitted_node else "",
             )
             raise CannotBegin(NOT_RESTORED, f"this Proxmox installation has no {', '.join(old)}", cure)
+        if key := next((key for key in self.given if key not in self._used), ""):
+            why = f"no VM that is restored uses a node, storage or bridge named {key}"
+            if nodes := dict.fromkeys(node for node, name in self._kept if name == key):
+                why = f"{self.given[key]} is not available on {', '.join(nodes)}"
+            cure = "Correct or remove that option. OLD must be spelled as in the .env that was backed up."
+            raise CannotBegin(f"cannot use {PLACE_OPTION} {key}={self.given[key]}", why, cure)
+
+
+def find_unapplied(given: Mapping[str, str], saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
+    """Return the --place options that the `current` values of `.env` do not reflect, as OLD=NEW."""
+    saved = _with_inherited_values(saved)
+    current = _with_inherited_values(current)
+    enabled = set(_enabled_numbers(current))
+    applied = set()
+    for number in _enabled_numbers(saved):
+        old = _block_values(saved, number)
+        new = _block_values(current, number)
+        if number not in enabled:
+            applied.add((old["NODE"], NONE))
+            continue
+        applied.add((old["NODE"], new["NODE"]))
+        for old_name, new_name in _list_replacements(old, new):
+            applied |= {(old_name, new_name), (f"{new['NODE']}:{old_name}", new_name)}
+    return [f"{key}={name}" for key, name in given.items() if (key, name) not in applied]
+
+
+def _list_replacements(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the old and the new name of a block's disk storage and bridges."""
+    yield old.get(_disk_storage_key(old), ""), new.get(_disk_storage_key(new), "")
+    old_bridges = list(map(_bridge_of, _interfaces(old)))
+    new_bridges = list(map(_bridge_of, _interfaces(new)))
+    if len(old_bridges) == len(new_bridges):
+        yield from zip(old_bridges, new_bridges, strict=True)
+    else:  # the positions have shifted
+        yield from product(old_bridges, (*new_bridges, NONE))
 
 
 def map_to_new_nodes(
@@ -101,7 +149,7 @@ def map_to_new_nodes(
         if (keys["NODE"] != old or list(mapping.values()).count(name) > 1) and number in vms and (vm := vms[number].vm):
             keys["VM_NAME"] = vm.config.name
         if node := next((host for host in online if host.name == name), None):
-            node_values = {key.rpartition("_")[0]: text for key, text in values.items() if key.endswith(f"_{number}")}
+            node_values = _block_values(values, number)
             keys |= _map_storages(node_values, node, choices) | _map_bridges(node_values, node, choices)
         changed |= {f"{key}_{number}": text for key, text in keys.items()}
     choices.require_all()
@@ -165,9 +213,10 @@ def _map_nodes(
     mapping: dict[int, str] = {}
     for number, text in old.items():
         match = by_address.get(text) if is_address(text) else by_name.get(text.partition(".")[0].lower())
-        if match:
+        if match and text not in choices.given:
             mapping[number] = match
-    if servers and not mapping.keys() & servers and set(online) <= set(mapping.values()):
+    has_server = any(number in mapping or choices.given.get(old[number], NONE) != NONE for number in servers)
+    if servers and not has_server and set(online) <= set(mapping.values()):
         mapping = {}
     for number in (unmapped for unmapped in old if unmapped not in mapping):
         together = [other for other in old if old[other].lower() == old[number].lower()]
@@ -189,16 +238,35 @@ def _enabled_numbers(values: Mapping[str, str]) -> Iterator[int]:
     return (number for number in _block_numbers(values) if parsers.boolean(values.get(f"NODE_ENABLED_{number}", "1")))
 
 
+def _block_values(values: Mapping[str, str], number: int) -> dict[str, str]:
+    """Return the values of one block, by their keys without the number."""
+    return {key.rpartition("_")[0]: text for key, text in values.items() if key.endswith(f"_{number}")}
+
+
+def _disk_storage_key(node_values: Mapping[str, str]) -> str:
+    return "IMG_STORAGE" if "IMG_STORAGE" in node_values else "STORAGE"
+
+
+def _interfaces(node_values: Mapping[str, str]) -> Sequence[str]:
+    return parsers.bridges(node_values.get("NETWORK_IFACES") or DEFAULT_BRIDGE)
+
+
+def _bridge_of(interface: str) -> str:
+    vlan = network_validator.VLAN.fullmatch(interface)
+    return vlan[1] if vlan else interface
+
+
 def _map_storages(node_values: Mapping[str, str], node: DiscoveredNode, choices: NameMapper) -> dict[str, str]:
     """Return the node's storage keys. Only the disk storage needs a choice, as every run finds one for the image."""
     enabled = {storage.name for storage in node.storages if storage.is_enabled}
     options = list(
         dict.fromkeys([node.storage.name, *(storage.name for storage in node.storages if accepts_vm_disks(storage))])
     )
-    key = "IMG_STORAGE" if "IMG_STORAGE" in node_values else "STORAGE"
+    key = _disk_storage_key(node_values)
     old = node_values.get(key, "")
     keys = {name: "" for name in ("STORAGE", "ISO_STORAGE") if node_values.get(name) not in enabled}
-    return keys | {key: old if old in options else choices.choose("storage", old, options, node.name)}
+    is_kept = old in options and choices.keeps(old, options, node.name)
+    return keys | {key: old if is_kept else choices.choose("storage", old, options, node.name)}
 
 
 def _map_bridges(node_values: Mapping[str, str], node: DiscoveredNode, choices: NameMapper) -> dict[str, str]:
@@ -206,17 +274,17 @@ def _map_bridges(node_values: Mapping[str, str], node: DiscoveredNode, choices: 
 
     A VLAN moves to the replacement of its bridge. Any network interface except the first may be omitted.
     """
-    old = parsers.bridges(node_values.get("NETWORK_IFACES", DEFAULT_BRIDGE))
+    old = _interfaces(node_values)
     available = [bridge.name for bridge in node.bridges]
     options = list(dict.fromkeys([*([node.bridge.name] if node.bridge else []), *available]))
     new = []
     for position, name in enumerate(old):
-        vlan = network_validator.VLAN.fullmatch(name)
-        bridge = vlan[1] if vlan else name
-        if name in available or bridge in available or not options:
+        bridge = _bridge_of(name)
+        allowed = options if position == 0 else [NONE, *options]
+        exists = name in available or bridge in available or not options
+        if exists and choices.keeps(bridge, allowed, node.name):
             new.append(name)
             continue
-        allowed = options if position == 0 else [NONE, *options]
         chosen = choices.choose("bridge", bridge, allowed, node.name)
         if chosen != NONE:
             new.append(chosen + name.removeprefix(bridge))

@@ -16,7 +16,7 @@ from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, connection_block, only_in_environment
 from homelab.cli.commands.restore.checks import NOT_RESTORED, RETRY_HINT, SERVER_IS_RUNNING
 from homelab.cli.commands.restore.inventory import cluster_from_backup, probe_servers
-from homelab.cli.commands.restore.node_mapping import NONE, PLACE_OPTION, NameMapper, map_to_new_nodes
+from homelab.cli.commands.restore.node_mapping import NONE, PLACE_OPTION, NameMapper, find_unapplied, map_to_new_nodes
 from homelab.cli.common import NO_TERMINAL
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
@@ -55,6 +55,16 @@ def _parse_mapping(text: str) -> tuple[str, str]:
     return old, new
 
 
+def _collect_places(pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
+    """Return the new name for each old one. Raise CannotBegin if an old name has two."""
+    places = dict(pairs)
+    for old, new in pairs:
+        if places[old] != new:
+            why = f"{PLACE_OPTION} {old}={places[old]} contradicts it"
+            raise CannotBegin(f"cannot use {PLACE_OPTION} {old}={new}", why, "Remove one of them.")
+    return places
+
+
 def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Report, clock: Clock) -> Config:
     """Load `.env`, writing it first if an address is given. Raise ConfigError or HomelabError on failure."""
     if args.address:
@@ -78,6 +88,7 @@ def load_or_write_settings(backup: Backup, args: argparse.Namespace, report: Rep
 def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts, clock: Clock) -> Path:
     """Write `.env`, unless the existing one already works with this Proxmox cluster, and return its path."""
     report = prompts.questions.report
+    places = _collect_places(args.place)
     existing = writer.find_existing_file(args.env)
     path = existing or config.choose_new_env_path(args.env)
     old_config = _try_load(existing)
@@ -97,6 +108,7 @@ def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts,
         )
         first = connection.first_node(args.address)
         if old_config and _matches_cluster(old_config, first, connection):
+            _refuse_unapplied(places, backup, old_config, path)
             return path
         _refuse_if_servers_run(backup)
         if base_config.api.token and not connection.accepts(base_config.api.token, first):
@@ -108,7 +120,7 @@ def _ensure_env_file(backup: Backup, args: argparse.Namespace, prompts: Prompts,
                 connection.confirm_host_key(member.address or member.name)
         nodes = ClusterDiscovery(prompts, base_config, shells, first).nodes(online)
         offline = [member for member in first.members if member not in online]
-        values = map_to_new_nodes(values, backup, nodes, offline, NameMapper(prompts, dict(args.place)))
+        values = map_to_new_nodes(values, backup, nodes, offline, NameMapper(prompts, places))
         if args.dry_run or (prompts.uses_defaults and not args.yes):
             cure = "Omit --dry-run. You will be asked before each step." if args.dry_run else "To confirm, add --yes."
             why = "a dry run changes nothing" if args.dry_run else NO_TERMINAL
@@ -149,6 +161,20 @@ def _matches_cluster(settings: Config, first: FirstNode, connection: FirstNodeCo
     token = settings.api.token
     are_members = all(find_member(node, first.members) for node in settings.nodes_in_run)
     return are_members and token is not None and connection.accepts(token, first)
+
+
+def _refuse_unapplied(places: Mapping[str, str], backup: Backup, settings: Config, path: Path) -> None:
+    """Raise CannotBegin if --place disagrees with a working `.env`, which may be newer than the one in the backup."""
+    if places and (unapplied := find_unapplied(places, backup.env, settings.texts)):
+        raise CannotBegin(
+            f"cannot use {PLACE_OPTION} {unapplied[0]}",
+            f"{format_for_shell(path)} works with this Proxmox installation, so it decides where the VMs are created",
+            join_hints(
+                "To move a VM, change its NODE_n and NODE_HOST_n in that file, and keep its name with VM_NAME_n.",
+                "To use another storage or bridge, change IMG_STORAGE_n or NETWORK_IFACES_n.",
+                f"Then run the command without {PLACE_OPTION}.",
+            ),
+        )
 
 
 def _refuse_if_servers_run(backup: Backup) -> None:
