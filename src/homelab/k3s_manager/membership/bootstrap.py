@@ -12,7 +12,7 @@ from homelab.errors import HomelabError, NodeFailed, Problem, join_hints, run_hi
 from homelab.guest.address import find_known_address
 from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import GuestAccess
-from homelab.k3s_manager.cluster import ca, roles
+from homelab.k3s_manager.cluster import ca
 from homelab.k3s_manager.cluster.api_reader import host_of_url
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader, membership_of
@@ -20,12 +20,13 @@ from homelab.k3s_manager.cluster.vm_tags import record_membership
 from homelab.k3s_manager.data_disk.access import DataDisks
 from homelab.k3s_manager.membership.join import READY_TIMEOUT_S
 from homelab.k3s_manager.membership.join_checks import ROUTES
+from homelab.k3s_manager.membership.node_settings import ClusterSettings, build_join_config
 from homelab.k3s_manager.service import install
 from homelab.k3s_manager.service.download import create_downloader
-from homelab.k3s_manager.service.install import JoinConfig, LocalK3s, inspect_k3s
+from homelab.k3s_manager.service.install import LocalK3s, inspect_k3s
 from homelab.k3s_manager.service.readiness import WaitTarget, wait_until_ready
 from homelab.model import TAG_SERVER, K3sNode, KnownCluster, KnownServer, VmFacts
-from homelab.model.settings import NodeConfig, Role, Secret, Step
+from homelab.model.settings import NodeConfig, Role, Step
 from homelab.planning.vm_spec import static_address
 from homelab.runtime.invocation import command
 from homelab.state.journal import BOOTSTRAPPING, end_cluster_creation, find_bootstrap_uuid
@@ -100,7 +101,8 @@ class ClusterCreator:
             self._context.journal.note(BOOTSTRAPPING, uuid=vm.config.uuid)
         version = self._releases.version_for_new_cluster()
         self._progress(f"{name}: creating the cluster with k3s {version}")
-        join_config = self._build_join_config(node, vm, version, shell.run(ROUTES[0]).stdout)
+        cluster = ClusterSettings(version, self._releases.install_script(), self._choose_shared_flags(shell))
+        join_config = build_join_config(self._context.config, node, vm.node, Role.SERVER, cluster)
         since = install.install_k3s(shell, join_config, self._releases)
         server = K3sServer(shell, shell.machine.host)
 
@@ -113,16 +115,10 @@ class ClusterCreator:
         wait_until_ready(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
         return self._remember(server, vm)
 
-    def _build_join_config(self, node: NodeConfig, vm: VmFacts, version: str, route: str) -> JoinConfig:
+    def _choose_shared_flags(self, shell: Shell) -> dict[str, object]:
         url = self._context.config.k3s.server_url
         names = {"tls-san": [host_of_url(url)]} if url else {}
-        labels = roles.zone_labels(node, vm.node)
-        name = vm.config.name.lower()
-        script = self._releases.install_script()
-        settings: dict[str, object] = {**names, **choose_cidrs(route)}
-        args = self._context.config.k3s.args_for(Role.SERVER)
-        join_config = JoinConfig(name, Role.SERVER, "", Secret(""), version, script, settings, labels, args=args)
-        return join_config._replace(virtual_ip=self._context.config.k3s.virtual_ip)
+        return {**names, **choose_cidrs(shell.run(ROUTES[0]).stdout)}
 
     def _remember(self, server: K3sServer, vm: VmFacts) -> KnownCluster:
         """Store the cluster's identity on this machine and on the VM, and the VM's host key under its address."""

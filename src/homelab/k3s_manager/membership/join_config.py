@@ -21,6 +21,7 @@ from homelab.k3s_manager.cluster.tokens import (
     read_tokens,
 )
 from homelab.k3s_manager.membership import join_checks
+from homelab.k3s_manager.membership.node_settings import ClusterSettings, build_join_config
 from homelab.k3s_manager.service.download import ReleaseDownloader
 from homelab.k3s_manager.service.install import JoinConfig
 from homelab.model import K3sNode, NodePlan, VmFacts
@@ -73,19 +74,16 @@ class JoinConfigBuilder:
             server_url = ""
         args = self.args_for(name, role)
         with self._token_for(name, role) as token:
-            yield JoinConfig(
-                name,
-                role,
-                server_url,
-                token,
-                credentials.version if role is Role.AGENT else credentials.server_version,
-                credentials.script,
-                credentials.shared_flags,
-                roles.zone_labels(plan.config, vm.node),
-                credentials.inherited,
-                args,
-                self._context.config.k3s.virtual_ip,
+            cluster = ClusterSettings(
+                version=credentials.version if role is Role.AGENT else credentials.server_version,
+                script=credentials.script,
+                shared_flags=credentials.shared_flags,
+                token=token,
+                server_url=server_url,
+                inherited=credentials.inherited,
+                args=args,
             )
+            yield build_join_config(self._context.config, plan.config, vm.node, role, cluster)
 
     def check_settings(self, number: int, role: Role) -> None:
         """Raise NodeFailed if the VM with this number needs an unusable setting to join as a new node."""
