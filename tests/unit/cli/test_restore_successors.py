@@ -5,7 +5,7 @@ import pytest
 from homelab.cli.commands.init.defaults import DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.restore.node_mapping import NameMapper, find_unapplied, map_to_new_nodes
-from homelab.context.trust import Prompter
+from homelab.context.prompts import Prompter
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm
 from homelab.model import BridgeState, StorageState

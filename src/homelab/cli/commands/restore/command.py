@@ -5,27 +5,34 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from homelab import context
+from homelab.cli.backup_list import load_backup_settings
 from homelab.cli.commands.restore import messages, rollback, setup_scripts, source, vzdump, write_env
 from homelab.cli.commands.restore.checks import NOT_RESTORED, find_blockers
 from homelab.cli.commands.restore.inventory import RestoreInventory, take_inventory
+from homelab.cli.commands.restore.keyring import Keyring
+from homelab.cli.commands.restore.request import RestoreRequest
 from homelab.cli.commands.restore.steps import ClusterRestorer, limit_to_missing_vms
-from homelab.cli.common import NO_TERMINAL, App, Ask, prompt_text, prompt_yes_no
+from homelab.cli.common import App
 from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, CommandParser, add_connection_options, parse_path
 from homelab.context import Context
+from homelab.context.prompts import NO_TERMINAL, Prompter, Question, TypedName
 from homelab.errors import RESUME_CURE, CannotBegin, ExitCode, HomelabError, Interrupted, Problem, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.k3s_manager.backup.restorability import NEW_ADDRESS_OPTION
 from homelab.k3s_manager.backup.restore import NEW_ADDRESS_TIMEOUT_S
+from homelab.k3s_manager.backup.rollback_point import CANNOT_ROLL_BACK
 from homelab.k3s_manager.finalize import describe_cluster, list_final_states
 from homelab.k3s_manager.service.download import create_downloader
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome
 from homelab.model.settings import Config, NodeConfig, Role, Secret, StoppedVm, is_address
-from homelab.operations import create_cluster, kubeconfig
+from homelab.operations import create_cluster, kubeconfig, runner
+from homelab.operations.runner import Procedure
 from homelab.report import Conclusion, Report
 from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command
@@ -37,6 +44,9 @@ from homelab.state.vm_notes import format_time
 from homelab.vm_manager.recovery import find_run_blocker, recover_earlier_runs
 
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "it was interrupted", RESUME_CURE))
+ROLLBACK_HELP = (
+    "undo the last upgrade: stop k3s, and return the cluster to the data and k3s version of that backup, or of FILE"
+)
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -48,8 +58,9 @@ def add_arguments(parser: CommandParser) -> None:
     )
     parser.add_argument("file", nargs="?", type=parse_path, metavar="FILE", help="a backup file, or `latest`")
     write_env.add_arguments(parser)
-    parser.add_argument("--rollback", action="store_true", help=rollback.HELP)
-    source.add_arguments(parser)
+    parser.add_argument("--rollback", action="store_true", help=ROLLBACK_HELP)
+    identity = "decrypt the backup with this age or SSH private key (repeatable)"
+    parser.add_argument("--identity", action="append", default=[], type=parse_path, metavar="FILE", help=identity)
     parser.add_argument("--dry-run", action="store_true", help="show what would be done and change nothing")
     parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     off = "confirm that this k3s server outside Proxmox is off and will stay off (repeatable)"
@@ -62,29 +73,46 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Show what is restored and how, ask for confirmation, and restore."""
+    request = RestoreRequest(Keyring(args.identity, app.report), args.yes, tuple(args.off), args.new_address)
     if args.rollback:
-        return rollback.run(args, app)
-    path = source.find_backup(args.file, app)
-    with handle_termination_signals(), source.decrypted(path, args.identity, app) as args.file:
+        return _run_rollback(args, app, request)
+    path = source.check_file(args.file)
+    if path == source.LATEST:
+        path = source.find_latest(load_backup_settings(app), app.report, app.clock.now(), partial(_read_series_id, app))
+    with handle_termination_signals(), request.keyring.decrypted(path) as args.file:
         backup = archive.read(args.file)
         settings = write_env.load_or_write_settings(backup, args, app.report, app.clock)
-        settings = _with_setup_scripts(settings, backup, args, app.report)
-        restore_settings = _adapt_settings(settings)
-        with context.opened(restore_settings, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
-            return _restore(opened, settings, backup, args, app.ask)
+        settings = with_setup_scripts(settings, backup, args.file, app.report, are_skipped=args.skip_setup_script)
+        with context.opened(
+            adapt_settings(settings), app.via, app.report, app.clock, is_dry_run=args.dry_run
+        ) as opened:
+            return restore(opened, settings, backup, args.file, request)
 
 
-def _with_setup_scripts(settings: Config, backup: Backup, args: argparse.Namespace, report: Report) -> Config:
+def _run_rollback(args: argparse.Namespace, app: App, request: RestoreRequest) -> int:
+    if args.address or args.place:
+        cure = "Remove ADDRESS and --place, or remove --rollback to restore a lost cluster."
+        raise CannotBegin(CANNOT_ROLL_BACK, "a rollback uses the machines that the cluster has now", cure)
+    with app.open_context(is_dry_run=args.dry_run) as opened:
+        return rollback.run(opened, args.file, request)
+
+
+def _read_series_id(app: App) -> str:
+    with app.open_context(is_dry_run=True) as opened:
+        return source.read_series_id(opened)
+
+
+def with_setup_scripts(settings: Config, backup: Backup, file: Path, report: Report, *, are_skipped: bool) -> Config:
     """Apply --skip-setup-script, or fall back to the backup's copies of missing scripts with a warning."""
-    if args.skip_setup_script:
+    if are_skipped:
         return replace(settings, request=settings.request._replace(skips_setup_script=True))
-    settings, warnings = setup_scripts.with_backup_copies(settings, backup, args.file)
+    settings, warnings = setup_scripts.with_backup_copies(settings, backup, file)
     for warning in warnings:
         report.warn(warning)
     return settings
 
 
-def _adapt_settings(settings: Config) -> Config:
+def adapt_settings(settings: Config) -> Config:
     """Return the settings adapted for a restore.
 
     There is no cluster to join until the first server runs, and no VM is rebuilt.
@@ -97,7 +125,7 @@ def _adapt_settings(settings: Config) -> Config:
     )
 
 
-def _restore(context: Context, settings: Config, backup: Backup, args: argparse.Namespace, ask: Ask | None) -> int:
+def restore(context: Context, settings: Config, backup: Backup, file: Path, request: RestoreRequest) -> int:
     """Check, confirm and run the restore, or resume it, and return the exit code.
 
     `settings` are the user's unmodified settings, whereas `context.config` is adapted for the restore.
@@ -107,11 +135,11 @@ def _restore(context: Context, settings: Config, backup: Backup, args: argparse.
     report.hide(Secret(token), Secret(token.rpartition(":")[2]))
     report.resumed_by = command(
         "restore",
-        shlex.quote(str(args.file.absolute())),
-        *[NEW_ADDRESS_OPTION] * args.new_address,
-        *source.identity_options(args.identity),
+        shlex.quote(str(file.absolute())),
+        *[NEW_ADDRESS_OPTION] * request.allows_new_address,
+        *request.keyring.options,
     )
-    progress = RestoreProgress(context.journal, archive.database_sha256(args.file))
+    progress = RestoreProgress(context.journal, archive.database_sha256(file))
     refusal = find_run_blocker(replace(context, config=settings))
     if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
         return report.refuse_to_start([refusal])
@@ -119,23 +147,23 @@ def _restore(context: Context, settings: Config, backup: Backup, args: argparse.
         return _join_others(context, settings, backup, progress)
     if restore_progress.find_unfinished_backup(context.journal):
         recover_earlier_runs(context)  # Proxmox may still be creating or starting a VM
-    inspect = partial(take_inventory, context, backup, progress, allows_new_address=args.new_address)
+    inspect = partial(take_inventory, context, backup, progress, allows_new_address=request.allows_new_address)
     inventory = inspect()
     if problems := find_blockers(inventory, settings) or tuple(_check_vm_creation(context, inventory, progress)):
-        if inventory.is_cluster_running and not args.dry_run:
+        if inventory.is_cluster_running and not context.is_dry_run:
             _abandon_unfinished(context)
         return report.refuse_to_start(problems)
     _show_plan(context, settings, inventory, progress)
-    if args.dry_run:
+    if context.is_dry_run:
         return ExitCode.OK
     if not progress.is_begun or inventory.has_old_servers:
-        if not _is_confirmed(inventory, args, ask):
-            report.say("Nothing was changed.")
+        if not _is_confirmed(context, inventory, request):
+            report.say(runner.NOTHING_CHANGED)
             return ExitCode.FAILED
         inventory = inspect()  # the prompt may have been open for a long time
         if problems := find_blockers(inventory, settings):
             return report.refuse_to_start(problems)
-    if not _start_cluster(context, inventory, args, progress):
+    if not _start_cluster(context, inventory, file, progress):
         return report.finish()
     return _join_others(context, settings, backup, progress)
 
@@ -181,36 +209,38 @@ def _check_vm_creation(context: Context, inventory: RestoreInventory, progress: 
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
 
 
-def _is_confirmed(inventory: RestoreInventory, args: argparse.Namespace, ask: Ask | None) -> bool:
+def _is_confirmed(context: Context, inventory: RestoreInventory, request: RestoreRequest) -> bool:
     """Return whether the user confirms the restore, and that each server outside this Proxmox cluster is off.
 
     Raise CannotBegin if a prompt is needed and there is no terminal.
     """
-    names = [name for name in inventory.external_servers if name not in args.off]
+    names = [name for name in inventory.external_servers if name not in request.off]
     no_terminal_error = CannotBegin(
         NOT_RESTORED,
         f"Proxmox cannot confirm that the k3s server {' and '.join(names)} is off, and {NO_TERMINAL}",
         f"If it is off and will stay off, add: {' '.join(f'--off {name}' for name in names)}",
     )
-    question = "Proxmox cannot confirm that the k3s server {} is off. If it is and will stay off, type its name: "
-    if any(prompt_text(question.format(name), ask, no_terminal_error) != name for name in names):
+    question = "Proxmox cannot confirm that the k3s server {} is off. If it is and will stay off, type its name"
+    prompter = Prompter(context.report)
+    if not all(prompter.confirm(TypedName(question.format(name), name, no_terminal_error)) for name in names):
         return False
-    return args.yes or prompt_yes_no("Restore the cluster?", ask)
+    return request.is_confirmed or prompter.confirm(Question("Restore the cluster?"))
 
 
-def _start_cluster(
-    context: Context, inventory: RestoreInventory, args: argparse.Namespace, progress: RestoreProgress
-) -> bool:
+def _start_cluster(context: Context, inventory: RestoreInventory, file: Path, progress: RestoreProgress) -> bool:
     """Create the VMs and start the first server. Return whether that worked, and report the reason if not."""
     report = context.report
-    context.marker.acquire()
-    progress.begin(str(args.file.absolute()))
-    destroyed.remove_marker(context.folder)
-    procedure = ClusterRestorer(context, inventory, args.file, progress)
+
+    def begin() -> None:
+        progress.begin(str(file.absolute()))
+        destroyed.remove_marker(context.folder)
+
+    runner.carry_out(context, Procedure(begin))
+    restorer = ClusterRestorer(context, inventory, file, progress)
     try:
         recover_earlier_runs(context)
-        vms = procedure.create_missing_vms()
-        context.journal.interruption.run_to_completion(lambda: procedure.start_cluster(vms), report.on_interrupt)
+        vms = restorer.create_missing_vms()
+        runner.shield(context, partial(restorer.start_cluster, vms))
     except Interrupted:
         report.add([INTERRUPTED])
         return False

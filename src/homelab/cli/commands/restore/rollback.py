@@ -1,13 +1,15 @@
 """`homelab restore --rollback [FILE]`: undoes an upgrade by returning the cluster to the backup from before it."""
 
-import argparse
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 
 from homelab.cli.commands.restore import source
-from homelab.cli.common import App, prompt_yes_no
+from homelab.cli.commands.restore.request import RestoreRequest
 from homelab.context import Context
-from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, join_hints, or_none, run_hint
+from homelab.context.prompts import Question
+from homelab.errors import ExitCode, HomelabError, Interrupted, join_hints, or_none, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import retention, rollback_point
 from homelab.k3s_manager.backup.rollback import ClusterRollback
@@ -18,12 +20,14 @@ from homelab.k3s_manager.backup.rollback_nodes import (
     choose_first_server,
     list_nodes,
 )
-from homelab.k3s_manager.backup.rollback_point import CANNOT_ROLL_BACK, RollbackPoint
+from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.main import Managers
 from homelab.model import Facts, Outcome, Status
 from homelab.model.settings import Secret
+from homelab.operations import runner
+from homelab.operations.runner import Procedure
 from homelab.report import Conclusion
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -33,38 +37,30 @@ from homelab.state.upgrade_progress import record_upgrade_end
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.recovery import find_run_blocker
 
-HELP = "undo the last upgrade: stop k3s, and return the cluster to the data and k3s version of that backup, or of FILE"
+
+def run(context: Context, file: Path | None, request: RestoreRequest) -> int:
+    """Roll back to this backup, or else to that of the last upgrade, and return the exit code."""
+    if not rollback_progress.find_unfinished_rollback(context.journal) and (blocker := find_run_blocker(context)):
+        return context.report.refuse_to_start([blocker])
+    k3s = K3sManager(context)
+    facts = Managers.create(context, k3s).health.observe()
+    path = file or rollback_point.find_default(context, k3s.cluster)
+    if path == source.LATEST:
+        series_id = retention.series_of(context, k3s.cluster).home if k3s.cluster else ""
+        path = source.find_latest(context.config, context.report, context.clock.now(), lambda: series_id)
+    with request.keyring.decrypted(path) as readable:
+        return _roll_back(context, k3s, facts, rollback_point.read(readable), request)
 
 
-def run(args: argparse.Namespace, app: App) -> int:
-    """Show what the rollback does, ask for confirmation, and roll back."""
-    if args.address or args.place:
-        cure = "Remove ADDRESS and --place, or remove --rollback to restore a lost cluster."
-        raise CannotBegin(CANNOT_ROLL_BACK, "a rollback uses the machines that the cluster has now", cure)
-    with app.open_context(is_dry_run=args.dry_run) as context:
-        if not rollback_progress.find_unfinished_rollback(context.journal) and (blocker := find_run_blocker(context)):
-            return app.report.refuse_to_start([blocker])
-        k3s = K3sManager(context)
-        facts = Managers.create(context, k3s).health.observe()
-        path = args.file or rollback_point.find_default(context, k3s.cluster)
-        if path == source.LATEST:
-            series_id = retention.series_of(context, k3s.cluster).home if k3s.cluster else ""
-            path = source.find_latest(context.config, app, lambda: series_id)
-        with source.decrypted(path, args.identity, app) as readable:
-            return _roll_back(context, k3s, facts, rollback_point.read(readable), args, app)
-
-
-def _roll_back(
-    context: Context, k3s: K3sManager, facts: Facts, point: RollbackPoint, args: argparse.Namespace, app: App
-) -> int:
+def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackPoint, request: RestoreRequest) -> int:
     report = context.report
     journal = context.journal
     report.hide(point.token, Secret(point.token.reveal().rpartition(":")[2]))
-    options = [*source.identity_options(args.identity), *(f"--off {shlex.quote(name)}" for name in args.off)]
+    options = [*request.keyring.options, *(f"--off {shlex.quote(name)}" for name in request.off)]
     report.resumed_by = command("restore --rollback", shlex.quote(str(point.path.absolute())), *options)
     unfinished = rollback_progress.find_unfinished_rollback(journal)
     nodes = list_nodes(facts, point, k3s.cluster, unfinished.nodes if unfinished else ())
-    machines = list(MachineFinder(context, facts, k3s.data_disks.ensure_mounted, args.off).connect(nodes))
+    machines = list(MachineFinder(context, facts, k3s.data_disks.ensure_mounted, request.off).connect(nodes))
     for settings in (machine.settings for machine in machines):
         report.hide(*(Secret(str(settings[key])) for key in (*k3s_config.SECRETS, "agent-token") if key in settings))
     check_backup_fits(machines, point, k3s.cluster)
@@ -81,13 +77,10 @@ def _roll_back(
         for release in releases:
             k3s.joining.releases.check(release)
         report.say_cure(_describe_plan(point, machines, context.clock.now()), indent="")
-    if args.dry_run:
+    if context.is_dry_run:
         return ExitCode.OK
-    if not (is_loaded or args.yes or prompt_yes_no("Roll back the cluster?", app.ask)):
-        report.say("Nothing was changed.")
-        return ExitCode.FAILED
-    context.marker.acquire()
-    if not is_loaded:
+
+    def begin() -> None:
         for release in releases:
             k3s.joining.releases.bring(release)
         rollback_progress.record_rollback_start(
@@ -95,17 +88,18 @@ def _roll_back(
         )
 
     def roll_back() -> None:
-        if not is_loaded:
-            rollback.load_backup()
-            rollback_progress.record_database_loaded(journal, first.name)
-        rollback.start_cluster()
+        with _resume_hint_on_error(report.resumed_by):
+            if not is_loaded:
+                rollback.load_backup()
+                rollback_progress.record_database_loaded(journal, first.name)
+            rollback.start_cluster()
 
-    try:
-        journal.interruption.run_to_completion(roll_back, report.on_interrupt)
-    except HomelabError as error:
-        resume_hint = run_hint("The rollback is not finished. To resume it, run:", report.resumed_by)
-        cure = join_hints("" if isinstance(error, Interrupted) else error.cure, resume_hint)
-        raise error.reworded(error.what, error.why, cure) from error
+    procedure = Procedure(
+        roll_back, confirmation=Question("Roll back the cluster?"), prepare=None if is_loaded else begin
+    )
+    if not runner.carry_out(context, procedure, is_confirmed=is_loaded or request.is_confirmed):
+        report.say(runner.NOTHING_CHANGED)
+        return ExitCode.FAILED
     record_upgrade_end(journal)
     record_restore_end(journal)
     for warning in _list_warnings(context, point, machines, first):
@@ -113,6 +107,16 @@ def _roll_back(
     rows = [Outcome(machine.name, Status.OK, _describe_result(machine, point)) for machine in machines]
     detail = f"the cluster runs k3s {point.release} with its data from {format_time(point.made_at)}"
     return report.finish(Conclusion("Rollback complete", detail, tuple(rows), tuple(_describe_old_databases(rollback))))
+
+
+@contextmanager
+def _resume_hint_on_error(resume_command: str) -> Iterator[None]:
+    try:
+        yield
+    except HomelabError as error:
+        resume_hint = run_hint("The rollback is not finished. To resume it, run:", resume_command)
+        cure = join_hints("" if isinstance(error, Interrupted) else error.cure, resume_hint)
+        raise error.reworded(error.what, error.why, cure) from error
 
 
 def _describe_plan(point: RollbackPoint, machines: Sequence[Machine], now: float) -> str:

@@ -17,14 +17,14 @@ from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, con
 from homelab.cli.commands.restore.checks import NOT_RESTORED, RETRY_HINT, SERVER_IS_RUNNING
 from homelab.cli.commands.restore.inventory import cluster_from_backup, probe_servers
 from homelab.cli.commands.restore.node_mapping import NONE, PLACE_OPTION, NameMapper, find_unapplied, map_to_new_nodes
-from homelab.cli.common import NO_TERMINAL
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
 from homelab.config.build import TOKEN_KEYS
 from homelab.config.env_file import SECRET_KEYS, node_number_of
 from homelab.config.files import format_for_shell
 from homelab.context import lifecycle
-from homelab.context.trust import Prompter, TrustManager
+from homelab.context.prompts import NO_TERMINAL, Prompter
+from homelab.context.trust import TrustManager
 from homelab.errors import CannotBegin, ConfigError, HomelabError, join_hints, run_hint
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.model.settings import Config, Via

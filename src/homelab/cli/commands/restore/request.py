@@ -1,0 +1,15 @@
+"""What the user has asked `restore` to do."""
+
+from typing import NamedTuple
+
+from homelab.cli.commands.restore.keyring import Keyring
+
+
+class RestoreRequest(NamedTuple):
+    """The options of a restore or a rollback."""
+
+    keyring: Keyring
+    is_confirmed: bool = False
+    off: tuple[str, ...] = ()
+    """The k3s nodes that are off and will stay off, according to the user."""
+    allows_new_address: bool = False
