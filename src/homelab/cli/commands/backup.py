@@ -14,7 +14,7 @@ from homelab.config import files
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.backup import directory, retention, safety
+from homelab.k3s_manager.backup import catalog, directory, retention, safety
 from homelab.k3s_manager.backup.create import BackupWriter
 from homelab.k3s_manager.backup.manifest import Backup, VolumeRecord, volume_to_json
 from homelab.main import Managers
@@ -268,9 +268,10 @@ def suggest_restore_if_servers_are_lost(context: Context, plan: Plan) -> None:
 
     if not (cluster and cluster.servers and all(map(is_lost, cluster.servers))):
         return
-    last, doubt = retention.find_newest(context, cluster)
+    (last, unidentified), doubt = catalog.find_newest(context, cluster)
     if last and not doubt:
-        restore = command("restore", files.format_for_shell(last.path), *retention.identity_hint(last.path))
+        file = "latest" if unidentified else files.format_for_shell(last.path)  # `restore` can identify it with a key
+        restore = command("restore", file, *retention.identity_hint((unidentified or last).path))
         hint = run_hint("All k3s servers are lost. To restore the cluster from its latest backup, run:", restore)
         context.report.warn(hint)
 
@@ -313,7 +314,9 @@ def read_cluster_backup_status(
     """Return the newest backup of the cluster, or None if there is no cluster that homelab could back up."""
     if cluster is None or not k3s.is_wanted or (k3s.is_known and not _can_be_backed_up(k3s)):
         return None
-    last, doubt = retention.find_newest(context, cluster)
+    (last, unidentified), doubt = catalog.find_newest(context, cluster)
+    if unidentified and not doubt:
+        doubt = f"{unidentified.path.name} is encrypted or unreadable, and may belong to this cluster"
     return ClusterBackupStatus(last.path.parent if last else directory.locate(context.config), last, doubt)
 
 

@@ -25,7 +25,7 @@ import tarfile
 import unicodedata
 import zlib
 from collections.abc import Generator, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, NamedTuple, TypeVar, cast
@@ -154,6 +154,16 @@ def read(path: Path) -> Backup:
         return _parse_backup(path, _relative_to_manifest(files), _relative_to_manifest(scans))
     except (ValueError, Misunderstood) as error:
         raise _damaged_error(path, str(error)) from error
+
+
+def read_manifest(path: Path) -> Manifest:
+    """Return the manifest, which is the first member, without reading or verifying the rest. Raises BadBackup."""
+    with _open_members(path) as members, suppress(ValueError):
+        content = next((content for entry, content in members if entry.name == MANIFEST), None)
+        document = safe_json.read(content.read(MAX_OTHER_BYTES)) if content else None
+        if isinstance(document, dict):
+            return manifest_from_json(document)
+    raise _not_a_backup_error(path, f"it has no valid {MANIFEST}")
 
 
 @contextmanager

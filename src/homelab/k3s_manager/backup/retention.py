@@ -20,7 +20,8 @@ KEPT_DAYS = 7
 KEPT_WEEKS = 4
 ENCRYPTED_SUFFIX = ".age"
 NAME = re.compile(
-    r"homelab-(?P<home>[0-9a-f]{8})-(?P<day>[\d-]{10})T(?P<time>[\d-]{8})Z(-before-(?P<purpose>[a-z0-9-]+))?"
+    r"homelab-(?P<home>[0-9a-f]{8})-(?P<day>[\d-]{10})T(?P<time>[\d-]{8})Z"
+    r"(-cluster-(?P<cluster>[0-9a-f]{8}))?(-before-(?P<purpose>[a-z0-9-]+))?"
     r"\.tar\.gz(\.age)?(?P<part>\.part)?"
 )
 """The name has everything that retention needs, so that it never has to decrypt a file."""
@@ -36,6 +37,8 @@ class BackupFile(NamedTuple):
     """The ID of its series."""
     purpose: str = ""
     """The change that this safety backup preceded, such as `upgrade`. Empty for other backups."""
+    cluster_id: str = ""
+    """Empty if the name does not have it."""
 
     def read_size_bytes(self) -> int | None:
         """Return the size of the file, or None if it cannot be read."""
@@ -52,11 +55,15 @@ class BackupSeries(NamedTuple):
     home: str
     is_encrypted: bool = False
     """New backups are encrypted."""
+    cluster_id: str = ""
+    """Part of the name of an encrypted backup, whose manifest other machines cannot read."""
 
     def path_at(self, now: float, purpose: str = "") -> Path:
         """Return the path for a new backup. `purpose` is reduced to the characters that NAME matches."""
         words = re.findall("[a-z0-9]+", purpose.lower())
         label = f"-before-{'-'.join(words)}" if words else ""
+        if self.is_encrypted and self.cluster_id:
+            label = f"-cluster-{self.cluster_id}{label}"
         suffix = ENCRYPTED_SUFFIX if self.is_encrypted else ""
         return self.folder / f"homelab-{self.home}-{format_time(now).replace(':', '-')}{label}.tar.gz{suffix}"
 
@@ -80,7 +87,9 @@ def parse_name(path: Path) -> BackupFile | None:
     if match is None or match["part"]:
         return None
     made_at = parse_time(f"{match['day']}T{match['time'].replace('-', ':')}Z")
-    return None if made_at is None else BackupFile(made_at, path, match["home"], match["purpose"] or "")
+    if made_at is None:
+        return None
+    return BackupFile(made_at, path, match["home"], match["purpose"] or "", match["cluster"] or "")
 
 
 def has_encrypted_name(path: Path) -> bool:
@@ -112,22 +121,14 @@ def list_all_backups(config: Config, warn: Callable[[str], None]) -> list[Backup
 
     Safety backups go to the default directory while BACKUP_DIR is unavailable. An unavailable directory is a warning.
     """
-    files, errors = _search_directories(config)
+    files, errors = search_directories(config)
     for error in errors:
         warn(f"Some backups may be missing: {error}.")
     return files
 
 
-def find_newest(context: Context, cluster: KnownCluster) -> tuple[BackupFile | None, str]:
-    """Return the cluster's newest backup in either directory, and why there may be a newer one, or ""."""
-    files, errors = _search_directories(context.config)
-    series_id = series_of(context, cluster).home
-    now = context.clock.now()
-    newest = max((file for file in files if file.home == series_id and file.made_at <= now), default=None)
-    return newest, "; ".join(map(str, errors))
-
-
-def _search_directories(config: Config) -> tuple[list[BackupFile], list[HomelabError]]:
+def search_directories(config: Config) -> tuple[list[BackupFile], list[HomelabError]]:
+    """Return the backups in BACKUP_DIR and the default directory, and an error for each unavailable directory."""
     files: set[BackupFile] = set()
     errors = []
     for settings in (config, directory.with_default(config)) if config.backup.folder else (config,):
@@ -140,13 +141,19 @@ def _search_directories(config: Config) -> tuple[list[BackupFile], list[HomelabE
 
 
 def series_of(context: Context, cluster: KnownCluster) -> BackupSeries:
-    """Return the backups of this k3s cluster on this Proxmox.
+    """Return the backups that this machine creates and prunes for this k3s cluster.
 
     A recreated cluster never prunes the old one's backups.
     """
     identity = f"{context.folder.name}\n{cluster.uid or cluster.ca_hash}"
     series_id = hashlib.sha256(identity.encode()).hexdigest()[:8]
-    return BackupSeries(directory.locate(context.config), series_id, bool(context.config.backup.recipients))
+    is_encrypted = bool(context.config.backup.recipients)
+    return BackupSeries(directory.locate(context.config), series_id, is_encrypted, cluster_id_of(cluster))
+
+
+def cluster_id_of(cluster: KnownCluster) -> str:
+    """Return a short ID that is the same on every machine."""
+    return hashlib.sha256((cluster.uid or cluster.ca_hash).encode()).hexdigest()[:8]
 
 
 def prepare(context: Context, series: BackupSeries) -> None:

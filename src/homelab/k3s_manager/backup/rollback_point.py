@@ -11,6 +11,7 @@ from homelab.config.files import format_for_shell
 from homelab.context import Context
 from homelab.errors import CannotBegin, join_hints, run_hint
 from homelab.k3s_manager.backup import archive, directory, retention, safety
+from homelab.k3s_manager.backup.catalog import Catalog, Decrypt, origin_of
 from homelab.k3s_manager.backup.manifest import SavedNode
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.model import KnownCluster
@@ -45,7 +46,7 @@ class RollbackPoint(NamedTuple):
         return min([self.release, *filter(None, own)], key=parse_version)
 
 
-def find_default(context: Context, cluster: KnownCluster | None) -> Path:
+def find_default(context: Context, cluster: KnownCluster | None, decrypt: Decrypt) -> Path:
     """Return the file of the unfinished rollback, or else the one from before the last upgrade. Raises CannotBegin."""
     if unfinished := find_unfinished_rollback(context.journal):
         return unfinished.file
@@ -54,8 +55,9 @@ def find_default(context: Context, cluster: KnownCluster | None) -> Path:
     recorded = retention.parse_name(upgrade.backup) if upgrade else None  # if it is missing, no older one replaces it
     candidates = [file for file in (*listed, recorded) if file and file.purpose in UPGRADE_PURPOSES]
     if cluster:
-        candidates = [file for file in candidates if file.home == retention.series_of(context, cluster).home]
-    elif len({file.home for file in candidates}) > 1:
+        catalog = Catalog(listed, decrypt)
+        candidates = [file for file in candidates if catalog.belongs_to(file, origin_of(context, cluster))]
+    elif not Catalog(candidates, decrypt).has_one_cluster():
         candidates = [recorded] if recorded else []
     name_file = run_hint("To roll back to another backup, name it:", command("restore --rollback FILE"))
     if candidates:

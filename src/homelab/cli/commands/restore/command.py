@@ -22,6 +22,7 @@ from homelab.context.prompts import NO_TERMINAL, Prompter, Question, TypedName
 from homelab.errors import RESUME_CURE, CannotBegin, ExitCode, HomelabError, Interrupted, Problem, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive
+from homelab.k3s_manager.backup.catalog import Origin
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.k3s_manager.backup.restorability import NEW_ADDRESS_OPTION
 from homelab.k3s_manager.backup.restore import NEW_ADDRESS_TIMEOUT_S
@@ -78,7 +79,8 @@ def run(args: argparse.Namespace, app: App) -> int:
         return _run_rollback(args, app, request)
     path = source.check_file(args.file)
     if path == source.LATEST:
-        path = source.find_latest(load_backup_settings(app), app.report, app.clock.now(), partial(_read_series_id, app))
+        find_origin = partial(_read_origin, app)
+        path = source.find_latest(load_backup_settings(app), app.report, app.clock.now(), request.keyring, find_origin)
     with handle_termination_signals(), request.keyring.decrypted(path) as args.file:
         backup = archive.read(args.file)
         settings = write_env.load_or_write_settings(backup, args, app.report, app.clock)
@@ -97,9 +99,9 @@ def _run_rollback(args: argparse.Namespace, app: App, request: RestoreRequest) -
         return rollback.run(opened, args.file, request)
 
 
-def _read_series_id(app: App) -> str:
+def _read_origin(app: App) -> Origin | None:
     with app.open_context(is_dry_run=True) as opened:
-        return source.read_series_id(opened)
+        return source.read_origin(opened)
 
 
 def with_setup_scripts(settings: Config, backup: Backup, file: Path, report: Report, *, are_skipped: bool) -> Config:

@@ -9,6 +9,7 @@ from pathlib import Path
 from homelab.context.prompts import Prompter
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup import encryption, identities
+from homelab.k3s_manager.backup.archive import BadBackup
 from homelab.report import Report
 
 
@@ -31,7 +32,7 @@ class Keyring:
             yield path
             return
         if not self._files:
-            raise CannotBegin(
+            raise BadBackup(
                 f"cannot decrypt {path}",
                 "the backup is encrypted, and no private key was given",
                 "Add --identity FILE with the private key for one of the BACKUP_RECIPIENTS, such as ~/.ssh/id_ed25519.",

@@ -11,7 +11,7 @@ from homelab.context import Context
 from homelab.context.prompts import Question
 from homelab.errors import ExitCode, HomelabError, Interrupted, join_hints, or_none, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.backup import retention, rollback_point
+from homelab.k3s_manager.backup import catalog, rollback_point
 from homelab.k3s_manager.backup.rollback import ClusterRollback
 from homelab.k3s_manager.backup.rollback_nodes import (
     Machine,
@@ -44,10 +44,10 @@ def run(context: Context, file: Path | None, request: RestoreRequest) -> int:
         return context.report.refuse_to_start([blocker])
     k3s = K3sManager(context)
     facts = Managers.create(context, k3s).health.observe()
-    path = file or rollback_point.find_default(context, k3s.cluster)
+    path = file or rollback_point.find_default(context, k3s.cluster, request.keyring.decrypted)
     if path == source.LATEST:
-        series_id = retention.series_of(context, k3s.cluster).home if k3s.cluster else ""
-        path = source.find_latest(context.config, context.report, context.clock.now(), lambda: series_id)
+        origin = catalog.origin_of(context, k3s.cluster) if k3s.cluster else None
+        path = source.find_latest(context.config, context.report, context.clock.now(), request.keyring, lambda: origin)
     with request.keyring.decrypted(path) as readable:
         return _roll_back(context, k3s, facts, rollback_point.read(readable), request)
 

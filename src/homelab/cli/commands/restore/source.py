@@ -4,9 +4,11 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
+from homelab.cli.commands.restore.keyring import Keyring
 from homelab.context import Context
 from homelab.errors import CannotBegin, join_hints, or_none, run_hint
 from homelab.k3s_manager.backup import directory, retention
+from homelab.k3s_manager.backup.catalog import Catalog, NewestBackup, Origin, origin_of
 from homelab.model.settings import Config
 from homelab.report import Report
 from homelab.runtime.invocation import command
@@ -31,28 +33,40 @@ def check_file(file: Path | None) -> Path:
     return file
 
 
-def find_latest(settings: Config, report: Report, now: float, read_series_id: Callable[[], str]) -> Path:
-    """Return the newest backup. Call `read_series_id` only if there are several clusters. Raises HomelabError."""
+def find_latest(
+    settings: Config, report: Report, now: float, keyring: Keyring, find_origin: Callable[[], Origin | None]
+) -> Path:
+    """Return the cluster's newest backup. Call `find_origin` only if there may be several clusters."""
+    for setting in settings.unusable:
+        if setting.key == "BACKUP_DIR":
+            raise CannotBegin("cannot find the latest backup", str(setting.problem), setting.problem.cure)
     directory.prepare(settings, is_dry_run=True)  # an older backup in the default directory must not be chosen
     backups = retention.list_all_backups(settings, report.warn)
     backups = [backup for backup in backups if backup.made_at <= now]
     if not backups:
         why = f"{directory.locate(settings)} has no backups"
         raise CannotBegin("cannot find the latest backup", why, "Set BACKUP_DIR, or give the path of a backup.")
-    if len({backup.home for backup in backups}) > 1:
-        series_id = or_none(read_series_id)
-        backups = [backup for backup in backups if backup.home == series_id]
-    if not backups:
+    catalog = Catalog(backups, keyring.decrypted)
+    newest = NewestBackup(backups[-1])
+    if not catalog.has_one_cluster():
+        origin = or_none(find_origin)
+        newest = catalog.find_newest(origin) if origin else NewestBackup(None)
+    if newest.file is None:
         why = "there are backups of several clusters, and it is unknown which of them belongs to this .env"
         cure = run_hint("Give the path of a backup. To list them, run:", command("backup --list"))
         raise CannotBegin("cannot find the latest backup", why, cure)
-    report.say(f"The latest backup is {backups[-1].path}")
-    return backups[-1].path
+    if newest.unidentified:
+        report.warn(
+            f"{newest.unidentified.path} is newer, but it cannot be read, so its cluster is unknown. "
+            "If it is encrypted, add its private key with --identity."
+        )
+    report.say(f"The latest backup is {newest.file.path}")
+    return newest.file.path
 
 
-def read_series_id(context: Context) -> str:
-    """Return the ID in the file names of this cluster's backups, or "" if this machine does not know the cluster."""
+def read_origin(context: Context) -> Origin | None:
+    """Return what identifies this cluster's backups, or None if this machine does not know the cluster."""
     if unfinished := retention.parse_name(Path(find_unfinished_backup(context.journal))):
-        return unfinished.home
+        return Origin(unfinished.home, unfinished.cluster_id)
     cluster = ClusterStore(context.folder).load()
-    return retention.series_of(context, cluster).home if cluster else ""
+    return origin_of(context, cluster) if cluster else None

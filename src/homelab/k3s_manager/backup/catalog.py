@@ -1,0 +1,94 @@
+"""Finds the backups of one cluster, whichever machine created them.
+
+Machines that share BACKUP_DIR may name their series differently. All files of a series belong to one cluster, which a
+plain backup states in its manifest and an encrypted one in its name. Up to version 1.8, the names did not state it.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.k3s_manager.backup import archive, retention
+from homelab.k3s_manager.backup.retention import BackupFile
+from homelab.model import KnownCluster
+
+Decrypt = Callable[[Path], AbstractContextManager[Path]]
+MAX_FILES_TRIED = 3
+"""How many files of a series are opened before its cluster counts as unknown."""
+
+
+class Origin(NamedTuple):
+    """The series that this machine knows to be the cluster's, and the cluster's ID if it knows that too."""
+
+    series_id: str
+    cluster_id: str = ""
+
+
+class NewestBackup(NamedTuple):
+    """The result of looking for a cluster's newest backup."""
+
+    file: BackupFile | None
+    unidentified: BackupFile | None = None
+    """A newer backup whose cluster is unknown."""
+
+
+def origin_of(context: Context, cluster: KnownCluster) -> Origin:
+    series = retention.series_of(context, cluster)
+    return Origin(series.home, series.cluster_id)
+
+
+class Catalog:
+    """Tells which cluster each of these files belongs to. It opens a file only if the names do not settle that."""
+
+    def __init__(self, files: Sequence[BackupFile], decrypt: Decrypt = nullcontext) -> None:
+        self._newest_first = sorted(files, reverse=True)
+        self._decrypt = decrypt
+        self._cluster_ids = {file.home: file.cluster_id for file in files if file.cluster_id}
+
+    def has_one_cluster(self) -> bool:
+        """Return whether all files are known to belong to the same cluster."""
+        series_ids = {file.home for file in self._newest_first}
+        return len(series_ids) == 1 or len({self._cluster_id(series) or series for series in series_ids}) == 1
+
+    def belongs_to(self, file: BackupFile, origin: Origin) -> bool | None:
+        """Return whether the file is a backup of that cluster, or None if this is unknown."""
+        if file.home == origin.series_id:
+            return True
+        found = self._cluster_id(file.home)
+        wanted = origin.cluster_id or self._cluster_id(origin.series_id)
+        return found == wanted if found and wanted else None
+
+    def find_newest(self, origin: Origin) -> NewestBackup:
+        unidentified = None
+        for file in self._newest_first:
+            belongs = self.belongs_to(file, origin)
+            if belongs:
+                return NewestBackup(file, unidentified)
+            if belongs is None:
+                unidentified = unidentified or file
+        return NewestBackup(None, unidentified)
+
+    def _cluster_id(self, series_id: str) -> str:
+        """Return the ID of the cluster that has this series, or "" if it is unknown."""
+        if series_id not in self._cluster_ids:
+            self._cluster_ids[series_id] = self._read_cluster_id(series_id)
+        return self._cluster_ids[series_id]
+
+    def _read_cluster_id(self, series_id: str) -> str:
+        paths = [file.path for file in self._newest_first if file.home == series_id]
+        for path in sorted(paths, key=retention.has_encrypted_name)[:MAX_FILES_TRIED]:
+            with suppress(archive.BadBackup), self._decrypt(path) as readable:
+                manifest = archive.read_manifest(readable)
+                if manifest.authorities:
+                    return retention.cluster_id_of(KnownCluster(manifest.authorities, uid=manifest.cluster_uid))
+        return ""
+
+
+def find_newest(context: Context, cluster: KnownCluster) -> tuple[NewestBackup, str]:
+    """Return the cluster's newest backup in either directory, and why a directory is unavailable, or ""."""
+    files, errors = retention.search_directories(context.config)
+    now = context.clock.now()
+    catalog = Catalog([file for file in files if file.made_at <= now])
+    return catalog.find_newest(origin_of(context, cluster)), "; ".join(map(str, errors))
