@@ -54,7 +54,6 @@ MAY_ACCESS_FILES = frozenset(
     {
         "cli.commands.destroy.api_token",
         "cli.commands.destroy.local_files",
-        "cli.commands.restore.setup_scripts",
         "cli.commands.schedule.command_line",
         "cli.commands.schedule.entries",
         "cli.commands.schedule.launchd",
@@ -71,6 +70,7 @@ MAY_ACCESS_FILES = frozenset(
         "context.lifecycle",
         "image_manager.signature",
         "k3s_manager.backup",
+        "operations.restore.setup_scripts",
         "report.terminal",
         "runtime.invocation",
         "runtime.private_files",

@@ -3,10 +3,10 @@
 from pathlib import Path
 from types import SimpleNamespace
 
-from homelab.cli.commands.restore import command
 from homelab.k3s_manager.backup import restore
 from homelab.k3s_manager.backup.rollback import join_drop_in
 from homelab.k3s_manager.cluster.k3s_config import CONFIG_FILE
+from homelab.operations.restore import workflow
 from homelab.report import Report
 from homelab.state.journal import Journal
 from homelab.state.rollback_progress import find_unfinished_rollback, record_rollback_start
@@ -16,7 +16,7 @@ def test_responding_cluster_does_not_cancel_the_rollback(tmp_path):
     journal = Journal(tmp_path / "journal", SimpleNamespace(now=lambda: 0))
     record_rollback_start(journal, Path("backup.tar.gz"), "sha256", (), 0)
 
-    command._abandon_unfinished(SimpleNamespace(journal=journal, report=Report()))
+    workflow._abandon_unfinished(SimpleNamespace(journal=journal, report=Report()))
 
     assert find_unfinished_rollback(journal)
 

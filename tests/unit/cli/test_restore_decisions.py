@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from homelab.cli.commands.restore.messages import LONGHORN, describe_driver_volumes
-from homelab.cli.commands.restore.roles import choose_roles
-from homelab.cli.commands.restore.setup_scripts import with_backup_copies
 from homelab.config.build import RawValues, build
 from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm, VolumeRecord
 from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.k3s_manager.backup.restorability import find_warnings
 from homelab.model.settings import Role, Secret, Via
+from homelab.operations.restore.messages import LONGHORN, describe_driver_volumes
+from homelab.operations.restore.roles import choose_roles
+from homelab.operations.restore.setup_scripts import with_backup_copies
 
 MANIFEST = Manifest(0, "vm1", "v1.33.5+k3s1", "3.5.21", (), "", (), ())
 

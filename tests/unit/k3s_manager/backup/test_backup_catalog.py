@@ -7,8 +7,6 @@ import pyrage
 import pytest
 
 from homelab import config
-from homelab.cli.commands.restore.keyring import Keyring
-from homelab.cli.commands.restore.source import find_latest
 from homelab.errors import CannotBegin
 from homelab.k3s_manager.backup import archive, encryption, retention
 from homelab.k3s_manager.backup.catalog import Origin
@@ -16,6 +14,8 @@ from homelab.k3s_manager.backup.manifest import Backup, Manifest
 from homelab.k3s_manager.backup.node_files import NodeFiles
 from homelab.model import KnownCluster
 from homelab.model.settings import Secret
+from homelab.operations.restore.keyring import Keyring
+from homelab.operations.restore.source import find_latest
 from homelab.report import Report
 
 NOW = 1_800_000_000

@@ -9,7 +9,6 @@ from homelab import network_validator
 from homelab.cli.commands.init.defaults import DEFAULT_BRIDGE, DiscoveredNode
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import SERVERS_KEY
-from homelab.cli.commands.restore.checks import NOT_RESTORED
 from homelab.config import parsers
 from homelab.config.build import CONNECTION_KEYS, INHERITED_KEYS
 from homelab.config.parsers import BadValue
@@ -17,6 +16,7 @@ from homelab.errors import CannotBegin, join_hints
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.model import ProxmoxHost
 from homelab.model.settings import is_address
+from homelab.operations.restore.checks import NOT_RESTORED
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 PLACE_OPTION = "--place"

@@ -14,8 +14,6 @@ from homelab.cli.commands.init.defaults import EnvBlock, EnvSetting
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.init.write_env import CONNECTION_KEYS, NewEnvFile, connection_block, only_in_environment
-from homelab.cli.commands.restore.checks import NOT_RESTORED, RETRY_HINT, SERVER_IS_RUNNING
-from homelab.cli.commands.restore.inventory import cluster_from_backup, probe_servers
 from homelab.cli.commands.restore.node_mapping import NONE, PLACE_OPTION, NameMapper, find_unapplied, map_to_new_nodes
 from homelab.clients.proxmox.discovery import find_member
 from homelab.config import files, writer
@@ -28,6 +26,8 @@ from homelab.context.trust import TrustManager
 from homelab.errors import CannotBegin, ConfigError, HomelabError, join_hints, run_hint
 from homelab.k3s_manager.backup.manifest import Backup
 from homelab.model.settings import Config, Via
+from homelab.operations.restore.checks import NOT_RESTORED, RETRY_HINT, SERVER_IS_RUNNING
+from homelab.operations.restore.inventory import cluster_from_backup, probe_servers
 from homelab.report import Report
 from homelab.runtime.clock import Clock, format_date
 from homelab.runtime.invocation import command

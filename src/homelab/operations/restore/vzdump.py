@@ -7,7 +7,6 @@ from math import inf
 from typing import NamedTuple
 
 from homelab import network_validator
-from homelab.cli.commands.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.clients.proxmox.backups import LastBackup, find_last_backup
 from homelab.config.files import format_for_shell
 from homelab.context import Context
@@ -15,6 +14,7 @@ from homelab.guest.login import build_authorize_key_command
 from homelab.k3s_manager.backup.manifest import SavedNode, SavedVm
 from homelab.model import VmFacts, VmStatus
 from homelab.model.settings import NodeConfig
+from homelab.operations.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.planning.data_disk import find_data_drive, is_in_use
 from homelab.planning.vm_spec import merge_ssh_keys
 from homelab.runtime.invocation import command

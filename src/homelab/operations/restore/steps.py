@@ -6,10 +6,6 @@ from functools import partial
 from pathlib import Path
 
 from homelab import main
-from homelab.cli.commands.restore.checks import NEW_ADDRESS_HINT, choose_first_server, describe_address_fix
-from homelab.cli.commands.restore.inventory import RestoreInventory, RestoreTarget
-from homelab.cli.commands.restore.messages import describe_omission, volumes_to_block
-from homelab.cli.commands.restore.roles import choose_roles
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
 from homelab.clients.ssh.shell import Shell
@@ -44,6 +40,10 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.model.settings import Role, Secret
+from homelab.operations.restore.checks import NEW_ADDRESS_HINT, choose_first_server, describe_address_fix
+from homelab.operations.restore.inventory import RestoreInventory, RestoreTarget
+from homelab.operations.restore.messages import describe_omission, volumes_to_block
+from homelab.operations.restore.roles import choose_roles
 from homelab.planning.vm_spec import extract_preserved_settings, merge_ssh_keys
 from homelab.state import vm_notes
 from homelab.state.journal import record_deletion, record_leaving_node

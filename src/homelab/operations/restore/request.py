@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from homelab.cli.commands.restore.keyring import Keyring
+from homelab.operations.restore.keyring import Keyring
 
 
 class RestoreRequest(NamedTuple):

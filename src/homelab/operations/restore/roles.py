@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from homelab.cli.commands.restore.inventory import RestoreTarget
 from homelab.k3s_manager.backup.manifest import Manifest
 from homelab.k3s_manager.cluster.roles import DESIRED_VOTERS
 from homelab.model import TAG_SERVER
 from homelab.model.settings import Role
+from homelab.operations.restore.inventory import RestoreTarget
 
 
 def choose_roles(manifest: Manifest, targets: Sequence[RestoreTarget], first: RestoreTarget) -> dict[str, Role]:

@@ -5,8 +5,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from homelab.cli.commands.restore import source
-from homelab.cli.commands.restore.request import RestoreRequest
 from homelab.context import Context
 from homelab.context.prompts import Question
 from homelab.errors import ExitCode, HomelabError, Interrupted, join_hints, or_none, run_hint
@@ -27,6 +25,8 @@ from homelab.main import Managers
 from homelab.model import Facts, Outcome, Status
 from homelab.model.settings import Secret
 from homelab.operations import runner
+from homelab.operations.restore import source
+from homelab.operations.restore.request import RestoreRequest
 from homelab.operations.runner import Procedure
 from homelab.report import Conclusion
 from homelab.runtime.durations import format_rough_duration

@@ -4,12 +4,12 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
-from homelab.cli.commands.restore.keyring import Keyring
 from homelab.context import Context
 from homelab.errors import CannotBegin, join_hints, or_none, run_hint
 from homelab.k3s_manager.backup import directory, retention
 from homelab.k3s_manager.backup.catalog import Catalog, NewestBackup, Origin, origin_of
 from homelab.model.settings import Config
+from homelab.operations.restore.keyring import Keyring
 from homelab.report import Report
 from homelab.runtime.invocation import command
 from homelab.state.legacy import snapshots

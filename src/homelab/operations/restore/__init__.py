@@ -1,0 +1,1 @@
+"""Restores a lost cluster from a backup, and rolls a cluster back to one."""
