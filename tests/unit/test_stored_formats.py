@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.cli.commands import backup, doctor, trust
+from homelab.cli.commands import doctor, trust
 from homelab.cli.commands.status import command as status_command
 from homelab.cli.commands.status import latest_releases
 from homelab.errors import HomelabError, Problem, TaskFailed
@@ -43,6 +43,7 @@ from homelab.model import (
     VmSize,
 )
 from homelab.model.settings import Role, Secret
+from homelab.operations import backup
 from homelab.report import Report
 from homelab.report.json_output import outcome_to_json, size_to_json
 from homelab.state import journal, notified, vm_notes

@@ -36,7 +36,7 @@ def run_workflow(context: Context, *, is_confirmed: bool = False) -> int:
 
 def _run_backup_tasks(context: Context, plan: Plan | None) -> None:
     """Suggest a restore if all servers are lost, and take the scheduled backup if one is due."""
-    from homelab.cli.commands import backup  # noqa: PLC0415 - like every command, it is loaded only when needed
+    from homelab.operations import backup  # noqa: PLC0415 - slow to load, and most runs do not need it
 
     if plan and plan.k3s.problem:
         backup.suggest_restore_if_servers_are_lost(context, plan)

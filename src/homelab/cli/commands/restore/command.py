@@ -4,7 +4,7 @@ import argparse
 from functools import partial
 
 from homelab import context
-from homelab.cli.backup_list import load_backup_settings
+from homelab.cli.commands.backup import load_backup_settings
 from homelab.cli.commands.restore import write_env
 from homelab.cli.common import App
 from homelab.cli.options import SKIP_SETUP_SCRIPT_HELP, CommandParser, add_connection_options, parse_path

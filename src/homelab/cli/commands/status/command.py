@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from homelab import context, main
 from homelab.cli import run_history
-from homelab.cli.commands import backup
 from homelab.cli.commands.status import latest_releases, old_disks, outdated_scripts
 from homelab.cli.commands.status.latest_releases import LatestReleases
 from homelab.cli.commands.status.old_disks import KeptDisk
@@ -42,7 +41,7 @@ from homelab.model import (
     strip_name_prefix,
 )
 from homelab.model.settings import Config, DroppedNode, Role, Via, is_address
-from homelab.operations import backup_status, create_cluster
+from homelab.operations import backup, backup_status, create_cluster
 from homelab.operations.backup_status import VmBackupStatus
 from homelab.planning.vm_spec import find_changed_settings
 from homelab.report import Report

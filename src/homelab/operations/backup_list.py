@@ -1,37 +1,26 @@
 """`homelab backup --list`: lists backups by their file names, without contacting Proxmox or needing a private key."""
 
-from homelab import config
-from homelab.cli.common import App
-from homelab.config import writer
 from homelab.errors import ExitCode
 from homelab.k3s_manager.backup import directory, retention
 from homelab.k3s_manager.backup.retention import BackupFile
 from homelab.model import MIB
 from homelab.model.settings import Config
+from homelab.report import Report
 from homelab.runtime.durations import format_rough_duration
 from homelab.state.vm_notes import format_time
 
 HEADER = ("CREATED", "AGE", "SIZE", "ENCRYPTED", "BEFORE", "FILE")
 
 
-def load_backup_settings(app: App) -> Config:
-    """Load `.env`, or only the environment on a machine that has no such file yet. Raises ConfigError."""
-    if writer.find_existing_file(app.env_file):
-        return config.load(app.env_file, app.via)
-    return config.load_without_file()[0]
-
-
-def run(app: App) -> int:
+def run(settings: Config, report: Report, now: float) -> int:
     """Print the backups of all clusters, oldest first. Fail if a backup directory is unavailable."""
-    report = app.report
-    settings = load_backup_settings(app)
     backups = retention.list_all_backups(settings, report.warn)
     code = ExitCode.FAILED if report.warnings else ExitCode.OK
     if report.is_json:
         entries = [_to_json(backup) for backup in backups]
         report.say_json({"exit_code": int(code), "backups": entries, "warnings": list(report.warnings)})
     elif backups:
-        rows = [HEADER, *(_to_row(backup, app.clock.now()) for backup in backups)]
+        rows = [HEADER, *(_to_row(backup, now) for backup in backups)]
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for row in rows:
             report.say_verbatim("  ".join(map(str.ljust, row, widths)).rstrip())
