@@ -287,8 +287,8 @@ def read_cluster_backup_status(
     if cluster is None or not k3s.is_wanted or (k3s.is_known and not _can_be_backed_up(k3s)):
         return None
     (last, unidentified), doubt = catalog.find_newest(context, cluster)
-    if unidentified and not doubt:
-        doubt = f"{unidentified.path.name} is encrypted or unreadable, and may belong to this cluster"
+    if unidentified and retention.has_encrypted_name(unidentified.path) and not doubt:
+        doubt = f"{unidentified.path.name} is encrypted, and may belong to this cluster"
     return ClusterBackupStatus(last.path.parent if last else directory.locate(context.config), last, doubt)
 
 
