@@ -23,7 +23,7 @@ class Expansion(NamedTuple):
 
 def expand_variables(lines: Iterable[EnvLine], environment: Mapping[str, str]) -> Expansion:
     """Expand the variables from the environment, or from earlier lines. Raises ConfigError beyond the limits."""
-    from dotenv.variables import Variable, parse_variables  # noqa: PLC0415 - slow to load
+    from dotenv.variables import Variable, parse_variables
 
     texts: dict[str, str] = {}
     undefined: dict[str, tuple[str, ...]] = {}
