@@ -1,6 +1,9 @@
 """Settings that are valid, but do not suit the planned cluster, are reported before a VM is created."""
 
+import json
+
 from support.scenarios.restore_small_home import ONE_NODE
+from support.scenarios.world import power_off, ready_members
 
 
 def test_pod_network_that_covers_the_hosts_is_refused_for_a_new_cluster(lab, homelab):
@@ -28,3 +31,15 @@ def test_agent_with_a_label_that_no_kubelet_accepts_is_not_created(lab, homelab)
 
     assert (run.exit_code, lab.writes) == (1, [])
     assert "K3S_AGENT_ARGS cannot be used" in run.err
+
+
+def test_overlapping_network_does_not_block_a_restore(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    backup = json.loads(homelab("backup", "--json", **ONE_NODE).out)["file"]
+    for node in ("pve1", "pve2", "pve3"):
+        power_off(lab, node)
+
+    run = homelab("restore", backup, "--yes", K3S_SERVER_ARGS=f"--cluster-cidr={lab.network.prefix}0.0/16", **ONE_NODE)
+
+    assert "warning: --cluster-cidr" in run.err
+    assert "k3s-vm-pve1" in ready_members(lab), run.text

@@ -25,10 +25,11 @@ def check_flags(context: Context, plan: Plan) -> Plan:
     if not (k3s.server_args or k3s.agent_args or config.unusable):
         return plan
     roles = preview_roles(plan, creates_cluster=k3s.is_new_cluster)
+    is_new = k3s.is_new_cluster and not config.request.is_restore  # a backup keeps its networks
     problems = []
     if cidr_flags := tuple(flag for flag in k3s.args_for(Role.SERVER) if flag.name in CIDR_FLAGS):
-        overlap = find_overlap(cidr_flags, _read_networks(context, plan), is_new_cluster=k3s.is_new_cluster)
-        if overlap and k3s.is_new_cluster:
+        overlap = find_overlap(cidr_flags, _read_networks(context, plan), is_new_cluster=is_new)
+        if overlap and is_new:
             raise NodeFailed(*overlap)
         problems += [overlap] if overlap else []
     if roles and all(node.number in roles for node in config.nodes if node.is_enabled):
