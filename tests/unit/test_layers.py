@@ -35,6 +35,7 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "config.files": FILES | {"ssl"},
     "config.loader": FILES,
     "config.setup_scripts": FILES,
+    "config.variables": frozenset({"dotenv"}),
     "config.writer": FILES,
     "context.lifecycle": FILES,
     "context.prompts": frozenset({"os"}),
@@ -66,6 +67,7 @@ MAY_ACCESS_FILES = frozenset(
         "config.files",
         "config.loader",
         "config.setup_scripts",
+        "config.variables",  # only because python-dotenv has a method named resolve
         "config.writer",
         "context.lifecycle",
         "image_manager.signature",
