@@ -24,6 +24,11 @@ class DestroyRecord(NamedTuple):
         return not self.names or any(node.vm_name in self.names for node in config.nodes)
 
 
+def format_env_path(config: Config) -> str:
+    """Return the path of `.env` as it is recorded, or an empty string if there is no file."""
+    return str(config.file.absolute()) if config.file else ""
+
+
 def find_unfinished_destroy(journal: Journal) -> DestroyRecord | None:
     """Return the record of a `destroy` that has started and not finished."""
     entry = journal.latest((DESTROYING, DESTROYED))

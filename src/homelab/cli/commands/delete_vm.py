@@ -2,19 +2,23 @@
 
 import argparse
 from functools import partial
+from typing import NamedTuple
 
 from homelab.cli.command_table import DELETE_VM
-from homelab.cli.common import NO_TERMINAL, App, Ask, can_prompt, prompt_text
+from homelab.cli.common import App
 from homelab.cli.options import VM_NAME_HELP, CommandParser, add_connection_options
 from homelab.cli.vm_names import find_named_vm
 from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
+from homelab.context.prompts import NO_TERMINAL, Prompter, TypedName
 from homelab.errors import CannotBegin, ExitCode, HomelabError, NodeFailed, NotThere, join_hints, run_hint
 from homelab.health_checker.risks import RiskAssessor
 from homelab.health_checker.vm_lookup import misspelled_node_problem
 from homelab.k3s_manager import K3sManager
 from homelab.model import Guard, VmFacts
 from homelab.model.settings import NodeConfig, RequestByName, is_address
+from homelab.operations import runner
+from homelab.operations.runner import Procedure
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -22,7 +26,7 @@ from homelab.state.vm_notes import format_time
 from homelab.vm_manager import recovery
 from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
 from homelab.vm_manager.delete import find_remaining_disks, refuse_if_guarded
-from homelab.vm_manager.preflight import runner
+from homelab.vm_manager.preflight.runner import refuse_changed_identity
 from homelab.vm_manager.rebuild import os_changes
 
 EXIT_NOT_FOUND = 3
@@ -61,21 +65,38 @@ def run(args: argparse.Namespace, app: App) -> int:
     # The VMID of the VM to delete needs no block in .env, so it is not resolved like the other names.
     names = tuple(name for name in args.allow_data_loss if not (name == args.vm and name.isdecimal()))
     with app.open_context(RequestByName(data_loss=names)) as context:
-        return delete(context, args, app.ask)
+        host, vmid, name = _select_vm(context, args, will_prompt=not args.yes and Prompter(app.report).can_confirm)
+        request = DeletionRequest(
+            host, vmid, name, is_forced=args.force, accepts_data_loss=str(vmid) in args.allow_data_loss
+        )
+        return delete(context, request, is_confirmed=args.yes)
 
 
-def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
-    """Show the VM, check the guards, prompt for confirmation and delete the VM. Return the exit code."""
+class DeletionRequest(NamedTuple):
+    """The VM to delete, and the guards that the user overrides."""
+
+    host: str
+    vmid: int | None
+    """None if the user named a block that has no VM."""
+    name: str
+    is_forced: bool
+    accepts_data_loss: bool
+    """--allow-data-loss names the VMID. If it names a block, that is part of `Config.request`."""
+
+
+def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) -> int:
+    """Show the VM, check the guards, ask for confirmation and delete the VM. Return the exit code."""
     report = context.report
-    host, vmid, title = _select_vm(context, args, will_prompt=not args.yes and can_prompt(ask))
+    host = request.host
+    vmid = request.vmid
     context = connect_extra_hosts(context, [host])
     k3s = K3sManager(context)
-    runner.refuse_changed_identity(context.pve, host)
+    refuse_changed_identity(context.pve, host)
     recovery.finish_earlier_writes(context)
     vm = None if vmid is None else _find_vm(context, host, vmid)
     if vm is None:
         context.marker.note_pools(context.pve.resources().pools)  # a killed run may have left its lock behind
-        report.say(f"VM {vmid or title} does not exist, so there is nothing to delete.")
+        report.say(f"VM {vmid or request.name} does not exist, so there is nothing to delete.")
         return EXIT_NOT_FOUND
     if problem := context.unreached.get(host):  # other nodes can report on the VM, but cannot delete it
         raise NodeFailed(*problem)
@@ -83,35 +104,30 @@ def delete(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
     block = next((node for node in context.config.nodes if node.vm_name == vm.config.name.lower()), None)
     for line in describe_vm(vm):
         report.say(line)
-    check_guards = partial(_refuse_if_guarded, context, k3s, expected_name, vm, args)
+    check_guards = partial(_refuse_if_guarded, context, k3s, expected_name, vm, request)
     membership = check_guards()
     if data := membership.risks.data:
         report.say(f"  k3s volumes that exist only on this VM: {len(data)} ({'; '.join(data[: guards.MAX_LISTED])})")
     if local_files := os_changes.describe_local_files(context, k3s, vm):
         report.say(f"  your changes on its OS disk: {local_files}")
-    if not args.yes:
-        if not _is_confirmed(vm, ask):
-            report.say("Nothing was deleted.")
-            return ExitCode.FAILED
-        membership = check_guards()  # things may have changed while the prompt was open
-    if cluster_problem := args.force and membership.cluster.problem:
-        name = vm.config.name.lower() or expected_name
-        hint = run_hint(
-            "The VM's k3s node stays in the cluster. To remove it later, run:", f"kubectl delete node {name}"
-        )
-        report.problem(cluster_problem._replace(cure=hint), "warning")
 
     def delete_and_report() -> None:
-        decommission_vm(context, vm, None if cluster_problem else membership, check_guards)
+        impact = membership if is_confirmed else check_guards()  # things may have changed while the prompt was open
+        if cluster_problem := request.is_forced and impact.cluster.problem:
+            remove_command = f"kubectl delete node {vm.config.name.lower() or expected_name}"
+            hint = run_hint("The VM's k3s node stays in the cluster. To remove it later, run:", remove_command)
+            report.problem(cluster_problem._replace(cure=hint), "warning")
+        with report.at_work(block.label if block else vm.node):
+            decommission_vm(context, vm, None if cluster_problem else impact, check_guards)
         report.say(f"Deleted {vm.title} on {vm.node}.{_recreation_note(block)}")
         if problem := find_remaining_disks(context.pve, vm):
             report.problem(problem, "warning")
 
-    context.marker.acquire()  # before k3s is changed: another machine's run may be changing it
-    interruption = context.journal.interruption
-    with report.at_work(block.label if block else vm.node):
-        interruption.run_to_completion(delete_and_report, report.on_interrupt)
-    return ExitCode.INTERRUPTED if interruption.is_requested else ExitCode.OK
+    procedure = Procedure(delete_and_report, confirmation=_build_confirmation(vm))
+    if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
+        report.say("Nothing was deleted.")
+        return ExitCode.FAILED
+    return ExitCode.INTERRUPTED if context.journal.interruption.is_requested else ExitCode.OK
 
 
 def _expected_name(context: Context, vm: VmFacts) -> str:
@@ -125,19 +141,19 @@ def _expected_name(context: Context, vm: VmFacts) -> str:
 
 
 def _refuse_if_guarded(
-    context: Context, k3s: K3sManager, expected_name: str, vm: VmFacts, args: argparse.Namespace
+    context: Context, k3s: K3sManager, expected_name: str, vm: VmFacts, request: DeletionRequest
 ) -> DeletionImpact:
     """Check all guards and return the VM's k3s membership. Raise NodeFailed with every reason not to delete it."""
     membership = read_deletion_impact(context, k3s, vm)
     reasons = RiskAssessor(context, k3s).reasons_against_deleting(vm, expected_name, membership.cluster)
-    if str(vm.vmid) in args.allow_data_loss:
+    if request.accepts_data_loss:
         reasons = guards.respected_by_allow_data_loss(reasons)
     if not vm.is_ours:
         why = "it lacks the tag homelab, so someone else may have created it"
         reasons += (Guard(why, f"Check that {vm.vmid} is the right VM."),)
     reasons += tuple(guard for guard in membership.guards if guard.is_absolute)  # `reasons` covers the rest
     unforceable = tuple(dict.fromkeys((*guards.respected_by_force_delete(reasons), *membership.guards)))
-    if args.force or not reasons:
+    if request.is_forced or not reasons:
         reasons = unforceable
     elif not unforceable:
         cure = join_hints(reasons[-1].cure, "To delete the VM anyway, add --force.")
@@ -174,15 +190,11 @@ def describe_vm(vm: VmFacts) -> list[str]:
     ]
 
 
-def _is_confirmed(vm: VmFacts, ask: Ask | None) -> bool:
-    """Prompt for the VM's name, or its VMID if it has none. Raise NodeFailed if there is no terminal."""
-    no_terminal_error = NodeFailed(
-        f"cannot delete {vm.title}", NO_TERMINAL, "Add --yes to delete it without confirmation."
-    )
-    label = "name" if vm.config.name else "VMID"
-    expected = vm.config.name or str(vm.vmid)
-    answer = prompt_text(f"Delete VM {vm.vmid} with its disks? Type its {label} to confirm: ", ask, no_terminal_error)
-    return answer == expected
+def _build_confirmation(vm: VmFacts) -> TypedName:
+    """Return the request to type the VM's name, or its VMID if it has none."""
+    refusal = NodeFailed(f"cannot delete {vm.title}", NO_TERMINAL, "Add --yes to delete it without confirmation.")
+    text = f"Delete VM {vm.vmid} with its disks? Type its {'name' if vm.config.name else 'VMID'} to confirm"
+    return TypedName(text, vm.config.name or str(vm.vmid), refusal)
 
 
 def _select_vm(context: Context, args: argparse.Namespace, *, will_prompt: bool) -> tuple[str, int | None, str]:

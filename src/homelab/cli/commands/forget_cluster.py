@@ -2,21 +2,19 @@
 
 import argparse
 
-from homelab import context
 from homelab.cli.common import App
 from homelab.cli.options import TASK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.ssh.host_keys import UnknownHostKey
 from homelab.context import Context
-from homelab.context.prompts import Prompter
+from homelab.context.prompts import NO_TERMINAL, Prompter, Question, TypedName
 from homelab.errors import ChangedIdentity, ExitCode, HomelabError, NodeFailed, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import MembershipReader
 from homelab.k3s_manager.membership.live_servers import LiveServers, find_live_servers
 from homelab.model import MEMBER_TAGS, KnownCluster, VmConfig
-from homelab.model.settings import Config, Via
+from homelab.operations import runner
+from homelab.operations.runner import Procedure
 from homelab.report import Report
-from homelab.runtime import activity
-from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 from homelab.state import restore_progress, vm_notes
 from homelab.state.trust_store import ClusterStore
@@ -39,38 +37,44 @@ def add_arguments(parser: CommandParser) -> None:
 
 def run(args: argparse.Namespace, app: App) -> int:
     """Forget the remembered cluster."""
-    with app.use_config(read_request(args)) as config:
-        return _forget(config, app.via, app.report, app.clock, is_confirmed=args.yes)
+    with app.open_context(read_request(args)) as context:
+        return forget_cluster(context, is_confirmed=args.yes)
 
 
-def _forget(config: Config, via: Via, report: Report, clock: Clock, *, is_confirmed: bool) -> int:
-    """Show the stored cluster and the responding one, prompt, and forget the stored one. Return 0 if it was forgotten.
+def forget_cluster(context: Context, *, is_confirmed: bool) -> int:
+    """Show the stored cluster and the responding one, confirm, and forget the stored one. Return the exit code.
 
     A cluster with a responding server is not forgotten, unless it is the one that the next run would find again.
     """
-    with context.opened(config, via, report, clock) as opened:
-        _require_every_node(opened)
-        store = ClusterStore(opened.folder)
-        known, remembered = _load_stored_cluster(store)
-        k3s = K3sManager(opened)
-        responding_cluster, answering = _find_responding_cluster(k3s)
-        if not report.is_json:
-            report.say(f"Remembered cluster: {remembered}")
-            report.say(f"Responding cluster: {answering}")
-        with report.at_work(text="checking the servers of the old cluster"):
-            survivors = find_live_servers(k3s.servers, known, responding_cluster)
-        if not _may_be_forgotten(survivors, known, report, is_confirmed=is_confirmed):
-            report.say("The cluster was not forgotten.")
-            return ExitCode.FAILED
-        _remove_marks(opened, known.ca_hash if known else "")
-        activity.mark_change()
+    report = context.report
+    _require_every_node(context)
+    store = ClusterStore(context.folder)
+    known, remembered = _load_stored_cluster(store)
+    k3s = K3sManager(context)
+    responding_cluster, answering = _find_responding_cluster(k3s)
+    if not report.is_json:
+        report.say(f"Remembered cluster: {remembered}")
+        report.say(f"Responding cluster: {answering}")
+    with report.at_work(text="checking the servers of the old cluster"):
+        survivors = find_live_servers(k3s.servers, known, responding_cluster)
+    _check_may_forget(survivors, report, is_confirmed=is_confirmed)
+
+    def forget() -> None:
+        _remove_marks(context, known.ca_hash if known else "")
         store.forget()
-        restore_progress.record_restore_end(opened.journal)
-        if report.is_json:
-            report.say_json({"exit_code": 0, "remembered": remembered, "answers": answering})
-        else:
-            report.say(f"homelab has forgotten the cluster. {NEXT_RUN_NOTICE}")
-        return ExitCode.OK
+        restore_progress.record_restore_end(context.journal)
+
+    doubts = [f"The cluster may still be running: {error}" for error in survivors.unclear.values()]
+    plan = [] if is_confirmed else [*doubts, NEXT_RUN_NOTICE]
+    procedure = Procedure(forget, plan, _choose_confirmation(survivors, known))
+    if not runner.carry_out(context, procedure, is_confirmed=is_confirmed):
+        report.say("The cluster was not forgotten.")
+        return ExitCode.FAILED
+    if report.is_json:
+        report.say_json({"exit_code": 0, "remembered": remembered, "answers": answering})
+    else:
+        report.say(f"homelab has forgotten the cluster. {NEXT_RUN_NOTICE}")
+    return ExitCode.OK
 
 
 def _require_every_node(context: Context) -> None:
@@ -104,13 +108,8 @@ def _find_responding_cluster(k3s: K3sManager) -> tuple[KnownCluster | None, str]
     return cluster, f"the k3s cluster with the CA {cluster.ca_hash}, at {address}"
 
 
-def _may_be_forgotten(
-    survivors: LiveServers, known: KnownCluster | None, report: Report, *, is_confirmed: bool
-) -> bool:
-    """Return True if the user confirms, or passed --yes.
-
-    Raise NodeFailed if the cluster is still running, or if it may be running and the user is not prompted.
-    """
+def _check_may_forget(survivors: LiveServers, report: Report, *, is_confirmed: bool) -> None:
+    """Raise NodeFailed if the cluster is still running, or if the user has to be asked and will not be."""
     if survivors.living:
         raise _not_forgotten_error(
             f"it is still running: {', '.join(f'{name} at {address}' for address, name in survivors.living.items())}",
@@ -122,25 +121,19 @@ def _may_be_forgotten(
                 ),
             ),
         )
-    questions = Prompter(report)
-    if survivors.unclear:
-        if is_confirmed or not questions.can_prompt:
-            raise _may_be_running_error(survivors)
-        expected = known.ca_hash if known else "forget"
-        lines = [
-            *(f"The cluster may still be running: {error}" for error in survivors.unclear.values()),
-            NEXT_RUN_NOTICE,
-        ]
-        for line in lines:
-            report.note(line)
-        return questions.answer(f"If these machines are no longer its servers, type {expected}") == expected
-    if is_confirmed:
-        return True
-    if not questions.can_prompt:
-        raise _not_forgotten_error(
-            "there is no terminal to ask for confirmation", "Add --yes to skip the confirmation."
-        )
-    return questions.agreed([NEXT_RUN_NOTICE], "Forget the cluster?")
+    can_prompt = Prompter(report).can_prompt
+    if survivors.unclear and (is_confirmed or not can_prompt):
+        raise _may_be_running_error(survivors)
+    if not (is_confirmed or can_prompt):
+        raise _not_forgotten_error(NO_TERMINAL, "Add --yes to skip the confirmation.")
+
+
+def _choose_confirmation(survivors: LiveServers, known: KnownCluster | None) -> Question | TypedName:
+    if not survivors.unclear:
+        return Question("Forget the cluster?")
+    expected = known.ca_hash if known else "forget"
+    text = f"If these machines are no longer its servers, type {expected}"
+    return TypedName(text, expected, _may_be_running_error(survivors))
 
 
 def _may_be_running_error(survivors: LiveServers) -> NodeFailed:

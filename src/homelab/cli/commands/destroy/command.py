@@ -3,6 +3,7 @@
 import argparse
 import shlex
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -14,28 +15,32 @@ from homelab.cli.commands.destroy.inventory import (
     take_inventory,
     with_known_servers,
 )
+from homelab.cli.commands.destroy.local_files import Schedule
 from homelab.cli.commands.destroy.plan import changes_to_unmark
-from homelab.cli.commands.schedule.command import is_scheduled
-from homelab.cli.common import NO_TERMINAL, App, Ask, prompt_text
+from homelab.cli.commands.schedule import command as schedule_command
+from homelab.cli.common import App
 from homelab.cli.options import CommandParser, add_connection_options
 from homelab.clients.kubeconfig import KUBECTL_FILE
 from homelab.config.writer import is_in_environment
 from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.lifecycle import cache_root
+from homelab.context.prompts import NO_TERMINAL, TypedName
 from homelab.errors import CannotBegin, ExitCode, HomelabError, Interrupted, Problem, Refused, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
 from homelab.model import VmFacts
 from homelab.model.settings import ApiToken, Via
-from homelab.operations import kubeconfig
+from homelab.operations import kubeconfig, runner
 from homelab.operations.create_cluster import SERVERS_KEY
+from homelab.operations.runner import Procedure
 from homelab.runtime.clock import handle_termination_signals
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
 from homelab.state.destroy_progress import (
     DestroyRecord,
     find_unfinished_destroy,
+    format_env_path,
     record_destroy_end,
     record_destroy_start,
 )
@@ -74,7 +79,13 @@ def run(args: argparse.Namespace, app: App) -> int:
     def destroy_via(via: Via) -> int:
         settings = config.load(args.env, via)
         with context.opened(settings, via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
-            return destroy(opened, args, app.ask)
+            if args.keep_rest:
+                return keep_rest(opened)
+            schedule = Schedule(
+                exists=lambda: schedule_command.is_scheduled(settings.file),
+                remove=lambda: schedule_command.remove(settings.file, app.report) == ExitCode.OK,
+            )
+            return destroy(opened, schedule, confirmed_node=args.yes)
 
     with handle_termination_signals():
         try:
@@ -90,46 +101,61 @@ def run(args: argparse.Namespace, app: App) -> int:
         return destroy_via(Via.SSH)
 
 
-def destroy(context: Context, args: argparse.Namespace, ask: Ask | None) -> int:
-    """Run the command with an open context, and return the exit code."""
+def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None) -> int:
+    """Show what is deleted and kept, confirm, delete, and return the exit code. `confirmed_node` is that of --yes."""
     report = context.report
     k3s = K3sManager(with_known_servers(context))
-    if args.keep_rest:
-        return _keep_rest(context, k3s)
     _refuse_other_destroy(context)
-    if not args.dry_run:
+    if not context.is_dry_run:
         recovery.finish_earlier_writes(context)
     with report.at_work(text="finding what homelab has created"):
         inventory = take_inventory(context, k3s)
-        connected = connect_extra_hosts(context, [vm.node for vm in _list_covered_vms(inventory)])
+        connected = connect_extra_hosts(context, [vm.node for vm in inventory.covered])
         if connected is not context:
             context = connected
             k3s = K3sManager(with_known_servers(context))
             inventory = take_inventory(context, k3s)
         token = None if inventory.is_shared else api_token.find_token_to_delete(context)
     if inventory.is_empty and token is None:
-        return _finish_without_deleting(context, inventory)
-    summary = list(messages.describe_inventory(inventory))
-    for line in (*summary, *_describe_tokens_and_local_files(context, inventory, token)):
+        return finish_without_deleting(context, inventory, schedule)
+    for line in (
+        *messages.describe_inventory(inventory),
+        *describe_tokens_and_local_files(context, inventory, token, schedule),
+    ):
         report.say(line)
     for problem in inventory.unread:
         report.problem(problem, "warning")
     for line in messages.warn_of_vms_without_block(inventory.going):
         report.say(line)
-    if args.dry_run:
+    if context.is_dry_run:
         return ExitCode.OK
     if not inventory.going and (inventory.staying or (inventory.unread and not inventory.files)):
         report.say("Nothing can be deleted at the moment.")
         return ExitCode.FAILED
-    if not _is_confirmed(context.config.nodes[0].name, args.yes, ask):
+    deletion = Deletion(context, k3s, inventory, schedule)
+    procedure = Procedure(
+        deletion.delete_all,
+        confirmation=_choose_confirmation(context.config.nodes[0].name, confirmed_node),
+        prepare=deletion.check_unchanged if confirmed_node is None else None,
+    )
+    if not runner.carry_out(context, procedure):
         report.say("Nothing was deleted.")
         return ExitCode.FAILED
-    if args.yes is None:  # the prompt may have been open for a long time
-        inventory = take_inventory(context, k3s)
-        if list(messages.describe_inventory(inventory)) != summary:
-            why = "the list of things to delete has changed since it was shown"
-            raise HomelabError("nothing was deleted", why, "Run the command again to see the current list.")
-    return _delete_all(context, k3s, inventory, token)
+    return _conclude(context, deletion, token)
+
+
+def _conclude(context: Context, deletion: "Deletion", token: ApiToken | None) -> int:
+    """Clean up after a complete deletion, or say how to resume it. Return the exit code."""
+    report = context.report
+    resume_hint = run_hint("To resume, run:", command("destroy"))
+    if context.journal.interruption.is_requested:
+        report.say(resume_hint)
+        return ExitCode.INTERRUPTED
+    if not deletion.is_complete:
+        report.say(f"Not everything was deleted. The API token and {context.folder} are kept until the rest is gone.")
+        report.say(resume_hint)
+        return ExitCode.PARTLY if deletion.deleted_count else ExitCode.FAILED
+    return finish(context, deletion.inventory, token, are_disks_gone=not deletion.disk_problems)
 
 
 def _refuse_other_destroy(context: Context) -> None:
@@ -138,7 +164,7 @@ def _refuse_other_destroy(context: Context) -> None:
     if record is None or record.concerns(context.config):
         return
     resume_hint = "To resume it, use a .env file that names those VMs."
-    if record.env_file != _format_env_path(context) and Path(record.env_file).is_file():
+    if record.env_file != format_env_path(context.config) and Path(record.env_file).is_file():
         resume_hint = run_hint("To resume it, run:", command(f"--env {shlex.quote(record.env_file)} destroy"))
     raise HomelabError(
         "nothing was deleted",
@@ -147,15 +173,7 @@ def _refuse_other_destroy(context: Context) -> None:
     )
 
 
-def _format_env_path(context: Context) -> str:
-    return str(context.config.file.resolve()) if context.config.file else ""
-
-
-def _list_covered_vms(inventory: DestroyInventory) -> list[VmFacts]:
-    return [*(managed.vm for managed in inventory.own), *inventory.marked]
-
-
-def _finish_without_deleting(context: Context, inventory: DestroyInventory) -> int:
+def finish_without_deleting(context: Context, inventory: DestroyInventory, schedule: Schedule) -> int:
     """Clean up this machine when Proxmox has nothing of this setup, unless another setup may use it."""
     report = context.report
     if inventory.is_shared:
@@ -164,14 +182,14 @@ def _finish_without_deleting(context: Context, inventory: DestroyInventory) -> i
             report.say(line)
         if context.is_dry_run or not find_unfinished_destroy(context.journal):
             return ExitCode.OK
-        _stop_runs(context, inventory)
-        return _finish(context, inventory, None, are_disks_gone=True)
+        stop_runs(context, inventory, schedule)
+        return finish(context, inventory, None, are_disks_gone=True)
     report.say("Nothing that homelab created is left in Proxmox.")
     for line in (*api_token.describe_other_tokens(context), *local_files.describe_kept_backups(context.config)):
         report.say(line)
     if context.is_dry_run:
         return ExitCode.OK
-    _stop_runs(context, inventory)
+    stop_runs(context, inventory, schedule)
     _remove_cluster_settings(context, inventory)
     if local_files.has_snapshots(context.folder):
         _end_records(context)
@@ -182,7 +200,7 @@ def _finish_without_deleting(context: Context, inventory: DestroyInventory) -> i
     return ExitCode.OK
 
 
-def _keep_rest(context: Context, k3s: K3sManager) -> int:
+def keep_rest(context: Context) -> int:
     """Cancel an interrupted `destroy`, so that runs manage what is left.
 
     Raise HomelabError if new VMs could not join the remaining cluster.
@@ -191,7 +209,7 @@ def _keep_rest(context: Context, k3s: K3sManager) -> int:
     if record is None:
         context.report.say("There is no interrupted `destroy` to cancel.")
         return ExitCode.OK
-    if record.concerns(context.config) and (problem := k3s.observe().problem):
+    if record.concerns(context.config) and (problem := K3sManager(with_known_servers(context)).observe().problem):
         cure = problem.cure
         if record.ending_uuids:
             cure = join_hints(
@@ -224,69 +242,74 @@ CLUSTER_RESET_COMMANDS = (
 """The commands that let a k3s server continue alone after the other servers, and so etcd's quorum, are lost."""
 
 
-def _is_confirmed(expected: str, yes_value: str | None, ask: Ask | None) -> bool:
-    """Return whether the user entered the expected word, at the prompt or with --yes.
-
-    Raise CannotBegin if the value of --yes is wrong, or if a prompt is needed and there is no terminal.
-    """
-    if yes_value is not None:
-        if yes_value != expected:
-            why = f"the first node in .env is {expected}, not {yes_value}"
-            cure = f"Check that this is the right .env file. If it is, use --yes {expected}."
-            raise CannotBegin("nothing was deleted", why, cure)
-        return True
+def _choose_confirmation(expected: str, confirmed_node: str | None) -> TypedName | None:
+    """Return the request to type the node's name, unless --yes has it. Raise CannotBegin if --yes has another."""
+    if confirmed_node == expected:
+        return None
+    if confirmed_node is not None:
+        why = f"the first node in .env is {expected}, not {confirmed_node}"
+        cure = f"Check that this is the right .env file. If it is, use --yes {expected}."
+        raise CannotBegin("nothing was deleted", why, cure)
     cure = run_hint("To delete without confirmation, run:", command(f"destroy --yes {expected}"))
-    no_terminal_error = CannotBegin("nothing was deleted", NO_TERMINAL, cure)
-    return prompt_text(f"This cannot be undone. To confirm, type {expected}: ", ask, no_terminal_error) == expected
+    refusal = CannotBegin("nothing was deleted", NO_TERMINAL, cure)
+    return TypedName(f"This cannot be undone. To confirm, type {expected}", expected, refusal)
 
 
-# --- deleting ---------------------------------------------------------------------------------------------------------
+@dataclass(slots=True)
+class Deletion:
+    """The deletion of an inventory's VMs and files, and how far it got."""
+
+    context: Context
+    k3s: K3sManager
+    inventory: DestroyInventory
+    schedule: Schedule
+    deleted_count: int = 0
+    is_complete: bool = False
+    disk_problems: list[Problem] = field(default_factory=list)
+
+    def check_unchanged(self) -> None:
+        """Take the inventory again after a prompt. Raise HomelabError if it differs from the one that was shown."""
+        shown = self.inventory
+        self.inventory = take_inventory(self.context, self.k3s)._replace(has_pool=shown.has_pool)  # now our own lock
+        if list(messages.describe_inventory(self.inventory)) != list(messages.describe_inventory(shown)):
+            why = "the list of things to delete has changed since it was shown"
+            raise HomelabError("nothing was deleted", why, "Run the command again to see the current list.")
+
+    def delete_all(self) -> None:
+        """Delete the VMs and files one at a time, continuing after failures."""
+        context = self.context
+        inventory = self.inventory
+        stop_runs(context, inventory, self.schedule)
+        record_destroy_start(context.journal, _build_record(context, inventory))
+        steps = [
+            (managed.vm.node, partial(_delete_vm, context, self.k3s, managed.vm, inventory, self.disk_problems))
+            for managed in inventory.going
+        ]
+        steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in inventory.files]
+        self.deleted_count = _run_steps(context, steps)
+        for problem in self.disk_problems:
+            context.report.problem(problem)
+        if self.deleted_count < len(steps):
+            return
+        if inventory.is_complete:  # until then, a user's VM may still be a Node of homelab's cluster
+            unmark_steps = [(vm.node, partial(_remove_marks, context, vm)) for vm in inventory.marked]
+            self.is_complete = _run_steps(context, unmark_steps) == len(unmark_steps)
+        elif not inventory.member_removal.is_whole_cluster:
+            record_destroy_end(context.journal)  # the remaining cluster keeps running
 
 
-def _delete_all(context: Context, k3s: K3sManager, inventory: DestroyInventory, token: ApiToken | None) -> int:
-    """Delete the VMs and files one at a time, continuing after failures, and return the exit code."""
-    report = context.report
-    interruption = context.journal.interruption
-    context.marker.acquire()
-    _stop_runs(context, inventory)
-    record_destroy_start(context.journal, _build_record(context, inventory))
-    disk_problems: list[Problem] = []
-    steps = [
-        (managed.vm.node, partial(_delete_vm, context, k3s, managed.vm, inventory, disk_problems))
-        for managed in inventory.going
-    ]
-    steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in inventory.files]
-    succeeded = _run_steps(context, steps)
-    for problem in disk_problems:
-        report.problem(problem)
-    if succeeded == len(steps) and not (inventory.member_removal.is_whole_cluster or inventory.is_complete):
-        record_destroy_end(context.journal)  # the remaining cluster keeps running
-    is_complete = inventory.is_complete and succeeded == len(steps)
-    if is_complete:  # until then, a user's VM may still be a Node of homelab's cluster
-        unmark_steps = [(vm.node, partial(_remove_marks, context, vm)) for vm in inventory.marked]
-        is_complete = _run_steps(context, unmark_steps) == len(unmark_steps)
-    if interruption.is_requested:
-        report.say(run_hint("To resume, run:", command("destroy")))
-        return ExitCode.INTERRUPTED
-    if not is_complete:
-        report.say(f"Not everything was deleted. The API token and {context.folder} are kept until the rest is gone.")
-        report.say(run_hint("To resume, run:", command("destroy")))
-        return ExitCode.PARTLY if succeeded else ExitCode.FAILED
-    return _finish(context, inventory, token, are_disks_gone=not disk_problems)
-
-
-def _stop_runs(context: Context, inventory: DestroyInventory) -> None:
+def stop_runs(context: Context, inventory: DestroyInventory, schedule: Schedule) -> None:
     """Remove the schedule, and write the marker that stops manual runs and schedules that homelab cannot see."""
     if not inventory.ends_env:
         destroyed.remove_marker(context.folder)
         return
-    local_files.remove_schedule(context.config.file, context.report)
+    local_files.remove_schedule(schedule)
     only_names = [node.vm_name for node in context.config.nodes] if inventory.is_shared else []
     destroyed.write_marker(context.folder, only_names)
 
 
 def _build_record(context: Context, inventory: DestroyInventory) -> DestroyRecord:
-    covered = _list_covered_vms(inventory)
+    covered = inventory.covered
     ending = inventory.going if inventory.member_removal.is_whole_cluster else ()
     names = frozenset(node.vm_name for node in context.config.nodes_in_run)
     seen_names = {vm.config.name.lower() for vm in (*covered, *(excluded.vm for excluded in inventory.excluded))}
@@ -295,7 +318,7 @@ def _build_record(context: Context, inventory: DestroyInventory) -> DestroyRecor
         uuids=frozenset(vm.config.uuid for vm in covered),
         unseen_names=names - seen_names if inventory.unread else frozenset(),
         names=names,
-        env_file=_format_env_path(context),
+        env_file=format_env_path(context.config),
     )
 
 
@@ -316,7 +339,7 @@ def _run_steps(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]
         return True
 
     turns = [RollingStep(node, partial(run_step, node, step)) for node, step in steps]
-    context.journal.interruption.run_to_completion(partial(run_rolling, context, turns), report.on_interrupt)
+    run_rolling(context, turns)
     return len(succeeded)
 
 
@@ -360,7 +383,7 @@ def _remove_marks(context: Context, vm: VmFacts) -> None:
 # --- final cleanup ----------------------------------------------------------------------------------------------------
 
 
-def _finish(context: Context, inventory: DestroyInventory, token: ApiToken | None, *, are_disks_gone: bool) -> int:
+def finish(context: Context, inventory: DestroyInventory, token: ApiToken | None, *, are_disks_gone: bool) -> int:
     """Release the cluster lock and clean up this machine. Delete the API token last, because the rest needs it."""
     report = context.report
     exception = "" if are_disks_gone else ", except for the disks listed above"
@@ -419,8 +442,8 @@ def _delete_local_state(context: Context) -> None:
     local_files.remove_directory(context.folder, except_names=destroyed.KEPT_FILES)
 
 
-def _describe_tokens_and_local_files(
-    context: Context, inventory: DestroyInventory, token: ApiToken | None
+def describe_tokens_and_local_files(
+    context: Context, inventory: DestroyInventory, token: ApiToken | None, schedule: Schedule
 ) -> Iterator[str]:
     """Yield the summary lines for the API tokens and the files on this machine."""
     configured = context.config.api.token
@@ -433,7 +456,7 @@ def _describe_tokens_and_local_files(
         snapshot_note = " (including its etcd snapshots)" if local_files.has_snapshots(context.folder) else ""
         yield f"On this machine: {context.folder}{snapshot_note}, {cache_root()}"
     if inventory.ends_env:
-        if is_scheduled(context.config.file):
+        if schedule.exists():
             yield "On this machine: the schedule for automatic runs"
         if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).is_ours():
             yield f"On this machine: {KUBECTL_FILE}, which homelab wrote"

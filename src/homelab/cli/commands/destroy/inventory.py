@@ -61,6 +61,11 @@ class DestroyInventory(NamedTuple):
         return tuple(managed for managed in self.own if managed.reasons)
 
     @property
+    def covered(self) -> tuple[VmFacts, ...]:
+        """The VMs that this `destroy` deletes or changes, now or when it is resumed."""
+        return (*(managed.vm for managed in self.own), *self.marked)
+
+    @property
     def is_shared(self) -> bool:
         """Whether another setup may use the images, the API token and the state directory."""
         return bool(self.excluded or self.unchecked_nodes)

@@ -3,11 +3,11 @@
 import re
 import shlex
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
-from homelab.cli.commands.schedule import command as schedule_command
 from homelab.clients.kubeconfig import CONTEXT_NAME, DEFAULT_OUTPUT
 from homelab.config import files
 from homelab.config.writer import set_key
@@ -16,16 +16,23 @@ from homelab.errors import HomelabError, run_hint
 from homelab.k3s_manager.backup import directory, retention
 from homelab.model.settings import Config
 from homelab.operations.create_cluster import SERVERS_KEY
-from homelab.report import Report
 from homelab.state import destroyed, log_files
 
 SHARED_STATE_ENTRIES = frozenset({"trust", "messages", log_files.DIRECTORY_NAME})
 """The entries of the state root that are not the state directory of a Proxmox cluster."""
 
 
-def remove_schedule(env_file: Path | None, report: Report) -> None:
-    """Remove the schedule for this `.env`. Raise HomelabError if only the user or root can remove it."""
-    if schedule_command.is_scheduled(env_file) and schedule_command.remove(env_file, report):
+class Schedule(NamedTuple):
+    """The scheduled runs of one `.env`."""
+
+    exists: Callable[[], bool]
+    remove: Callable[[], bool]
+    """Removes what it can, reports the result, and returns whether nothing is left."""
+
+
+def remove_schedule(schedule: Schedule) -> None:
+    """Remove the schedule if there is one. Raise HomelabError if only the user or root can remove it."""
+    if schedule.exists() and not schedule.remove():
         cure = "Remove the schedule as described above, then try again."
         raise HomelabError("nothing was deleted", "scheduled runs are still active", cure)
 
