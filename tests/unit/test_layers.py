@@ -25,7 +25,7 @@ FILE_CALLS = frozenset(
 # time for keys, images and the deadlines of real sockets.
 ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
     "cli.commands.demo": FILES,
-    "cli.commands.destroy.local_files": FILES,
+    "operations.destroy.local_files": FILES,
     "cli.commands.schedule.command": FILES,
     "cli.commands.schedule.command_line": FILES,
     "cli.commands.schedule.crontab": FILES,
@@ -53,8 +53,8 @@ ALLOWED_LIBRARIES: dict[str, frozenset[str]] = {
 }
 MAY_ACCESS_FILES = frozenset(
     {
-        "cli.commands.destroy.api_token",
-        "cli.commands.destroy.local_files",
+        "operations.destroy.api_token",
+        "operations.destroy.local_files",
         "cli.commands.schedule.command_line",
         "cli.commands.schedule.entries",
         "cli.commands.schedule.launchd",

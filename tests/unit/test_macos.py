@@ -29,7 +29,8 @@ ABOUT_THIS_MACHINE = [
         PACKAGE / f"{name}.py"
         for name in ("context/lifecycle", "clients/http", "clients/kubeconfig", "vm_manager/preflight/host")
     ),
-    *(PACKAGE / "cli/commands" / f"{name}.py" for name in ("create_cluster", "kubeconfig", "destroy/local_files")),
+    *(PACKAGE / "operations" / f"{name}.py" for name in ("create_cluster", "kubeconfig", "destroy/local_files")),
+    PACKAGE / "cli/commands/kubeconfig.py",
 ]
 """The files whose commands run on the user's machine, or are shown to be typed there."""
 GNU_ONLY = re.compile(

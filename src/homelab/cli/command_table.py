@@ -49,7 +49,7 @@ COMMANDS: Mapping[str, Command] = {
     "restore": Command("restore.command", _BACK_UP, "FILE", "Restore the k3s cluster from a backup"),
     "delete-vm": Command("delete_vm", _REMOVE, "NAME", "Remove a VM from k3s and delete it"),
     "forget-cluster": Command("forget_cluster", _REMOVE, "", "Forget a k3s cluster that you replaced or abandoned"),
-    "destroy": Command("destroy.command", _REMOVE, "", "Delete everything that homelab created"),
+    "destroy": Command("destroy", _REMOVE, "", "Delete everything that homelab created"),
     "demo": Command("demo", _OTHER, "[SCENARIO]", "Try homelab in an emulated Proxmox cluster"),
     "completion": Command("completion", _OTHER, "SHELL", "Print a completion script for bash, zsh or fish"),
     "version": Command("version", _OTHER, "", "Print the version"),

@@ -6,7 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from homelab.cli.commands.destroy.api_token import is_created_by_init
 from homelab.cli.commands.init.prompts import Declined, Prompts
 from homelab.clients.proxmox import api_token
 from homelab.clients.proxmox.discovery import DiscoveredNodes
@@ -15,6 +14,7 @@ from homelab.clients.ssh.files import RootRunner
 from homelab.config import writer
 from homelab.errors import HomelabError, Refused, Unreachable, run_hint
 from homelab.model.settings import ApiToken, Config
+from homelab.operations.destroy.api_token import is_created_by_init
 from homelab.report import Report
 from homelab.runtime.clock import Interruption
 from homelab.runtime.invocation import command

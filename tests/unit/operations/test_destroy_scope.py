@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from homelab.cli.commands.destroy.scope import Candidate, Exclusion, find_exclusion, find_exclusion_on_resume
+from homelab.operations.destroy.scope import Candidate, Exclusion, find_exclusion, find_exclusion_on_resume
 from homelab.state import destroyed
 from homelab.state.destroy_progress import DestroyRecord, find_unfinished_destroy, record_destroy_start
 from homelab.state.journal import Journal

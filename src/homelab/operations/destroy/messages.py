@@ -5,11 +5,11 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 
-from homelab.cli.commands.destroy.inventory import DestroyInventory
-from homelab.cli.commands.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
 from homelab.context.cluster_lock import POOL
 from homelab.errors import run_hint
 from homelab.model import MIB, TAG_KEEP, TAG_SERVER, Drive, VmFacts
+from homelab.operations.destroy.inventory import DestroyInventory
+from homelab.operations.destroy.plan import ManagedVm, describe_lost_tolerance, has_creation_note, list_old_os_disks
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.vm_manager.delete import LEFTOVER_VM_PREFIX

@@ -25,14 +25,14 @@ SHARED_STATE_ENTRIES = frozenset({"trust", "messages", log_files.DIRECTORY_NAME}
 class Schedule(NamedTuple):
     """The scheduled runs of one `.env`."""
 
-    exists: Callable[[], bool]
+    is_active: Callable[[], bool]
     remove: Callable[[], bool]
     """Removes what it can, reports the result, and returns whether nothing is left."""
 
 
 def remove_schedule(schedule: Schedule) -> None:
     """Remove the schedule if there is one. Raise HomelabError if only the user or root can remove it."""
-    if schedule.exists() and not schedule.remove():
+    if schedule.is_active() and not schedule.remove():
         cure = "Remove the schedule as described above, then try again."
         raise HomelabError("nothing was deleted", "scheduled runs are still active", cure)
 

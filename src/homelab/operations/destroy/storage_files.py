@@ -5,11 +5,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from homelab.cli.commands.destroy import plan
 from homelab.clients.proxmox.backups import find_last_backup
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, Problem, run_hint
 from homelab.model import StorageState, VmFacts
+from homelab.operations.destroy import plan
 from homelab.state.legacy.snippets import SNIPPET
 
 IMAGE = re.compile(r"[^:]+:(?:import|iso)/(?P<name>.+)-(?P<sum>[0-9a-f]{12})\.(?:qcow2|raw|img)")

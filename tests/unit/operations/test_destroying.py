@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from homelab.cli.commands.destroy import messages, plan
 from homelab.cli.commands.schedule import crontab, systemd
 from homelab.cli.commands.schedule.command_line import ScheduledCommand
 from homelab.errors import Problem
 from homelab.model import K3sFacts, TaskRow, VmConfig
+from homelab.operations.destroy import messages, plan
 from homelab.planning.vm_spec import DESCRIPTION
 from unit.builders import agent_node, k3s_node, vm
 

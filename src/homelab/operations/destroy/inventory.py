@@ -6,10 +6,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from homelab.cli.commands.destroy import plan, scope, storage_files
-from homelab.cli.commands.destroy.plan import ClusterRemoval, ManagedVm
-from homelab.cli.commands.destroy.scope import ExcludedVm, Exclusion
-from homelab.cli.commands.destroy.storage_files import StorageFile
 from homelab.clients.proxmox.errors import cure_for_missing_privileges
 from homelab.context import Context
 from homelab.context.cluster_lock import POOL
@@ -21,6 +17,10 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.vm_membership import membership_of
 from homelab.model import Guard, K3sFacts, KnownCluster, Verdict, VmFacts, VmRow
 from homelab.model.settings import is_address
+from homelab.operations.destroy import plan, scope, storage_files
+from homelab.operations.destroy.plan import ClusterRemoval, ManagedVm
+from homelab.operations.destroy.scope import ExcludedVm, Exclusion
+from homelab.operations.destroy.storage_files import StorageFile
 from homelab.planning import guards
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool

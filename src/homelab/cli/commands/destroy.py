@@ -1,0 +1,65 @@
+"""`homelab destroy`: deletes everything that homelab created, and nothing that a user added."""
+
+import argparse
+
+from homelab import config, context
+from homelab.cli.commands.schedule import command as schedule_command
+from homelab.cli.common import App
+from homelab.cli.options import CommandParser, add_connection_options
+from homelab.errors import ExitCode, Refused
+from homelab.model.settings import Via
+from homelab.operations.destroy import api_token
+from homelab.operations.destroy.cancel import keep_rest
+from homelab.operations.destroy.local_files import Schedule
+from homelab.operations.destroy.workflow import destroy
+from homelab.runtime.clock import handle_termination_signals
+
+UNAUTHORIZED = 401
+"""The HTTP status with which Proxmox rejects an unknown token."""
+
+
+def add_arguments(parser: CommandParser) -> None:
+    """Declare the help text and the arguments of the command."""
+    parser.description = (
+        "Delete everything that homelab created for this .env: its VMs with their disks, the images, the API token "
+        "created by `init`, and its directories on this machine. Disks that you added are kept, as is whatever "
+        "another cluster uses. If it is interrupted, run it again to resume."
+    )
+    parser.epilog = (
+        "exit codes: 0 everything deleted, 1 nothing deleted, 2 invalid settings or usage, 3 partly deleted, "
+        "4 another run is in progress, 130 interrupted"
+    )
+    parser.add_argument("--dry-run", action="store_true", help="show what would be deleted without changing anything")
+    parser.add_argument(
+        "--yes", metavar="NAME", help="skip the confirmation; NAME must be the first Proxmox node in .env"
+    )
+    parser.add_argument("--keep-rest", action="store_true", help="cancel an interrupted destroy and keep what is left")
+    add_connection_options(parser)
+
+
+def run(args: argparse.Namespace, app: App) -> int:
+    """Show what is deleted and what is kept, ask for confirmation, and delete."""
+
+    def destroy_via(via: Via) -> int:
+        settings = config.load(args.env, via)
+        with context.opened(settings, via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+            if args.keep_rest:
+                return keep_rest(opened)
+            schedule = Schedule(
+                is_active=lambda: schedule_command.is_scheduled(settings.file),
+                remove=lambda: schedule_command.remove(settings.file, app.report) == ExitCode.OK,
+            )
+            return destroy(opened, schedule, confirmed_node=args.yes)
+
+    with handle_termination_signals():
+        try:
+            return destroy_via(app.via)
+        except Refused as refused:
+            is_unknown = refused.status == UNAUTHORIZED and app.via is Via.AUTO
+            if not (is_unknown and api_token.is_created_by_init(config.load(args.env, app.via))):
+                raise
+        app.report.note(
+            "The API token created by `init` no longer exists, probably because of an earlier `destroy`. "
+            "Using SSH instead."
+        )
+        return destroy_via(Via.SSH)

@@ -1,0 +1,55 @@
+"""Cancels an interrupted `destroy`."""
+
+from homelab.context import Context
+from homelab.errors import ExitCode, HomelabError, join_hints, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.operations.destroy.inventory import (
+    with_known_servers,
+)
+from homelab.runtime.invocation import command
+from homelab.state import destroyed
+from homelab.state.destroy_progress import (
+    find_unfinished_destroy,
+    record_destroy_end,
+)
+
+CLUSTER_RESET_COMMANDS = (
+    "sudo systemctl stop k3s",
+    "sudo sed -i '/^server:/d' /etc/rancher/k3s/config.yaml",
+    "sudo k3s server --cluster-reset",
+    "sudo systemctl start k3s",
+)
+"""The commands that let a k3s server continue alone after the other servers, and so etcd's quorum, are lost."""
+
+
+def keep_rest(context: Context) -> int:
+    """Cancel an interrupted `destroy`, so that runs manage what is left.
+
+    Raise HomelabError if new VMs could not join the remaining cluster.
+    """
+    record = find_unfinished_destroy(context.journal)
+    if record is None:
+        context.report.say("There is no interrupted `destroy` to cancel.")
+        return ExitCode.OK
+    if record.concerns(context.config) and (problem := K3sManager(with_known_servers(context)).observe().problem):
+        cure = problem.cure
+        if record.ending_uuids:
+            cure = join_hints(
+                cure,
+                run_hint(
+                    "Only if k3s has permanently lost its quorum, run these commands on one remaining server "
+                    "and try again:",
+                    *CLUSTER_RESET_COMMANDS,
+                ),
+                run_hint("If no server is left, finish the deletion:", command("destroy")),
+            )
+        raise HomelabError("new VMs would be unable to join the remaining cluster", problem.why, cure)
+    if context.is_dry_run:
+        context.report.say("The interrupted `destroy` would be cancelled, and everything that is left would be kept.")
+        return ExitCode.OK
+    destroyed.remove_marker(context.folder)
+    record_destroy_end(context.journal)
+    context.report.say("The interrupted `destroy` is cancelled, and everything that is left is kept.")
+    context.report.say(run_hint("To create the missing VMs again, run:", command()))
+    context.report.say(run_hint("To turn scheduled runs back on, run:", command("schedule")))
+    return ExitCode.OK

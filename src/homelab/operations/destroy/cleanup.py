@@ -1,0 +1,144 @@
+"""Decides what `destroy` removes apart from VMs and images, and removes it: the schedule, the state and the token."""
+
+import shlex
+from collections.abc import Iterator
+
+from homelab.clients.kubeconfig import KUBECTL_FILE
+from homelab.config.writer import is_in_environment
+from homelab.context import Context
+from homelab.context.lifecycle import cache_root
+from homelab.errors import ExitCode, HomelabError, run_hint
+from homelab.model.settings import ApiToken
+from homelab.operations import kubeconfig
+from homelab.operations.create_cluster import SERVERS_KEY
+from homelab.operations.destroy import api_token, local_files, messages
+from homelab.operations.destroy.inventory import (
+    DestroyInventory,
+    load_known_cluster,
+)
+from homelab.operations.destroy.local_files import Schedule
+from homelab.runtime.invocation import command
+from homelab.state import destroyed
+from homelab.state.destroy_progress import (
+    find_unfinished_destroy,
+    record_destroy_end,
+)
+from homelab.state.trust_store import ClusterStore
+from homelab.state.vm_notes import format_time
+
+
+def finish_without_deleting(context: Context, inventory: DestroyInventory, schedule: Schedule) -> int:
+    """Clean up this machine when Proxmox has nothing of this setup, unless another setup may use it."""
+    report = context.report
+    if inventory.is_shared:
+        report.say("There is nothing to delete in Proxmox.")
+        for line in messages.describe_excluded(inventory):
+            report.say(line)
+        if context.is_dry_run or not find_unfinished_destroy(context.journal):
+            return ExitCode.OK
+        stop_runs(context, inventory, schedule)
+        return finish(context, inventory, None, are_disks_gone=True)
+    report.say("Nothing that homelab created is left in Proxmox.")
+    for line in (*api_token.describe_other_tokens(context), *local_files.describe_kept_backups(context.config)):
+        report.say(line)
+    if context.is_dry_run:
+        return ExitCode.OK
+    stop_runs(context, inventory, schedule)
+    _remove_cluster_settings(context, inventory)
+    if local_files.has_snapshots(context.folder):
+        _end_records(context)
+        report.say(f"KEEP: {context.folder}, which contains etcd snapshots")
+        report.say_cure(run_hint("To delete it, run:", f"rm -r {shlex.quote(str(context.folder))}"))
+    else:
+        _delete_local_state(context)
+    return ExitCode.OK
+
+
+def stop_runs(context: Context, inventory: DestroyInventory, schedule: Schedule) -> None:
+    """Remove the schedule, and write the marker that stops manual runs and schedules that homelab cannot see."""
+    if not inventory.ends_env:
+        destroyed.remove_marker(context.folder)
+        return
+    local_files.remove_schedule(schedule)
+    only_names = [node.vm_name for node in context.config.nodes] if inventory.is_shared else []
+    destroyed.write_marker(context.folder, only_names)
+
+
+def finish(context: Context, inventory: DestroyInventory, token: ApiToken | None, *, are_disks_gone: bool) -> int:
+    """Release the cluster lock and clean up this machine. Delete the API token last, because the rest needs it."""
+    report = context.report
+    exception = "" if are_disks_gone else ", except for the disks listed above"
+    exit_code = ExitCode.OK if are_disks_gone else ExitCode.PARTLY
+    _remove_cluster_settings(context, inventory)
+    if inventory.is_shared:
+        _end_records(context)
+        report.say(f"Everything that is not marked KEEP has been deleted{exception}.")
+        if inventory.ends_env:
+            report.say(run_hint("homelab will not create these VMs again. To start over, run:", command("init")))
+        return exit_code
+    _delete_local_state(context)
+    if token:
+        api_token.delete(context, token)
+        report.say(f"Deleted the API token {token.user}!{token.token_id}.")
+    report.say(f"Everything that homelab created has been deleted{exception}.")
+    for line in local_files.describe_kept_files(
+        context.config, is_cluster_gone=inventory.member_removal.is_whole_cluster
+    ):
+        report.say(line)
+    with_token = " with a new API token" if token else ""
+    report.say(run_hint(f"homelab will not create VMs from now on. To start over{with_token}, run:", command("init")))
+    return exit_code
+
+
+def _remove_cluster_settings(context: Context, inventory: DestroyInventory) -> None:
+    """If the k3s cluster has ended, clear its servers in `.env` and delete the kubeconfig that homelab wrote."""
+    if not (inventory.member_removal.is_whole_cluster and inventory.ends_env):
+        return
+    report = context.report
+    env_file = context.config.file
+    if context.config.k3s.existing_servers and env_file and not is_in_environment(SERVERS_KEY):
+        try:
+            backup = local_files.clear_servers(env_file, format_time(context.clock.now()))
+            report.say(f"Cleared {SERVERS_KEY} in {env_file} (backup: {backup.name}).")
+        except HomelabError as error:
+            report.problem(error.problem, "warning")
+    if kubeconfig.locate_default_file(context.config).remove():
+        report.say(f"Deleted {KUBECTL_FILE}, which homelab had written.")
+
+
+def _end_records(context: Context) -> None:
+    """End this `destroy` in a state directory that is kept, and forget the remembered cluster if it was deleted."""
+    record = find_unfinished_destroy(context.journal)
+    known = load_known_cluster(context)
+    if record and known and any(server.uuid in record.ending_uuids for server in known.servers):
+        context.journal.end_cluster_operations()
+        ClusterStore(context.folder).forget()
+    record_destroy_end(context.journal)
+
+
+def _delete_local_state(context: Context) -> None:
+    """Release the cluster lock, and delete the cache and all state except the marker of this `destroy`."""
+    context.marker.release()
+    local_files.remove_directory(cache_root())
+    local_files.remove_directory(context.folder, except_names=destroyed.KEPT_FILES)
+
+
+def describe_tokens_and_local_files(
+    context: Context, inventory: DestroyInventory, token: ApiToken | None, schedule: Schedule
+) -> Iterator[str]:
+    """Yield the summary lines for the API tokens and the files on this machine."""
+    configured = context.config.api.token
+    if token:
+        yield f"API token {token.user}!{token.token_id}, created by `init`"
+    if not inventory.is_shared:
+        if configured and not api_token.is_created_by_init(context.config):
+            yield f"KEEP: API token {configured.user}!{configured.token_id}, which `init` did not create"
+        yield from api_token.describe_other_tokens(context)
+        snapshot_note = " (including its etcd snapshots)" if local_files.has_snapshots(context.folder) else ""
+        yield f"On this machine: {context.folder}{snapshot_note}, {cache_root()}"
+    if inventory.ends_env:
+        if schedule.is_active():
+            yield "On this machine: the schedule for automatic runs"
+        if inventory.member_removal.is_whole_cluster and kubeconfig.locate_default_file(context.config).is_ours():
+            yield f"On this machine: {KUBECTL_FILE}, which homelab wrote"
+    yield from local_files.describe_kept_backups(context.config)

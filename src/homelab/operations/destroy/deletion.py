@@ -1,0 +1,142 @@
+"""Deletes the VMs and files that `destroy` has listed."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, Problem
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
+from homelab.model import VmFacts
+from homelab.operations.destroy import messages, storage_files
+from homelab.operations.destroy.cleanup import stop_runs
+from homelab.operations.destroy.inventory import (
+    DestroyInventory,
+    take_inventory,
+)
+from homelab.operations.destroy.local_files import Schedule
+from homelab.operations.destroy.plan import changes_to_unmark
+from homelab.state.destroy_progress import (
+    DestroyRecord,
+    format_env_path,
+    record_destroy_end,
+    record_destroy_start,
+)
+from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
+from homelab.vm_manager.delete import advise_on_leftover_disks, find_disk_users, find_remaining_disks, refuse_if_guarded
+
+
+@dataclass(slots=True)
+class Deletion:
+    """The deletion of an inventory's VMs and files, and how far it got."""
+
+    context: Context
+    k3s: K3sManager
+    inventory: DestroyInventory
+    schedule: Schedule
+    deleted_count: int = 0
+    is_complete: bool = False
+    disk_problems: list[Problem] = field(default_factory=list)
+
+    def check_unchanged(self) -> None:
+        """Take the inventory again after a prompt. Raise HomelabError if it differs from the one that was shown."""
+        shown = self.inventory
+        self.inventory = take_inventory(self.context, self.k3s)._replace(has_pool=shown.has_pool)  # now our own lock
+        if list(messages.describe_inventory(self.inventory)) != list(messages.describe_inventory(shown)):
+            why = "the list of things to delete has changed since it was shown"
+            raise HomelabError("nothing was deleted", why, "Run the command again to see the current list.")
+
+    def delete_all(self) -> None:
+        """Delete the VMs and files one at a time, continuing after failures."""
+        context = self.context
+        inventory = self.inventory
+        stop_runs(context, inventory, self.schedule)
+        record_destroy_start(context.journal, _build_record(context, inventory))
+        steps = [
+            (managed.vm.node, partial(_delete_vm, context, self.k3s, managed.vm, inventory, self.disk_problems))
+            for managed in inventory.going
+        ]
+        steps += [(file.node, partial(storage_files.delete_file, context, file)) for file in inventory.files]
+        self.deleted_count = _run_steps(context, steps)
+        for problem in self.disk_problems:
+            context.report.problem(problem)
+        if self.deleted_count < len(steps):
+            return
+        if inventory.is_complete:  # until then, a user's VM may still be a Node of homelab's cluster
+            unmark_steps = [(vm.node, partial(_remove_marks, context, vm)) for vm in inventory.marked]
+            self.is_complete = _run_steps(context, unmark_steps) == len(unmark_steps)
+        elif not inventory.member_removal.is_whole_cluster:
+            record_destroy_end(context.journal)  # the remaining cluster keeps running
+
+
+def _build_record(context: Context, inventory: DestroyInventory) -> DestroyRecord:
+    covered = inventory.covered
+    ending = inventory.going if inventory.member_removal.is_whole_cluster else ()
+    names = frozenset(node.vm_name for node in context.config.nodes_in_run)
+    seen_names = {vm.config.name.lower() for vm in (*covered, *(excluded.vm for excluded in inventory.excluded))}
+    return DestroyRecord(
+        ending_uuids=frozenset(managed.vm.config.uuid for managed in ending),
+        uuids=frozenset(vm.config.uuid for vm in covered),
+        unseen_names=names - seen_names if inventory.unread else frozenset(),
+        names=names,
+        env_file=format_env_path(context.config),
+    )
+
+
+def _run_steps(context: Context, steps: Sequence[tuple[str, Callable[[], None]]]) -> int:
+    """Run the (node, step) pairs until the user interrupts, and return how many succeeded."""
+    report = context.report
+    succeeded = []
+
+    def run_step(node: str, step: Callable[[], None]) -> bool:
+        with report.at_work(node):
+            try:
+                step()
+                succeeded.append(step)
+            except Interrupted:
+                return False
+            except HomelabError as error:
+                report.problem(error.problem)
+        return True
+
+    turns = [RollingStep(node, partial(run_step, node, step)) for node, step in steps]
+    run_rolling(context, turns)
+    return len(succeeded)
+
+
+def _delete_vm(
+    context: Context, k3s: K3sManager, vm: VmFacts, inventory: DestroyInventory, disk_problems: list[Problem]
+) -> None:
+    """Delete a VM as `delete-vm` does, but keep user-added disks, and do not leave a cluster that is ending.
+
+    If Proxmox could not remove a disk, add that to `disk_problems`.
+    """
+
+    def check_guards() -> DeletionImpact | None:
+        if inventory.member_removal.is_whole_cluster or not inventory.k3s.is_known:
+            return None
+        membership = read_deletion_impact(
+            context, k3s, vm, [*(managed.vm for managed in inventory.own), *inventory.others]
+        )
+        refuse_if_guarded(vm, membership.guards)
+        return membership
+
+    remainder = decommission_vm(context, vm, check_guards(), check_guards, keeps_added_disks=True)
+    if problem := find_remaining_disks(context.pve, vm):
+        disk_problems.append(problem)
+    if remainder is None:
+        context.report.say(f"Deleted {messages.format_vm_title(vm)}.")
+        return
+    disks = ", ".join(drive.volume for drive in remainder.unused_drives)
+    users = find_disk_users(context.pve, remainder, vm.vmid)
+    for line in (
+        f"Deleted {messages.format_vm_title(vm)}, except for {disks}, now kept in VM {remainder.name}.",
+        *advise_on_leftover_disks(vm, remainder, users),
+    ):
+        context.report.say(line)
+
+
+def _remove_marks(context: Context, vm: VmFacts) -> None:
+    """Remove homelab's tags and notes from a VM that a user created."""
+    context.pve.set_vm(vm.node, vm.vmid, changes_to_unmark(vm.config), digest=vm.config.digest)
