@@ -12,6 +12,7 @@ from homelab.config.virtual_ip import parse_virtual_ip
 from homelab.model.settings import Role, Secret, Step, StoppedVm
 
 NEW_OS = (Step.NEW_OS,)
+WHICH_VM = (Step.NEW_OS, Step.DESTROY)
 NEW_NODE = (Step.NEW_CLUSTER, Step.JOIN)
 
 
@@ -60,7 +61,7 @@ KEYS = (
     Key("NODE_DOMAIN", "node_domain", parsers.domain, "maas", is_essential=True),
     Key("PVE_IPS", "fallback_addresses", parsers.hosts, is_essential=True),
     # --- each node
-    Key("NODE_n", "node.name", parsers.node_name, blocks=NEW_OS, is_essential=True),
+    Key("NODE_n", "node.name", parsers.node_name, blocks=WHICH_VM, is_essential=True),
     Key("NODE_HOST_n", "node.host", parsers.api_address, is_essential=True),
     Key("STORAGE_n", "node.storage", parsers.storage, blocks=NEW_OS, is_essential=True),
     Key("IMG_STORAGE_n", "node.disk_storage", parsers.storage, blocks=NEW_OS, is_essential=True),
@@ -74,16 +75,16 @@ KEYS = (
     Key("CLOUD_IP_CONFIG_n", "node.ip_config", parsers.ip_config, blocks=NEW_OS),
     Key("CLOUD_PACKAGES_n", "node.packages", parsers.packages, blocks=NEW_OS),
     Key("VM_SETUP_SCRIPT_n", "node.setup_scripts", files.file_path, blocks=(Step.SETUP_SCRIPT,)),
-    Key("VM_NAME_n", "node.vm_name", parsers.dns_label, blocks=NEW_OS, is_essential=True),
-    Key("VMID_n", "node.vmid", whole_number(100, 999_999_999), blocks=NEW_OS, is_essential=True),
+    Key("VM_NAME_n", "node.vm_name", parsers.dns_label, blocks=WHICH_VM, is_essential=True),
+    Key("VMID_n", "node.vmid", whole_number(100, 999_999_999), blocks=WHICH_VM, is_essential=True),
     Key("K3S_ROLE_n", "node.role", one_of(Role), "auto", blocks=NEW_NODE),
     Key("K3S_LABELS_n", "node.labels", parsers.labels),
-    Key("NODE_ENABLED_n", "node.is_enabled", boolean, "1", blocks=NEW_OS),
+    Key("NODE_ENABLED_n", "node.is_enabled", boolean, "1", blocks=WHICH_VM),
     Key("NODE_OFTEN_OFF_n", "node.is_often_off", boolean, "0"),
     Key("SSH_PORT_n", "node.ssh_port", port, is_essential=True),
     Key("PROXMOX_FINGERPRINT_n", "node.fingerprint", parsers.fingerprint, is_essential=True),
     # --- all VMs
-    Key("VM_NAME_TEMPLATE", "", parsers.vm_name_template, "k3s-vm-{node}", blocks=NEW_OS, is_essential=True),
+    Key("VM_NAME_TEMPLATE", "", parsers.vm_name_template, "k3s-vm-{node}", blocks=WHICH_VM, is_essential=True),
     Key("VM_DISK_SIZE", "", parsers.disk_size, "200G", blocks=NEW_OS),
     Key("VM_CPU_TYPE", "guest.cpu_type", parsers.cpu_type, "host", blocks=NEW_OS),
     Key("VM_START_TIMEOUT", "guest.start_timeout_s", parsers.seconds, "180"),

@@ -305,6 +305,7 @@ class Step(Enum):
     AGENT_FLAGS = "set the flags of k3s agents"
     VIRTUAL_IP = "change the virtual IP"
     BACKUP = "create a backup"
+    DESTROY = "destroy the cluster"
 
     @classmethod
     def flags_of(cls, role: Role) -> "Step":

@@ -60,3 +60,12 @@ def test_new_agent_does_not_join_without_its_flags(lab, run_with):
 
     assert run.exit_code != 0
     assert VM not in ready_members(lab)
+
+
+def test_destroy_refuses_vm_names_that_lack_their_variable(lab, run_with):
+    lab.reset("self-founded", servers=1)
+
+    run = run_with("destroy", "--yes", "pve1", VM_NAME_TEMPLATE="${STAGE}k3s-vm-{node}")
+
+    assert (run.exit_code, lab.writes) == (1, [])
+    assert "error: VM_NAME_TEMPLATE cannot be used" in run.err

@@ -9,7 +9,7 @@ from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.prompts import NO_TERMINAL, TypedName
 from homelab.errors import CannotBegin, ExitCode, HomelabError, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.model.settings import ApiToken
+from homelab.model.settings import ApiToken, Step
 from homelab.operations import runner
 from homelab.operations.destroy import api_token, messages
 from homelab.operations.destroy.cleanup import describe_tokens_and_local_files, finish, finish_without_deleting
@@ -32,6 +32,7 @@ def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None)
     """Show what is deleted and kept, confirm, delete, and return the exit code. `confirmed_node` is that of --yes."""
     report = context.report
     k3s = K3sManager(with_known_servers(context))
+    context.config.require(Step.DESTROY)  # without its variable, a name may be that of another cluster's VM
     _refuse_other_destroy(context)
     if not context.is_dry_run:
         recovery.finish_earlier_writes(context)
