@@ -12,7 +12,7 @@ from homelab.k3s_manager.service.transaction import Transaction
 from homelab.k3s_manager.upgrade.unrecorded_step import record_interrupted_step
 from homelab.model import TAG_SERVER, Facts, NodeFacts, Outcome, Status, Verdict
 from homelab.state.k3s_change import K3sChange, NewRelease, close_changes, list_unfinished_changes
-from homelab.state.upgrade_progress import find_last_upgrade, find_upgrade_without_steps
+from homelab.state.upgrade_progress import UpgradeRecord, find_last_upgrade, find_upgrade_without_steps
 
 
 class ChangeFinisher:
@@ -31,15 +31,18 @@ class ChangeFinisher:
         for change in list_unfinished_changes(self._journal):
             self._finish(change)
         if upgrade := find_upgrade_without_steps(self._journal):
-            try:
-                step = record_interrupted_step(
-                    self._context, self._k3s.joining, self._facts, self._k3s.cluster, upgrade
-                )
-            except HomelabError as error:
-                self._report.add([Outcome.failed("k3s", error.problem)])
-                return
-            if step:
-                self._finish(step)
+            self._finish_unrecorded_step(upgrade)
+
+    def _finish_unrecorded_step(self, upgrade: UpgradeRecord) -> None:
+        if any(vm.vm and not vm.vm.is_running for vm in self._facts.nodes):
+            self.is_waiting_for_vm = True
+        try:
+            step = record_interrupted_step(self._context, self._k3s.joining, self._facts, self._k3s.cluster, upgrade)
+        except HomelabError as error:
+            self._report.add([Outcome.failed("k3s", error.problem)])
+            return
+        if step:
+            self._finish(step)
 
     def _finish(self, change: K3sChange) -> None:
         vm = next((vm for vm in self._facts.nodes if vm.vm and vm.vm.config.uuid == change.uuid), None)
@@ -51,7 +54,7 @@ class ChangeFinisher:
             self.is_waiting_for_vm = True
         else:
             label = vm.label if vm else change.name
-            with self._report.at_work(label):
+            with self._report.at_work(change.name):
                 self._report.progress(f"finishing {change.title}, which was interrupted")
                 self._report.add([self._run_transaction(change, vm, label)])
 

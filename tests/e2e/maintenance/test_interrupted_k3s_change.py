@@ -103,9 +103,14 @@ def test_killed_rollback_is_resumed_even_if_the_old_binary_is_lost(one_node: Lab
     assert_runs(one_node, SERVER, PRESENT)
 
 
-def test_step_on_a_stopped_vm_is_finished_by_the_run_that_starts_it(one_node: Lab, small: Homelab) -> None:
+@pytest.mark.parametrize("is_from_1_8_1", [False, True])
+def test_step_on_a_stopped_vm_is_finished_by_the_run_that_starts_it(
+    one_node: Lab, small: Homelab, is_from_1_8_1: bool
+) -> None:
     one_node.fault("bad-release", version=PATCH, machine=SERVER)
     kill_upgrade(one_node, small)
+    if is_from_1_8_1:
+        rewrite_journal_as_1_8_1(small)
     power_off(one_node, "pve1")
 
     small(STOPPED_VM="start")
@@ -143,6 +148,20 @@ def test_upgrade_and_its_rollback_first_undo_an_option_that_a_killed_run_left(on
         assert run.exit_code == 0, run.text
         assert_runs(one_node, SERVER, release)
         assert one_node.shell(SERVER, "ls -A /etc/rancher/k3s/config.yaml.d") == ""
+
+
+def test_outside_server_that_is_off_is_named_and_its_step_is_kept(one_node: Lab, small: Homelab) -> None:
+    one_node.reset("fresh")
+    kill_upgrade(one_node, small)
+    one_node.fault("server-off", machine="k3s-server")
+
+    refused = small("upgrade", "--to", PATCH, "--yes")
+
+    assert refused.exit_code != 0
+    assert f"cannot finish the upgrade to k3s {PATCH} on k3s-server" in refused.text
+    one_node.clear_faults()
+    one_node.shell("pve1", "; ".join(["sleep 10"] * 12))
+    assert "is now complete" in small("upgrade", "--to", PATCH, "--yes").text
 
 
 def test_agent_is_rolled_back_while_the_only_server_is_off(lab: Lab, homelab: Homelab) -> None:

@@ -31,17 +31,18 @@ def record_interrupted_step(
 ) -> K3sChange | None:
     """Inspect the nodes, and record and return the interrupted step, if there is one. Raises HomelabError.
 
-    The next run searches again if no step is found and a node cannot be reached.
+    The next run searches again if a node cannot be reached.
     """
     found = [one for one in _list_installed(context, joining, facts, cluster) if one.node.name in upgrade.releases]
     last = _find_last_changed(found, upgrade.releases)
     step = _describe_step(joining, facts, upgrade, last, found) if last else None
-    names = {node.name for node in facts.k3s.nodes if node.name in upgrade.releases} or set(upgrade.releases)
-    if step and not find_unfinished_change(context.journal, step.uuid):
+    if step:
+        if find_unfinished_change(context.journal, step.uuid):
+            return None
         record_change(context.journal, step)
-    elif step or names - {one.node.name for one in found}:
-        return None
-    record_upgrade_start(context.journal, upgrade.backup, upgrade.goal, upgrade.releases)
+    names = {node.name for node in facts.k3s.nodes if node.name in upgrade.releases} or set(upgrade.releases)
+    if names <= {one.node.name for one in found}:
+        record_upgrade_start(context.journal, upgrade.backup, upgrade.goal, upgrade.releases)
     return step
 
 
