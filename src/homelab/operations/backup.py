@@ -66,11 +66,12 @@ def create_backup(context: Context, k3s: K3sManager) -> CreatedBackup:
     if not facts.k3s.is_wanted or k3s.cluster is None:
         cure = "Set it to the address of a k3s server."
         raise NodeFailed("there is no k3s cluster to back up", "K3S_EXISTING_NODE_IP is not set", cure)
+    vms = [node.vm for node in facts.nodes if node.vm]
+    local_files = {} if context.config.request.is_unattended else _describe_local_files(context, k3s, vms)
     writer = BackupWriter(context, facts, k3s.cluster)
     with context.report.at_work(text="creating a backup"):
-        path, backup = writer.take()
+        path, backup = writer.take(local_files)
     deleted = writer.prune(backup.manifest.made_at)
-    vms = [node.vm for node in facts.nodes if node.vm]
     return CreatedBackup(path, backup, writer.gaps, deleted, vms)
 
 
@@ -80,9 +81,8 @@ def create_backup(context: Context, k3s: K3sManager) -> CreatedBackup:
 def run(context: Context) -> int:
     """Create a backup, print what it contains and what it lacks, and return the exit code."""
     report = context.report
-    k3s = K3sManager(context)
-    result = create_backup(context, k3s)
-    local_files = _describe_local_files(context, k3s, result.vms)
+    result = create_backup(context, K3sManager(context))
+    local_files = result.backup.manifest.os_changes
     vm_backups = backup_status.read_statuses(context, result.vms)
     for warning in (
         *retention.check_privacy(result.path),

@@ -1,7 +1,7 @@
 """Creates a backup: reads the cluster and its servers, and writes the archive."""
 
 import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -46,10 +46,10 @@ class BackupWriter:
         self._shells: dict[str, Shell] = {}
         self.gaps: list[str] = []
 
-    def take(self) -> tuple[Path, Backup]:
+    def take(self, os_changes: Mapping[str, str] | None = None) -> tuple[Path, Backup]:
         """Collect the backup and write its file, except in a dry run.
 
-        Return the path and contents. Raises HomelabError.
+        `os_changes` goes into the manifest. Return the path and contents. Raises HomelabError.
         """
         self._context.config.require(Step.BACKUP)
         self.gaps += (f"{setting.key} ({setting.problem.why})" for setting in self._context.config.unusable)
@@ -76,6 +76,7 @@ class BackupWriter:
             members=members,
             volumes=volumes,
             gaps=tuple(redact_text(gap, self._context.report.secrets) for gap in self.gaps),
+            os_changes=os_changes or {},
         )
         servers = (files, *(other_files for _, _, other_files in others))
         backup = Backup(manifest, token, servers, self._context.config.texts, setup_scripts, agents)

@@ -99,6 +99,8 @@ class Manifest(NamedTuple):
     volumes: tuple[VolumeRecord, ...]
     gaps: tuple[str, ...] = ()
     """What could not be saved, apart from the data of volumes."""
+    os_changes: Mapping[str, str] = {}
+    """A description of the user's changes on each VM's OS disk, by VM name. Only `homelab backup` scans for them."""
 
     @property
     def has_etcd(self) -> bool:
@@ -143,6 +145,7 @@ def manifest_to_json(manifest: Manifest) -> dict[str, object]:
         "members": [_member_to_json(member) for member in manifest.members],
         "volumes": [volume_to_json(volume) for volume in manifest.volumes],
         **({"gaps": list(manifest.gaps)} if manifest.gaps else {}),
+        **({"os_changes": dict(manifest.os_changes)} if manifest.os_changes else {}),
     }
 
 
@@ -158,6 +161,7 @@ def manifest_from_json(document: Mapping[str, Any]) -> Manifest:
         members=tuple(map(_member_from_json, _items(document, "members", dict))),
         volumes=tuple(map(_volume_from_json, _items(document, "volumes", dict))),
         gaps=_items(document, "gaps", str) if "gaps" in document else (),
+        os_changes=string_map(document.get("os_changes", {}), "os_changes"),
     )
 
 

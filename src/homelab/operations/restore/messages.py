@@ -60,6 +60,9 @@ def list_omissions(backup: Backup, new_vms: Collection[str]) -> Iterator[str]:
     yield from map(
         describe_omission, (*backup.manifest.gaps, *(restorability.find_omissions(backup) if new_vms else ()))
     )
+    for name, changes in backup.manifest.os_changes.items():
+        if name.lower() in new_vms:
+            yield describe_omission(f"your changes on the OS disk of {name}, except for k3s files: {changes}")
     if new_vms and not backup.has_all_files:
         yield describe_omission(
             "manifests, static pods, containerd templates and the k3s configuration of agents (the version of homelab "
