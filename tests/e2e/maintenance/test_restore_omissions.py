@@ -2,8 +2,9 @@
 
 import pytest
 
+from support.scenarios.interruptions import killed_at_command
 from support.scenarios.long_waits import with_sparse_polling
-from support.scenarios.saved_home import FIRST, SavedHome
+from support.scenarios.saved_home import FIRST, SavedHome, lines_for_vm, volume_of
 
 pytestmark = with_sparse_polling
 
@@ -30,3 +31,24 @@ def test_restore_lists_what_the_backup_left_out(lab, homelab):
     for path in (f"{PROVIDERS}/ecr", "/srv/photos"):
         assert path in backup.out
         assert any("Not restored: " in line and path in line for line in run.text.splitlines()), run.text
+
+
+def test_resumed_rollback_blocks_and_lists_a_volume_that_was_deleted_since_the_backup(lab, homelab):
+    home = SavedHome(lab, homelab)
+    for pod in ("db-0", "web-0"):
+        home.add_volume(FIRST, pod)
+    home.save()
+    lab.shell(FIRST, f"k3s kubectl delete pod db-0 -n default; rm -rf {volume_of('db-0')}")
+    assert "db-0-data" in home.restore("--rollback", "--dry-run").out
+    assert volume_of("db-0") not in lab.files(FIRST)
+    with killed_at_command("restart --no-block k3s"):
+        home.restore("--rollback")
+
+    run = home.restore("--rollback")
+
+    assert (run.exit_code, "db-0-data" in run.out, "web-0" in run.text) == (0, True, False), run.text
+    home.let_pods_try_again()
+    assert (home.phase("db-0"), home.phase("web-0")) == ("Pending", "Running")
+    lab.shell(FIRST, lines_for_vm(run.err)[-1])
+    home.let_pods_try_again()
+    assert home.phase("db-0") == "Running"

@@ -4,7 +4,7 @@ import io
 import posixpath
 import re
 import tarfile
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
@@ -141,14 +141,23 @@ def block_missing_paths(shell: Shell, name: str, paths: Collection[str]) -> tupl
     nested directories, only the outermost is blocked.
     """
     file_types = _file_types(shell, name, paths)
-    without_data = {path for path in paths if file_types.get(path, EMPTY_FILE) == EMPTY_FILE}
-    files = without_data | {path for path, kind in file_types.items() if kind.startswith("regular")}
-    blocked = sorted(path for path in without_data if files.isdisjoint(map(str, PurePosixPath(path).parents)))
+    blocked = _select_missing(paths, file_types)
     if missing := [path for path in blocked if path not in file_types]:
         run_as_root(shell, name, ["mkdir", "-p", *sorted(set(map(posixpath.dirname, missing)))], ["touch", *missing])
     if blocked:
         run_as_root(shell, name, ["sync", "-f", *blocked])
-    return tuple(blocked)
+    return blocked
+
+
+def find_missing_paths(shell: Shell, name: str, paths: Collection[str]) -> tuple[str, ...]:
+    """Return the paths that `block_missing_paths` would block. Read-only."""
+    return _select_missing(paths, _file_types(shell, name, paths))
+
+
+def _select_missing(paths: Collection[str], file_types: Mapping[str, str]) -> tuple[str, ...]:
+    without_data = {path for path in paths if file_types.get(path, EMPTY_FILE) == EMPTY_FILE}
+    files = without_data | {path for path, kind in file_types.items() if kind.startswith("regular")}
+    return tuple(sorted(path for path in without_data if files.isdisjoint(map(str, PurePosixPath(path).parents))))
 
 
 def load_database(

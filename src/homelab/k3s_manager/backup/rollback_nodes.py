@@ -22,8 +22,6 @@ from homelab.model.settings import is_address
 from homelab.runtime.invocation import command
 from homelab.state.rollback_progress import RollbackNode
 
-Machine = NodeSession
-
 
 def list_nodes(
     facts: Facts, point: RollbackPoint, known: KnownCluster | None, recorded: Sequence[RollbackNode]

@@ -12,7 +12,7 @@ from homelab.context import Context
 from homelab.errors import CannotBegin, join_hints, run_hint
 from homelab.k3s_manager.backup import archive, directory, retention, safety
 from homelab.k3s_manager.backup.catalog import Catalog, Decrypt, origin_of
-from homelab.k3s_manager.backup.manifest import SavedNode
+from homelab.k3s_manager.backup.manifest import SavedNode, VolumeRecord
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.model import KnownCluster
 from homelab.model.settings import Secret
@@ -37,8 +37,9 @@ class RollbackPoint(NamedTuple):
     database_sha256: str
     open_database: Callable[[], AbstractContextManager[IO[bytes]]]
     authorities: tuple[str, ...] = ()
-    """Empty for a snapshot, like `members`."""
+    """Empty for a snapshot, like `members` and `volumes`."""
     members: tuple[SavedNode, ...] = ()
+    volumes: tuple[VolumeRecord, ...] = ()
 
     def release_of(self, name: str) -> str:
         """Return the release that a node gets. An agent that was behind the servers returns to its own."""
@@ -108,6 +109,7 @@ def read(path: Path) -> RollbackPoint:
         open_database=partial(archive.open_database, path),
         authorities=manifest.authorities,
         members=manifest.members,
+        volumes=manifest.volumes,
     )
 
 

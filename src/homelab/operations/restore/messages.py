@@ -129,12 +129,12 @@ def _describe_other_node(inventory: RestoreInventory, name: str) -> str:
 
 def _volumes_on(inventory: RestoreInventory, name: str) -> list[VolumeRecord]:
     """Return the volumes that are directories on this Node."""
-    return [volume for volume in volumes_to_block(inventory.backup.manifest, name) if volume.node == name]
+    return [volume for volume in volumes_to_block(inventory.backup.manifest.volumes, name) if volume.node == name]
 
 
-def volumes_to_block(manifest: Manifest, name: str) -> list[VolumeRecord]:
+def volumes_to_block(saved: Sequence[VolumeRecord], name: str) -> list[VolumeRecord]:
     """Return the volumes whose pods could start with an empty directory on this Node."""
-    candidates = (volume for volume in manifest.volumes if volume.node == name or volume.may_move)
+    candidates = (volume for volume in saved if volume.node == name or volume.may_move)
     return [
         volume
         for volume in candidates
@@ -146,16 +146,20 @@ def _format_claims(volumes: Sequence[VolumeRecord]) -> str:
     return ", ".join(dict.fromkeys(volume.title for volume in volumes))
 
 
-def describe_blocked_volume(manifest: Manifest, name: str, directory: str) -> Problem:
-    """Return a problem that explains that a directory is blocked on Node `name`, and how to let its pods start."""
+def describe_blocked_volume(saved: Sequence[VolumeRecord], name: str, directory: str, login: str = "") -> Problem:
+    """Return a problem that explains that a directory is blocked on Node `name`, and how to let its pods start.
+
+    `login` is the SSH command for a machine that is not a VM in `.env`.
+    """
     volumes = [
-        volume for volume in volumes_to_block(manifest, name) if PurePosixPath(volume.path).is_relative_to(directory)
+        volume for volume in volumes_to_block(saved, name) if PurePosixPath(volume.path).is_relative_to(directory)
     ]
     path = shlex.quote(directory)
     staging_path = shlex.quote(f"{directory}.new")
 
     def replacing(create_command: str) -> str:
-        return command("ssh", name, shlex.quote(f"sudo rm {path} && sudo {create_command} {path}"))
+        line = shlex.quote(f"sudo rm {path} && sudo {create_command} {path}")
+        return f"{login} {line}" if login else command("ssh", name, line)
 
     start_empty_hint = run_hint("To start with an empty directory instead, run:", replacing("mkdir -m 777"))
     if volumes and all(volume.node not in (name, "") for volume in volumes):

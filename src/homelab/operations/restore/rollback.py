@@ -10,9 +10,9 @@ from homelab.context.prompts import Question
 from homelab.errors import ExitCode, HomelabError, Interrupted, join_hints, or_none, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import catalog, rollback_point
+from homelab.k3s_manager.backup.restore import block_missing_paths, find_missing_paths
 from homelab.k3s_manager.backup.rollback import ClusterRollback
 from homelab.k3s_manager.backup.rollback_nodes import (
-    Machine,
     MachineFinder,
     check_backup_fits,
     choose_first_server,
@@ -21,11 +21,13 @@ from homelab.k3s_manager.backup.rollback_nodes import (
 from homelab.k3s_manager.backup.rollback_point import RollbackPoint
 from homelab.k3s_manager.cluster import k3s_config
 from homelab.k3s_manager.cluster.server import parse_version
+from homelab.k3s_manager.service.session import NodeSession
 from homelab.main import Managers
 from homelab.model import Facts, Outcome, Status
 from homelab.model.settings import Secret
 from homelab.operations import runner
 from homelab.operations.restore import source
+from homelab.operations.restore.messages import describe_blocked_volume, volumes_to_block
 from homelab.operations.restore.request import RestoreRequest
 from homelab.operations.runner import Procedure
 from homelab.report import Conclusion
@@ -77,6 +79,8 @@ def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackP
         for release in releases:
             k3s.joining.releases.check(release)
         report.say_cure(_describe_plan(point, machines, context.clock.now()), indent="")
+        for line in _describe_missing_volumes(point, machines):
+            report.say(line)
     if context.is_dry_run:
         return ExitCode.OK
 
@@ -87,11 +91,14 @@ def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackP
             journal, point.path.absolute(), point.database_sha256, nodes, started_at
         )
 
+    blocked: list[Outcome] = []
+
     def roll_back() -> None:
         with _resume_hint_on_error(report.resumed_by):
             if not is_loaded:
                 rollback.load_backup()
                 rollback_progress.record_database_loaded(journal, first.name)
+            blocked.extend(_block_missing_volumes(context, point, machines))
             rollback.start_cluster()
 
     procedure = Procedure(
@@ -102,6 +109,7 @@ def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackP
         return ExitCode.FAILED
     record_upgrade_end(journal)
     record_restore_end(journal)
+    report.add(blocked)
     for warning in _list_warnings(context, point, machines, first):
         report.warn(warning)
     rows = [Outcome(machine.name, Status.OK, _describe_result(machine, point)) for machine in machines]
@@ -119,7 +127,30 @@ def _resume_hint_on_error(resume_command: str) -> Iterator[None]:
         raise error.reworded(error.what, error.why, cure) from error
 
 
-def _describe_plan(point: RollbackPoint, machines: Sequence[Machine], now: float) -> str:
+def _volume_paths(point: RollbackPoint, name: str, machines: Sequence[NodeSession]) -> set[str]:
+    """Return the directories that the backup's pods expect on this node, including pods whose own node is gone."""
+    others = {machine.name for machine in machines} - {name}
+    return {volume.path for volume in volumes_to_block(point.volumes, name) if volume.node not in others}
+
+
+def _describe_missing_volumes(point: RollbackPoint, machines: Sequence[NodeSession]) -> Iterator[str]:
+    for machine in machines:
+        for path in find_missing_paths(machine.shell, machine.name, _volume_paths(point, machine.name, machines)):
+            yield f"After the rollback, {describe_blocked_volume(point.volumes, machine.name, path)}."
+
+
+def _block_missing_volumes(context: Context, point: RollbackPoint, machines: Sequence[NodeSession]) -> list[Outcome]:
+    """Keep pods from starting on an empty directory, and return a warning for each such volume. Idempotent."""
+    vm_names = {node.vm_name for node in context.config.nodes_in_run}
+    outcomes: list[Outcome] = []
+    for machine in machines:
+        login = "" if machine.name in vm_names else machine.shell.login
+        for path in block_missing_paths(machine.shell, machine.name, _volume_paths(point, machine.name, machines)):
+            outcomes += Outcome.noted(machine.name, describe_blocked_volume(point.volumes, machine.name, path, login))
+    return outcomes
+
+
+def _describe_plan(point: RollbackPoint, machines: Sequence[NodeSession], now: float) -> str:
     age = format_rough_duration(max(now - point.made_at, 0))
     return join_hints(
         f"Backup: {point.path}",
@@ -134,7 +165,7 @@ def _describe_plan(point: RollbackPoint, machines: Sequence[Machine], now: float
     )
 
 
-def _describe_result(machine: Machine, point: RollbackPoint) -> str:
+def _describe_result(machine: NodeSession, point: RollbackPoint) -> str:
     return f"Ready: {'server' if machine.is_server else 'agent'}, k3s {point.release_of(machine.name)}"
 
 
@@ -146,7 +177,7 @@ def _describe_old_databases(rollback: ClusterRollback) -> Iterator[str]:
 
 
 def _list_warnings(
-    context: Context, point: RollbackPoint, machines: Sequence[Machine], first: Machine
+    context: Context, point: RollbackPoint, machines: Sequence[NodeSession], first: NodeSession
 ) -> Iterator[str]:
     names = {machine.name for machine in machines}
     for node in or_none(first.k3s.nodes) or ():

@@ -181,7 +181,7 @@ class ClusterRestorer:
             self._show_progress(f"{name}: waiting for cloud-init to finish")
             wait_for_cloud_init(name, shell, self._context.clock)
         blocked = restore.block_missing_paths(
-            shell, name, {volume.path for volume in volumes_to_block(self._manifest, name)}
+            shell, name, {volume.path for volume in volumes_to_block(self._manifest.volumes, name)}
         )
         self._progress.note(RestoreStep.PREPARED, name, vm.config, blocked=blocked)
 

@@ -252,7 +252,7 @@ def _describe_lost_volumes(settings: Config, backup: Backup, progress: RestorePr
     for node in settings.nodes_in_run:
         for directory in progress.blocked_paths(node.vm_name):
             yield from Outcome.noted(
-                node.label, messages.describe_blocked_volume(backup.manifest, node.vm_name, directory)
+                node.label, messages.describe_blocked_volume(backup.manifest.volumes, node.vm_name, directory)
             )
     for problem in messages.describe_driver_volumes(backup.manifest, _list_created_vms(settings, progress)):
         yield from Outcome.noted("k3s", problem)
