@@ -16,6 +16,7 @@ from homelab.k3s_manager.membership.bootstrap import K3S_PORT
 from homelab.main import Managers
 from homelab.model import TAG_SERVER, TAG_UNFINISHED, BridgeState, KnownCluster, KnownServer, NodeFacts, VmFacts
 from homelab.model.settings import NodeConfig, is_address
+from homelab.operations.restore import passes
 from homelab.state.restore_progress import RestoreProgress, RestoreStep, VmRestoreState
 from homelab.state.trust_store import ClusterStore
 
@@ -86,6 +87,10 @@ class RestoreInventory(NamedTuple):
         saved = cluster_from_backup(self.backup)
         return self.known.updated_from(saved) if self.known and self.known.is_same_as(saved) else saved
 
+    @property
+    def numbers_to_create(self) -> frozenset[int]:
+        return frozenset(target.config.number for target in self.places if target.needs_creation)
+
     def is_old_server(self, target: RestoreTarget) -> bool:
         """Return whether the VM was a server of the old cluster.
 
@@ -143,7 +148,7 @@ def take_inventory(
     context: Context, backup: Backup, progress: RestoreProgress, *, allows_new_address: bool = False
 ) -> RestoreInventory:
     """Inspect the VMs and probe the backup's servers. Raise HomelabError on failure."""
-    health = Managers.create(context).health
+    health = Managers.create(passes.scope(context)).health
     inventory = health.inventory()
     members = {member.name: member for member in backup.manifest.members}
     node_facts = (health.observe_node(node, inventory) for node in context.config.nodes_in_run)

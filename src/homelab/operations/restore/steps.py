@@ -1,11 +1,9 @@
 """The restore steps, from the remaining VMs to one server that runs the saved cluster. Each step is repeatable."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from homelab import main
 from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
 from homelab.clients.ssh.shell import Shell
@@ -40,6 +38,7 @@ from homelab.model import (
     VmFacts,
 )
 from homelab.model.settings import Role, Secret
+from homelab.operations.restore import passes
 from homelab.operations.restore.checks import NEW_ADDRESS_HINT, choose_first_server, describe_address_fix
 from homelab.operations.restore.inventory import RestoreInventory, RestoreTarget
 from homelab.operations.restore.messages import describe_omission, volumes_to_block
@@ -53,12 +52,6 @@ from homelab.state.vm_notes import format_time
 from homelab.vm_manager.rebuild.disk_swap import clear_stale_rebuild
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
-
-
-def limit_to_missing_vms(context: Context, inventory: RestoreInventory) -> Context:
-    """Return a context for a run that is limited to the missing and unfinished VMs."""
-    numbers = frozenset(target.config.number for target in inventory.places if target.needs_creation)
-    return replace(context, config=replace(context.config, request=context.config.request._replace(only=numbers)))
 
 
 class ClusterRestorer:
@@ -92,7 +85,7 @@ class ClusterRestorer:
                 record_deletion(context.journal, target.name, target.config.name, preserved)
         vms = {target.config.number: target.facts.found for target in targets if not target.needs_creation}
         if len(vms) < len(targets):
-            vms |= main.reconcile(limit_to_missing_vms(context, self._inventory)).usable_vms
+            vms |= passes.create_vms(context, self._inventory.numbers_to_create)
         context.journal.interruption.check()
         if missing := [target.config for target in targets if target.config.number not in vms]:
             disable_settings = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in missing)

@@ -15,15 +15,14 @@ from homelab.k3s_manager.backup.manifest import Backup
 from homelab.k3s_manager.backup.restorability import NEW_ADDRESS_OPTION
 from homelab.k3s_manager.finalize import describe_cluster, list_final_states
 from homelab.k3s_manager.service.download import create_downloader
-from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome
-from homelab.model.settings import Config, NodeConfig, Role, Secret, StoppedVm, is_address
+from homelab.model.settings import Config, Role, Secret, is_address
 from homelab.operations import create_cluster, kubeconfig, runner
-from homelab.operations.restore import messages, setup_scripts, vzdump
+from homelab.operations.restore import messages, passes, setup_scripts, vzdump
 from homelab.operations.restore.checks import NOT_RESTORED, find_blockers
 from homelab.operations.restore.inventory import RestoreInventory, take_inventory
 from homelab.operations.restore.request import RestoreRequest
-from homelab.operations.restore.steps import ClusterRestorer, limit_to_missing_vms
+from homelab.operations.restore.steps import ClusterRestorer
 from homelab.operations.runner import Procedure
 from homelab.report import Conclusion, Report
 from homelab.runtime.invocation import command
@@ -32,7 +31,7 @@ from homelab.state.journal import is_being_destroyed
 from homelab.state.restore_progress import RestoreProgress, RestoreStep
 from homelab.state.trust_store import ClusterStore
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.recovery import find_run_blocker, recover_earlier_runs
+from homelab.vm_manager.recovery import find_run_blocker
 
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "it was interrupted", RESUME_CURE))
 
@@ -47,24 +46,8 @@ def with_setup_scripts(settings: Config, backup: Backup, file: Path, report: Rep
     return settings
 
 
-def adapt_settings(settings: Config) -> Config:
-    """Return the settings adapted for a restore.
-
-    There is no cluster to join until the first server runs, and no VM is rebuilt.
-    """
-    return replace(
-        settings,
-        k3s=settings.k3s._replace(existing_servers=(), is_new_cluster=True, version=None),
-        policy=settings.policy._replace(stopped_vm=StoppedVm.START),
-        request=settings.request._replace(is_restore=True),
-    )
-
-
-def restore(context: Context, settings: Config, backup: Backup, file: Path, request: RestoreRequest) -> int:
-    """Check, confirm and run the restore, or resume it, and return the exit code.
-
-    `settings` are the user's unmodified settings, whereas `context.config` is adapted for the restore.
-    """
+def run(context: Context, backup: Backup, file: Path, request: RestoreRequest) -> int:
+    """Check, confirm and run the restore, or resume it, and return the exit code."""
     report = context.report
     token = backup.token.reveal().strip()
     report.hide(Secret(token), Secret(token.rpartition(":")[2]))
@@ -75,20 +58,20 @@ def restore(context: Context, settings: Config, backup: Backup, file: Path, requ
         *request.keyring.options,
     )
     progress = RestoreProgress(context.journal, archive.database_sha256(file))
-    refusal = find_run_blocker(replace(context, config=settings))
+    refusal = find_run_blocker(context)
     if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
         return report.refuse_to_start([refusal])
     if progress.server_address:
-        return _join_others(context, settings, backup, progress)
+        return _join_others(context, backup, progress)
     if restore_progress.find_unfinished_backup(context.journal):
-        recover_earlier_runs(context)  # Proxmox may still be creating or starting a VM
+        passes.finish_writes(context)
     inspect = partial(take_inventory, context, backup, progress, allows_new_address=request.allows_new_address)
     inventory = inspect()
-    if problems := find_blockers(inventory, settings) or tuple(_check_vm_creation(context, inventory, progress)):
+    if problems := find_blockers(inventory, context.config) or tuple(_check_vm_creation(context, inventory, progress)):
         if inventory.is_cluster_running and not context.is_dry_run:
             _abandon_unfinished(context)
         return report.refuse_to_start(problems)
-    _show_plan(context, settings, inventory, progress)
+    _show_plan(context, inventory, progress)
     if context.is_dry_run:
         return ExitCode.OK
     if not progress.is_begun or inventory.has_old_servers:
@@ -96,11 +79,11 @@ def restore(context: Context, settings: Config, backup: Backup, file: Path, requ
             report.say(runner.NOTHING_CHANGED)
             return ExitCode.FAILED
         inventory = inspect()  # the prompt may have been open for a long time
-        if problems := find_blockers(inventory, settings):
+        if problems := find_blockers(inventory, context.config):
             return report.refuse_to_start(problems)
     if not _start_cluster(context, inventory, file, progress):
         return report.finish()
-    return _join_others(context, settings, backup, progress)
+    return _join_others(context, backup, progress)
 
 
 def _abandon_unfinished(context: Context) -> None:
@@ -114,7 +97,7 @@ def _abandon_unfinished(context: Context) -> None:
         context.report.say("The cluster is running, so the unfinished restore on this machine was cancelled.")
 
 
-def _show_plan(context: Context, settings: Config, inventory: RestoreInventory, progress: RestoreProgress) -> None:
+def _show_plan(context: Context, inventory: RestoreInventory, progress: RestoreProgress) -> None:
     if not progress.is_begun:
         vzdump.suggest_vm_backups(context, inventory)
     for line in messages.describe_plan(inventory):
@@ -124,10 +107,9 @@ def _show_plan(context: Context, settings: Config, inventory: RestoreInventory, 
         context.report.say(f"  Volumes: {problem}.")
     for warning in messages.list_warnings(inventory):
         context.report.warn(warning)
-    if settings.k3s.version not in (None, inventory.backup.manifest.k3s_release):
-        context.report.warn(
-            f"K3S_VERSION={settings.k3s.version} is ignored. All VMs get the k3s version of the backup."
-        )
+    version = context.config.k3s.version
+    if version not in (None, inventory.backup.manifest.k3s_release):
+        context.report.warn(f"K3S_VERSION={version} is ignored. All VMs get the k3s version of the backup.")
 
 
 def _check_vm_creation(context: Context, inventory: RestoreInventory, progress: RestoreProgress) -> Iterator[Problem]:
@@ -139,8 +121,7 @@ def _check_vm_creation(context: Context, inventory: RestoreInventory, progress: 
     releases.check(inventory.backup.manifest.k3s_release)
     releases.install_script()
     if not progress.is_begun and any(target.facts.vm is None for target in inventory.places):
-        creation_context = limit_to_missing_vms(context, inventory)
-        plan = make_plan(creation_context, Managers.create(creation_context))
+        plan = passes.plan_vms(context, inventory.numbers_to_create)
         yield from (problem for node in plan.nodes if not node.is_write for problem in node.problems)
 
 
@@ -173,7 +154,7 @@ def _start_cluster(context: Context, inventory: RestoreInventory, file: Path, pr
     runner.carry_out(context, Procedure(begin))
     restorer = ClusterRestorer(context, inventory, file, progress)
     try:
-        recover_earlier_runs(context)
+        passes.finish_writes(context)
         vms = restorer.create_missing_vms()
         runner.shield(context, partial(restorer.start_cluster, vms))
     except Interrupted:
@@ -187,8 +168,8 @@ def _start_cluster(context: Context, inventory: RestoreInventory, file: Path, pr
     return True
 
 
-def _join_others(context: Context, settings: Config, backup: Backup, progress: RestoreProgress) -> int:
-    """Join the other VMs with a normal run, set this machine up to use the cluster, and return the exit code.
+def _join_others(context: Context, backup: Backup, progress: RestoreProgress) -> int:
+    """Join the other VMs, set this machine up to use the cluster, and return the exit code.
 
     Later runs finish whatever fails here.
     """
@@ -196,36 +177,24 @@ def _join_others(context: Context, settings: Config, backup: Backup, progress: R
     if context.is_dry_run:
         report.say(f"The cluster is running at {progress.server_address}. The other VMs would join it.")
         return ExitCode.OK
-    k3s = context.config.k3s._replace(existing_servers=(progress.server_address,), is_new_cluster=False)
-    context = replace(
-        context, config=replace(context.config, k3s=k3s, nodes=_with_roles(context.config, backup, progress))
-    )
-    reconcile(context)
+    roles = progress.roles or {member.name: Role.SERVER for member in backup.manifest.members if member.is_server}
+    passes.join_vms(context, progress.server_address, roles)
     if context.journal.interruption.is_requested:
         report.add([INTERRUPTED])
         return report.finish()
     report.add(_describe_lost_volumes(context.config, backup, progress))
     saved_message = ""
     try:
-        saved_message = _save_servers(context, settings)
+        saved_message = _save_servers(context, progress.server_address)
     except HomelabError as error:
         report.add([Outcome.failed("k3s", error.problem)])
     new_vms = _list_created_vms(context.config, progress)
     for warning in messages.list_omissions(backup, new_vms):  # a resumed restore has not shown the plan
         report.warn(warning)
-    conclusion = _conclude(context, saved_message)
+    conclusion = _conclude(passes.scope(context, server=progress.server_address), saved_message)
     exit_code = report.finish(conclusion)
     restore_progress.record_restore_end(context.journal)
     return exit_code
-
-
-def _with_roles(settings: Config, backup: Backup, progress: RestoreProgress) -> tuple[NodeConfig, ...]:
-    """Return the VMs with the roles that were chosen for them, except where `.env` sets one."""
-    roles = progress.roles or {member.name: Role.SERVER for member in backup.manifest.members if member.is_server}
-    return tuple(
-        node._replace(role=roles.get(node.vm_name, Role.AUTO)) if node.role is Role.AUTO else node
-        for node in settings.nodes
-    )
 
 
 def _conclude(context: Context, env_message: str) -> Conclusion:
@@ -258,11 +227,11 @@ def _describe_lost_volumes(settings: Config, backup: Backup, progress: RestorePr
         yield from Outcome.noted("k3s", problem)
 
 
-def _save_servers(context: Context, settings: Config) -> str:
+def _save_servers(context: Context, first_address: str) -> str:
     """Write the servers to `.env` if it lists none or has an outdated address. Return a message, if any."""
     cluster = ClusterStore(context.folder).load()
-    configured = settings.k3s.existing_servers
-    addresses = create_cluster.list_server_addresses(cluster) if cluster else context.config.k3s.existing_servers
+    configured = context.config.k3s.existing_servers
+    addresses = create_cluster.list_server_addresses(cluster) if cluster else (first_address,)
     if configured and all(server in addresses for server in configured if is_address(server)):
         return ""
-    return create_cluster.save_servers(settings, addresses, format_time(context.clock.now()))
+    return create_cluster.save_servers(context.config, addresses, format_time(context.clock.now()))

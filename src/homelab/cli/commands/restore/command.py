@@ -61,10 +61,8 @@ def run(args: argparse.Namespace, app: App) -> int:
         settings = workflow.with_setup_scripts(
             settings, backup, args.file, app.report, are_skipped=args.skip_setup_script
         )
-        with context.opened(
-            workflow.adapt_settings(settings), app.via, app.report, app.clock, is_dry_run=args.dry_run
-        ) as opened:
-            return workflow.restore(opened, settings, backup, args.file, request)
+        with context.opened(settings, app.via, app.report, app.clock, is_dry_run=args.dry_run) as opened:
+            return workflow.run(opened, backup, args.file, request)
 
 
 def _run_rollback(args: argparse.Namespace, app: App, request: RestoreRequest) -> int:

@@ -1,0 +1,55 @@
+"""The two passes that a restore borrows from an ordinary run: creating the missing VMs, and joining the others.
+
+Neither rebuilds a VM or uses K3S_VERSION, and neither is blocked by the unfinished restore that it belongs to.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from homelab.context import Context
+from homelab.main import Managers, apply_plan, make_plan, show_plan
+from homelab.model import Plan, VmFacts
+from homelab.model.settings import Role, StoppedVm
+from homelab.vm_manager.recovery import finish_earlier_writes
+
+
+def plan_vms(context: Context, numbers: frozenset[int]) -> Plan:
+    """Return what `create_vms` would do. Read-only."""
+    context = scope(context, numbers=numbers)
+    return make_plan(context, Managers.create(context))
+
+
+def create_vms(context: Context, numbers: frozenset[int]) -> dict[int, VmFacts]:
+    """Create or finish these VMs without installing k3s, and return the usable ones by number."""
+    return _run_pass(scope(context, numbers=numbers))
+
+
+def join_vms(context: Context, server: str, roles: Mapping[str, Role]) -> None:
+    """Join all VMs to the server at this address. `roles` applies, by VM name, where `.env` sets none."""
+    nodes = tuple(
+        node._replace(role=roles.get(node.vm_name, Role.AUTO)) if node.role is Role.AUTO else node
+        for node in context.config.nodes
+    )
+    _run_pass(scope(replace(context, config=replace(context.config, nodes=nodes)), server=server))
+
+
+def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None = None) -> Context:
+    """Return a context for these VMs, or for all, whose cluster is at `server` or does not run yet."""
+    config = context.config
+    k3s = config.k3s._replace(existing_servers=(server,) if server else (), is_new_cluster=not server, version=None)
+    policy = config.policy._replace(stopped_vm=StoppedVm.START)
+    request = config.request._replace(only=numbers, is_restore=True)
+    return replace(context, config=replace(config, k3s=k3s, policy=policy, request=request))
+
+
+def finish_writes(context: Context) -> None:
+    """Wait for the writes of an interrupted attempt, because Proxmox may still be creating or starting a VM."""
+    if context.journal.unfinished() and not context.is_dry_run:
+        with context.report.at_work(text="finishing interrupted operations"):
+            finish_earlier_writes(context)
+
+
+def _run_pass(context: Context) -> dict[int, VmFacts]:
+    finish_writes(context)
+    managers = Managers.create(context)
+    return apply_plan(context, managers, show_plan(context, managers))
