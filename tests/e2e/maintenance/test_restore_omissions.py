@@ -1,4 +1,4 @@
-"""A restore and a rollback name whatever they cannot bring back."""
+"""A restore and a rollback name whatever they cannot bring back, and leave nothing unfinished."""
 
 import pytest
 
@@ -52,3 +52,16 @@ def test_resumed_rollback_blocks_and_lists_a_volume_that_was_deleted_since_the_b
     lab.shell(FIRST, lines_for_vm(run.err)[-1])
     home.let_pods_try_again()
     assert home.phase("db-0") == "Running"
+
+
+def test_restore_leaves_nothing_of_an_interrupted_upgrade_to_finish(lab, homelab):
+    home = SavedHome(lab, homelab)
+    with killed_at_command("systemctl restart"):
+        home("upgrade", "--yes", "--to", "v1.33.10+k3s1")
+    lab.fault("burnt-down")
+
+    restored = home("restore", "latest", "--yes")
+    later = home()
+
+    assert (restored.exit_code, later.exit_code) == (0, 0), restored.text + later.text
+    assert "upgrade" not in later.text

@@ -28,8 +28,10 @@ from homelab.report import Conclusion, Report
 from homelab.runtime.invocation import command
 from homelab.state import destroyed, restore_progress, rollback_progress
 from homelab.state.journal import is_being_destroyed
+from homelab.state.k3s_change import close_changes
 from homelab.state.restore_progress import RestoreProgress, RestoreStep
 from homelab.state.trust_store import ClusterStore
+from homelab.state.upgrade_progress import record_upgrade_end
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.recovery import find_run_blocker
 
@@ -177,6 +179,8 @@ def _join_others(context: Context, backup: Backup, progress: RestoreProgress) ->
     if context.is_dry_run:
         report.say(f"The cluster is running at {progress.server_address}. The other VMs would join it.")
         return ExitCode.OK
+    close_changes(context.journal)  # the backup has replaced k3s and its configuration
+    record_upgrade_end(context.journal)
     roles = progress.roles or {member.name: Role.SERVER for member in backup.manifest.members if member.is_server}
     passes.join_vms(context, progress.server_address, roles)
     if context.journal.interruption.is_requested:
