@@ -68,6 +68,16 @@ def test_operation_that_is_not_confirmed_only_shows_its_plan(lab, open_context, 
     assert lab.writes == []
 
 
+def test_dry_run_can_neither_lock_nor_write(lab, open_context):
+    context = open_context(is_dry_run=True)
+
+    for write in (context.marker.acquire, lambda: context.pve.stop_vm("pve3", 102)):
+        with pytest.raises(RuntimeError, match="dry run"):
+            write()
+
+    assert lab.writes == []
+
+
 def test_resumed_operation_keeps_its_first_backup_and_warns_if_that_is_gone(open_context, tmp_path):
     context = open_context()
     backup = SafetyBackup("test", K3sManager(context), lambda: tmp_path / "gone.tar", must_not_run)

@@ -52,6 +52,8 @@ class ClusterLock:
         Raises HomelabError if Proxmox has no quorum. If the pool cannot be created for another reason, such as a
         missing privilege, report that and continue without the lock.
         """
+        if self.journal.is_read_only:  # not a HomelabError, which callers may catch and continue after
+            raise RuntimeError("a dry run tried to change the cluster")
         with self._lock:
             if self._renewed_at is None:
                 self._take()
