@@ -31,12 +31,12 @@ def read_statuses(context: Context, vms: Sequence[VmFacts], *, with_jobs: bool =
         return [VmBackupStatus(vm, last, jobs.get(vm.vmid)) for vm, last in zip(vms, last_backups, strict=True)]
 
 
-def announce_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> None:
-    """Print the expected downtime, the rollback method and the age of these VMs' backups."""
+def describe_downtime(context: Context, vms: Sequence[VmFacts], downtime: str, rollback: str) -> str:
+    """Return the expected downtime, the rollback method and the age of these VMs' backups."""
     backups = (
         f"Latest Proxmox VM backups: {format_ages(read_statuses(context, vms), context.clock.now())}." if vms else ""
     )
-    context.report.say_cure(join_hints(f"{downtime}.", f"Rollback: {rollback}.", backups), indent="")
+    return join_hints(f"{downtime}.", f"Rollback: {rollback}.", backups)
 
 
 def format_ages(statuses: Sequence[VmBackupStatus], now: float) -> str:

@@ -2,9 +2,10 @@
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 
-from homelab import context, main
+from homelab import main
 from homelab.config.files import format_for_shell
 from homelab.config.writer import is_in_environment, set_key
 from homelab.context import Context
@@ -15,11 +16,11 @@ from homelab.k3s_manager.cluster.roles import choose_first_server
 from homelab.k3s_manager.finalize import describe_cluster, list_final_states
 from homelab.k3s_manager.membership.bootstrap import ClusterCreator
 from homelab.model import KnownCluster, Outcome, Status, VmFacts
-from homelab.model.settings import Config, NodeConfig, Via, is_address
-from homelab.operations import kubeconfig
+from homelab.model.settings import Config, NodeConfig, is_address
+from homelab.operations import kubeconfig, runner
 from homelab.operations.run import describe_how_to_apply, run_workflow
-from homelab.report import Conclusion, Report
-from homelab.runtime.clock import Clock
+from homelab.operations.runner import Procedure
+from homelab.report import Conclusion
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
 from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid
@@ -31,59 +32,79 @@ SERVERS_KEY = "K3S_EXISTING_NODE_IP"
 INTERRUPTED = Outcome.failed("k3s", Problem("the new k3s cluster is not finished", "interrupted", RESUME_CURE))
 
 
-def create_cluster(config: Config, via: Via, report: Report, clock: Clock) -> int:
-    """Create the VMs and the cluster, join the other VMs, and write the servers to `.env`.
+def create_cluster(context: Context) -> int:
+    """Create the VMs and the cluster, join the other VMs, write the servers to `.env`, and return the exit code.
 
     An interrupted creation is resumed. Once `.env` names the cluster on these VMs, this is an ordinary run. If another
     cluster exists or existed, refuse to start and print the command that abandons it.
     """
-    report.resumed_by = command(CREATE_CLUSTER)
-    report.next_step = describe_how_to_apply(config.request, CREATE_CLUSTER)
-    k3s = config.k3s
+    config = context.config
+    context.report.resumed_by = command(CREATE_CLUSTER)
+    context.report.next_step = describe_how_to_apply(config.request, CREATE_CLUSTER)
     servers = config.k3s.existing_servers
-    config = replace(config, k3s=k3s._replace(existing_servers=(), is_new_cluster=True))
-    with context.opened(config, via, report, clock, is_dry_run=report.is_dry_run) as opened:
-        creation = ClusterCreator(opened)
-        if not creation.is_begun and creation.has_created(servers):
-            return run_workflow(replace(opened, config=replace(opened.config, k3s=k3s)))
-        if not creation.is_begun:
-            blockers = [_already_configured_problem(config, servers)] if servers else creation.obstacles()
-            if blockers:
-                return report.refuse_to_start(blockers)
-        if opened.is_dry_run:
-            return _preview(opened, creation)
-        destroyed.remove_marker(opened.folder)
-        cluster = creation.known()
+    new_k3s = config.k3s._replace(existing_servers=(), is_new_cluster=True)
+    new_context = replace(context, config=replace(config, k3s=new_k3s))
+    creator = ClusterCreator(new_context)
+    if not creator.is_begun and creator.has_created(servers):
+        return run_workflow(context)
+    return runner.run(new_context, CREATE_CLUSTER, partial(_Creation(new_context, creator).plan, servers))
+
+
+@dataclass
+class _Creation:
+    """One attempt to create the cluster."""
+
+    context: Context
+    creator: ClusterCreator
+    cluster: KnownCluster | None = None
+    """The new cluster, once every VM has had its turn to join it."""
+    env_message: str = ""
+
+    def plan(self, configured_servers: Sequence[str]) -> Procedure | int:
+        context = self.context
+        if not self.creator.is_begun:
+            if configured_servers:
+                return context.report.refuse_to_start([_already_configured_problem(context.config, configured_servers)])
+            if blockers := self.creator.obstacles():
+                return context.report.refuse_to_start(blockers)
+        preview = partial(_preview, context, self.creator)
+        return Procedure(self._create, conclude=self._report, preview=preview, protects_itself=True)
+
+    def _create(self) -> None:
+        context = self.context
+        destroyed.remove_marker(context.folder)
+        cluster = self.creator.known()
         if cluster is None:
-            creation.check_release()
-            check_for_new_cluster(opened)
-            vms = main.reconcile(opened).usable_vms
-            cluster = _bootstrap_first_server(opened, creation, vms)
+            self.creator.check_release()
+            check_for_new_cluster(context)
+            cluster = _bootstrap_first_server(context, self.creator, main.reconcile(context).usable_vms)
             if cluster is None:
-                return report.finish()
-            opened.result.keep_only_changes()
-        joined = replace(opened, config=_with_servers(opened.config, cluster))
-        main.reconcile(joined)
-        if opened.journal.interruption.is_requested:
-            report.add([INTERRUPTED])
-            return report.finish()
-        cluster = creation.known() or cluster
-        env_message = ""
+                return
+            context.result.keep_only_changes()
+        main.reconcile(replace(context, config=_with_servers(context.config, cluster)))
+        if context.journal.interruption.is_requested:
+            context.report.add([INTERRUPTED])
+            return
+        self.cluster = self.creator.known() or cluster
         try:
-            env_message = save_servers(config, list_server_addresses(cluster), format_time(clock.now()))
+            addresses = list_server_addresses(self.cluster)
+            self.env_message = save_servers(context.config, addresses, format_time(context.clock.now()))
         except HomelabError as error:
-            report.add([Outcome.failed("k3s", error.problem)])
-        end_cluster_creation(opened.journal)
-        return report.finish(_conclude(joined, cluster, env_message))
+            context.report.add([Outcome.failed("k3s", error.problem)])
+        end_cluster_creation(context.journal)
+
+    def _report(self) -> int:
+        conclusion = _conclude(self.context, self.cluster, self.env_message) if self.cluster else None
+        return self.context.report.finish(conclusion)
 
 
-def _preview(context: Context, creation: ClusterCreator) -> int:
+def _preview(context: Context, creator: ClusterCreator) -> int:
     """Print the VMs that would be created or joined, with their roles. Change nothing."""
     _first_server_node(context.config)
-    if cluster := creation.known():
+    if cluster := creator.known():
         context = replace(context, config=_with_servers(context.config, cluster))
     else:
-        creation.check_release()
+        creator.check_release()
         check_for_new_cluster(context)
     main.show_plan(context, main.Managers.create(context))
     return context.report.finish()
@@ -121,23 +142,19 @@ def _first_server_node(config: Config) -> NodeConfig:
 
 
 def _bootstrap_first_server(
-    context: Context, creation: ClusterCreator, vms: Mapping[int, VmFacts]
+    context: Context, creator: ClusterCreator, vms: Mapping[int, VmFacts]
 ) -> KnownCluster | None:
     """Create the cluster on the first server's VM. On failure, add an outcome to the report and return None."""
     report = context.report
-    interruption = context.journal.interruption
-    clusters: list[KnownCluster] = []
     try:
-        interruption.check()
+        context.journal.interruption.check()
         node = _first_server_node(context.config)
         if node.number not in vms:
             why = f"its first server, {node.vm_name}, is not running"
             cure = f"Fix that VM, or skip it with {node.key('NODE_ENABLED')}=0. Then run the same command again."
             raise NodeFailed("cannot create the k3s cluster", why, cure)
         with report.at_work(node.label):
-            interruption.run_to_completion(
-                lambda: clusters.append(creation.create_cluster(node, vms[node.number])), report.on_interrupt
-            )
+            cluster = runner.shield(context, partial(creator.create_cluster, node, vms[node.number]))
         report.add([Outcome(node.label, Status.CHANGED, f"{node.vm_name} created the k3s cluster")])
     except Interrupted:
         report.add([INTERRUPTED])
@@ -145,7 +162,7 @@ def _bootstrap_first_server(
     except HomelabError as error:
         report.add([Outcome.failed("k3s", error.problem)])
         return None
-    return clusters[0]
+    return cluster
 
 
 def list_server_addresses(cluster: KnownCluster) -> tuple[str, ...]:

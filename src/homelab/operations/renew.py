@@ -1,19 +1,21 @@
 """Rebuilds VMs with a fresh Ubuntu or updates their packages, one at a time."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache, partial
 
 from homelab.clients.proxmox.vm_locks import is_backup_running
 from homelab.context import Context
-from homelab.errors import ExitCode, HomelabError, Interrupted, TimedOut, run_hint
+from homelab.context.prompts import Countdown
+from homelab.errors import HomelabError, Interrupted, Problem, TimedOut, run_hint
 from homelab.guest.user_data import os_scan
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
-from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
+from homelab.k3s_manager.cluster.rolling import HEALTH_TIMEOUT_S, RollingStep, run_rolling
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Outcome, Plan, Status, strip_name_prefix
 from homelab.model.settings import Operation, VmRequest
-from homelab.operations import backup_status
+from homelab.operations import backup_status, runner
+from homelab.operations.runner import Procedure
 from homelab.planning.data_disk import is_in_use
 from homelab.planning.renew import (
     RenewalKind,
@@ -24,44 +26,74 @@ from homelab.planning.renew import (
     with_customizations,
     without_rebuild,
 )
+from homelab.report.text import count_of
 from homelab.runtime.clock import minute_of_day
+from homelab.runtime.durations import format_duration
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.vm_manager.rebuild import os_changes
 from homelab.vm_manager.rebuild.add_data_disk import check_space_for_rebuild
 from homelab.vm_manager.rebuild.user_data import fetch_command
-from homelab.vm_manager.recovery import recover_earlier_runs
 
 
-def renew_vms(context: Context, names: Sequence[str]) -> int:
-    """Print the step for each VM, then carry the steps out. Raise HomelabError if the cluster cannot be queried."""
+def renew_vms(context: Context, names: Sequence[str], *, is_confirmed: bool) -> int:
+    """Renew the named VMs, or all that have an older image, and return the exit code."""
+    context.report.resumed_by = command("renew", *names)
+    return runner.run(context, "renew", partial(_plan_renewal, context), is_confirmed=is_confirmed)
+
+
+def _plan_renewal(context: Context) -> Procedure:
+    """Choose the step for each VM. Raise HomelabError if the cluster cannot be queried."""
     report = context.report
     k3s = K3sManager(context)
-    report.resumed_by = command("renew", *names)
-    recover_earlier_runs(context)
     plan, steps = _plan_steps(context, k3s)
     if plan.k3s.problem and not any(step.is_begun for step in steps):  # that VM may be the only server
         raise HomelabError(*plan.k3s.problem)
     with report.at_work(text="scanning the OS disks"), ThreadPool() as pool:
         steps = list(pool.map(lambda step: _with_scan(context, k3s, step), steps))
         steps = list(pool.map(lambda step: _with_room_for_data(context, k3s, step), steps))
-    for step in steps:
-        report.say(step.description)
-    pending_steps = [step for step in steps if step.work is not RenewalKind.NOTHING]
-    if pending_steps:
-        report.resumed_by = command("renew", *(step.name for step in pending_steps if step.is_named))
-        _announce_downtime(context, pending_steps)
-    if context.is_dry_run:
-        return ExitCode.OK
+    _record_plan(context, plan, steps)
+    pending = [step for step in steps if step.work is not RenewalKind.NOTHING]
+    procedure = Procedure(
+        work=None,
+        plan=[step.description for step in steps],
+        preview=partial(_preview, context, k3s, pending),
+    )
+    if not pending:
+        return procedure
+    report.resumed_by = command("renew", *(step.name for step in pending if step.is_named))
+    return procedure._replace(
+        work=partial(_run_steps, context, k3s, pending),
+        plan=[*procedure.plan, _describe_downtime(context, pending)],
+        confirmation=Countdown(f"Renewing {count_of(len(pending), 'VM')}", context.clock),
+    )
+
+
+def _record_plan(context: Context, plan: Plan, steps: Sequence[RenewalStep]) -> None:
+    """Add the running VMs to the result, and an outcome for each VM that is left alone."""
     context.result.add_plan(plan)
     for step in steps:
         if step.node.facts.vm and step.node.facts.vm.is_running:
             context.result.running[step.node.config.number] = step.node.facts.vm.vmid
         if step.work is RenewalKind.NOTHING:
-            status = _status_when_not_renewed(step)
-            report.add([Outcome(step.node.label, status, f"{step.name} was not renewed", step.why, step.cure)])
-    context.journal.interruption.run_to_completion(lambda: _run_steps(context, k3s, pending_steps), report.on_interrupt)
-    return report.finish()
+            what = f"{step.name} {'would not be' if context.is_dry_run else 'was not'} renewed"
+            context.report.add([Outcome(step.node.label, _status_when_not_renewed(step), what, step.why, step.cure)])
+
+
+def _preview(context: Context, k3s: K3sManager, pending: Sequence[RenewalStep]) -> int:
+    """Print the errors that the renewal would end with if the cluster stayed as it is, and return that exit code."""
+    report = context.report
+    is_resumed = any(step.is_begun for step in pending)  # the cluster is unhealthy until that VM is back
+    for step in () if is_resumed else pending:
+        if reasons := _list_reasons_to_wait(context, k3s, step, disruption.NO_PODS):
+            cure = f"`renew` waits up to {format_duration(HEALTH_TIMEOUT_S)} for this to resolve, and then stops."
+            problem = Problem(f"{step.name} cannot be renewed now", "; ".join(reasons), cure)
+            report.add([Outcome.failed(step.node.label, problem)])
+            break
+    for outcome in context.result.outcomes:
+        if outcome.status is Status.FAILED:
+            report.problem(Problem(outcome.what, outcome.why, outcome.cure))
+    return context.result.exit_code
 
 
 def _status_when_not_renewed(step: RenewalStep) -> Status:
@@ -70,12 +102,12 @@ def _status_when_not_renewed(step: RenewalStep) -> Status:
     return Status.SKIPPED if step.cure else Status.OK
 
 
-def _announce_downtime(context: Context, steps: Sequence[RenewalStep]) -> None:
+def _describe_downtime(context: Context, steps: Sequence[RenewalStep]) -> str:
     rollbacks = {
         RenewalKind.FRESH: f"`{command('undo NAME')}` restores the old OS",
         RenewalKind.UPDATES: "package updates can only be undone by restoring a backup",
     }
-    backup_status.announce_downtime(
+    return backup_status.describe_downtime(
         context,
         [step.node.facts.found for step in steps],
         "VMs are renewed one at a time. Apps that cannot move to another VM are down for up to about 8 minutes",
@@ -113,7 +145,7 @@ def renew_next_due_vm(context: Context) -> None:
             continue
         scanned = _with_scan(context, k3s, step)
         if scanned.work is not RenewalKind.NOTHING:
-            _run_steps(context, k3s, [scanned])
+            runner.carry_out(context, Procedure(partial(_run_steps, context, k3s, [scanned])))
             return
         context.report.note(f"{step.name} was not renewed: {scanned.why}")
 
@@ -192,13 +224,7 @@ def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[RenewalStep]) 
     workloads_before = cache(partial(disruption.read_ready_pods, k3s.servers))
 
     def reasons_to_wait(step: RenewalStep) -> tuple[str, ...]:
-        vm = step.node.facts.found
-        reasons = disruption.reasons_to_wait(k3s.servers, step.name, workloads_before())
-        return (
-            (*reasons, f"a backup is running on {vm.node}")
-            if is_backup_running(context.pve, vm.node, vm.vmid)
-            else reasons
-        )
+        return _list_reasons_to_wait(context, k3s, step, workloads_before())
 
     def renew(step: RenewalStep) -> bool:
         _renew_vm(context, step)
@@ -215,35 +241,28 @@ def _run_steps(context: Context, k3s: K3sManager, steps: Sequence[RenewalStep]) 
     started_count, error = run_rolling(context, turns)
     if started_count == len(steps) or isinstance(error, Interrupted):
         return
+    next_step = steps[started_count]
     if error is None:
-        remaining = ", ".join(step.name for step in steps[started_count:])
-        report.add(
-            [
-                Outcome(
-                    steps[started_count - 1].node.label,
-                    Status.SKIPPED,
-                    f"not renewed because of this failure: {remaining}",
-                )
-            ]
-        )
+        what = f"not renewed because of this failure: {', '.join(step.name for step in steps[started_count:])}"
+        report.add([Outcome(steps[started_count - 1].node.label, Status.SKIPPED, what)])
     elif isinstance(error, TimedOut):
         status = Status.SKIPPED if context.config.request.is_unattended else Status.FAILED
-        cure = run_hint(
-            "This may resolve on its own. To resume afterwards, run:", report.resumed_by or command("renew")
-        )
-        report.add(
-            [
-                Outcome(
-                    turns[started_count].node,
-                    status,
-                    f"{steps[started_count].name} was not renewed yet",
-                    error.why,
-                    cure,
-                )
-            ]
-        )
+        resume_command = report.resumed_by or command("renew")
+        cure = run_hint("This may resolve on its own. To resume afterwards, run:", resume_command)
+        report.add([Outcome(next_step.node.label, status, f"{next_step.name} was not renewed yet", error.why, cure)])
     else:
-        report.add([Outcome.failed(turns[started_count].node, error.problem)])
+        report.add([Outcome.failed(next_step.node.label, error.problem)])
+
+
+def _list_reasons_to_wait(
+    context: Context, k3s: K3sManager, step: RenewalStep, ready_pods_before: Mapping[str, int]
+) -> tuple[str, ...]:
+    """Return why the VM cannot be taken down now. This is the health gate of both the run and the dry run."""
+    vm = step.node.facts.found
+    reasons = disruption.reasons_to_wait(k3s.servers, step.name, ready_pods_before)
+    if is_backup_running(context.pve, vm.node, vm.vmid):
+        return (*reasons, f"a backup is running on {vm.node}")
+    return reasons
 
 
 def _renew_vm(context: Context, step: RenewalStep) -> None:

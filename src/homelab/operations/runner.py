@@ -10,7 +10,6 @@ from homelab.errors import ExitCode
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory
-from homelab.runtime.invocation import command
 from homelab.vm_manager import recovery
 
 Result = TypeVar("Result")
@@ -32,7 +31,8 @@ class SafetyBackup(NamedTuple):
 class Procedure(NamedTuple):
     """What an operation has decided to do. Building one changes nothing."""
 
-    work: Callable[[], object]
+    work: Callable[[], object] | None
+    """None if there is only a plan and a result to report."""
     plan: Sequence[str] = ()
     """What will happen and its consequences, as sentences and hints."""
     confirmation: Confirmation | None = None
@@ -41,6 +41,10 @@ class Procedure(NamedTuple):
     backup: SafetyBackup | None = None
     conclude: Callable[[], int] | None = None
     """Reports the result and returns the exit code. The default prints the outcomes that the work has added."""
+    preview: Callable[[], int] | None = None
+    """Replaces all steps after the plan in a dry run. It makes the work's first checks, and returns the exit code."""
+    protects_itself: bool = False
+    """The work is `main.reconcile`, which takes the lock and the shield only once its own checks have passed."""
 
 
 def run(
@@ -51,15 +55,15 @@ def run(
     If there is nothing to carry out, `make_procedure` reports why and returns the exit code itself.
     """
     report = context.report
-    report.resumed_by = report.resumed_by or command(name)
-    recovery.recover_earlier_runs(context)
+    if name != "create-cluster":  # it may follow a `destroy`
+        recovery.recover_earlier_runs(context)
     procedure = make_procedure()
     if isinstance(procedure, int):
         return procedure
     for text in procedure.plan:
         report.say(text)
     if context.is_dry_run:
-        return ExitCode.OK
+        return procedure.preview() if procedure.preview else ExitCode.OK
     try:
         if not (is_confirmed or _confirm(context, procedure)):
             report.say(NOTHING_CHANGED)
@@ -94,16 +98,22 @@ def _confirm(context: Context, procedure: Procedure) -> bool:
 
 
 def _execute(context: Context, procedure: Procedure) -> None:
+    if (work := procedure.work) is None:
+        return
+
     def run_steps() -> None:
         if procedure.prepare:
             procedure.prepare()
         if procedure.backup:
             _back_up(context, procedure.backup)
         context.journal.interruption.check()
-        procedure.work()
+        work()
 
-    context.marker.acquire()
-    shield(context, run_steps)
+    if procedure.protects_itself:
+        run_steps()
+    else:
+        context.marker.acquire()
+        shield(context, run_steps)
 
 
 def _back_up(context: Context, backup: SafetyBackup) -> None:

@@ -1,11 +1,13 @@
 """Boots a VM from the OS disk that it had before its last rebuild."""
 
+from functools import partial
+
 from homelab.context import Context
-from homelab.context.prompts import Prompter, Question
-from homelab.errors import ExitCode
-from homelab.main import Managers, make_plan
+from homelab.context.prompts import Question
+from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Action, NodePlan
-from homelab.operations.run import run_workflow
+from homelab.operations import runner
+from homelab.operations.runner import Procedure
 from homelab.planning.data_disk import is_in_use
 from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time
@@ -13,24 +15,20 @@ from homelab.vm_manager.rebuild import os_changes
 
 
 def undo_rebuild(context: Context, *, is_confirmed: bool) -> int:
-    if not is_confirmed and not _confirm_undo(context):
-        context.report.say("Nothing was changed.")
-        return ExitCode.FAILED
-    return run_workflow(context)
+    """Roll back the VM that the request names, and return the exit code."""
+    return runner.run(context, "undo", partial(_plan_undo, context, is_confirmed=is_confirmed))
 
 
-def _confirm_undo(context: Context) -> bool:
-    """Print what would be rolled back and prompt for confirmation. Return True at once if nothing would change."""
+def _plan_undo(context: Context, *, is_confirmed: bool) -> Procedure:
+    procedure = Procedure(partial(reconcile, context), protects_itself=True)
+    if is_confirmed:
+        return procedure  # the preview would wait for an OS that may be broken
     managers = Managers.create(context)
-    k3s = managers.k3s
-    plan = make_plan(context, managers)
-    node = next((node for node in plan.nodes if node.action is Action.UNDO), None)
+    node = next((node for node in make_plan(context, managers).nodes if node.action is Action.UNDO), None)
     if node is None:
-        return True  # the run reports why
-    context.report.say_cure(_describe_undo(node), indent="")
-    for line in os_changes.preview(context, k3s, node):
-        context.report.say_cure(str(line))
-    return Prompter(context.report).confirm(Question("Roll back?"))
+        return procedure  # the run reports why
+    plan = [_describe_undo(node), *map(str, os_changes.preview(context, managers.k3s, node))]
+    return procedure._replace(plan=plan, confirmation=Question("Roll back?"))
 
 
 def _describe_undo(node: NodePlan) -> str:

@@ -1,34 +1,40 @@
 """Backs up the cluster and upgrades k3s on all of its nodes, servers first."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from homelab.context import Context
-from homelab.context.prompts import Prompter, Question, WithoutTerminal
+from homelab.context.prompts import Question, WithoutTerminal
 from homelab.errors import ExitCode, HomelabError, Interrupted, NodeFailed, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.k3s_manager.backup import directory, retention, rollback_point, safety
+from homelab.k3s_manager.backup import retention, rollback_point, safety
 from homelab.k3s_manager.cluster.server import parse_version
 from homelab.k3s_manager.cluster.versions import minor_version_of
 from homelab.k3s_manager.upgrade.removed_flags import unchecked_minor_versions
-from homelab.k3s_manager.upgrade.workflow import Upgrader
+from homelab.k3s_manager.upgrade.workflow import UpgradePlan, Upgrader
 from homelab.main import Managers
 from homelab.model import Facts, K3sFacts, K3sNode, Outcome, Status
-from homelab.operations import backup_status
+from homelab.operations import backup_status, runner
+from homelab.operations.runner import Procedure, SafetyBackup
 from homelab.report import Conclusion
 from homelab.report.text import count_of
 from homelab.runtime.invocation import command
 from homelab.state.upgrade_progress import UpgradeRecord, find_last_upgrade, record_upgrade_end, record_upgrade_start
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
-from homelab.vm_manager.recovery import find_run_blocker
 
 
 def upgrade_cluster(context: Context, target: str, *, is_confirmed: bool) -> int:
+    """Upgrade k3s to `target`, or to the latest patch if that is empty, and return the exit code."""
+    context.report.resumed_by = command(f"upgrade --to {target}" if target else "upgrade")
+    return runner.run(context, "upgrade", partial(_plan_upgrade, context, target), is_confirmed=is_confirmed)
+
+
+def _plan_upgrade(context: Context, target: str) -> Procedure | int:
+    """Print the upgrade path and check the cluster for obstacles. Raises HomelabError."""
     report = context.report
     k3s = K3sManager(context)
-    report.resumed_by = command(f"upgrade --to {target}" if target else "upgrade")
-    if blocker := find_run_blocker(context):
-        return report.refuse_to_start([blocker])
     finish_k3s_changes(context)
     if context.result.count(Status.FAILED):
         return report.finish()
@@ -55,50 +61,89 @@ def upgrade_cluster(context: Context, target: str, *, is_confirmed: bool) -> int
         return ExitCode.OK
     if blockers := upgrader.obstacles(plan.goal):
         return report.refuse_to_start(blockers)
-    _announce(context, facts, running, plan.goal)
-    if context.is_dry_run:
-        upgrader.check()
+    _warn_of_unchecked_versions(context, running, plan.goal)
+    upgrade = _Upgrade(context, k3s, upgrader, plan)
+    return Procedure(
+        plan=[_describe_consequences(context, facts, running, plan.goal)],
+        preview=upgrade.preview,
+        confirmation=_choose_question(upgrader.outside(), plan.goal),
+        prepare=upgrade.prepare,
+        backup=SafetyBackup(safety.UPGRADE, k3s, upgrade.find_earlier_backup, upgrade.record_backup),
+        work=upgrade.install_releases,
+        conclude=partial(upgrade.conclude, facts.k3s.nodes),
+    )
+
+
+@dataclass
+class _Upgrade:
+    """The steps of one upgrade, in the order in which the runner calls them."""
+
+    context: Context
+    k3s: K3sManager
+    upgrader: Upgrader
+    plan: UpgradePlan
+    releases_before: Mapping[str, str] = field(default_factory=dict)
+    """The release of each node in the backup."""
+    backup: Path | None = None
+
+    def preview(self) -> int:
+        self.upgrader.check()
         return ExitCode.OK
-    if not (is_confirmed or Prompter(report).confirm(_choose_question(upgrader.outside(), plan.goal))):
-        report.say("Nothing was changed.")
-        return ExitCode.FAILED
-    context.marker.acquire()
-    backup = UpgradeBackup(context, k3s, plan.goal)
 
-    def back_up(installed: Mapping[str, str]) -> None:
-        backup.take_or_keep(installed)
-        backup.is_settled = True
-        upgrader.rollback_cure = backup.rollback_hint(
-            "To undo the whole upgrade instead, and lose all changes to Kubernetes objects since its backup, run:"
+    def prepare(self) -> None:
+        """Check the nodes and download the first release. Take over the backup of an upgrade that is half done."""
+        self.releases_before = self.upgrader.prepare(self.plan.stops[0])
+        running = [node.version for node in self.k3s.last_facts.nodes]
+        earlier = find_last_upgrade(self.context.journal)
+        if earlier and _is_half_done(earlier, self.releases_before, running):
+            self.releases_before = earlier.releases
+            self.record_backup(earlier.backup)
+
+    def find_earlier_backup(self) -> Path | None:
+        return self.backup
+
+    def record_backup(self, path: Path) -> None:
+        self.backup = path
+        record_upgrade_start(self.context.journal, path, self.plan.goal, self.releases_before)
+
+    def install_releases(self) -> None:
+        """Take all nodes through each release. A failure is reported, so that the result still lists every node."""
+        self.upgrader.rollback_cure = _rollback_hint(
+            "To undo the whole upgrade instead, and lose all changes to Kubernetes objects since its backup, run:",
+            self.backup,
         )
-
-    def upgrade_all() -> None:
-        for release in plan.stops:
-            upgrader.upgrade_all(release, back_up if release == plan.stops[0] else None)
-        record_upgrade_end(context.journal)
-        upgrader.wait_for_charts()
-
-    try:
-        context.journal.interruption.run_to_completion(upgrade_all, report.on_interrupt)
-    except HomelabError as error:
-        if isinstance(error, Interrupted) or not backup.is_settled:
+        try:
+            for release in self.plan.stops:
+                self.upgrader.upgrade_all(release)
+            record_upgrade_end(self.context.journal)
+            self.upgrader.wait_for_charts()
+        except Interrupted:
             raise
-        report.add([Outcome.failed("k3s", error.problem)])
-    rows = tuple(_describe_nodes(facts.k3s.nodes, k3s.observe(), plan.goal))
-    notes = () if context.result.exit_code else (backup.rollback_hint("To undo the upgrade, run:"),)
-    return report.finish(Conclusion("Upgrade complete", f"{count_of(len(rows), 'node')}, k3s {plan.goal}", rows, notes))
+        except HomelabError as error:
+            self.context.report.add([Outcome.failed("k3s", error.problem)])
+
+    def conclude(self, nodes_before: Sequence[K3sNode]) -> int:
+        rows = tuple(_describe_nodes(nodes_before, self.k3s.observe(), self.plan.goal))
+        detail = f"{count_of(len(rows), 'node')}, k3s {self.plan.goal}"
+        notes = () if self.context.result.exit_code else (_rollback_hint("To undo the upgrade, run:", self.backup),)
+        return self.context.report.finish(Conclusion("Upgrade complete", detail, rows, notes))
 
 
-def _announce(context: Context, facts: Facts, running: str, goal: str) -> None:
-    """Say what was not checked, how workloads are affected, and how the upgrade can be undone."""
+def _warn_of_unchecked_versions(context: Context, running: str, goal: str) -> None:
     if unchecked := unchecked_minor_versions(running, goal):
         context.report.warn(
             f"The k3s configuration was not checked for settings that Kubernetes {', '.join(unchecked)} removed. "
             "The upgrade stops if a node fails to start."
         )
+
+
+def _describe_consequences(context: Context, facts: Facts, running: str, goal: str) -> str:
+    """Return how workloads are affected, and how the upgrade can be undone."""
     node_uuids = {node.system_uuid for node in facts.k3s.nodes}
     vms = [node.vm for node in facts.nodes if node.vm and node.vm.config.uuid in node_uuids]
-    backup_status.announce_downtime(context, vms, _describe_downtime(running, goal), _describe_rollback(facts.k3s))
+    return backup_status.describe_downtime(
+        context, vms, _describe_downtime(running, goal), _describe_rollback(facts.k3s)
+    )
 
 
 def _choose_question(external_nodes: Sequence[str], goal: str) -> Question:
@@ -134,41 +179,14 @@ def _describe_rollback(k3s: K3sFacts) -> str:
     return f"{automatic}. A backup is taken first, so you can also undo the whole upgrade"
 
 
-class UpgradeBackup:
-    """The backup of the cluster as it was before an upgrade started."""
-
-    def __init__(self, context: Context, k3s: K3sManager, goal: str) -> None:
-        self._context = context
-        self._k3s = k3s
-        self._goal = goal
-        self._path: Path | None = None
-        self.is_settled = False
-        """The backup was taken, kept or not needed, so nodes may have been changed since."""
-
-    def take_or_keep(self, installed: Mapping[str, str]) -> None:
-        """Take the backup, unless an unfinished upgrade has taken one and changed nodes since. Raises HomelabError."""
-        context = self._context
-        earlier = find_last_upgrade(context.journal)
-        if earlier and _is_half_done(earlier, installed, [node.version for node in self._k3s.last_facts.nodes]):
-            self._path = earlier.backup
-            record_upgrade_start(context.journal, earlier.backup, self._goal, earlier.releases)
-            context.report.say(f"Resuming the upgrade. Its backup is {earlier.backup}")
-            if not directory.has_file(earlier.backup):
-                context.report.warn(f"{earlier.backup} is not available. The upgrade cannot be undone without it.")
-            return
-        facts = Managers.create(context, self._k3s).health.observe()  # the prompt may have been open for a long time
-        self._path = safety.take_safety_backup(context, facts, self._k3s.cluster, safety.UPGRADE)
-        if self._path:
-            record_upgrade_start(context.journal, self._path, self._goal, installed)
-
-    def rollback_hint(self, text: str) -> str:
-        """Return `text` with the command that restores the backup, or "" if there is no backup."""
-        if self._path is None:
-            return ""
-        file = retention.parse_name(self._path)
-        if file and file.purpose == safety.MIXED_UPGRADE:  # without FILE, the rollback may ask which backup is meant
-            return run_hint(text, rollback_point.format_command(self._path))
-        return run_hint(text, command("restore --rollback", *retention.identity_hint(self._path)))
+def _rollback_hint(text: str, backup: Path | None) -> str:
+    """Return `text` with the command that restores the backup, or "" if there is no backup."""
+    if backup is None:
+        return ""
+    file = retention.parse_name(backup)
+    if file and file.purpose == safety.MIXED_UPGRADE:  # without FILE, the rollback may ask which backup is meant
+        return run_hint(text, rollback_point.format_command(backup))
+    return run_hint(text, command("restore --rollback", *retention.identity_hint(backup)))
 
 
 def _is_half_done(upgrade: UpgradeRecord, installed: Mapping[str, str], running: Sequence[str]) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from homelab.errors import Problem
-from homelab.model import NodePlan, Outcome, RunResult, Status, strip_name_prefix
+from homelab.model import NodePlan, Outcome, RunResult, Status, Verdict, strip_name_prefix
 from homelab.runtime.durations import format_duration
 
 STATUS_LABELS = {Status.OK: "ok", Status.CHANGED: "changed", Status.SKIPPED: "skipped", Status.FAILED: "FAILED"}
@@ -65,7 +65,10 @@ def format_summary(result: RunResult, vm_count: int, elapsed_s: float, conclusio
     changed = len({outcome.node for outcome in result.outcomes if outcome.status is Status.CHANGED})
     failed = len({outcome.node for outcome in result.outcomes if outcome.status is Status.FAILED})
     elapsed = format_duration(elapsed_s) if elapsed_s >= 1 and (changed or conclusion) else ""
-    detail = f"{len(result.running_now)} of {count_of(vm_count, 'VM')} running; {changed} changed, {failed} failed"
+    running = f"{len(result.running_now)} of {count_of(vm_count, 'VM')} running"
+    if missing := _count_missing(result):
+        running += f", {missing} missing"
+    detail = f"{running}; {changed} changed, {failed} failed"
     if result.is_interrupted or failed:
         headline = "Interrupted" if result.is_interrupted else "Finished with errors"
         headline += elapsed and f" after {elapsed}"
@@ -74,6 +77,13 @@ def format_summary(result: RunResult, vm_count: int, elapsed_s: float, conclusio
     headline += elapsed and f" in {elapsed}"
     detail = conclusion.detail if conclusion else detail
     return f"{headline}: {detail}." if detail else f"{headline}."
+
+
+def _count_missing(result: RunResult) -> int:
+    """Count the VMs that do not exist and that the command skipped, as `renew` does."""
+    skipped = {outcome.node for outcome in result.outcomes if outcome.status is Status.SKIPPED}
+    absent = (node for node in result.planned if node.facts.verdict is Verdict.ABSENT)
+    return sum(node.label in skipped and node.config.number not in result.running for node in absent)
 
 
 def list_problems(

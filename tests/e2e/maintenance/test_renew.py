@@ -118,6 +118,30 @@ def test_plan_names_what_each_vm_would_get_and_changes_nothing(lab: Lab, homelab
     assert (lab.snapshot(), len(lab.writes)) == (there, writes)
 
 
+def test_countdown_on_a_terminal_can_be_cancelled_and_is_skipped_by_yes(
+    lab: Lab, homelab: Homelab, old_home: dict[str, str]
+) -> None:
+    cancelled = homelab.at_terminal("n\n", "renew", "pve3")
+
+    assert (cancelled.exit_code, lab.writes) == (1, []), cancelled.text
+    assert "Renewing 1 VM in 10s" in cancelled.err
+
+    run = homelab.at_terminal("n\n", "renew", "pve3", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert systems(lab)["pve3"] != old_home["pve3"]
+
+
+def test_missing_vm_is_counted_and_fails_both_plan_and_run_if_it_is_named(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy", without="pve3")
+
+    run = homelab("renew", **ONLY_PVE3)
+
+    assert (run.exit_code, "0 of 1 VM running, 1 missing" in run.out) == (0, True), run.text
+    assert homelab("plan", "renew", "pve3").exit_code == homelab("renew", "pve3").exit_code == 3
+    assert lab.writes == []
+
+
 def test_image_that_does_not_boot_costs_one_vm_minutes_and_is_not_tried_again(
     lab: Lab, homelab: Homelab, old_home: dict[str, str]
 ) -> None:
@@ -290,9 +314,10 @@ def test_second_vm_to_be_replaced_waits_only_for_a_cluster_that_was_well(lab: La
 def test_next_vm_waits_until_the_cluster_is_well(lab: Lab, homelab: Homelab, old_home: dict[str, str]) -> None:
     degrade_a_volume(lab)
 
-    by_hand, at_night = homelab("renew"), homelab("--cron", **UNATTENDED)
+    plan, by_hand, at_night = homelab("plan", "renew"), homelab("renew"), homelab("--cron", **UNATTENDED)
 
-    assert (by_hand.exit_code, at_night.exit_code) == (3, 0), by_hand.text
+    assert (plan.exit_code, by_hand.exit_code, at_night.exit_code) == (3, 3, 0), by_hand.text
+    assert "k3s-vm-pve3 cannot be renewed now: Longhorn is rebuilding 1 volume (pvc-1)" in plan.err
     for run in (by_hand, at_night):
         assert "k3s-vm-pve3 was not renewed yet: Longhorn is rebuilding 1 volume (pvc-1)" in run.out
     assert systems(lab) == old_home

@@ -136,7 +136,7 @@ def test_release_that_does_not_start_is_taken_back_and_the_rest_is_left_alone(la
     assert again.exit_code == 0, again.text
     assert set(upgraded(again.out, PATCH)) == ALL_MEMBERS - {"k3s-server"}
     (backup,) = backups(homelab)
-    assert f"Resuming the upgrade. Its backup is {backup}" in again.out
+    assert f"Resuming the upgrade. Its backup is {backup}" in again.err
     assert (releases(lab), len(voters(lab))) == (dict.fromkeys(ALL_MEMBERS, PATCH), 3)
 
 

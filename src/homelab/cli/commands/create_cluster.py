@@ -20,5 +20,5 @@ def add_arguments(parser: CommandParser) -> None:
 def run(args: argparse.Namespace, app: App) -> int:
     """Create the cluster, or resume an interrupted creation."""
     app.report.is_dry_run = args.dry_run
-    with app.use_config(read_request(args)) as config:
-        return create_cluster(config, app.via, app.report, app.clock)
+    with app.open_context(read_request(args), is_dry_run=args.dry_run) as context:
+        return create_cluster(context)

@@ -21,6 +21,7 @@ def add_arguments(parser: CommandParser) -> None:
         "--dry-run", action="store_true", help="show what would happen to each VM without changing anything"
     )
     parser.add_argument("--skip-setup-script", action="store_true", help=SKIP_SETUP_SCRIPT_HELP)
+    parser.add_argument("--yes", action="store_true", help="start at once, without the ten-second countdown")
     add_connection_options(parser)
 
 
@@ -28,4 +29,4 @@ def run(args: argparse.Namespace, app: App) -> int:
     """Renew the VMs, or with --dry-run only print what would be done."""
     request = RequestByName(renewed=tuple(args.names), skips_setup_script=args.skip_setup_script)
     with app.open_context(request, is_dry_run=args.dry_run) as context:
-        return renew_vms(context, args.names)
+        return renew_vms(context, args.names, is_confirmed=args.yes)

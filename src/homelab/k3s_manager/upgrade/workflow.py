@@ -1,6 +1,6 @@
 """Upgrades k3s on one node at a time, each in a transaction. The unit and config.yaml are not changed."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import NamedTuple
@@ -134,10 +134,8 @@ class Upgrader:
         installed = {node.name: session.k3s.version() for node, session in self._prepare_nodes(release)}
         return {node.name: node.version for node in self._servers.nodes()} | installed
 
-    def upgrade_all(self, release: str, before_changes: Callable[[Mapping[str, str]], None] | None = None) -> None:
+    def upgrade_all(self, release: str) -> None:
         """Upgrade all nodes to this release, servers first, skipping those that already run it. Raises HomelabError."""
-        if before_changes:
-            before_changes(self.prepare(release))
         steps = [
             RollingStep(
                 node.name, partial(self._upgrade, node, session, release), partial(self._reasons_to_wait, node.name)
