@@ -46,6 +46,7 @@ def _cluster(cluster: Cluster) -> dict[str, Any]:
         "secrets": sorted(secret["metadata"]["name"] for secret in cluster.store.list("secrets")),
         "members": {member.name: "learner" if member.is_learner else "voter" for member in cluster.etcd.members},
         "tokens": sorted(cluster.tokens.bootstrap),
+        "fetched_flags": {name: list(flags) for name, flags in cluster.fetched_flags.items() if flags},
         "lost_writes": list(cluster.lost_writes),
     }
 

@@ -46,6 +46,7 @@ def deploy(cluster: Cluster, settings: Settings, files: FileSystem) -> None:
         return component not in settings.disabled and not files.exists(skip)
 
     cluster.critical = dict(settings.critical)
+    cluster.for_agents = settings.for_agents
     _deploy_workloads(cluster, settings.disabled, is_wanted)
     for component, (name, data) in components.items():
         if is_wanted(component):

@@ -136,6 +136,10 @@ class Cluster:
     """The packaged workloads that --disable has removed."""
     critical_by_server: dict[str, Mapping[str, str]] = field(default_factory=dict)
     """The critical settings with which each server last started, by address."""
+    for_agents: tuple[str, ...] = ()
+    """The flags that an agent would fetch from a server if it started now."""
+    fetched_flags: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """The flags that each agent fetched when it last started, by name."""
     etcd: Etcd = field(default_factory=Etcd)
     servers: dict[str, Server] = field(default_factory=dict)
     """By address."""
@@ -347,6 +351,8 @@ class Cluster:
         """A kubelet registers its Node, or reports for the one it has."""
         name = kubelet.node_name
         self.kubelets[name] = Running(kubelet, node_deleted)
+        if not kubelet.is_server:
+            self.fetched_flags[name] = self.for_agents
         for listener in self.kubelet_listeners:
             listener()
         if not self.store.find("nodes", name):

@@ -36,6 +36,10 @@ _OTHER = re.compile(
     r"|cluster-reset-restore-path"
 )
 """Further settings of a server, with and without a value."""
+_FOR_AGENTS = re.compile(
+    r"disable-(kube-proxy|network-policy)|egress-selector-mode|embedded-registry|flannel-(external-ip|ipv6-masq)"
+    r"|supervisor-metrics|system-default-registry"
+)
 _SHORT = {"c": "config", "d": "data-dir", "t": "token", "s": "server", "i": "node-ip", "o": "write-kubeconfig"}
 _ENVIRONMENT = {
     "K3S_DATA_DIR": "data-dir",
@@ -80,6 +84,8 @@ class Settings:
     taints: tuple[str, ...]
     tls_sans: tuple[str, ...]
     critical: Mapping[str, str]
+    for_agents: tuple[str, ...] = ()
+    """The flags that an agent fetches from this server when it starts."""
     datastore_endpoint: str = ""
     is_saved_to_s3: bool = False
     is_saved_compressed: bool = False
@@ -125,6 +131,7 @@ def read_settings(files: FileSystem, hostname: str, argv: Sequence[str], env: Ma
         taints=tuple(values.get("node-taint", [])),
         tls_sans=tuple(san for text in values.get("tls-san", []) for san in text.split(",")),
         critical=_critical(values),
+        for_agents=_for_agents(values),
         datastore_endpoint=_one(values, "datastore-endpoint"),
         is_saved_to_s3=_one(values, "etcd-s3") == "true",
         is_saved_compressed=_one(values, "etcd-snapshot-compress") == "true",
@@ -170,6 +177,11 @@ def _critical(values: Mapping[str, list[str]]) -> dict[str, str]:
     shared = [name for name in values if _SHARED.fullmatch(name) or _SWITCH.fullmatch(name)]
     found = {name: ",".join(values[name]) for name in shared if values[name] != ["false"]}
     return found | ({"disable-service-lb": "true"} if "servicelb" in _disabled(values) else {})
+
+
+def _for_agents(values: Mapping[str, list[str]]) -> tuple[str, ...]:
+    names = sorted(name for name in values if _FOR_AGENTS.fullmatch(name) and values[name] != ["false"])
+    return tuple(f"--{name}={_one(values, name)}".removesuffix("=true") for name in names)
 
 
 def _from_files(files: FileSystem, config: str) -> dict[str, list[str]]:

@@ -103,6 +103,7 @@ def describe(node: Document, kubelet: Kubelet) -> None:
     annotations, labels = node["metadata"]["annotations"], node["metadata"]["labels"]
     annotations[NODE_ARGUMENTS] = json.dumps(kubelet.arguments, separators=(",", ":"))
     annotations[NODE_VARIABLES] = json.dumps(kubelet.variables, separators=(",", ":"))
+    labels |= kubelet.labels  # at every start, unlike taints
     labels["node.kubernetes.io/instance-type"] = "k3s"
     if kubelet.is_server:
         labels[CONTROL_PLANE_LABEL] = "true"
