@@ -9,9 +9,10 @@ if __name__ == "__main__":  # before the imports below, so that --help and an ea
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NoReturn, Protocol
 
 from homelab import network_validator, vm_manager
+from homelab.changes.manager import ChangeManager
 from homelab.context import Context
 from homelab.errors import HomelabError
 from homelab.health_checker import VMHealthChecker
@@ -21,15 +22,15 @@ from homelab.k3s_manager.cluster.cni import WAITING_FOR_CNI
 from homelab.k3s_manager.cluster.role_preview import list_new_cluster_warnings, preview_roles
 from homelab.k3s_manager.cluster.roles import check_roles
 from homelab.k3s_manager.finalize import Finalizer
-from homelab.k3s_manager.options.args import with_args_changes
 from homelab.k3s_manager.preflight import add_join_warnings
-from homelab.model import K3sFacts, NodePlan, Outcome, Plan, RunResult, Status, VmFacts
+from homelab.model import K3sFacts, NodePlan, Plan, RunResult, VmFacts
+from homelab.report import change_messages
 from homelab.runtime.clock import Clock
 from homelab.vm_manager import VmManager, disk_retention, parallel, recovery
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.preflight.runner import Preflight
 from homelab.vm_manager.rebuild import host_paths, os_changes, user_data
-from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
+from homelab.vm_manager.result import report_running
 from homelab.vm_manager.virtual_ip.workflow import VirtualIpWorkflow
 
 
@@ -44,6 +45,7 @@ class Managers:
     k3s: K3sManager
     finalizer: Finalizer
     virtual_ip: VirtualIpWorkflow
+    changes: ChangeManager
 
     @classmethod
     def create(cls, context: Context, k3s: K3sManager | None = None) -> Managers:
@@ -53,7 +55,42 @@ class Managers:
         images = ImageManager(context)
         preflight = Preflight(context, images, check_bridges=network_validator.check)
         vms = VmManager(context, health, images, k3s)
-        return cls(health, images, preflight, vms, k3s, Finalizer(context, k3s), VirtualIpWorkflow(context, k3s))
+        finalizer = Finalizer(context, k3s)
+        virtual_ip = VirtualIpWorkflow(context, k3s)
+        return cls(health, images, preflight, vms, k3s, finalizer, virtual_ip, ChangeManager(context, k3s))
+
+
+class Operations(Protocol):
+    """The steps of a run that are built on this module. operations/run.py provides them."""
+
+    def offer_rebuilds(self) -> None: ...
+    def confirm_and_apply_changes(self, plan: Plan) -> None: ...
+    def renew_next_due_vm(self) -> None: ...
+    def suggest_restore_if_servers_are_lost(self, plan: Plan) -> None: ...
+    def create_backup_if_due(self) -> None: ...
+
+
+def run(context: Context, operations: Operations) -> int:
+    """Carry out a whole run, print its result and return the exit code."""
+    config = context.config
+    report = context.report
+    result = reconcile(context)
+    if result.unresponsive:
+        operations.offer_rebuilds()
+    if result.plan and not (context.is_dry_run or context.journal.interruption.is_requested):
+        if any(change.needs_approval for _, change in result.plan.changes):
+            operations.confirm_and_apply_changes(result.plan)
+        report.add(change_messages.list_pending(result.plan))
+    if config.policy.renew_after_days and config.request.is_unattended:
+        operations.renew_next_due_vm()
+    if result.plan and report.is_cron:
+        for warning in K3sManager(context).check_certificates(result.plan):
+            report.warn(warning)
+    if result.plan and result.plan.k3s.problem:
+        operations.suggest_restore_if_servers_are_lost(result.plan)
+    if config.backup.is_scheduled and report.is_cron:
+        operations.create_backup_if_due()
+    return report.finish()
 
 
 def reconcile(context: Context) -> RunResult:
@@ -69,23 +106,23 @@ def reconcile(context: Context) -> RunResult:
 
 
 def show_plan(context: Context, managers: Managers) -> Plan:
-    """Make the plan, add its warnings and previews, and report it. Read-only."""
+    """Make the plan, add its changes, warnings and previews, and report it. Read-only."""
     creates_cluster = context.config.k3s.is_new_cluster
     plan = make_plan(context, managers)
     plan = managers.images.note_age(plan)
     plan = add_join_warnings(context, managers.k3s, plan)
-    plan = disk_retention.plan_expired_disks(context, plan)
+    plan = managers.changes.find(plan)
     if any(node.awaits_cni for node in plan.k3s.nodes):
         plan = plan._replace(warnings=(*plan.warnings, WAITING_FOR_CNI))
     if context.is_dry_run:
-        plan = with_args_changes(context, managers.k3s, plan)
+        plan = managers.changes.check(plan)
         plan = os_changes.with_previews(context, managers.k3s, plan)
         context.result.roles = preview_roles(plan, creates_cluster=creates_cluster)
         if creates_cluster:
             plan = plan._replace(warnings=(*plan.warnings, *list_new_cluster_warnings(context.result.roles)))
     context.report.show_plan(plan, creates_cluster=creates_cluster)
     if context.is_dry_run:
-        context.report.add(virtual_ip_summary.preview(context, plan))
+        managers.changes.review(plan)
     return plan
 
 
@@ -113,9 +150,17 @@ def apply_plan(context: Context, managers: Managers, plan: Plan) -> dict[int, Vm
     parallel.for_each_node(context, managers.vms, plan.nodes, work)
     managers.images.remove_old_images()
     if not context.journal.interruption.is_requested:
-        context.report.add(managers.virtual_ip.apply(plan))
         context.report.add(managers.finalizer.summary(plan.k3s))
+        apply_automatic_changes(context, managers.changes, plan)
     return running
+
+
+def apply_automatic_changes(context: Context, changes: ChangeManager, plan: Plan) -> None:
+    """Apply the changes that need no approval, now that the VMs are running. The others stay in the result's plan."""
+    plan = changes.refresh(plan)
+    context.result.update_changes(plan)
+    changes.review(plan)
+    changes.apply(plan.select(lambda change: change.is_automatic))
 
 
 def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3sFacts) -> VmFacts | None:
@@ -148,20 +193,19 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
             report.add(managers.finalizer.note_member(node, vm))
             report.add(managers.virtual_ip.restore(node, vm))
         if cluster.is_wanted and not before.is_known:
-            _revise_unknown_state(context, node, result.outcomes)
+            _revise_unknown_state(context, node)
             report.add(host_paths.report_lost_host_paths(context, k3s, node, vm))
         report.add(managers.finalizer.finish(node, vm, cluster))  # installs missing packages
-        report.add(managers.vms.delete_old_disks(node, vm))
+        report.add(disk_retention.forget_reattached(context, node, vm))
     except HomelabError as error:
         report.add(managers.finalizer.give_up(node, vm, cluster, error))
     return vm
 
 
-def _revise_unknown_state(context: Context, node: NodePlan, outcomes: Sequence[Outcome]) -> None:
+def _revise_unknown_state(context: Context, node: NodePlan) -> None:
     """Remove the remark that k3s was unreachable from the row of a running VM, now that k3s has responded."""
-    for outcome in outcomes:
-        if node.was_running and outcome.status is Status.OK:
-            context.result.revise(outcome, outcome._replace(what=outcome.what.replace(node.reason, "running")))
+    if node.was_running:
+        context.result.revise(report_running(node, node.reason), report_running(node, "running"))
 
 
 def main(argv: Sequence[str] | None = None, *, clock: Clock | None = None) -> int:

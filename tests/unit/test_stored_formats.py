@@ -351,6 +351,7 @@ def test_status_prints_the_same_json_with_more_keys() -> None:
     printed: Any = status_command.to_json(status_of(disk))
     assert printed.pop("critical_nodes") == []
     assert printed["newer"].pop("setup_scripts") == []
+    assert printed["nodes"][0].pop("changes") == []
     assert printed.pop("virtual_ip") is None
     assert printed["nodes"][0]["old_systems"][0].pop("is_redundant") is False
     assert json.dumps(printed) == json.dumps(OLD_STATUS)
@@ -369,6 +370,7 @@ def test_doctor_prints_findings_as_before(capsys: pytest.CaptureFixture[str]) ->
     doctor.print_result(Report(is_json=True), [node_config(1)], [Finding("pve1", PROBLEM)])
     printed = json.loads(capsys.readouterr().out)
     assert printed.pop("vms") == printed["findings"][0].pop("vms") == ["k3s-vm-pve1"]
+    assert printed.pop("changes") == {}
     assert printed == OLD_DOCTOR
 
 

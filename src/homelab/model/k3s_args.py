@@ -1,4 +1,4 @@
-"""The k3s flags in K3S_SERVER_ARGS and K3S_AGENT_ARGS, and a change to them."""
+"""The k3s flags in K3S_SERVER_ARGS and K3S_AGENT_ARGS."""
 
 import re
 import shlex
@@ -54,23 +54,3 @@ class Flag(NamedTuple):
 
 
 Flags = tuple[Flag, ...]
-
-
-class ArgsChange(NamedTuple):
-    """How the flags of one k3s node differ from `.env`."""
-
-    key: str
-    """K3S_SERVER_ARGS or K3S_AGENT_ARGS."""
-    added: Flags = ()
-    removed: Flags = ()
-    notes: tuple[str, ...] = ()
-    """Sentences about effects that the flags do not make obvious."""
-
-    def list_details(self) -> list[str]:
-        """Return a line for each flag and each note."""
-        return [*(f"+ {flag}" for flag in self.added), *(f"- {flag}" for flag in self.removed), *self.notes]
-
-    def summarize(self) -> str:
-        """Return the same in one line."""
-        flags = [*(f"add {flag}" for flag in self.added), *(f"remove {flag}" for flag in self.removed)]
-        return ". ".join(filter(None, (", ".join(flags), " ".join(self.notes)))).removesuffix(".")

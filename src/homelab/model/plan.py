@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import NamedTuple
 
 from homelab.errors import Problem
+from homelab.model.change import Approval, Change, Impact
 from homelab.model.facts import NodeFacts, Verdict
 from homelab.model.history import KnownImage, PreservedSettings, PreviousOs
-from homelab.model.k3s import K3sFacts
-from homelab.model.k3s_args import ArgsChange
+from homelab.model.k3s import K3sFacts, K3sNode
 from homelab.model.proxmox import MEMBER_TAGS
 from homelab.model.results import Outcome, strip_name_prefix
 from homelab.model.settings import NodeConfig
@@ -94,14 +95,10 @@ class NodePlan(NamedTuple):
     """Text that is appended to the node's line in the report."""
     more: tuple[Problem, ...] = ()
     """Further reasons why the VM cannot be created."""
-    labels: tuple[str, ...] = ()
-    """The labels to set on the VM's k3s Node, as key=value."""
-    old_disks: tuple[PreviousOs, ...] = ()
-    """The previous OS disks to delete."""
+    changes: tuple[Change, ...] = ()
+    """How the VM differs from `.env`, or what a new VM gets from it."""
     preview: tuple[Outcome, ...] = ()
     """What a rebuild or undo would and would not preserve. Only a dry run finds that out in advance."""
-    k3s_args: ArgsChange | None = None
-    """How the flags of k3s in the VM differ from `.env`. Only a dry run fills this in."""
     alternative: str = ""
     """How to prevent the planned change, written as a cure."""
 
@@ -120,6 +117,20 @@ class NodePlan(NamedTuple):
     @property
     def label(self) -> str:
         return self.facts.label
+
+    @property
+    def applicable_changes(self) -> tuple[Change, ...]:
+        return tuple(change for change in self.changes if change.is_applicable)
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """Return the labels to set on the VM's k3s Node, as key=value. This is for users of the public API."""
+        return tuple(change.new for change in self.applicable_changes if change.key == self.config.key("K3S_LABELS"))
+
+    @property
+    def old_disks(self) -> tuple[PreviousOs, ...]:
+        """Return the previous OS disks to delete."""
+        return tuple(change.detail for change in self.changes if isinstance(change.detail, PreviousOs))
 
     @property
     def makes_vm(self) -> bool:
@@ -177,6 +188,9 @@ class NodePlan(NamedTuple):
         return self._replace(action=action, reason=reason, problem=problem, more=more)
 
 
+VmChange = tuple[NodePlan, Change]
+
+
 class Plan(NamedTuple):
     """The plan of a run, ordered by node number."""
 
@@ -198,6 +212,44 @@ class Plan(NamedTuple):
         """Return the nodes on which nothing is done."""
         return (*self.others, *(node.facts for node in self.nodes if node.action is Action.NOTHING))
 
+    @property
+    def members(self) -> list[tuple[NodePlan, K3sNode]]:
+        """Return each VM that has joined k3s and will be running, with its Node."""
+        joined = (vm for vm in self.nodes if vm.ends_running and vm.facts.vm and self.k3s.has_member(vm.facts.vm))
+        return [(vm, node) for vm in joined if (node := self.k3s.node(vm.config.vm_name))]
+
+    @property
+    def changes(self) -> list[VmChange]:
+        return [(vm, change) for vm in self.nodes for change in vm.changes]
+
+    @property
+    def changed_vms(self) -> list[NodePlan]:
+        return [vm for vm in self.nodes if vm.changes]
+
+    @property
+    def impact(self) -> Impact:
+        """Return the greatest impact of any change."""
+        return max((change.impact for _, change in self.changes), default=Impact.NONE)
+
+    def with_changes(self, changes: Iterable[VmChange]) -> Plan:
+        """Return the plan with these changes instead of its own."""
+        by_label: dict[str, list[Change]] = {}
+        for vm, change in changes:
+            by_label.setdefault(vm.label, []).append(change)
+        return self._replace(nodes=tuple(vm._replace(changes=tuple(by_label.get(vm.label, ()))) for vm in self.nodes))
+
+    def select(self, is_wanted: Callable[[Change], bool]) -> Plan:
+        """Return the plan with all of its VMs, but only some of their changes."""
+        return self.with_changes((vm, change) for vm, change in self.changes if is_wanted(change))
+
+    def postpone(self, has_to_wait: Callable[[Change], bool]) -> Plan:
+        """Return the plan with some of its applicable changes left for a later run."""
+        changes = []
+        for vm, change in self.changes:
+            waits = change.is_applicable and has_to_wait(change)
+            changes.append((vm, change._replace(approval=Approval.POSTPONED) if waits else change))
+        return self.with_changes(changes)
+
     def followed_by(self, later: Plan) -> Plan:
         """Merge in a later plan, for the report of a run that plans repeatedly. Each node's latest plan counts."""
         nodes = {node.label: node for node in (*self.nodes, *later.nodes)}
@@ -213,7 +265,12 @@ class Plan(NamedTuple):
         Joining k3s counts even if it writes nothing to Proxmox, because two runs must not install k3s in one VM at
         once.
         """
-        return any(node.is_write or node.old_disks or self._joins(node) for node in self.nodes)
+        return self.alters_nodes or any(node.old_disks for node in self.nodes)
+
+    @property
+    def alters_nodes(self) -> bool:
+        """Return True if the run creates, starts, rebuilds or joins a VM, after which the plan's facts are outdated."""
+        return any(node.is_write or self._joins(node) for node in self.nodes)
 
     def _joins(self, node: NodePlan) -> bool:
         return node.facts.verdict is Verdict.JOINING and node.ends_running and self.k3s.is_known

@@ -37,6 +37,18 @@ class RunResult:
         """Record the plan of a pass. For each VM, the latest plan counts."""
         self.plan = self.plan.followed_by(plan) if self.plan else plan
 
+    def update_changes(self, current: Plan) -> None:
+        """Record the changes that a later look has found. Those that needed no approval stay listed."""
+        if self.plan:
+            examined = {vm.label for vm in current.nodes}
+            kept = [
+                (vm, change)
+                for vm, change in self.plan.changes
+                if vm.label not in examined or not (change.needs_approval or change.stays_pending)
+            ]
+            pending = current.select(lambda change: change.needs_approval or change.stays_pending)
+            self.plan = self.plan.with_changes([*kept, *pending.changes])
+
     def add(self, outcomes: Iterable[Outcome]) -> None:
         with self._lock:
             self._outcomes += outcomes

@@ -1,12 +1,17 @@
-"""Runs the workflow in main.py, then the tasks that follow a run: offers to rebuild, renewal and backup."""
+"""Starts the run in main.py, gives it the operations that it may need, and sends the result of a scheduled one."""
 
-from homelab.context import Context
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+
+from homelab import config, main
+from homelab.clients.proxmox import offline
+from homelab.context import Context, lifecycle
 from homelab.errors import run_hint
-from homelab.k3s_manager import K3sManager
-from homelab.main import reconcile
 from homelab.model import Plan
-from homelab.model.settings import DEFAULT_REQUEST, Request
-from homelab.operations import k3s_args, renew, unresponsive_vms
+from homelab.model.settings import DEFAULT_REQUEST, Config, Request, Via
+from homelab.report import Report, notifications
+from homelab.runtime.clock import Clock
 from homelab.runtime.invocation import command
 
 
@@ -17,28 +22,78 @@ def describe_how_to_apply(request: Request, *words: str) -> str:
     return "To apply this plan, repeat the command without `plan` or `--dry-run`."
 
 
+def run_and_notify(
+    use_config: AbstractContextManager[Config],
+    env_file: Path | None,
+    via: Via,
+    report: Report,
+    clock: Clock,
+    *,
+    is_confirmed: bool,
+) -> int:
+    """Load the settings, connect and run. With --cron, also send the notifications, even if any of that fails."""
+    is_offline = False
+
+    def run_with_config() -> int:
+        nonlocal is_offline
+        with use_config as settings:
+            report.next_step = describe_how_to_apply(settings.request)
+            is_offline = report.is_cron and offline.stays_offline(settings, clock)
+            if is_offline:
+                report.news = lambda _notices, _examined: ()  # only --json and the exit code report it
+                raise offline.no_network_error()
+            with lifecycle.opened(settings, via, report, clock, is_dry_run=report.is_dry_run) as context:
+                return run_workflow(context, is_confirmed=is_confirmed)
+
+    code = report.exit_code_of(run_with_config)
+    if report.is_cron and not is_offline:
+        _notify(env_file, report, code, clock.now())
+    return code
+
+
 def run_workflow(context: Context, *, is_confirmed: bool = False) -> int:
-    """Reconcile every node, run the follow-up tasks, print the result and return the exit code."""
-    result = reconcile(context)
-    if result.unresponsive:
-        unresponsive_vms.offer_rebuilds(context, result)
-    if result.plan and not context.is_dry_run:
-        k3s_args.apply_changes(context, result.plan, is_confirmed=is_confirmed)
-    if context.config.policy.renew_after_days and context.config.request.is_unattended:
-        renew.renew_next_due_vm(context)
-    if result.plan and context.report.is_cron:
-        for warning in K3sManager(context).check_certificates(result.plan):
-            context.report.warn(warning)
-    if context.report.is_cron or (result.plan and result.plan.k3s.problem):
-        _run_backup_tasks(context, result.plan)
-    return context.report.finish()
+    """Carry out a whole run, print its result and return the exit code."""
+    return main.run(context, _LazyOperations(context, is_confirmed))
 
 
-def _run_backup_tasks(context: Context, plan: Plan | None) -> None:
-    """Suggest a restore if all servers are lost, and take the scheduled backup if one is due."""
-    from homelab.operations import backup  # noqa: PLC0415 - slow to load, and most runs do not need it
+@dataclass(frozen=True, slots=True)
+class _LazyOperations:
+    """Implements main.Operations. Each step loads its own code, because most runs need none of it."""
 
-    if plan and plan.k3s.problem:
-        backup.suggest_restore_if_servers_are_lost(context, plan)
-    if context.config.backup.is_scheduled and context.report.is_cron:
-        backup.create_backup_if_due(context)
+    context: Context
+    is_confirmed: bool
+
+    def offer_rebuilds(self) -> None:
+        from homelab.operations import unresponsive_vms  # noqa: PLC0415
+
+        unresponsive_vms.offer_rebuilds(self.context, self.context.result)
+
+    def confirm_and_apply_changes(self, plan: Plan) -> None:
+        from homelab.operations import changes  # noqa: PLC0415
+
+        changes.confirm_and_apply(self.context, plan, is_confirmed=self.is_confirmed)
+
+    def renew_next_due_vm(self) -> None:
+        from homelab.operations import renew  # noqa: PLC0415
+
+        renew.renew_next_due_vm(self.context)
+
+    def suggest_restore_if_servers_are_lost(self, plan: Plan) -> None:
+        from homelab.operations import backup  # noqa: PLC0415
+
+        backup.suggest_restore_if_servers_are_lost(self.context, plan)
+
+    def create_backup_if_due(self) -> None:
+        from homelab.operations import backup  # noqa: PLC0415
+
+        backup.create_backup_if_due(self.context)
+
+
+def _notify(env_file: Path | None, report: Report, code: int, now: float) -> None:
+    """Send the result of an unattended run to PING_URL and NOTIFY_URL, even if `.env` is invalid."""
+    end = notifications.RunSummary(code, report.printed, report.in_full())
+    messages_dir = lifecycle.state_root() / "messages"
+    for problem in notifications.send(
+        config.load_message_config(env_file), end, messages_dir, config.file_id(env_file), now
+    ):
+        report.problem(problem, "warning")

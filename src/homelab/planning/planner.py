@@ -25,12 +25,10 @@ from homelab.model import (
     Verdict,
 )
 from homelab.model.settings import ApiToken, Config, Operation, Request, StoppedVm
-from homelab.model.sizes import format_size
 from homelab.planning import guards
-from homelab.planning.data_disk import find_data_drive, is_in_use, split_disk_size
+from homelab.planning.data_disk import is_in_use
 from homelab.planning.guards import combine_guards, has_joined_k3s, start_cure
 from homelab.planning.renew import plan_updates
-from homelab.planning.vm_spec import find_changed_settings
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes
@@ -461,7 +459,7 @@ def _plan_by_verdict(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power
             what = f"{node.vm_title} is left unchanged" if node.vm else f"{node.label}: no changes were made"
             return NodePlan(node, Action.NOTHING, node.reason, Problem(what, node.reason, node.cure))
         case Verdict.HEALTHY | Verdict.JOINING:
-            return NodePlan(node, Action.KEEP, node.reason, note=_describe_changed_settings(node))
+            return NodePlan(node, Action.KEEP, node.reason)
         case Verdict.ABSENT:
             return _plan_absent(node, k3s)
         case Verdict.UNFINISHED:
@@ -537,23 +535,6 @@ def _plan_data_disk(node: NodeFacts) -> NodePlan:
     if not node.is_changeable:
         return _plan_refusal(node, node.reason, node.cure, verb)
     return NodePlan(node, Action.MOVE_DATA, "its k3s data moves to a separate data disk")
-
-
-def _describe_changed_settings(node: NodeFacts) -> str:
-    """Return a note listing the settings in `.env` that differ from a managed VM. They do not cause a rebuild."""
-    is_managed_on_node = node.found.is_ours and node.found.node == node.name
-    changed = find_changed_settings(node.config, node.found.config) if is_managed_on_node else ()
-    size_key = node.config.key("VM_DISK_SIZE")
-    at_rebuild = [key for key in changed if key != size_key]
-    notes = [f"changes to {', '.join(at_rebuild)} take effect at the next rebuild, see --replace"] if at_rebuild else []
-    data_drive = find_data_drive(node.found.config)
-    drive = data_drive or node.found.config.system_drive
-    if drive and size_key in changed:
-        disk_bytes = node.config.disk_bytes
-        size = f"{split_disk_size(disk_bytes).data_gib}G" if data_drive else format_size(disk_bytes)
-        resize = f"qm resize {node.found.vmid} {drive.key} {size}"
-        notes.append(f"{size_key} is larger than the VM's disk space; to grow the disk, run on {node.name}: {resize}")
-    return "; ".join(notes)
 
 
 def _plan_disabled(node: NodeFacts, *, is_named: bool) -> NodePlan:

@@ -22,6 +22,8 @@ class Member(NamedTuple):
     facts: NodeFacts
     node: K3sNode | None
     record: VirtualIp | None
+    is_starting: bool = False
+    """The VM is down, but the run brings it up before it changes the virtual IP."""
 
     @property
     def config(self) -> NodeConfig:
@@ -49,11 +51,11 @@ class Member(NamedTuple):
 
     @property
     def is_running(self) -> bool:
-        return self.vm is not None and self.vm.is_running
+        return self.is_starting or (self.vm is not None and self.vm.is_running)
 
     @property
     def is_available(self) -> bool:
-        return self.is_running and self.node is not None and self.node.is_ready
+        return self.is_running and self.node is not None and (self.is_starting or self.node.is_ready)
 
     def has_certificate(self, address: str) -> bool:
         return self.node is not None and has_in_certificate(self.node, address)
@@ -85,6 +87,8 @@ class VirtualIpPlan(NamedTuple):
     deferred: tuple[Member, ...] = ()
     """The VMs that need a change which this run does not make."""
     why_deferred: str = ""
+    is_disruptive: bool = False
+    """k3s restarts, or an address is given up."""
 
     @property
     def restart(self) -> tuple[Member, ...]:
@@ -124,7 +128,7 @@ def plan_virtual_ip(address: str, members: Sequence[Member], limit: str, include
         return VirtualIpPlan(address, servers, deferred=(*outdated, *surplus), why_deferred=limit or why)
     set_up = tuple(server for server in outdated if server.is_available and server.config.number in included)
     remove = tuple(member for member in surplus if member.is_running and member.config.number in included)
-    return VirtualIpPlan(address, servers, set_up, remove)
+    return VirtualIpPlan(address, servers, set_up, remove, is_disruptive=bool(disruptive))
 
 
 def choose_router_id(address: str, taken: Iterable[int]) -> int | None:

@@ -4,8 +4,9 @@ from collections.abc import Sequence
 
 from homelab.errors import Problem
 from homelab.model import NodePlan, Outcome, RunResult, VmSize
-from homelab.model.k3s_args import ArgsChange
+from homelab.model.change import Approval, Change
 from homelab.model.settings import DroppedNode, NodeConfig
+from homelab.report.change_messages import list_notes
 from homelab.report.plan_messages import K3S_SKIPPED, configure_cluster_cure
 
 
@@ -53,17 +54,34 @@ def _node_to_json(result: RunResult, node: NodePlan) -> dict[str, object]:
         "size": size_to_json(node.size) if node.size else None,
         "vmid": result.vmid_of(node),
         "running": node.config.number in result.running_now,
-        **({"k3s_args": _args_change_to_json(node.k3s_args)} if node.k3s_args else {}),
+        "changes": changes_to_json(node.changes),
+        **_k3s_args_to_json(node.changes),
     }
 
 
-def _args_change_to_json(change: ArgsChange) -> dict[str, object]:
-    return {
-        "key": change.key,
-        "added": [str(flag) for flag in change.added],
-        "removed": [str(flag) for flag in change.removed],
-        "notes": list(change.notes),
-    }
+def changes_to_json(changes: Sequence[Change]) -> list[dict[str, object]]:
+    return [
+        {
+            "key": change.key,
+            "subject": change.subject,
+            "old": change.old,
+            "new": change.new,
+            "impact": change.impact.name.lower(),
+            "notes": list(change.notes),
+        }
+        for change in changes
+    ]
+
+
+def _k3s_args_to_json(changes: Sequence[Change]) -> dict[str, object]:
+    """Return the field `k3s_args`, which repeats a part of `changes` for programs that are older than that list."""
+    planned = [change for change in changes if change.approval is not Approval.INCLUDED and not change.error]
+    for key in ("K3S_AGENT_ARGS", "K3S_SERVER_ARGS"):
+        if flags := [change for change in planned if change.key == key]:
+            added = [flag.new for flag in flags if flag.new]
+            removed = [flag.old for flag in flags if flag.old]
+            return {"k3s_args": {"key": key, "added": added, "removed": removed, "notes": list_notes(flags)}}
+    return {}
 
 
 def problem_to_json(problem: Problem) -> dict[str, object]:

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from homelab.errors import join_hints, run_hint
 from homelab.model import GIB, Action, K3sFacts, NodePlan, Outcome, Plan, Status, Verdict, VmSize
+from homelab.report import change_messages
 from homelab.runtime.invocation import command
-from homelab.state.vm_notes import describe_old_disk
 
 SERVER_KEY = "K3S_EXISTING_NODE_IP"
 K3S_NOT_CONFIGURED = f"{SERVER_KEY} not set, skipping k3s join"
@@ -65,8 +65,12 @@ def dry_run_outcomes(plan: Plan, *, creates_cluster: bool) -> Iterator[Outcome]:
     """Yield the outcomes that a dry run reports."""
     for node in plan.nodes:
         yield from _planned_outcomes(node, plan.k3s)
+        if changes := node.applicable_changes:
+            what = f"{node.facts.vm_title}: {change_messages.describe_with_impact(changes)}"
+            yield Outcome(node.label, Status.CHANGED, what, " ".join(change_messages.list_notes(changes)))
         if not plan.is_k3s_started:
             yield from _join_failure(node, plan.k3s)
+    yield from change_messages.list_pending(plan)
     if not plan.k3s.is_wanted and not creates_cluster:
         yield K3S_SKIPPED
 
@@ -86,18 +90,7 @@ def _planned_outcomes(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:
     size = f"; {describe_size(node.size)}" if node.size else ""
     what = f"{node.facts.vm_title}: {action}: {node.reason}{size}{rule}{_format_notes(node)}"
     advice = node.alternative if node.is_write and not cure else ""
-    outcomes = [Outcome(node.label, status, what, cure=cure or advice, is_advice=bool(advice)), *node.preview]
-    if node.k3s_args:
-        restart = f"{node.facts.vm_title}: restart k3s to apply {node.k3s_args.key}"
-        outcomes.append(Outcome(node.label, Status.CHANGED, restart, node.k3s_args.summarize()))
-    if node.labels:
-        labels = f"{node.config.vm_name} gets the labels {', '.join(node.labels)}"
-        outcomes.append(Outcome(node.label, Status.CHANGED, labels))
-    for old_disk in node.old_disks:
-        outcomes.append(
-            Outcome(node.label, Status.CHANGED, f"{node.facts.vm_title}: delete {describe_old_disk(old_disk)}")
-        )
-    return tuple(outcomes)
+    return (Outcome(node.label, status, what, cure=cure or advice, is_advice=bool(advice)), *node.preview)
 
 
 def _join_failure(node: NodePlan, k3s: K3sFacts) -> tuple[Outcome, ...]:

@@ -5,9 +5,8 @@ from collections.abc import Iterator, Sequence
 
 from homelab.model import Action, K3sFacts, NodePlan, Outcome, RunResult, Status
 from homelab.model.settings import Role
-from homelab.report import plan_messages
+from homelab.report import change_messages, plan_messages
 from homelab.report.text import Row, count_of, line_row
-from homelab.state.vm_notes import describe_old_disk
 
 HEADER = ("NODE", "VM", "ACTION")
 BLOCKED = "blocked"
@@ -36,9 +35,14 @@ def plan_rows(result: RunResult, k3s: K3sFacts) -> Iterator[Row]:
 
 
 def select_uncovered(result: RunResult, outcomes: Sequence[Outcome]) -> list[Outcome]:
-    """Return the outcomes of a dry run that the table does not show: failures, and those of no planned VM."""
+    """Return the outcomes of a dry run that the table lacks: failures, pending changes, and those of no planned VM."""
     planned = {node.label for node in result.planned}
-    return [outcome for outcome in outcomes if outcome.status is Status.FAILED or outcome.node not in planned]
+    pending = change_messages.list_pending(result.plan) if result.plan else []
+    return [
+        outcome
+        for outcome in outcomes
+        if outcome.status is Status.FAILED or outcome.node not in planned or outcome in pending
+    ]
 
 
 def format_summary(result: RunResult, k3s: K3sFacts) -> str:
@@ -58,7 +62,9 @@ def _choose_action(node: NodePlan, k3s: K3sFacts, result: RunResult) -> str:
     if node.action is Action.KEEP and node.config.number in result.roles and not k3s.nodes:
         return "join"
     action = plan_messages.describe_action(node, k3s)
-    return "update" if action in UNCHANGED and (node.labels or node.old_disks or node.k3s_args) else action
+    if action in UNCHANGED and node.applicable_changes:
+        return change_messages.IMPACT_VERBS[max(change.impact for change in node.applicable_changes)]
+    return action
 
 
 def _introduce(node: NodePlan) -> str:
@@ -81,13 +87,9 @@ def _list_details(node: NodePlan, role: Role | None, *, is_new_cluster: bool) ->
     if role and (node.action is Action.CREATE or is_new_cluster):
         yield f"Role: k3s {role.value}"
     yield from map(str, node.preview)
-    if node.k3s_args:
-        yield f"Restart k3s to apply {node.k3s_args.key}:"
-        yield from node.k3s_args.list_details()
-    if node.labels:
-        yield f"Set the labels {', '.join(node.labels)}"
-    for old_disk in node.old_disks:
-        yield f"Delete {describe_old_disk(old_disk)}"
+    changes = [change for change in node.changes if not change.stays_pending]
+    yield from change_messages.format_table(changes)
+    yield from change_messages.list_notes(changes)
 
 
 def describe_address(ip_config: str) -> str:

@@ -357,9 +357,11 @@ class Report(Printer, DeprecatedReportAttributes):
                 self.say_cure(outcome.cure, " " * sum(len(text) for text, _ in row[:-1]))
 
     def _is_problem(self, outcome: Outcome) -> bool:
-        """Return True for a failure or a warning. A completed change is neither, even if it comes with a hint."""
+        """Return True for a failure or a warning. Advice is neither, nor is the hint of a completed change."""
         is_completed_change = outcome.status is Status.CHANGED and not self.is_dry_run
-        return outcome.status is Status.FAILED or (outcome.cure != "" and not is_completed_change)
+        return outcome.status is Status.FAILED or (
+            outcome.cure != "" and not (is_completed_change or outcome.is_advice)
+        )
 
     def _print_unprinted_changes(self) -> None:
         """Print the changes that were held back for a table that will not list them."""

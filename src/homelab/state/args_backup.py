@@ -20,8 +20,13 @@ def record(journal: Journal, goal: Sequence[str], path: Path, nodes: Collection[
     journal.note(EVENT, goal=list(goal), file=str(path), nodes=sorted(nodes))
 
 
+def close(journal: Journal) -> None:
+    """Record that the change is complete, so that no later one takes its backup for its own."""
+    journal.note(EVENT, goal=[], file="", nodes=[])
+
+
 def find(journal: Journal, goal: Sequence[str]) -> ArgsBackup | None:
-    """Return the latest backup if it was taken for a change to the flags with these digests."""
+    """Return the latest backup if it was taken for an unfinished change with this goal."""
     entry = journal.latest((EVENT,))
     if entry is None or entry["goal"] != list(goal):
         return None

@@ -19,7 +19,6 @@ from homelab.model import (
     K3sFacts,
     NodePlan,
     Outcome,
-    Plan,
     PreviousOs,
     Status,
     Verdict,
@@ -70,19 +69,15 @@ def find_expired_systems(config: VmConfig, now: float, keep_days: int | None) ->
     return tuple(old for old in redundant if now - old.replaced_at >= keep_days * DAY_S)
 
 
-def plan_expired_disks(context: Context, plan: Plan) -> Plan:
-    """Return the plan with the expired OS disks of healthy VMs. Nothing is read if no disk is old enough."""
-    return plan._replace(nodes=tuple(_with_expired(context, node, plan.k3s) for node in plan.nodes))
-
-
-def _with_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> NodePlan:
+def list_expired(context: Context, node: NodePlan, k3s: K3sFacts) -> list[PreviousOs]:
+    """Return the expired OS disks of a healthy VM. Nothing is read if no disk is old enough."""
     is_healthy = node.action is Action.KEEP and node.facts.verdict is Verdict.HEALTHY and not node.problems
     if not (is_healthy and k3s.has_ready(node.facts.found)):
-        return node
+        return []
     try:
-        return node._replace(old_disks=tuple(old for old, _ in _expired(context, node.facts.found)))
+        return [old for old, _ in _expired(context, node.facts.found)]
     except HomelabError:
-        return node
+        return []
 
 
 def _expired(context: Context, vm: VmFacts) -> list[tuple[PreviousOs, Drive]]:
@@ -147,6 +142,12 @@ def delete_expired(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Ou
         return
     except HomelabError as error:
         yield Outcome(node.label, Status.SKIPPED, f"cannot delete the old OS disk of {title}", str(error), error.cure)
+
+
+def forget_reattached(context: Context, node: NodePlan, vm: VmFacts) -> Iterator[Outcome]:
+    """Remove the disks that the user has attached again from the VM's notes, and delete nothing."""
+    if context.config.policy.keep_old_disk_days is not None:
+        yield from delete_expired(context, node._replace(changes=()), vm)
 
 
 def _reattached_disks(config: VmConfig) -> set[str]:

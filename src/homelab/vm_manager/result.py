@@ -33,10 +33,12 @@ def report_kept(node: NodePlan) -> NodeResult:
         return NodeResult(
             (Outcome(node.label, Status.SKIPPED, f"{node.facts.vm_title} is left unchanged: {node.reason}"),)
         )
-    return NodeResult((Outcome(node.label, Status.OK, _running_title(node, running)),), running)
+    return NodeResult((report_running(node, node.reason),), running)
 
 
-def _running_title(node: NodePlan, vm: VmFacts) -> str:
+def report_running(node: NodePlan, state: str) -> Outcome:
+    """Return the row of a VM that keeps running. `state` describes it unless it is healthy."""
+    vm = node.facts.found
     remarks = []
     if not vm.is_ours:
         remarks.append("not created by homelab")
@@ -48,8 +50,8 @@ def _running_title(node: NodePlan, vm: VmFacts) -> str:
         remarks.append(f"it runs on {vm.node} instead of {node.name} and stays there")
     note = f" ({'; '.join(remarks)})" if remarks else ""
     if node.facts.verdict is Verdict.HEALTHY:
-        return f"{node.facts.vm_title} is healthy, skipping.{note}"
-    return f"{node.facts.vm_title} is {node.reason}{note}"
+        state = "healthy, skipping."
+    return Outcome(node.label, Status.OK, f"{node.facts.vm_title} is {state}{note}")
 
 
 def report_started(node: NodePlan, now: VmFacts, what: str) -> NodeResult:

@@ -223,7 +223,7 @@ def test_size_that_differs_from_env_is_shown_with_the_command_that_applies_it(ho
 
     run = homelab("status", "pve3", VM_MEMORY_3="2048")
 
-    assert "pve3: the VM differs from .env: changes to VM_MEMORY_3" in run.out
+    assert f"VM_MEMORY_3 is not applied to {NAME} yet: change the memory from" in run.out
     assert f"homelab --replace {NAME}\n" in without_commands(run.out)
 
 

@@ -83,7 +83,7 @@ def test_scripts_run_before_k3s_and_a_failing_one_rolls_a_rebuild_back(
 
     assert homelab("undo", NAME, "--yes", **settings).exit_code == 0
     assert runs(lab) == ["root", "v1"]
-    assert f"An older version of the setup script ran on {NAME}" in homelab("status", **settings).out
+    assert f"{NAME} yet: change the setup script from an older version" in homelab("status", **settings).out
 
 
 def test_rebuild_with_an_unchanged_script_reports_no_lost_changes(homelab: Homelab, tmp_path: Path) -> None:

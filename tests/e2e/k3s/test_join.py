@@ -102,7 +102,7 @@ def test_address_that_env_got_after_the_vm_was_made_is_no_reason_to_give_it_up(l
     run = homelab(**static(lab, 99))
 
     assert run.exit_code == 0, run.text
-    assert "changes to CLOUD_IP_CONFIG_3 take effect at the next rebuild, see --replace" in run.out
+    assert f"CLOUD_IP_CONFIG_3 is not applied to {NAME} yet: change the address from DHCP to" in run.out
     assert ready_members(lab) == ALL_MEMBERS
 
 
@@ -112,11 +112,7 @@ def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab, disks):
 
     run = homelab(VM_DISK_SIZE="300G")
 
-    said = re.search(
-        r"VM_DISK_SIZE_3 is larger than the VM's disk space; "
-        r"to grow the disk, run on pve3: (qm resize \d+ \w+ \w+)",
-        run.out,
-    )
+    said = re.search(r"VM_DISK_SIZE_3 is not .*\s+To grow the disk, run on pve3:\s+(qm resize .*)", run.out)
     assert said, run.text
     lab.shell("pve3", said[1])
     assert "VM_DISK_SIZE_3" not in homelab(VM_DISK_SIZE="300G").out

@@ -266,10 +266,13 @@ def test_member_is_given_the_labels_that_it_lacks_once(lab: Lab, homelab: Homela
     lab.shell("k3s-server", f"kubectl label node {NAME} {ZONE}-")
 
     assert (
-        f"Changes to VM {NAME} (vmid=102):\n  Set the labels disk=ssd, gpu="
+        f"Changes to VM {NAME} (vmid=102):\n  label  + disk=ssd  K3S_LABELS_3\n  label  + gpu=      K3S_LABELS_3"
         in homelab("--dry-run", K3S_LABELS_3="disk=ssd,gpu=").out
     )
-    assert "pve3: a run would set the labels disk=ssd, gpu=" in homelab("status", K3S_LABELS_3="disk=ssd,gpu=").out
+    assert (
+        "pve3: a run would add the label disk=ssd, add the label gpu="
+        in homelab("status", K3S_LABELS_3="disk=ssd,gpu=").out
+    )
     run = homelab(K3S_LABELS_3="disk=ssd,gpu=")
     assert run.exit_code == 0, run.text
     assert f"{NAME} now has the labels disk=ssd, gpu=" in run.out

@@ -47,7 +47,7 @@ def ssh_commands(lab: Lab, homelab: Homelab, *arguments: str, **settings: str) -
 def test_new_cluster_gets_the_address_without_a_restart_and_keeps_it_when_the_holder_fails(lab, homelab, vip):
     lab.reset("bare")
     new = {"K3S_VIP": vip, "K3S_EXISTING_NODE_IP": None}
-    assert f"would set up the virtual IP {vip}" in succeeded(homelab("plan", "create-cluster", **new)).text
+    assert succeeded(homelab("plan", "create-cluster", **new)).out.count(f"+ {vip}") == 3
 
     run = succeeded(homelab("create-cluster", **new))
 
@@ -74,7 +74,7 @@ def test_address_is_added_changed_and_removed_and_the_kubeconfig_follows(lab, ho
     files = (homelab.home / "kubeconfig", homelab.home / ".kube/config")
     own_url = kubeconfig_url(files[0])
     starts = k3s_starts(lab)
-    assert "restarts k3s on" in succeeded(homelab("plan", K3S_VIP=vip)).text
+    assert "Plan: 3 to restart k3s." in succeeded(homelab("plan", K3S_VIP=vip)).text
     assert "K3S_VIP is not applied yet" in homelab("doctor", K3S_VIP=vip).text
     assert "scheduled runs do not change it" in homelab("--cron", K3S_VIP=vip, BACKUP_DIR="off").text
     assert k3s_starts(lab) == starts

@@ -50,7 +50,7 @@ def test_old_os_disk_is_deleted_when_it_expires(
 
     assert (planned.exit_code, run.exit_code) == (0, 0), run.text
     assert (disk in planned.out, disk in run.out, kept(lab, node)) == (True, True, set())
-    assert re.search(rf"^{node}: a run would delete [^,]*\({disk},", status.out, re.MULTILINE), status.out
+    assert f"{node}: a run would remove the old OS disk {disk}" in status.out
     assert disk not in config(lab, node)["description"]
     assert ready_members(lab) == ALL_MEMBERS
     assert "0 changed" in homelab("--via", via, **LIMITED).out

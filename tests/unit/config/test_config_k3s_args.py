@@ -10,7 +10,7 @@ from homelab import config
 from homelab.config.k3s_args import MAX_LENGTH, agent_args, server_args
 from homelab.config.parsers import BadValue
 from homelab.errors import ConfigError
-from homelab.model.k3s_args import ArgsChange, Flag
+from homelab.model.k3s_args import Flag
 from homelab.model.settings import Config, Step, Via
 
 BOTH = (Flag("disable", "traefik"), Flag("disable", "servicelb"))
@@ -113,17 +113,6 @@ def test_error_does_not_show_a_secret(tmp_path: Path, flag: str) -> None:
         load(tmp_path, f"K3S_SERVER_ARGS={flag} hunter2 hunter3")
 
     assert "hunter" not in repr(caught.value.problems)
-
-
-def test_change_is_described_without_secrets() -> None:
-    added = server_args("--debug --kube-apiserver-arg oidc-client-secret=hunter2 --etcd-s3-config-secret s3")
-    change = ArgsChange("K3S_SERVER_ARGS", added, server_args("--etcd-s3-secret-key hunter2"), ("A note.",))
-
-    assert change.summarize() == (
-        "add --debug, add --kube-apiserver-arg=oidc-client-secret=***, add --etcd-s3-config-secret=s3, "
-        "remove --etcd-s3-secret-key=***. A note"
-    )
-    assert "hunter2" not in repr(change)
 
 
 @pytest.mark.parametrize(

@@ -456,6 +456,7 @@ def test_finding_that_nodes_share_is_told_once(capsys: Captured) -> None:
     assert doctor.print_result(Report(is_json=True), [node_config(1), node_config(2)], found) == 1
     told = json.loads(capsys.readouterr().out)
     assert told == {
+        "changes": {},
         "exit_code": 1,
         "nodes": ["pve1", "pve2"],
         "vms": ["k3s-vm-pve1", "k3s-vm-pve2"],

@@ -15,11 +15,13 @@ from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.flag_checks import check_flags
 from homelab.k3s_manager.preflight import check_joinable, find_settings_problems
 from homelab.main import Managers
-from homelab.model import Action, Facts, Finding, NodePlan, Severity, Verdict, strip_name_prefix
+from homelab.model import Action, Facts, Finding, NodePlan, Plan, Severity, Verdict, strip_name_prefix
+from homelab.model.change import Approval
 from homelab.model.settings import Config, DroppedNode, NodeConfig, Via
 from homelab.operations import create_cluster
 from homelab.report import Report
-from homelab.report.json_output import problem_to_json
+from homelab.report.change_messages import list_unapplied
+from homelab.report.json_output import changes_to_json, problem_to_json
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure, create_cluster_cure
 from homelab.report.text import ALL_NODES, count_of
 from homelab.runtime.clock import Clock
@@ -47,9 +49,14 @@ def check(config: Config, via: Via, report: Report, clock: Clock, *, shows_next_
     """Print all problems with their cures. Return 0 if there are none, and 1 otherwise or if a check could not run."""
     try:
         with context.opened(config, via, report, clock, is_dry_run=True) as opened:
-            findings = run_checks(opened)
+            findings, plan = run_checks(opened)
             code = print_result(
-                report, opened.config.nodes_in_run, findings, config.dropped, has_checked_k3s=config.k3s.is_join_wanted
+                report,
+                opened.config.nodes_in_run,
+                findings,
+                config.dropped,
+                has_checked_k3s=config.k3s.is_join_wanted,
+                plan=plan,
             )
             omit_hint = report.is_json or report.is_quiet or any(create_cluster.find_unfinished_creation(opened))
             omit_hint = omit_hint or K3S_NOT_CONFIGURED in {finding.problem.what for finding in findings}
@@ -60,13 +67,13 @@ def check(config: Config, via: Via, report: Report, clock: Clock, *, shows_next_
         return print_result(report, [], [Finding("", error.problem)], config.dropped)
 
 
-def run_checks(context: Context) -> list[Finding]:
-    """Run all checks in parallel and return the findings. Each node is checked for creating or rebuilding its VM."""
+def run_checks(context: Context) -> tuple[list[Finding], Plan]:
+    """Return the findings, and the plan with its changes. Each node is checked for creating or rebuilding its VM."""
     managers = Managers.create(context)
     k3s = managers.k3s
     preflight = managers.preflight
     facts = managers.health.observe()
-    plan = vm_manager.plan(context.config, facts)
+    plan = managers.changes.check(managers.changes.find(vm_manager.plan(context.config, facts)))
     check_flags(context, plan)  # for its warnings
     nodes = [node for node in plan.nodes if node.config.is_enabled]
     reads = SharedReads()
@@ -91,7 +98,7 @@ def run_checks(context: Context) -> list[Finding]:
             *(finding for findings in by_node for finding in findings),
             *k3s_findings.result(),
             *diagnose(context, k3s, plan),
-        ]
+        ], plan
 
 
 def _check_node(context: Context, node: NodePlan, checked: NodePreflight | None) -> list[Finding]:
@@ -158,9 +165,11 @@ def _check_k3s(context: Context, k3s: K3sManager, facts: Facts) -> list[Finding]
 
 
 OK = "ok"
+PENDING = "pending"
+"""A difference from `.env`. It is not a problem, so it does not affect the exit code."""
 NODE_CHECKS = "access, privileges, CPU, memory, storage, network, keys, image"
 K3S_CHECKS = "access to the servers, settings for joining new VMs"
-SEVERITY_STYLES = {OK: "green", "error": "bold red", "warning": "yellow", "unknown": "magenta"}
+SEVERITY_STYLES = {OK: "green", PENDING: "cyan", "error": "bold red", "warning": "yellow", "unknown": "magenta"}
 
 
 def print_result(
@@ -170,6 +179,7 @@ def print_result(
     dropped: Sequence[DroppedNode] = (),
     *,
     has_checked_k3s: bool = False,
+    plan: Plan | None = None,
 ) -> int:
     """Print the findings for these nodes. Return the exit code, which is 0 if there are no findings."""
     skipped_nodes = [
@@ -188,9 +198,10 @@ def print_result(
             }
             for finding, affected in nodes_by_finding.items()
         ]
-        report.say_json({"exit_code": int(code), **_names_to_json(vms), "findings": entries})
+        changes = {vm.config.vm_name: changes_to_json(vm.changes) for vm in plan.nodes} if plan else {}
+        report.say_json({"exit_code": int(code), **_names_to_json(vms), "findings": entries, "changes": changes})
     elif not report.is_quiet or nodes_by_finding:
-        _print_findings(report, vms, nodes_by_finding, has_checked_k3s=has_checked_k3s)
+        _print_findings(report, vms, nodes_by_finding, plan, has_checked_k3s=has_checked_k3s)
     return code
 
 
@@ -202,9 +213,14 @@ def _names_to_json(blocks: Sequence[NodeConfig | DroppedNode]) -> dict[str, obje
 
 
 def _print_findings(
-    report: Report, vms: Sequence[NodeConfig], findings: Mapping[Finding, Sequence[str]], *, has_checked_k3s: bool
+    report: Report,
+    vms: Sequence[NodeConfig],
+    findings: Mapping[Finding, Sequence[str]],
+    plan: Plan | None,
+    *,
+    has_checked_k3s: bool,
 ) -> None:
-    """Print what was checked where nothing was found, then each finding with its cure."""
+    """Print what was checked where nothing was found, then each finding and each pending change with its cure."""
     healthy = [vm.label for vm in vms if not any(vm.label in affected for affected in findings.values())]
     rows = [(node, OK, NODE_CHECKS, "") for node in healthy]
     if has_checked_k3s and all(findings.values()):
@@ -213,6 +229,8 @@ def _print_findings(
         (", ".join(affected) or ALL_NODES, finding.severity.value, str(finding.problem), finding.problem.cure)
         for finding, affected in findings.items()
     ]
+    pending = plan.select(lambda change: change.approval is not Approval.INCLUDED).changes if plan else []
+    rows += [(outcome.node, PENDING, str(outcome), outcome.cure) for outcome in list_unapplied(pending)]
     width = max((len(where) for where, *_ in rows), default=0)
     for where, severity, text, cure in rows:
         label = (f"{severity:<7}", SEVERITY_STYLES[severity])

@@ -1,5 +1,6 @@
 """Updates the Nodes of VMs that have already joined and are Ready: uncordons them and applies labels from `.env`."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from homelab.errors import HomelabError, run_hint
@@ -99,18 +100,17 @@ class NodeSync:
         return (Outcome(plan.label, Status.CHANGED, f"{name} now has {what}"),) if commands else ()
 
     def apply_settings(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
-        """Set labels that were added to `.env` since the VM joined. A changed role is only reported."""
-        role = Outcome.noted(plan.label, roles.check_role_matches(plan, roles.role_of(node)))
-        return (*role, *self.add_labels(plan, node))
+        """Return a warning if the Node's role differs from that in `.env`."""
+        return Outcome.noted(plan.label, roles.check_role_matches(plan, roles.role_of(node)))
 
-    def add_labels(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
-        """Set the labels from `.env` that the Node lacks."""
-        if not (missing := roles.missing_labels(plan.config, node)):
+    def set_labels(self, plan: NodePlan, labels: Sequence[str]) -> tuple[Outcome, ...]:
+        """Set labels, each written as key=value, on the VM's Node."""
+        if not labels:
             return ()
-        labels = ", ".join(missing)
+        name = plan.config.vm_name
         try:
-            self._servers.ask(lambda server: server.label_node(node.name, missing))
+            self._servers.ask(lambda server: server.label_node(name, labels))
         except HomelabError as error:
-            what = f"cannot set the labels {labels} on {node.name}"
+            what = f"cannot set the labels {', '.join(labels)} on {name}"
             return (Outcome(plan.label, Status.FAILED, what, str(error), error.cure or "Run again."),)
-        return (Outcome(plan.label, Status.CHANGED, f"{node.name} now has the labels {labels}"),)
+        return (Outcome(plan.label, Status.CHANGED, f"{name} now has the labels {', '.join(labels)}"),)

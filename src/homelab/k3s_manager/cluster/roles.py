@@ -316,19 +316,11 @@ def even_voters_warning(count: int, agents: Sequence[NodeConfig]) -> str:
 
 
 def _check_node(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
-    """Add the missing labels for an existing VM. Drop a new VM that cannot join as the server it should be."""
+    """Drop a new VM that cannot join as the server it should be."""
     if not node.makes_vm:
-        return _with_missing_labels(node, nodes)
+        return node
     problem = check_can_be_server(node, nodes) if node.config.role is Role.SERVER else None
     return node.dropped(problem) if problem else node
-
-
-def _with_missing_labels(node: NodePlan, nodes: Sequence[K3sNode]) -> NodePlan:
-    vm = node.facts.vm if node.was_running else None
-    joined = next(
-        (k3s_node for k3s_node in nodes if vm and k3s_node.is_ready and k3s_node.system_uuid == vm.config.uuid), None
-    )
-    return node._replace(labels=missing_labels(node.config, joined)) if joined else node
 
 
 def check_can_be_server(node: NodePlan, nodes: Sequence[K3sNode]) -> Problem | None:

@@ -24,7 +24,7 @@ from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import MountedShell, has_new_os
 from homelab.k3s_manager.cluster import k3s_config, roles
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
-from homelab.k3s_manager.cluster.roles import RoleAssignment
+from homelab.k3s_manager.cluster.roles import RoleAssignment, missing_labels
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import NOT_READY_DELAY_S, SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.data_disk.access import DataDisks
@@ -336,9 +336,9 @@ class Joiner:
         joined = Outcome(plan.label, Status.CHANGED, f"{name} joined cluster {again}as {role.value}")
         settings: tuple[Outcome, ...] = ()
         with suppress(HomelabError):  # the next run sets the labels
-            node = self._servers.node(name)
-            follow = self._members.add_labels if role_problem else self._members.apply_settings
-            settings = follow(plan, node) if node else ()
+            if node := self._servers.node(name):
+                settings = () if role_problem else self._members.apply_settings(plan, node)
+                settings += self._members.set_labels(plan, missing_labels(plan.config, node))
         pending_restart = self.join_configs.credentials().inherited.pending_restart if role is Role.SERVER else None
         notes = (*Outcome.noted(plan.label, role_problem), *Outcome.noted(plan.label, pending_restart))
         return (joined, *settings, *notes)

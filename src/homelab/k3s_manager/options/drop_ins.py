@@ -33,7 +33,7 @@ class DropInChange(NamedTuple):
 
 
 class DropInUpdater:
-    """Applies changes to drop-in files. Ctrl-C stops it only between two VMs."""
+    """Applies changes to drop-in files. The caller holds the lock and shields the work from Ctrl-C."""
 
     def __init__(self, context: Context, k3s: K3sManager) -> None:
         self._context = context
@@ -51,17 +51,12 @@ class DropInUpdater:
             for change in ordered
         ]
         failures_before = self._context.result.count(Status.FAILED)
-
-        def run_steps() -> None:
-            begun, error = run_rolling(self._context, steps, patience_s=HEALTHY_TIMEOUT_S, steady_s=0)
-            if error:
-                waiting = ordered[begun]
-                cure = "Make all k3s servers healthy, then run again." if isinstance(error, TimedOut) else error.cure
-                what = f"{waiting.subject} was not applied to {waiting.node.name}"
-                self._report.add([Outcome(waiting.vm.label, Status.FAILED, what, str(error), cure)])
-
-        self._context.marker.acquire()
-        self._context.journal.interruption.run_to_completion(run_steps, self._report.on_interrupt)
+        begun, error = run_rolling(self._context, steps, patience_s=HEALTHY_TIMEOUT_S, steady_s=0)
+        if error:
+            waiting = ordered[begun]
+            cure = "Make all k3s servers healthy, then run again." if isinstance(error, TimedOut) else error.cure
+            what = f"{waiting.subject} was not applied to {waiting.node.name}"
+            self._report.add([Outcome(waiting.vm.label, Status.FAILED, what, str(error), cure)])
         return self._context.result.count(Status.FAILED) == failures_before
 
     def _reasons_to_wait(self, name: str) -> list[str]:

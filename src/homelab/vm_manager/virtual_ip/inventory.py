@@ -1,6 +1,6 @@
 """Reads which VMs have the virtual IP set up, and which one holds it. Read-only."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -29,18 +29,19 @@ def read_member(facts: NodeFacts, k3s: K3sFacts) -> Member:
     return describe_member(facts, vm_notes.read(facts.vm.config).virtual_ip if facts.vm else None, k3s)
 
 
-def plan_changes(context: Context, vms: Iterable[NodeFacts], k3s: K3sFacts) -> VirtualIpPlan:
+def plan_changes(context: Context, plan: Plan) -> VirtualIpPlan:
     """Return the changes that this run makes to the virtual IP: none while the cluster or K3S_VIP is unknown."""
     config = context.config
     address = config.k3s.virtual_ip or ""
-    if not k3s.is_known or config.find_blocker(Step.VIRTUAL_IP):
+    if not plan.k3s.is_known or config.find_blocker(Step.VIRTUAL_IP):
         return VirtualIpPlan(address)
     limit = ""
     if config.request.is_unattended:
         limit = "scheduled runs do not change it"
     elif config.request.only is not None:
         limit = "this run is limited to some of the VMs"
-    members = [read_member(facts, k3s) for facts in vms]
+    starting = {vm.label for vm in plan.nodes if vm.is_write and vm.facts.vm and not vm.facts.vm.is_running}
+    members = [read_member(facts, plan.k3s)._replace(is_starting=facts.label in starting) for facts in list_vms(plan)]
     return plan_virtual_ip(address, members, limit, {node.number for node in config.nodes_in_run})
 
 

@@ -1,4 +1,4 @@
-"""Describes the virtual IP for `plan`, `status` and `doctor`. Read-only."""
+"""Finds the holder and the problems of the virtual IP. Read-only."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -6,43 +6,27 @@ from typing import NamedTuple
 from homelab.context import Context
 from homelab.errors import HomelabError, Problem, run_hint
 from homelab.k3s_manager import K3sManager
-from homelab.model import Finding, K3sFacts, Outcome, Plan, Severity, Status
+from homelab.model import Finding, K3sFacts, Plan, Severity
 from homelab.planning.virtual_ip import Member, VirtualIpPlan
 from homelab.report.json_output import problem_to_json
 from homelab.runtime.invocation import command
 from homelab.vm_manager.virtual_ip import checks, inventory
 from homelab.vm_manager.virtual_ip.inventory import Holders
 
-CLUSTER = "k3s"
-"""The name under which results for the whole cluster are reported."""
-
 
 def names_of(members: Sequence[Member]) -> str:
     return ", ".join(member.name for member in members)
 
 
-def describe_changes(changes: VirtualIpPlan) -> list[str]:
-    """Return what a run would do, as phrases that start with a verb."""
-    phrases = []
-    if changes.restart:
-        phrases.append(
-            f"add {changes.address} to the API certificate, which restarts k3s on {names_of(changes.restart)}, "
-            "one at a time"
-        )
-    if changes.set_up:
-        replaced = {server.record.address for server in changes.set_up if server.record} - {changes.address}
-        instead = f" instead of {', '.join(sorted(replaced))}" if replaced else ""
-        phrases.append(f"set up the virtual IP {changes.address}{instead} on {names_of(changes.set_up)}")
-    if changes.remove:
-        phrases.append(f"remove the virtual IP from {names_of(changes.remove)}")
-    return phrases
+def deferral_cure() -> str:
+    return run_hint("When all servers are Ready, run:", command())
 
 
 def find_pending_problem(changes: VirtualIpPlan, k3s: K3sFacts) -> Problem | None:
     """Return why this run leaves the virtual IP different from K3S_VIP, if it does."""
     if changes.deferred:
         what = f"K3S_VIP is not applied to {names_of(changes.deferred)} yet"
-        return Problem(what, changes.why_deferred, run_hint("When all servers are Ready, run:", command()))
+        return Problem(what, changes.why_deferred, deferral_cure())
     if changes.address and k3s.is_known and not changes.servers:
         cure = "Set K3S_ROLE_n=server for a VM, or remove K3S_VIP."
         return Problem("K3S_VIP is not used", "none of the VMs in .env is a k3s server", cure)
@@ -59,27 +43,14 @@ def find_address_problem(context: Context, changes: VirtualIpPlan, k3s: K3sFacts
     return None
 
 
-def preview(context: Context, plan: Plan) -> list[Outcome]:
-    """Return the lines of a dry run."""
-    changes = inventory.plan_changes(context, inventory.list_vms(plan), plan.k3s)
-    if problem := find_address_problem(context, changes, plan.k3s):
-        return [Outcome.failed(CLUSTER, problem)]
-    phrases = describe_changes(changes)
-    may_gain_servers = context.config.k3s.is_new_cluster or (not changes.servers and plan.writes)
-    if changes.address and may_gain_servers and context.config.k3s.are_members_wanted:
-        return [Outcome(CLUSTER, Status.CHANGED, f"would set up the virtual IP {changes.address} on the k3s servers")]
-    return [
-        *(Outcome(CLUSTER, Status.CHANGED, f"would {phrase}") for phrase in phrases),
-        *Outcome.noted(CLUSTER, find_pending_problem(changes, plan.k3s)),
-    ]
-
-
 class VirtualIpStatus(NamedTuple):
     """The state of the virtual IP. `holders` is None if it is not set up on any server."""
 
     changes: VirtualIpPlan
     holders: Holders | None
     problems: tuple[Problem, ...]
+    in_plan: tuple[Problem | None, ...] = ()
+    """The problems that the plan's list of changes already shows."""
 
     @property
     def is_in_desired_state(self) -> bool:
@@ -91,8 +62,7 @@ class VirtualIpStatus(NamedTuple):
             yield f"{self.changes.address} is held by {self.holders.names[0]}", ""
         elif self.holders and not self.holders.names and self.holders.unknown:
             yield f"cannot tell whether {self.changes.address} is held by {' or '.join(self.holders.unknown)}", ""
-        yield from ((f"a run would {phrase}", "") for phrase in describe_changes(self.changes))
-        yield from ((str(problem), problem.cure) for problem in self.problems)
+        yield from ((str(problem), problem.cure) for problem in self.problems if problem not in self.in_plan)
 
     def as_json(self) -> dict[str, object]:
         return {
@@ -105,9 +75,9 @@ class VirtualIpStatus(NamedTuple):
 
 
 def read_status(context: Context, k3s: K3sManager, plan: Plan) -> VirtualIpStatus | None:
-    """Return the state of the virtual IP, or None if there is none and none is wanted."""
+    """Return the state of the virtual IP, or None if there is none and none is wanted. `plan` must be checked."""
     vms = inventory.list_vms(plan)
-    changes = inventory.plan_changes(context, vms, plan.k3s)
+    changes = inventory.plan_changes(context, plan)
     if not (changes.address or changes.remove or changes.deferred):
         return None
     members = [inventory.read_member(facts, plan.k3s) for facts in vms]
@@ -115,12 +85,11 @@ def read_status(context: Context, k3s: K3sManager, plan: Plan) -> VirtualIpStatu
     if any(member.is_recorded(changes.address) for member in members):
         candidates = [member for member in members if member.is_server or member.is_recorded(changes.address)]
         holders = inventory.find_holders(context, k3s, candidates, changes.address)
-    problems = (
-        find_address_problem(context, changes, plan.k3s),
-        find_pending_problem(changes, plan.k3s),
-        holders and inventory.find_holder_problem(changes.address, holders),
-    )
-    return VirtualIpStatus(changes, holders, tuple(filter(None, problems)))
+    refusal = next((change.error for _, change in plan.changes if change.key == "K3S_VIP"), None)
+    pending = find_pending_problem(changes, plan.k3s)
+    problems = (refusal, pending, holders and inventory.find_holder_problem(changes.address, holders))
+    is_listed = any(change.key == "K3S_VIP" for _, change in plan.changes)
+    return VirtualIpStatus(changes, holders, tuple(filter(None, problems)), (refusal, pending) if is_listed else ())
 
 
 def diagnose(context: Context, k3s: K3sManager, plan: Plan) -> list[Finding]:
@@ -128,14 +97,9 @@ def diagnose(context: Context, k3s: K3sManager, plan: Plan) -> list[Finding]:
     status = read_status(context, k3s, plan)
     if status is None:
         return []
-    cure = run_hint("To apply it, run:", command())
-    warnings = [
-        *(
-            Problem("K3S_VIP is not applied yet", f"a run would {one}", cure)
-            for one in describe_changes(status.changes)[-1:]
-        ),
-        *checks.find_firewall_problems(context, status.changes.servers if status.changes.address else ()),
-    ]
+    warnings = list(checks.find_firewall_problems(context, status.changes.servers if status.changes.address else ()))
+    if status.changes.has_changes:
+        warnings.insert(0, Problem("K3S_VIP is not applied yet", "", run_hint("To apply it, run:", command())))
     return [
         *(Finding("", problem) for problem in status.problems),
         *(Finding("", problem, Severity.WARNING) for problem in warnings),

@@ -5,10 +5,10 @@ updated. The next run therefore repeats whatever a killed run did not finish.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 
-from homelab.clients.ssh.files import SudoRunner
+from homelab.clients.ssh.files import SudoRunner, put_private_file
 from homelab.context import Context
 from homelab.errors import HomelabError, NodeFailed, TimedOut
 from homelab.guest import keepalived
@@ -17,19 +17,19 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import k3s_config, vip_file
 from homelab.k3s_manager.cluster.admin_kubeconfig import update_kubeconfigs
 from homelab.k3s_manager.options.drop_ins import DropInChange, DropInUpdater
-from homelab.model import K3sFacts, NodeFacts, NodePlan, Outcome, Plan, Status, VmFacts
+from homelab.model import K3sFacts, NodePlan, Outcome, Status, VmFacts
 from homelab.model.settings import Step
 from homelab.model.vm_record import VirtualIp
 from homelab.planning.virtual_ip import Member, VirtualIpPlan, has_in_certificate
+from homelab.report.change_messages import CLUSTER
 from homelab.runtime.clock import Backoff, Wait, wait_for
 from homelab.state import vm_notes
-from homelab.vm_manager.virtual_ip import checks, inventory, summary
-from homelab.vm_manager.virtual_ip.summary import CLUSTER, names_of
+from homelab.vm_manager.virtual_ip import checks, inventory
+from homelab.vm_manager.virtual_ip.summary import names_of
 
 ELECTION_S = 8
 """By this time, a server that does not hear the others has also taken the address."""
 HOLDER_TIMEOUT_S = 60
-RETRY_CURE = "Run the same command again."
 
 
 class VirtualIpWorkflow:
@@ -59,67 +59,48 @@ class VirtualIpWorkflow:
                 return (Outcome(plan.label, Status.CHANGED, f"{server.name} shares the virtual IP {self._address}"),)
         return ()
 
-    def apply(self, plan: Plan) -> list[Outcome]:
-        """Make the servers match K3S_VIP, and return the results. If they already do, nothing is contacted."""
-        vms = inventory.list_vms(plan)
-        if not (self._address or any(facts.vm and vm_notes.read(facts.vm.config).virtual_ip for facts in vms)):
-            return []
-        if not self._context.config.k3s.is_join_wanted:
-            return []
-        k3s = plan.k3s
-        outcomes: list[Outcome] = []
-        try:
-            if plan.writes:
-                k3s = self._k3s.observe()
-                vms = [self._reload(facts) for facts in vms]
-            changes = inventory.plan_changes(self._context, vms, k3s)
-            outcomes += Outcome.noted(CLUSTER, summary.find_pending_problem(changes, k3s))
-            if changes.has_changes:
-                self._context.marker.acquire()
-                with self._context.report.at_work(CLUSTER):
-                    self._remove(changes, outcomes)
-                    self._set_up(changes, k3s, outcomes)
-        except HomelabError as error:
-            outcomes.append(Outcome.failed(CLUSTER, error.problem._replace(cure=error.cure or RETRY_CURE)))
-        return outcomes
+    def apply(self, changes: VirtualIpPlan, k3s: K3sFacts) -> None:
+        """Make the servers match K3S_VIP, and report the results. Raises HomelabError."""
+        self._context.marker.acquire()
+        if changes.remove:
+            self._remove(changes.remove)
+        if changes.set_up:
+            self._set_up(changes, k3s)
 
-    def _reload(self, facts: NodeFacts) -> NodeFacts:
-        """Read a VM again if this run has created, started or kept it."""
-        vmid = self._context.result.running.get(facts.config.number)
-        if vmid is None:
-            return facts
-        return facts._replace(vm=self._context.pve.vm(facts.vm.node if facts.vm else facts.name, vmid))
-
-    def _remove(self, changes: VirtualIpPlan, outcomes: list[Outcome]) -> None:
-        if not changes.remove:
-            return
+    def _remove(self, members: Sequence[Member]) -> None:
         if not self._address:  # while the old address still works
-            self._update_kubeconfigs(outcomes)
-        for member in changes.remove:
+            self._update_kubeconfigs()
+        for member in members:
             self._context.journal.interruption.check()
-            shell = self._login(member)
-            keepalived.remove(shell)
-            SudoRunner(shell).run(["rm", "-f", vip_file.PATH])  # k3s need not restart to lose a name
-            self._save(member, None)
-        outcomes.append(Outcome(CLUSTER, Status.CHANGED, f"removed the virtual IP from {names_of(changes.remove)}"))
+            with self._working_on(member):
+                shell = self._login(member)
+                keepalived.remove(shell)
+                SudoRunner(shell).run(["rm", "-f", vip_file.PATH])  # k3s need not restart to lose a name
+                self._save(member, None)
+        self._report_change(f"removed the virtual IP from {names_of(members)}")
 
-    def _set_up(self, changes: VirtualIpPlan, k3s: K3sFacts, outcomes: list[Outcome]) -> None:
+    def _set_up(self, changes: VirtualIpPlan, k3s: K3sFacts) -> None:
         """Check all servers and install the package first, so that a refusal leaves the cluster as it was."""
-        if not changes.set_up:
-            return
         address = self._address
         router_id = changes.router_id or self._claim_address(changes, k3s)
-        interfaces = [self._prepare(server) for server in changes.set_up]
+        interfaces = []
+        for server in changes.set_up:
+            with self._working_on(server):
+                interfaces.append(self._prepare(server))
         if not self._add_to_certificates(changes.restart):
             return
         for server, interface in zip(changes.set_up, interfaces, strict=True):
-            self._record(server, router_id, is_finished=False)
-            self._start(server, interface, router_id)
-        holder = self._wait_for_holder(changes.servers)
+            with self._working_on(server):
+                if server not in changes.restart:  # a removal deletes the file, while the running k3s keeps the name
+                    put_private_file(SudoRunner(self._login(server)), vip_file.PATH, vip_file.render(address).encode())
+                self._record(server, router_id, is_finished=False)
+                self._start(server, interface, router_id)
+        with self._context.report.at_work(CLUSTER):
+            holder = self._wait_for_holder(changes.servers)
         what = f"the virtual IP {address} is set up on {names_of(changes.set_up)}"
-        outcomes.append(Outcome(CLUSTER, Status.CHANGED, f"{what}, and {holder} holds it" if holder else what))
+        self._report_change(f"{what}, and {holder} holds it" if holder else what)
         if all(server in changes.set_up or server.is_set_up(address) for server in changes.servers):
-            self._update_kubeconfigs(outcomes)
+            self._update_kubeconfigs()
         for server in changes.set_up:
             self._record(server, router_id, is_finished=True)
 
@@ -136,11 +117,12 @@ class VirtualIpWorkflow:
 
     def _claim_address(self, changes: VirtualIpPlan, k3s: K3sFacts) -> int:
         """Check that a new address is free, and return a free router ID for it. Raises HomelabError."""
-        self._progress(f"{CLUSTER}: checking that {self._address} is free")
-        checks.check_new_address(self._context, self._address, [server.config for server in changes.set_up], k3s)
         first = changes.set_up[0]
-        shell = self._login(first)
-        heard = keepalived.listen(shell, keepalived.find_interface(shell, first.name, self._address))
+        checks.check_new_address(self._context, self._address, [server.config for server in changes.set_up], k3s)
+        with self._working_on(first):
+            shell = self._login(first)
+            self._progress(f"{first.name}: checking that {self._address} is free")
+            heard = keepalived.listen(shell, keepalived.find_interface(shell, first.name, self._address))
         own_addresses = {address for server in changes.servers if server.node for address in server.node.addresses}
         return checks.pick_router_id(self._address, heard, own_addresses)
 
@@ -150,7 +132,7 @@ class VirtualIpWorkflow:
         shell = self._login(server)
         keepalived.refuse_other_keepalived(shell, server.name)
         interface = keepalived.find_interface(shell, server.name, self._address)
-        self._progress(f"installing keepalived in {server.name}")
+        self._progress(f"{server.name}: installing keepalived")
         keepalived.install(shell, server.name, self._context.clock)
         return interface.name
 
@@ -179,9 +161,15 @@ class VirtualIpWorkflow:
             raise NodeFailed(*problem)
         return "".join(holders.names)
 
-    def _update_kubeconfigs(self, outcomes: list[Outcome]) -> None:
+    def _update_kubeconfigs(self) -> None:
         for path, url in update_kubeconfigs(self._context, self._k3s.servers):
-            outcomes.append(Outcome(CLUSTER, Status.CHANGED, f"{path} now points to {url}"))
+            self._report_change(f"{path} now points to {url}")
+
+    def _report_change(self, what: str) -> None:
+        self._context.report.add([Outcome(CLUSTER, Status.CHANGED, what)])
+
+    def _working_on(self, member: Member) -> AbstractContextManager[None]:
+        return self._context.report.at_work(member.facts.label, vm_name=member.name)
 
     def _login(self, member: Member) -> MountedShell:
         return self._k3s.data_disks.ensure_mounted(member.config, member.facts.found)

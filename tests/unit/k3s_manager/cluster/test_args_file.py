@@ -13,7 +13,6 @@ from homelab.errors import Misunderstood, NodeFailed
 from homelab.k3s_manager.cluster import args_file, k3s_config
 from homelab.k3s_manager.cluster.cni import mark_nodes_awaiting_cni
 from homelab.k3s_manager.cluster.parsers import parse_nodes
-from homelab.k3s_manager.options.args import explain_effects
 from homelab.k3s_manager.service.stop import CILIUM_SCRIPT, KILLALL, prepare_stop_commands
 from homelab.model.settings import Role
 from pvelab.guest.k3s_help import help_text
@@ -124,22 +123,6 @@ def test_fixed_and_shared_settings_conflict(text: str, outside: dict[str, object
     conflict = args_file.find_conflict({}, after, [k3s_node("outside", settings=outside)])
 
     assert why in conflict.why if conflict and why else (conflict, why) == (None, "")
-
-
-def test_effects_that_the_flags_do_not_show_are_explained() -> None:
-    added = server_args("--disable servicelb,my-app,coredns --node-taint a=b:NoSchedule")
-    removed = server_args("--disable traefik,metrics-server --debug")
-    before = {"disable": ["traefik", "metrics-server", "coredns"]}
-
-    notes = explain_effects(added, removed, before, args_file.merge({"disable": ["metrics-server"]}, added))
-
-    assert [note[:42] for note in notes] == [
-        "This uninstalls ServiceLB, so LoadBalancer",
-        "This uninstalls everything in the manifest",
-        "This installs traefik again.",
-        "--disable=metrics-server stays in effect, ",
-        "k3s sets labels and taints when a node fir",
-    ]
 
 
 @pytest.mark.parametrize(

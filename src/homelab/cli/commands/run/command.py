@@ -1,15 +1,10 @@
 """`homelab run`, the default command: gives every block in `.env` a healthy VM in the k3s cluster."""
 
 import argparse
-from pathlib import Path
 
-from homelab import config
 from homelab.cli.common import App
 from homelab.cli.options import RUN_EXIT_CODES, RUN_OPTIONS, CommandParser, add_shared_options, read_request
-from homelab.clients.proxmox import offline
-from homelab.context import lifecycle
-from homelab.operations.run import describe_how_to_apply, run_workflow
-from homelab.report import Report, notifications
+from homelab.operations.run import run_and_notify
 
 _SETTINGS = """\
 Settings are read from the file named by --env or HOMELAB_ENV. Otherwise homelab
@@ -23,8 +18,8 @@ def add_arguments(parser: CommandParser) -> None:
     """Declare the help text and the arguments of the command."""
     parser.description = (
         "Create, start or rebuild the VMs in .env as needed, and join them to the k3s\n"
-        "cluster. Healthy VMs are not changed, so you can run this at any time.\n"
-        "It asks before it applies a change of K3S_SERVER_ARGS or K3S_AGENT_ARGS.\n"
+        "cluster. Healthy VMs are not rebuilt, so you can run this at any time.\n"
+        "If a change in .env restarts k3s, it asks or counts down first.\n"
         "This is the default command: `run` is optional unless a NAME follows."
     )
     parser.epilog = (
@@ -34,35 +29,8 @@ def add_arguments(parser: CommandParser) -> None:
 
 
 def run(args: argparse.Namespace, app: App) -> int:
-    """Run the workflow. With --cron, also send the notifications, even if the run fails."""
-    report = app.report
-    report.is_dry_run = args.dry_run
-    report.is_cron = args.cron and not args.dry_run
-    is_offline = False
-
-    def run_with_config() -> int:
-        nonlocal is_offline
-        with app.use_config(read_request(args)) as settings:
-            report.next_step = describe_how_to_apply(settings.request)
-            is_offline = report.is_cron and offline.stays_offline(settings, app.clock)
-            if is_offline:
-                report.news = lambda _notices, _examined: ()  # only --json and the exit code report it
-                raise offline.no_network_error()
-            with lifecycle.opened(settings, app.via, report, app.clock, is_dry_run=args.dry_run) as context:
-                return run_workflow(context, is_confirmed=args.yes)
-
-    code = report.exit_code_of(run_with_config)
-    if report.is_cron and not is_offline:
-        notify_run_result(args.env, report, code, app.clock.now())
-    return code
-
-
-def notify_run_result(env_file: Path | None, report: Report, code: int, now: float) -> None:
-    """Send the result of an unattended run to PING_URL and NOTIFY_URL, even if `.env` is invalid."""
-
-    end = notifications.RunSummary(code, report.printed, report.in_full())
-    messages_dir = lifecycle.state_root() / "messages"
-    for problem in notifications.send(
-        config.load_message_config(env_file), end, messages_dir, config.file_id(env_file), now
-    ):
-        report.problem(problem, "warning")
+    """Start a run, or with --dry-run show its plan."""
+    app.report.is_dry_run = args.dry_run
+    app.report.is_cron = args.cron and not args.dry_run
+    use_config = app.use_config(read_request(args))
+    return run_and_notify(use_config, args.env, app.via, app.report, app.clock, is_confirmed=args.yes)

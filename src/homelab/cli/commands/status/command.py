@@ -6,11 +6,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from homelab import context, main
+from homelab.changes import setup_scripts
 from homelab.cli import run_history
-from homelab.cli.commands.status import latest_releases, old_disks, outdated_scripts
+from homelab.cli.commands.status import latest_releases, old_disks
 from homelab.cli.commands.status.latest_releases import LatestReleases
 from homelab.cli.commands.status.old_disks import KeptDisk
-from homelab.cli.commands.status.outdated_scripts import OutdatedScript
 from homelab.cli.common import App
 from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox.client import Proxmox
@@ -21,7 +21,6 @@ from homelab.guest.address import find_known_address
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.versions import find_available_upgrades
-from homelab.k3s_manager.options.args import list_pending_warnings
 from homelab.main import Managers
 from homelab.model import (
     DAY_S,
@@ -34,18 +33,20 @@ from homelab.model import (
     K3sNode,
     NodeFacts,
     NodePlan,
+    Outcome,
     Plan,
     Verdict,
     VmConfig,
     VmFacts,
     strip_name_prefix,
 )
+from homelab.model.change import Approval, Change
+from homelab.model.plan import VmChange
 from homelab.model.settings import Config, DroppedNode, Role, Via, is_address
 from homelab.operations import backup, backup_status, create_cluster
 from homelab.operations.backup_status import VmBackupStatus
-from homelab.planning.vm_spec import find_changed_settings
-from homelab.report import Report
-from homelab.report.json_output import problem_to_json
+from homelab.report import Report, change_messages
+from homelab.report.json_output import changes_to_json, problem_to_json
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure
 from homelab.report.text import count_of
 from homelab.runtime.clock import Clock
@@ -53,8 +54,7 @@ from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import destroyed
-from homelab.state.vm_notes import describe_old_disk, format_time
-from homelab.vm_manager import disk_retention
+from homelab.state.vm_notes import format_time
 from homelab.vm_manager.recovery import find_run_blocker
 from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
 
@@ -106,13 +106,13 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     rows = {node.config.number: build_node_row(node, plan.k3s, addresses[node.label]) for node in plan.nodes}
     rows = {number: row._replace(old_systems=kept_disks.get(row.vmid or 0, ())) for number, row in rows.items()}
     rows |= {node.number: build_dropped_row(node) for node in config.dropped if config.request.includes_vm(node.number)}
-    outdated, script_warnings = outdated_scripts.find(node.facts for node in plan.nodes)
-    plan = plan._replace(warnings=(*plan.warnings, *script_warnings, *list_pending_warnings(config, plan)))
-    newer = find_updates(plan, wait_for_published())._replace(setup_scripts=outdated)
+    script_warnings = dict.fromkeys(setup_scripts.list_unreadable(plan))
+    plan = plan._replace(warnings=(*plan.warnings, *script_warnings, *_warn_of_unconfirmed(plan)))
+    newer = find_updates(plan, wait_for_published())._replace(setup_scripts=setup_scripts.list_outdated(plan))
     sorted_rows = tuple(rows[number] for number in sorted(rows))
     status = StatusSnapshot(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
     status = status._replace(critical_nodes=roles.find_critical_hosts(plan.all_facts, plan.k3s))
-    status = status._replace(virtual_ip=virtual_ip)
+    status = status._replace(virtual_ip=virtual_ip, pending=change_messages.list_pending(plan))
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
@@ -129,12 +129,19 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
 
 def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
     """Return the plan of a run and the address of each VM by label, which is empty if it is unknown."""
-    plan = main.make_plan(context, Managers.create(context, k3s))
-    plan = disk_retention.plan_expired_disks(context, plan)
+    managers = Managers.create(context, k3s)
+    plan = main.make_plan(context, managers)
+    plan = managers.changes.check(managers.changes.find(plan))
     plan = plan._replace(warnings=(*plan.warnings, *k3s.check_certificates(plan)))
     with ThreadPool() as pool:
         addresses = pool.map(lambda node: _find_address(context.pve, node.facts, plan.k3s), plan.nodes)
         return plan, dict(zip((node.label for node in plan.nodes), addresses, strict=True))
+
+
+def _warn_of_unconfirmed(plan: Plan) -> list[str]:
+    """Return a warning for the changes that wait for the user's answer, since the exit code does not show them."""
+    waiting = plan.select(lambda change: change.approval in (Approval.ATTENDED, Approval.QUESTION))
+    return [outcome.what for outcome in change_messages.list_unapplied(waiting.changes)]
 
 
 def _find_address(pve: Proxmox, node: NodeFacts, k3s: K3sFacts) -> str:
@@ -195,8 +202,7 @@ class StatusRow(NamedTuple):
     image_published_at: float | None = None
     vm_created_at: float | None = None
     old_systems: tuple[KeptDisk, ...] = ()
-    pending_changes: str = ""
-    """Describes the settings in `.env`, such as the size, that the VM does not have yet."""
+    changes: tuple[Change, ...] = ()
     label: str = ""
     """See NodeConfig.label."""
     alternative: str = ""
@@ -230,7 +236,7 @@ def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
         not_ready_since=k3s_node.not_ready_since if k3s_node else None,
         image_published_at=image.published_at if image else None,
         vm_created_at=(vm.config.created_at or None) if vm else None,
-        pending_changes=plan.note if vm and not plan.is_write and find_changed_settings(node.config, vm.config) else "",
+        changes=plan.changes,
     )
 
 
@@ -285,12 +291,21 @@ def _would_join(plan: NodePlan) -> bool:
 def _is_in_desired_state(plan: NodePlan, k3s: K3sFacts) -> bool:
     """Return True if a run would change nothing and report no problem, as for a VM that the user keeps stopped."""
     is_membership_unknown = k3s.problem is not None and plan.ends_running
-    is_changed = plan.is_write or plan.labels or plan.old_disks or _would_join(plan)
+    is_changed = plan.is_write or any(change.fails_status for change in plan.applicable_changes) or _would_join(plan)
     return not (is_changed or plan.problem or is_membership_unknown)
 
 
 def describe_next_run(plan: NodePlan, k3s: K3sFacts) -> str:
     """Describe what a run would do with the node, or the problems that prevent it."""
+    work = _describe_action(plan, k3s)
+    if plan.applicable_changes:
+        changes = change_messages.describe_with_impact(plan.applicable_changes)
+        return f"{work}; a run would also {changes}" if work else f"a run would {changes}"
+    is_intentional = plan.action is Action.NOTHING or plan.facts.is_down
+    return work or (f"{NOTHING_TO_DO}: {plan.reason}" if is_intentional else NOTHING_TO_DO)
+
+
+def _describe_action(plan: NodePlan, k3s: K3sFacts) -> str:
     if plan.action is Action.CREATE:
         return f"a run would {ACTION_DESCRIPTIONS[plan.action]}"
     if plan.is_write:
@@ -303,12 +318,7 @@ def describe_next_run(plan: NodePlan, k3s: K3sFacts) -> str:
     if _would_join(plan):
         work = "start k3s in the VM if it is stopped" if k3s.has_lost(plan.facts.found) else "join the VM to k3s"
         return f"a run would {work}: {plan.reason}"
-    if plan.labels:
-        return f"a run would set the labels {', '.join(plan.labels)}"
-    if plan.old_disks:
-        return f"a run would delete {' and '.join(map(describe_old_disk, plan.old_disks))}"
-    is_intentional = plan.action is Action.NOTHING or plan.facts.is_down
-    return f"{NOTHING_TO_DO}: {plan.reason}" if is_intentional else NOTHING_TO_DO
+    return ""
 
 
 def _join_problems(node: str, problems: Sequence[Problem]) -> str:
@@ -325,7 +335,8 @@ class AvailableUpdates(NamedTuple):
     """Maps each newer k3s release to the arguments of the homelab command that installs it."""
     images: Mapping[str, int] = {}
     """Maps a VM name to the number of days by which its image is older than the latest one."""
-    setup_scripts: Sequence[OutdatedScript] = ()
+    setup_scripts: Sequence[VmChange] = ()
+    """Only the JSON has these, for programs that are older than its list of changes."""
 
 
 def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
@@ -346,7 +357,7 @@ def find_updates(plan: Plan, published: LatestReleases) -> AvailableUpdates:
 
 
 def describe_updates(newer: AvailableUpdates) -> list[str]:
-    """Describe newer k3s releases, newer images and changed setup scripts, each with the command that applies it."""
+    """Describe newer k3s releases and newer images, each with the command that applies it."""
     hints = []
     if newer.k3s:
         release, *later = newer.k3s
@@ -356,7 +367,7 @@ def describe_updates(newer: AvailableUpdates) -> list[str]:
         age = f"{'up to ' if len(newer.images) > 1 else ''}{count_of(max(newer.images.values()), 'day')} newer"
         text = f"A newer Ubuntu image is available for {', '.join(newer.images)} ({age}). To install it, run:"
         hints.append(run_hint(text, command("renew")))
-    return [*hints, *outdated_scripts.describe(newer.setup_scripts)]
+    return hints
 
 
 # --- all nodes --------------------------------------------------------------------------------------------------------
@@ -375,6 +386,8 @@ class StatusSnapshot(NamedTuple):
     critical_nodes: tuple[str, ...] = ()
     """The Proxmox nodes whose failure alone would stop the k3s cluster."""
     virtual_ip: virtual_ip_summary.VirtualIpStatus | None = None
+    pending: Sequence[Outcome] = ()
+    """The changes that a run would not apply."""
 
     @property
     def exit_code(self) -> ExitCode:
@@ -401,7 +414,9 @@ def to_json(status: StatusSnapshot) -> dict[str, object]:
                 {"release": release, "command": command(arguments)} for release, arguments in status.newer.k3s.items()
             ],
             "images": [{"vm": vm, "days_older": days} for vm, days in status.newer.images.items()],
-            "setup_scripts": [{"vm": script.vm, "has_run": script.has_run} for script in status.newer.setup_scripts],
+            "setup_scripts": [
+                {"vm": vm.config.vm_name, "has_run": change.old != ""} for vm, change in status.newer.setup_scripts
+            ],
         },
     }
 
@@ -427,6 +442,7 @@ def _row_as_json(row: StatusRow) -> dict[str, object]:
         "image_published_at": _format_optional_time(row.image_published_at),
         "vm_created_at": _format_optional_time(row.vm_created_at),
         "old_systems": [_disk_as_json(disk) for disk in row.old_systems],
+        "changes": changes_to_json(row.changes),
     }
 
 
@@ -470,12 +486,9 @@ def print_table(status: StatusSnapshot, report: Report) -> None:
     report.say("")
     for nodes, text, cures in list_next_steps(status):
         _print_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
+    for outcome in status.pending:
+        _print_with_cures(report, "", str(outcome), [outcome.cure])
     for row in status.rows:
-        if row.pending_changes:
-            rebuild = run_hint("To apply the changes now, rebuild the VM:", command("--replace", row.vm or row.node))
-            _print_with_cures(
-                report, f"{row.label or row.node}: ", f"the VM differs from .env: {row.pending_changes}", [rebuild]
-            )
         for text, cure in old_disks.describe(row.old_systems, row.vm or "", row.vmid or 0, status.now):
             _print_with_cures(report, "", text, [cure])
     if status.critical_nodes:
@@ -553,7 +566,8 @@ def list_next_steps(status: StatusSnapshot) -> list[tuple[list[str], str, tuple[
     """Return (nodes, what a run would do, cures) tuples. Nodes with the same text and cures are merged."""
     nodes_by_step: dict[tuple[str, tuple[str, ...]], list[str]] = {}
     for row in status.rows:
-        hints = (*(problem.cure for problem in row.problems), row.alternative)
+        notes = change_messages.list_notes(change for change in row.changes if change.is_applicable)
+        hints = (*(problem.cure for problem in row.problems), row.alternative, *notes)
         cures = tuple(dict.fromkeys(filter(None, hints)))
         nodes_by_step.setdefault((row.next_run, cures), []).append(row.label or row.node)
     steps = [(nodes, text, cures) for (text, cures), nodes in nodes_by_step.items()]

@@ -1,0 +1,237 @@
+"""K3S_SERVER_ARGS and K3S_AGENT_ARGS: rewrites the drop-in of each node whose flags differ, and restarts k3s."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from homelab.changes.setting import Setting
+from homelab.clients.ssh.files import get_text
+from homelab.errors import HomelabError, Interrupted, Problem, run_hint
+from homelab.k3s_manager.cluster import args_file, k3s_config
+from homelab.k3s_manager.cluster.roles import role_of
+from homelab.k3s_manager.cluster.server import K3sServer
+from homelab.k3s_manager.options.drop_ins import DropInChange, DropInUpdater
+from homelab.model import K3sNode, NodePlan, Outcome, Plan
+from homelab.model.change import Approval, Change, Impact
+from homelab.model.k3s_args import COMPONENTS, Flag, Flags
+from homelab.model.plan import VmChange
+from homelab.model.settings import Role, Secret, Step
+from homelab.report.change_messages import CLUSTER
+from homelab.state import agent_flags
+
+SERVER_KEY = args_file.key_of(Role.SERVER)
+SUBJECT = "k3s flag"
+FETCHED_BY_AGENTS = frozenset(
+    {
+        "disable-kube-proxy",
+        "disable-network-policy",
+        "egress-selector-mode",
+        "embedded-registry",
+        "flannel-external-ip",
+        "flannel-ipv6-masq",
+        "supervisor-metrics",
+        "system-default-registry",
+    }
+)
+"""The server flags that an agent fetches only when it starts."""
+Settings = Mapping[str, object]
+
+
+class K3sFlags(Setting):
+    """The flags of k3s on each node, including those that agents fetch from the servers."""
+
+    keys = (SERVER_KEY, args_file.key_of(Role.AGENT))
+
+    def find(self, plan: Plan) -> list[VmChange]:
+        """Compare only digests, which need no login. `check` finds the flags that differ."""
+        outdated = [(vm, _unknown_difference(node)) for vm, node in self._list_outdated(plan)]
+        return [*outdated, *self._compare_agents(plan)]
+
+    def list_for_new_node(self, _vm: NodePlan, role: Role) -> list[Change]:
+        flags = self.context.config.k3s.args_for(role)
+        return [Change(args_file.key_of(role), SUBJECT, "", str(flag)) for flag in flags]
+
+    def check(self, plan: Plan) -> list[VmChange]:
+        """Read the flags of each outdated node. If one node refuses its new flags, no node is changed."""
+        outdated = self._list_outdated(plan)
+        names = {node.name for _, node in outdated}
+        other_servers = [node for node in plan.k3s.nodes if node.is_server and node.name not in names]
+        accepted: set[tuple[Role, str]] = set()
+        changes: list[VmChange] = []
+        for_agents = None
+        for vm, node in outdated:
+            own, after = self._check_node(vm, node, other_servers, accepted)
+            if node.is_server and after is not None:
+                for_agents = list_fetched(after)
+                own = [_with_outside_agents(change, plan) for change in own]
+            changes += [(vm, change) for change in own]
+        changes += self._compare_agents(plan, for_agents)
+        if error := next((change.error for _, change in changes if change.error), None):
+            changes = [(vm, change.refused(change.error or error)) for vm, change in changes]
+        return [*plan.select(lambda change: change.approval is Approval.INCLUDED).changes, *changes]
+
+    def apply(self, plan: Plan) -> None:
+        """Restart one node at a time. Agents that fetch a changed flag come last, and are recorded until then."""
+        journal = self.context.journal
+        nodes = [(vm, node) for vm, node in plan.members if vm.changes]
+        sources = [node for vm, node in nodes if node.is_server and any(map(_is_fetched, vm.changes))]
+        if sources:
+            for facts in plan.all_facts:
+                if facts.vm and facts.vm.is_running and not plan.k3s.knows_as_server(facts.vm):
+                    agent_flags.record(journal, facts.vm.config.uuid, list_fetched(sources[0].settings))
+        followers = [(vm, node) for vm, node in nodes if agent_flags.find(journal, node.system_uuid) is not None]
+        updater = DropInUpdater(self.context, self.k3s)
+        if not updater.apply_all([self._rewrite(vm, node) for vm, node in nodes if (vm, node) not in followers]):
+            return
+        if sources:
+            self.context.report.add(Outcome.noted(CLUSTER, _find_outside_agents_problem(plan)))
+        for vm, node in followers:
+            if not updater.apply_all([self._rewrite(vm, node)]):
+                return
+            agent_flags.clear(journal, node.system_uuid)
+
+    def identify_goal(self, _plan: Plan) -> list[str]:
+        return [args_file.digest_of(self.context.config.k3s.args_for(role)) for role in (Role.SERVER, Role.AGENT)]
+
+    def _is_outdated(self, node: K3sNode) -> bool:
+        """Return True if k3s was started with other flags than those in `.env`, and both are known."""
+        config = self.context.config
+        role = role_of(node)
+        if node.settings is None or config.find_blocker(Step.flags_of(role)):
+            return False
+        return k3s_config.running_digest(node) != args_file.digest_of(config.k3s.args_for(role))
+
+    def _list_outdated(self, plan: Plan) -> list[tuple[NodePlan, K3sNode]]:
+        return [(vm, node) for vm, node in plan.members if not vm.problem and self._is_outdated(node)]
+
+    def _compare_agents(self, plan: Plan, wanted: Flags | None = None) -> Iterator[VmChange]:
+        """Yield what each agent has yet to fetch. `wanted` is what the servers will have, if they are changing."""
+        servers = [node for node in plan.k3s.nodes if node.is_server and node.settings is not None]
+        if not servers:
+            return
+        changing = [node for _, node in self._list_outdated(plan) if node.is_server]
+        current = list_fetched((changing or servers)[0].settings)
+        for vm, node in plan.members:
+            if not (node.is_server or vm.problem):
+                recorded = agent_flags.find(self.context.journal, node.system_uuid)
+                old = current if recorded is None else recorded
+                yield from ((vm, change) for change in compare_fetched(old, current if wanted is None else wanted))
+
+    def _check_node(
+        self, vm: NodePlan, node: K3sNode, other_servers: Sequence[K3sNode], accepted: set[tuple[Role, str]]
+    ) -> tuple[list[Change], Settings | None]:
+        """Return the node's changes, and its settings after them if those are known.
+
+        `accepted` collects the roles and releases whose help has accepted the flags.
+        """
+        unknown = _unknown_difference(node)
+        if not vm.facts.found.is_running or (self.context.is_dry_run and not node.is_ready):  # a login may take minutes
+            return [unknown._replace(notes=("The difference can be shown once the VM is running and Ready.",))], None
+        role = role_of(node)
+        flags = self.context.config.k3s.args_for(role)
+        try:
+            shell = self.k3s.guests.connect(vm.config, vm.facts.found)
+            machine = K3sServer(shell, shell.machine.host)
+            reader = args_file.SettingsReader(machine, machine.unit())
+            current = reader.flags()
+            self.context.report.hide(*(Secret(flag.secret) for flag in current if flag.secret))
+            if (role, node.version) not in accepted:
+                args_file.check_names(shell, node.name, role, flags)
+                accepted.add((role, node.version))
+            after = reader.with_flags(flags)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            return [unknown.refused(error.problem)], None
+        before = node.settings or {}
+        changes = list(compare(unknown.key, current, flags, before, after)) or [unknown]
+        if node.is_server and (conflict := args_file.find_conflict(before, after, other_servers)):
+            return [_refuse(change, conflict) for change in changes], None
+        return changes, after
+
+    def _rewrite(self, vm: NodePlan, node: K3sNode) -> DropInChange:
+        keys = " and ".join(dict.fromkeys(change.key for change in vm.changes))
+        if not self._is_outdated(node):  # it only has to restart
+            text = get_text(self.k3s.data_disks.ensure_mounted(vm.config, vm.facts.found), args_file.PATH) or ""
+            return DropInChange(vm.facts, node, args_file.PATH, text, keys, lambda _: True)
+        flags = self.context.config.k3s.args_for(role_of(node))
+        digest = args_file.digest_of(flags)
+        text = args_file.render(flags)
+        return DropInChange(
+            vm.facts, node, args_file.PATH, text, keys, lambda now: k3s_config.running_digest(now) == digest
+        )
+
+
+def compare(key: str, old: Flags, new: Flags, before: Settings, after: Settings) -> Iterator[Change]:
+    """Yield a change for each flag that is added or removed. `before` and `after` are all settings of the node."""
+    for flag in new:
+        if flag not in old:
+            yield Change(key, SUBJECT, "", str(flag), Impact.K3S_RESTART, _explain_added(flag, before), detail=flag)
+    for flag in old:
+        if flag not in new:
+            yield Change(key, SUBJECT, str(flag), "", Impact.K3S_RESTART, _explain_removed(flag, after), detail=flag)
+
+
+def _explain_added(flag: Flag, before: Settings) -> tuple[str, ...]:
+    if flag.name == "disable" and flag not in args_file.list_flags(before):
+        return (f"This uninstalls {COMPONENTS.get(flag.value, f'everything in the manifest {flag.value}')}.",)
+    if flag.name == "node-taint":
+        return ("k3s sets taints only when a node first joins. To taint this node, also use kubectl.",)
+    return ()
+
+
+def _explain_removed(flag: Flag, after: Settings) -> tuple[str, ...]:
+    remaining = args_file.list_flags(after)
+    if flag in remaining:
+        return (f"{flag} stays in effect, because {k3s_config.CONFIG_FILE} or another file also sets it.",)
+    if flag.name == "disable":
+        return (f"This installs {flag.value} again.",)
+    labels = {other.value.partition("=")[0] for other in remaining if other.name == "node-label"}
+    if flag.name == "node-taint" or (flag.name == "node-label" and flag.value.partition("=")[0] not in labels):
+        return (f"{flag.value} stays on the node until you remove it with kubectl.",)
+    return ()
+
+
+def _unknown_difference(node: K3sNode) -> Change:
+    return Change(args_file.key_of(role_of(node)), "k3s flags", "", "", Impact.K3S_RESTART)
+
+
+def _refuse(change: Change, conflict: Problem) -> Change:
+    is_fixed = isinstance(change.detail, Flag) and change.detail.name in args_file.DEFAULTS
+    return change.refused(conflict)._replace(impact=Impact.NEW_CLUSTER if is_fixed else change.impact)
+
+
+# --- flags that agents fetch from a server ----------------------------------------------------------------------------
+
+
+def list_fetched(settings: Settings | None) -> Flags:
+    """Return the flags that agents fetch from a server with these settings."""
+    flags = args_file.list_flags(settings or {})
+    return tuple(flag for flag in flags if flag.name in FETCHED_BY_AGENTS and flag.value != "false")
+
+
+def compare_fetched(old: Flags, new: Flags) -> Iterator[Change]:
+    """Yield the changes of an agent that has fetched the flags `old`."""
+    note = "Agents restart too, because they fetch some server flags only when they start."
+    for change in compare(SERVER_KEY, old, new, {}, {}):
+        yield change._replace(subject="server flag", notes=(note,), detail=None)
+
+
+def _is_fetched(change: Change) -> bool:
+    return isinstance(change.detail, Flag) and change.detail.name in FETCHED_BY_AGENTS
+
+
+def _name_outside_agents(plan: Plan) -> str:
+    ours = {facts.config.vm_name for facts in plan.all_facts if facts.config.is_enabled}
+    return ", ".join(node.name for node in plan.k3s.nodes if not node.is_server and node.name not in ours)
+
+
+def _with_outside_agents(change: Change, plan: Plan) -> Change:
+    if _is_fetched(change) and (names := _name_outside_agents(plan)):
+        return change._replace(notes=(*change.notes, f"Afterwards, restart the agents that are not in .env: {names}."))
+    return change
+
+
+def _find_outside_agents_problem(plan: Plan) -> Problem | None:
+    names = _name_outside_agents(plan)
+    cure = run_hint("To apply the new flags, run on each of these machines:", "sudo systemctl restart k3s-agent")
+    why = "agents fetch some of them only when they start, and homelab restarts only the VMs in .env"
+    return Problem(f"the new server flags are not applied to {names} yet", why, cure) if names else None

@@ -1,0 +1,121 @@
+"""Builds the plan's list of changes from all settings, and hands each change back to its setting to be applied."""
+
+from collections.abc import Iterator
+
+from homelab.changes.hardware import Hardware
+from homelab.changes.k3s_flags import K3sFlags
+from homelab.changes.k3s_release import K3sRelease
+from homelab.changes.labels import Labels
+from homelab.changes.old_disks import OldDisks
+from homelab.changes.setting import Setting
+from homelab.changes.setup_scripts import SetupScripts
+from homelab.changes.virtual_ip import VirtualIp
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, or_none
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.role_preview import preview_roles
+from homelab.k3s_manager.finalize import RETRY_CURE
+from homelab.model import Action, NodePlan, Outcome, Plan, Status
+from homelab.model.change import Approval, Impact
+from homelab.model.plan import VmChange
+from homelab.report.change_messages import CLUSTER, list_unapplied
+
+SETTINGS: tuple[type[Setting], ...] = (K3sRelease, Labels, OldDisks, VirtualIp, K3sFlags, Hardware, SetupScripts)
+"""In the order in which their changes are listed and applied."""
+
+
+class ChangeManager:
+    """Plans and applies the changes of one pass."""
+
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._k3s = k3s
+        self._settings = [setting(context, k3s) for setting in SETTINGS]
+
+    def find(self, plan: Plan) -> Plan:
+        """Return the plan with the changes of each VM. Read-only, and free of requests if nothing differs."""
+        members = {vm.label for vm, _ in plan.members}
+        joining = [vm for vm in plan.nodes if vm.label not in members]
+        roles = preview_roles(plan, creates_cluster=self._context.config.k3s.is_new_cluster) if joining else {}
+        changes: list[VmChange] = []
+        for setting in self._settings:
+            changes += setting.find(plan)
+            changes += [
+                (vm, change._replace(approval=Approval.INCLUDED))
+                for vm in joining
+                if vm.config.number in roles
+                for change in setting.list_for_new_node(vm, roles[vm.config.number])
+            ]
+        return plan.with_changes(changes)
+
+    def check(self, plan: Plan) -> Plan:
+        """Return the plan with the details of its changes, and with the reason for each refusal. Read-only."""
+        changes: list[VmChange] = []
+        for setting, own in self._split(plan):
+            try:
+                changes += list(setting.check(own))
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                changes += [(vm, change.refused(error.problem)) for vm, change in own.changes]
+        is_unattended = self._context.config.request.is_unattended
+        return plan.with_changes(changes).postpone(lambda change: is_unattended and change.needs_approval)
+
+    def identify_goal(self, plan: Plan) -> list[str]:
+        """Return texts that stay the same while these changes are applied to one VM after another."""
+        return [text for setting, own in self._split(plan) for text in setting.identify_goal(own)]
+
+    def review(self, plan: Plan) -> None:
+        """Report the warnings that concern a setting as a whole."""
+        for setting in self._settings:
+            self._context.report.add(Outcome.noted(CLUSTER, setting.review(plan.select(setting.owns))))
+
+    def refresh(self, plan: Plan) -> Plan:
+        """Return the plan with the changes that remain after its VMs have been created, started or rebuilt.
+
+        The cluster is read again only if that could reveal a change or affect one, so that a repair is not slowed down.
+        """
+        if plan.k3s.is_known:
+            is_pending = any(change.is_applicable for _, change in plan.changes)
+            is_stale = plan.alters_nodes and (is_pending or any(setting.is_lost_with_os for setting in self._settings))
+        else:
+            is_stale = self._k3s.last_facts.is_known  # the run has brought k3s back
+        if not is_stale:
+            return plan
+        cluster = self._k3s.observe()
+        if not cluster.is_known:
+            return plan.postpone(lambda _: True)
+        return self.find(plan._replace(k3s=cluster, nodes=tuple(map(self._reload, plan.nodes))))
+
+    def apply(self, plan: Plan) -> None:
+        """Apply all changes of the plan, and report the outcomes. After a failed restart, no other one is begun."""
+        report = self._context.report
+        has_restart_failed = False
+        for setting, own in self._split(plan):
+            restarts = own.impact > Impact.NONE
+            if self._context.journal.interruption.is_requested or (restarts and has_restart_failed):
+                report.add(list_unapplied(own.changes))
+                continue
+            failures_before = report.result.count(Status.FAILED)
+            try:
+                setting.apply(own)
+            except HomelabError as error:
+                report.add([Outcome.failed(CLUSTER, error.problem._replace(cure=error.cure or RETRY_CURE))])
+            has_restart_failed |= restarts and report.result.count(Status.FAILED) > failures_before
+
+    def _split(self, plan: Plan) -> Iterator[tuple[Setting, Plan]]:
+        """Yield each setting that has changes, with a plan that has only those."""
+        for setting in self._settings:
+            own = plan.select(setting.owns)
+            if own.changes:
+                yield setting, own
+
+    def _reload(self, vm: NodePlan) -> NodePlan:
+        """Read the VM again. If it is not running or cannot be read, it gets no further changes in this run."""
+        vmid = self._context.result.running.get(vm.config.number)
+        host = vm.facts.vm.node if vm.facts.vm else vm.name
+        current = or_none(lambda: self._context.pve.vm(host, vmid)) if vmid else None
+        if current is None:
+            return vm._replace(action=Action.NOTHING)
+        action = vm.action if current.is_running else Action.NOTHING
+        return vm._replace(facts=vm.facts._replace(vm=current), action=action)

@@ -1,0 +1,30 @@
+"""KEEP_OLD_DISK_DAYS: deletes the old OS disks whose retention period has ended."""
+
+from collections.abc import Iterator
+
+from homelab.changes.setting import Setting
+from homelab.model import Plan
+from homelab.model.change import Approval, Change
+from homelab.model.plan import VmChange
+from homelab.state.vm_notes import format_time
+from homelab.vm_manager import disk_retention
+
+KEY = "KEEP_OLD_DISK_DAYS"
+
+
+class OldDisks(Setting):
+    """The OS disks that rebuilds have left behind."""
+
+    keys = (KEY,)
+
+    def find(self, plan: Plan) -> Iterator[VmChange]:
+        for vm in plan.nodes:
+            for disk in disk_retention.list_expired(self.context, vm, plan.k3s):
+                note = f"This deletes the disk ({disk.size}), which was in use until {format_time(disk.replaced_at)}."
+                change = Change(KEY, "old OS disk", disk.volume, "", notes=(note,), detail=disk)
+                yield vm, change._replace(approval=Approval.AUTOMATIC, fails_status=True)
+
+    def apply(self, plan: Plan) -> None:
+        for vm in plan.changed_vms:
+            if not self.context.result.has_failed(vm.label):  # the user may want to roll back
+                self.context.report.add(disk_retention.delete_expired(self.context, vm, vm.facts.found))

@@ -1,0 +1,114 @@
+"""Describes the plan's changes, whichever settings they belong to. Pure."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from homelab.errors import run_hint
+from homelab.model import NodePlan, Outcome, Plan, Status
+from homelab.model.change import Approval, Change, Impact
+from homelab.model.plan import VmChange
+from homelab.runtime.invocation import command
+
+CLUSTER = "k3s"
+"""The name under which results for the whole cluster are reported."""
+MAX_PADDED_WIDTH = 40
+"""One long value must not push the keys of all other changes off the screen."""
+IMPACT_VERBS = {
+    Impact.NONE: "update",
+    Impact.K3S_RESTART: "restart k3s",
+    Impact.VM_RESTART: "restart",
+    Impact.REBUILD: "rebuild",
+    Impact.NEW_CLUSTER: "create a new cluster",
+}
+
+
+def describe(changes: Sequence[Change]) -> str:
+    """Return a phrase such as `add the label disk=ssd, change the memory from 8 GiB to 16 GiB`."""
+    return ", ".join(map(_describe_one, changes))
+
+
+def _describe_one(change: Change) -> str:
+    if change.old and change.new:
+        return f"change the {change.subject} from {change.old} to {change.new}"
+    if change.new:
+        return f"add the {change.subject} {change.new}"
+    return f"remove the {change.subject} {change.old}" if change.old else f"update the {change.subject}"
+
+
+def describe_with_impact(changes: Sequence[Change]) -> str:
+    """Return a phrase such as `add the k3s flag --debug and restart k3s`."""
+    impact = max(change.impact for change in changes)
+    return describe(changes) if impact is Impact.NONE else f"{describe(changes)} and {IMPACT_VERBS[impact]}"
+
+
+def list_notes(changes: Iterable[Change]) -> list[str]:
+    return list(dict.fromkeys(note for change in changes for note in change.notes))
+
+
+def format_table(changes: Sequence[Change]) -> list[str]:
+    """Return a line with the subject, the values and the key of each change."""
+    values = list(map(_format_values, changes))
+    subject_width = max((len(change.subject) for change in changes), default=0)
+    value_width = min(max(map(len, values), default=0), MAX_PADDED_WIDTH)
+    return [
+        f"{change.subject:<{subject_width}}  {value:<{value_width}}  {change.key}"
+        for change, value in zip(changes, values, strict=True)
+    ]
+
+
+def _format_values(change: Change) -> str:
+    if change.old and change.new:
+        return f"{change.old} -> {change.new}"
+    if change.new:
+        return f"+ {change.new}"
+    return f"- {change.old}" if change.old else "changed"
+
+
+def format_confirmation(changes: Iterable[VmChange]) -> Iterator[str]:
+    """Yield the lines that precede a question: the changes of each VM, and then their consequences."""
+    groups = _group(changes)
+    for shared, vms in groups.items():
+        yield f"Changes to {_names_of(vms)}:"
+        yield from (f"  {line}" for line in format_table(shared))
+    yield from list_notes(change for shared in groups for change in shared)
+
+
+def list_pending(plan: Plan) -> list[Outcome]:
+    """Return the outcomes for the changes that this run cannot apply, whatever the user answers."""
+    return list(list_unapplied(plan.select(lambda change: change.stays_pending).changes))
+
+
+def list_unapplied(changes: Sequence[VmChange]) -> Iterator[Outcome]:
+    """Yield the outcomes for changes that stay pending: an error for a refusal, and otherwise how to apply them."""
+    for error in dict.fromkeys(change.error for _, change in changes if change.error):
+        yield Outcome.failed(CLUSTER, error)
+    by_cure: dict[str, list[VmChange]] = {}
+    for vm, change in changes:
+        if not change.error:
+            by_cure.setdefault(change.cure, []).append((vm, change))
+    for cure, with_cure in by_cure.items():
+        for shared, vms in _group(with_cure).items():
+            keys = list(dict.fromkeys(change.key for change in shared))
+            difference = describe(shared) if cure else describe_with_impact(shared)
+            yield Outcome(
+                vms[0].label if len(vms) == 1 else CLUSTER,
+                Status.SKIPPED,
+                f"{' and '.join(keys)} {'is' if len(keys) == 1 else 'are'} not applied to {_names_of(vms)} yet",
+                " ".join((f"{difference}.", *list_notes(shared))).removesuffix("."),
+                cure or run_hint("To apply this, run:", command("--yes")),
+                is_advice=shared[0].approval is Approval.OTHER_COMMAND,
+            )
+
+
+def _group(changes: Iterable[VmChange]) -> dict[tuple[Change, ...], list[NodePlan]]:
+    """Return each distinct list of changes with the VMs that have it."""
+    by_vm: dict[str, tuple[NodePlan, list[Change]]] = {}
+    for vm, change in changes:
+        by_vm.setdefault(vm.label, (vm, []))[1].append(change._replace(detail=None))
+    groups: dict[tuple[Change, ...], list[NodePlan]] = {}
+    for vm, own in by_vm.values():
+        groups.setdefault(tuple(own), []).append(vm)
+    return groups
+
+
+def _names_of(vms: Sequence[NodePlan]) -> str:
+    return ", ".join(vm.config.vm_name for vm in vms)

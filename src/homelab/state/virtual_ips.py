@@ -1,0 +1,22 @@
+"""Remembers the addresses that K3S_VIP has had on this machine, which tells a removed key from a forgotten one."""
+
+from pathlib import Path
+
+from homelab.state.directory import replace_file
+
+FILE = "virtual-ips"
+
+
+def read_stated(state_dir: Path) -> list[str]:
+    """Return the addresses. If the file cannot be read there are none, so that a removal asks first."""
+    try:
+        return (state_dir / FILE).read_text(encoding="utf-8", errors="replace").split()
+    except OSError:
+        return []
+
+
+def record_stated(state_dir: Path, address: str) -> None:
+    """Add the address unless it is known. Raises HomelabError."""
+    stated = read_stated(state_dir)
+    if address not in stated:
+        replace_file(state_dir / FILE, "\n".join((*stated, address)))
