@@ -41,7 +41,8 @@ def take_safety_backup(context: Context, facts: Facts, cluster: KnownCluster | N
     except HomelabError as error:
         what = f"the {purpose} was not started, because the backup failed"
         raise error.reworded(what, str(error), error.cure) from error
-    context.report.say(f"Created the backup {path}")
+    show = context.report.note if context.report.is_json or context.report.is_quiet else context.report.say
+    show(f"Created the backup {path}")
     return path
 
 
