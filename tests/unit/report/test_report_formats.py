@@ -113,6 +113,7 @@ def test_json_is_the_whole_answer_on_stdout(capsys: Captured) -> None:
                 "size": None,
                 "vmid": 107,
                 "running": True,
+                "changes": [],
             },
             {
                 "node": "pve2",
@@ -124,6 +125,7 @@ def test_json_is_the_whole_answer_on_stdout(capsys: Captured) -> None:
                 "size": None,
                 "vmid": None,
                 "running": False,
+                "changes": [],
             },
         ],
         "outcomes": [
