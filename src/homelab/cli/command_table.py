@@ -40,7 +40,7 @@ COMMANDS: Mapping[str, Command] = {
     "doctor": Command("doctor", _INSPECT, "[NAME]", "Check settings, connections and privileges"),
     "logs": Command("logs", _INSPECT, "", "Show the log of the last change or failure"),
     "ssh": Command("ssh", _INSPECT, "NAME [COMMAND]", "Log in to a VM, or run a command in it"),
-    "run": Command("run.command", _MAINTAIN, "[NAME]", "Create or repair VMs and join them to k3s (default)"),
+    "run": Command("run", _MAINTAIN, "[NAME]", "Create or repair VMs and join them to k3s (default)"),
     "renew": Command("renew", _MAINTAIN, "[NAME]", "Rebuild VMs from the latest Ubuntu image"),
     "upgrade": Command("upgrade", _MAINTAIN, "", "Upgrade k3s, one node at a time"),
     "undo": Command("undo", _MAINTAIN, "NAME", "Roll a VM back to its previous OS disk"),

@@ -51,7 +51,7 @@ def test_names_may_be_given_more_than_once() -> None:
 
 def test_arguments_of_the_process_are_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["homelab", "--via", "api"])
-    monkeypatch.setattr("homelab.cli.commands.run.command.run", lambda _args, app: 7 if app.via.value == "api" else 1)
+    monkeypatch.setattr("homelab.cli.commands.run.run", lambda _args, app: 7 if app.via.value == "api" else 1)
     assert main() == 7
 
 

@@ -2,7 +2,7 @@
 
 import argparse
 
-from homelab.cli.commands.run import command as run_command
+from homelab.cli.commands import run as run_command
 from homelab.cli.common import App
 from homelab.cli.options import RUN_OPTIONS, CommandParser, add_shared_options
 
