@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import NoReturn
 
-    from homelab.cli.common import Ask
+    from homelab.report.printer import Ask
     from homelab.runtime.clock import Clock
 
 

@@ -1,8 +1,7 @@
-"""What all commands share: the `App` that they run with, and how they ask questions."""
+"""What all commands share: the `App` that they run with."""
 
-import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,9 +12,10 @@ from homelab.cli.command_table import COMMANDS, LOGS, SSH
 from homelab.cli.vm_names import resolve_request_by_vmid
 from homelab.config.node_names import needs_vmids
 from homelab.context import Context
-from homelab.errors import CannotBegin, ConfigError, HomelabError
+from homelab.errors import ConfigError
 from homelab.model.settings import Config, RequestByName, Via
 from homelab.report import Report
+from homelab.report.printer import Ask
 from homelab.runtime.clock import Clock, SystemClock, handle_termination_signals
 from homelab.runtime.invocation import use_env_file
 from homelab.state.last_scheduled_run import ScheduledRun
@@ -25,9 +25,6 @@ READ_ONLY = ("doctor", "notify", "status", SSH)
 READ_ONLY_OPTIONS = ("dry_run", "list", "show")
 """The options that make any other command read-only."""
 NO_REQUEST = RequestByName()
-NO_TERMINAL = "there is no terminal to ask for confirmation"
-Ask = Callable[[str], str]
-"""Shows a prompt and returns the answer, as `input` does."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +33,6 @@ class App:
 
     report: Report
     clock: Clock
-    ask: Ask | None
     env_file: Path | None
     via: Via
 
@@ -73,7 +69,7 @@ def run_command(name: str, args: Namespace, argv: Sequence[str], clock: Clock | 
             args.env = config.skip_foreign_file(args.env, is_read_only=is_read_only)
         except ConfigError as error:
             return report.refuse(error)
-    app = App(report, clock or SystemClock(), ask, args.env, Via(args.via))
+    app = App(report, clock or SystemClock(), args.env, Via(args.via))
 
     def run() -> int:
         with report.details():
@@ -89,29 +85,3 @@ def run_command(name: str, args: Namespace, argv: Sequence[str], clock: Clock | 
     if report.is_cron:
         run_history.record_scheduled_run(config.file_id(args.env), ScheduledRun(app.clock.now(), code, log))
     return code
-
-
-def can_prompt(ask: Ask | None) -> bool:
-    """Return True if there is a terminal, or a callback that answers prompts."""
-    return ask is not None or (sys.stdin is not None and sys.stdin.isatty())
-
-
-def prompt_text(question: str, ask: Ask | None, no_terminal_error: HomelabError) -> str:
-    """Prompt the user and return the stripped answer, which is empty at the end of input.
-
-    Raise `no_terminal_error` if the user cannot be prompted.
-    """
-    if not can_prompt(ask):
-        raise no_terminal_error
-    try:
-        return (ask or input)(question).strip()
-    except EOFError:
-        return ""
-
-
-def prompt_yes_no(question: str, ask: Ask | None) -> bool:
-    """Return True if the user answers y or yes. Raise CannotBegin if there is no terminal."""
-    no_terminal_error = CannotBegin(
-        "nothing was changed", f"{NO_TERMINAL}: {question}", "Add --yes to proceed without confirmation."
-    )
-    return prompt_text(f"{question} [y/N] ", ask, no_terminal_error).lower() in ("y", "yes")

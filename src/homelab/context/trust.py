@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from homelab.clients.ssh.host_keys import PresentedKey
-from homelab.context.prompts import Prompter as Prompter  # noqa: PLC0414
+from homelab.context.prompts import Prompter
 from homelab.errors import HomelabError
 from homelab.state.trust_store import TrustStore
 

@@ -17,7 +17,7 @@ from homelab.main import Managers
 from homelab.model import K3sFacts, KnownCluster, KnownServer, Outcome, Plan, Status, Verdict, VmFacts
 from homelab.model.settings import Request, Step
 from homelab.model.sizes import UNITS
-from homelab.operations import backup_status
+from homelab.operations import backup_status, runner
 from homelab.planning.data_disk import is_restored
 from homelab.report.redact import redact_text
 from homelab.report.text import count_of
@@ -186,9 +186,7 @@ def create_backup_if_due(context: Context) -> None:
         if retention.is_due(series.last(now), now):
             context.config.require(Step.BACKUP)  # here, so that the next run does not wait to retry
             retention.prepare(context, series)
-            interruption.run_to_completion(
-                lambda: _create_unless_recently_failed(all_nodes_context), report.on_interrupt
-            )
+            runner.shield(context, lambda: _create_unless_recently_failed(all_nodes_context))
         last = series.last(context.clock.now())
         for warning in retention.check_privacy(last.path) if last else ():  # in every run, so that it is sent only once
             report.warn(warning)
