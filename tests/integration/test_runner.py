@@ -9,7 +9,7 @@ import pytest
 
 from homelab import config
 from homelab.context import opened
-from homelab.context.prompts import Question
+from homelab.context.prompts import Countdown, Question
 from homelab.errors import ExitCode, Interrupted
 from homelab.k3s_manager import K3sManager
 from homelab.model.settings import Via
@@ -17,6 +17,8 @@ from homelab.operations import runner
 from homelab.operations.runner import Procedure, SafetyBackup
 from homelab.report import Report
 from homelab.runtime.clock import handle_termination_signals
+from support.clock import SteppingClock
+from support.terminal import terminal
 
 
 @pytest.fixture
@@ -66,6 +68,18 @@ def test_operation_that_is_not_confirmed_only_shows_its_plan(lab, open_context, 
     assert runner.run(context, "upgrade", lambda: procedure) == code
     assert "The plan." in context.report.printed
     assert lab.writes == []
+
+
+def test_ctrl_c_cancels_the_countdown(lab, open_context):
+    context = open_context()
+    clock = SteppingClock()
+    clock.subscribe(lambda: signal.raise_signal(signal.SIGINT))
+    procedure = Procedure(must_not_run, confirmation=Countdown("Starting", clock))
+
+    with pytest.MonkeyPatch.context() as patch, terminal("", patch), handle_termination_signals():
+        code = runner.run(context, "renew", lambda: procedure)
+
+    assert (code, lab.writes) == (ExitCode.INTERRUPTED, [])
 
 
 def test_dry_run_can_neither_lock_nor_write(lab, open_context):

@@ -166,6 +166,20 @@ def test_no_module_calls_print() -> None:
     assert violations(lambda module: {"print"} & set(calls(MODULES[module]))) == {}
 
 
+def test_only_the_prompter_reads_the_terminal() -> None:
+    def reads(module: str) -> set[str]:
+        return {"input", "getpass"} & set(calls(MODULES[module])) | {"stdin"} & uses_of(MODULES[module], "sys")
+
+    assert set(violations(reads)) == {"context.prompts"}
+
+
+def test_operations_lock_back_up_and_shield_only_through_the_runner() -> None:
+    steps = {"acquire", "take_safety_backup", "run_to_completion"}
+    used = violations(lambda module: steps & set(calls(MODULES[module])) if is_within(module, "operations") else ())
+
+    assert used == {"operations.runner": steps}
+
+
 def test_only_the_clock_sleeps_and_tells_the_time() -> None:
     used = violations(lambda module: uses_of(MODULES[module], "time") - {"monotonic"})
 
