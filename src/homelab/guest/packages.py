@@ -103,9 +103,10 @@ class PackageInstaller:
     def _install(self, node: NodeConfig, vm: VmFacts, shell: Shell) -> None:
         agent = [AGENT_PACKAGE] if has_agent_enabled(vm) else []
         packages = deduplicate_packages([*STORAGE_PACKAGES, *agent, *node.packages])
+        waiting = f"{vm.config.name}: waiting for another program to release the apt lock"
         try:
             preserve_host_keys(shell)
-            missing = install(shell, packages, self._context.clock, self._say)
+            missing = install(shell, packages, self._context.clock, lambda _: self._say(waiting))
         except Interrupted:
             raise
         except HomelabError as error:

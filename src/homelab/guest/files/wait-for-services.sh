@@ -5,6 +5,6 @@ while true; do
     systemctl list-jobs --no-legend >/run/homelab-jobs || exit 1
     sleep 0.2
     systemctl list-jobs --no-legend >>/run/homelab-jobs || exit 1
-    grep -vF homelab-belongings.service /run/homelab-jobs | grep -qE ' stop +running' || exit 0
+    grep -E ' stop +running' /run/homelab-jobs | grep -qvF homelab-belongings.service || exit 0
     sleep 0.5
 done
