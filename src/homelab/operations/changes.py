@@ -66,7 +66,7 @@ def _announce_restarts(plan: Plan) -> list[str]:
     if plan.impact is Impact.NONE:
         return []
     nodes = count_of(len(_list_restarted(plan)), "node")
-    return [f"homelab will back up the cluster and {IMPACT_VERBS[plan.impact]} on {nodes}, one at a time."]
+    return [f"This run will back up the cluster and {IMPACT_VERBS[plan.impact]} on {nodes}, one at a time."]
 
 
 def _list_restarted(plan: Plan) -> set[str]:
