@@ -7,6 +7,7 @@ from homelab.clients.proxmox.vm_locks import is_backup_running
 from homelab.context import Context
 from homelab.context.prompts import Countdown
 from homelab.errors import HomelabError, Interrupted, Problem, TimedOut, run_hint
+from homelab.guest.packages import lacks_packages_since_renewal
 from homelab.guest.user_data import os_scan
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import disruption
@@ -132,6 +133,10 @@ def renew_next_due_vm(context: Context) -> None:
         return
     if plan.k3s.problem:
         return
+    for vm in context.result.usable_vms.values():
+        if lacks_packages_since_renewal(context.journal, vm):
+            context.report.note(f"No VM is renewed in this run: {vm.title} lacks packages since its renewal")
+            return
     for step in steps:
         if step.work is RenewalKind.NOTHING or not is_due(step.node, now, policy.renew_after_days):
             continue

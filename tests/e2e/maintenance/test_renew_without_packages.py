@@ -13,6 +13,8 @@ from support.scenarios.world import NAME, system_disk, vm_on
 
 pytestmark = with_sparse_polling
 
+SCHEDULED = {"RENEW_AFTER_DAYS": "5", "RENEW_WINDOW": "00:00-24:00", "BACKUP_DIR": "off"}
+
 
 def os_disks(lab: Lab) -> list[str]:
     return [system_disk(vm_on(lab, node)[1]) for node in ("pve1", "pve2", "pve3")]
@@ -46,7 +48,10 @@ def test_missing_package_stops_renewals_until_a_run_has_installed_it(
     run = homelab("renew", NAME, "pve2", CLOUD_PACKAGES="jqq")
 
     assert (run.exit_code, "is missing jqq" in run.text, "--node pve3" in run.text) == (3, True, True), run.text
+    assert homelab("--cron", CLOUD_PACKAGES="jqq", **SCHEDULED).exit_code == 0
     assert os_disks(lab)[:2] == old_disks[:2]
 
     assert homelab("--node", "pve3", CLOUD_PACKAGES="jq").exit_code == 0
     assert "jq" in lab.shell(NAME, "apt-mark showmanual").split()
+    assert homelab("--cron", CLOUD_PACKAGES="jq", **SCHEDULED).exit_code == 0
+    assert os_disks(lab)[:2] != old_disks[:2]
