@@ -16,6 +16,7 @@ from homelab.changes.manager import ChangeManager
 from homelab.context import Context
 from homelab.errors import HomelabError
 from homelab.health_checker import VMHealthChecker
+from homelab.health_checker.unfinished import note_unfinished
 from homelab.image_manager import ImageManager
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.cni import WAITING_FOR_CNI
@@ -26,7 +27,7 @@ from homelab.k3s_manager.preflight import add_join_warnings
 from homelab.model import K3sFacts, NodePlan, Plan, RunResult, VmFacts
 from homelab.report import change_messages
 from homelab.runtime.clock import Clock
-from homelab.vm_manager import VmManager, disk_retention, parallel, recovery
+from homelab.vm_manager import VmManager, disk_retention, parallel, resumption
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.preflight.runner import Preflight
 from homelab.vm_manager.rebuild import host_paths, os_changes, user_data
@@ -74,14 +75,18 @@ def run(context: Context, operations: Operations) -> int:
     """Carry out a whole run, print its result and return the exit code."""
     config = context.config
     report = context.report
+    is_waiting_for_vm = resumption.settle_unfinished(context, resumption.RUN)
     result = reconcile(context)
+    if is_waiting_for_vm and not context.journal.interruption.is_requested:
+        finish_k3s_changes(context)
     if result.unresponsive:
         operations.offer_rebuilds()
     if result.plan and not (context.is_dry_run or context.journal.interruption.is_requested):
         if any(change.needs_approval for _, change in result.plan.changes):
             operations.confirm_and_apply_changes(result.plan)
         report.add(change_messages.list_pending(result.plan))
-    if config.policy.renew_after_days and config.request.is_unattended:
+        resumption.report_remaining(context, result.plan)
+    if config.policy.renew_after_days and config.request.is_unattended and not result.unfinished:
         operations.renew_next_due_vm()
     if result.plan and report.is_cron:
         for warning in K3sManager(context).check_certificates(result.plan):
@@ -95,13 +100,9 @@ def run(context: Context, operations: Operations) -> int:
 
 def reconcile(context: Context) -> RunResult:
     """Run one pass, and return the command's result so far. A dry run stops after showing the plan."""
-    recovery.recover_earlier_runs(context)
-    is_waiting_for_vm = finish_k3s_changes(context)
     managers = Managers.create(context)
     plan = show_plan(context, managers)
     context.result.usable_vms = {} if context.is_dry_run else apply_plan(context, managers, plan)
-    if is_waiting_for_vm and not context.journal.interruption.is_requested:
-        finish_k3s_changes(context)
     return context.result
 
 
@@ -115,7 +116,8 @@ def show_plan(context: Context, managers: Managers) -> Plan:
     if any(node.awaits_cni for node in plan.k3s.nodes):
         plan = plan._replace(warnings=(*plan.warnings, WAITING_FOR_CNI))
     if context.is_dry_run:
-        plan = managers.changes.check(plan)
+        plan = note_unfinished(context, managers.changes.check(plan))
+        plan = plan._replace(warnings=(*(work.warning for work in context.result.unfinished), *plan.warnings))
         plan = os_changes.with_previews(context, managers.k3s, plan)
         context.result.roles = preview_roles(plan, creates_cluster=creates_cluster)
         if creates_cluster:

@@ -55,6 +55,7 @@ MAY_ACCESS_FILES = frozenset(
     {
         "operations.destroy.api_token",
         "operations.destroy.local_files",
+        "operations.destroy.workflow",
         "cli.commands.schedule.command_line",
         "cli.commands.schedule.entries",
         "cli.commands.schedule.launchd",

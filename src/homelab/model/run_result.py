@@ -9,6 +9,7 @@ from homelab.model.plan import Action, NodePlan, Plan
 from homelab.model.proxmox import VmFacts
 from homelab.model.results import Outcome, Status
 from homelab.model.settings import Role
+from homelab.model.unfinished import UnfinishedWork
 
 
 @dataclass(slots=True)
@@ -30,6 +31,8 @@ class RunResult:
     """The VMs that run but do not respond, and that a rebuild may repair."""
     roles: dict[int, Role] = field(default_factory=dict)
     """The k3s role that each VM would have. Only a dry run fills this in."""
+    unfinished: tuple[UnfinishedWork, ...] = ()
+    """The work of earlier commands that this one leaves unfinished."""
     _outcomes: list[Outcome] = field(default_factory=list)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 

@@ -28,6 +28,7 @@ from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.trust_store import ClusterStore
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.rebuild import os_changes
+from homelab.vm_manager.resumption import explaining_outage, settle_unfinished
 
 FAILED_EVENT = "backup-failed"
 """The journal event for a failed scheduled backup."""
@@ -81,7 +82,9 @@ def create_backup(context: Context, k3s: K3sManager) -> CreatedBackup:
 def run(context: Context) -> int:
     """Create a backup, print what it contains and what it lacks, and return the exit code."""
     report = context.report
-    result = create_backup(context, K3sManager(context))
+    settle_unfinished(context, "backup")
+    with explaining_outage(context):
+        result = create_backup(context, K3sManager(context))
     local_files = result.backup.manifest.os_changes
     vm_backups = backup_status.read_statuses(context, result.vms)
     for warning in (

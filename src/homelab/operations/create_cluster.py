@@ -23,7 +23,7 @@ from homelab.operations.runner import Procedure
 from homelab.report import Conclusion
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
-from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid
+from homelab.state.journal import end_cluster_creation
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.virtual_ip.checks import check_for_new_cluster
 
@@ -108,12 +108,6 @@ def _preview(context: Context, creator: ClusterCreator) -> int:
         check_for_new_cluster(context)
     main.show_plan(context, main.Managers.create(context))
     return context.report.finish()
-
-
-def find_unfinished_creation(context: Context) -> Iterator[Problem]:
-    """Yield a problem if `create-cluster` was interrupted, unless `.env` names a cluster, so that a run can resume."""
-    if find_bootstrap_uuid(context.journal) and not context.config.k3s.is_join_wanted:
-        yield Problem("the new k3s cluster is not finished", "", run_hint("To resume, run:", command(CREATE_CLUSTER)))
 
 
 def _already_configured_problem(config: Config, servers: Sequence[str]) -> Problem:

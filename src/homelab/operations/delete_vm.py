@@ -17,11 +17,11 @@ from homelab.operations.runner import Procedure
 from homelab.planning import guards
 from homelab.state import vm_notes
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager import recovery
 from homelab.vm_manager.decommission import DeletionImpact, decommission_vm, read_deletion_impact
 from homelab.vm_manager.delete import find_remaining_disks, refuse_if_guarded
 from homelab.vm_manager.preflight.runner import refuse_changed_identity
 from homelab.vm_manager.rebuild import os_changes
+from homelab.vm_manager.resumption import settle_unfinished
 
 EXIT_NOT_FOUND = 3
 
@@ -46,7 +46,7 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
     context = connect_extra_hosts(context, [host])
     k3s = K3sManager(context)
     refuse_changed_identity(context.pve, host)
-    recovery.finish_earlier_writes(context)
+    settle_unfinished(context, "delete-vm")
     vm = None if vmid is None else _find_vm(context, host, vmid)
     if vm is None:
         context.marker.note_pools(context.pve.resources().pools)  # a killed run may have left its lock behind

@@ -12,8 +12,10 @@ from homelab.operations import runner
 from homelab.operations.runner import Procedure
 from homelab.report import Report
 from homelab.runtime.invocation import command
-from homelab.state import restore_progress, vm_notes
+from homelab.state import vm_notes
+from homelab.state.cluster_records import end_cluster_records
 from homelab.state.trust_store import ClusterStore
+from homelab.vm_manager.resumption import settle_unfinished
 
 NEXT_RUN_NOTICE = (
     "The next run will use whichever k3s cluster responds. It will rebuild stopped VMs, which discards any data of the "
@@ -28,6 +30,7 @@ def forget_cluster(context: Context, *, is_confirmed: bool) -> int:
     """
     report = context.report
     _require_every_node(context)
+    settle_unfinished(context, "forget-cluster")
     store = ClusterStore(context.folder)
     known, remembered = _load_stored_cluster(store)
     k3s = K3sManager(context)
@@ -42,7 +45,7 @@ def forget_cluster(context: Context, *, is_confirmed: bool) -> int:
     def forget() -> None:
         _remove_marks(context, known.ca_hash if known else "")
         store.forget()
-        restore_progress.record_restore_end(context.journal)
+        end_cluster_records(context.journal)
 
     doubts = [f"The cluster may still be running: {error}" for error in survivors.unclear.values()]
     plan = [] if is_confirmed else [*doubts, NEXT_RUN_NOTICE]

@@ -10,7 +10,7 @@ from homelab.errors import ExitCode
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import directory
-from homelab.vm_manager import recovery
+from homelab.vm_manager.resumption import explaining_outage, settle_unfinished
 
 Result = TypeVar("Result")
 NOTHING_CHANGED = "Nothing was changed."
@@ -55,9 +55,9 @@ def run(
     If there is nothing to carry out, `make_procedure` reports why and returns the exit code itself.
     """
     report = context.report
-    if name != "create-cluster":  # it may follow a `destroy`
-        recovery.recover_earlier_runs(context)
-    procedure = make_procedure()
+    settle_unfinished(context, name)
+    with explaining_outage(context):  # a dry run has finished nothing
+        procedure = make_procedure()
     if isinstance(procedure, int):
         return procedure
     for text in procedure.plan:

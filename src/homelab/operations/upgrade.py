@@ -22,7 +22,6 @@ from homelab.report import Conclusion
 from homelab.report.text import count_of
 from homelab.runtime.invocation import command
 from homelab.state.upgrade_progress import UpgradeRecord, find_last_upgrade, record_upgrade_end, record_upgrade_start
-from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 
 
 def upgrade_cluster(context: Context, target: str, *, is_confirmed: bool) -> int:
@@ -35,9 +34,6 @@ def _plan_upgrade(context: Context, target: str) -> Procedure | int:
     """Print the upgrade path and check the cluster for obstacles. Raises HomelabError."""
     report = context.report
     k3s = K3sManager(context)
-    finish_k3s_changes(context)
-    if context.result.count(Status.FAILED):
-        return report.finish()
     facts = Managers.create(context, k3s).health.observe()
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)

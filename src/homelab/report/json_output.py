@@ -6,6 +6,7 @@ from homelab.errors import Problem
 from homelab.model import NodePlan, Outcome, RunResult, VmSize
 from homelab.model.change import Approval, Change
 from homelab.model.settings import DroppedNode, NodeConfig
+from homelab.model.unfinished import UnfinishedWork
 from homelab.report.change_messages import list_notes
 from homelab.report.plan_messages import K3S_SKIPPED, configure_cluster_cure
 
@@ -28,6 +29,7 @@ def result_to_json(
         "nodes": [_node_to_json(result, node) for node in result.planned],
         "outcomes": [outcome_to_json(outcome) | _identify_vm(blocks.get(outcome.node)) for outcome in outcomes],
         "warnings": list(warnings),
+        "unfinished": unfinished_to_json(result.unfinished),
         **(problems_to_json(fatal_problems) if fatal_problems else {}),
     }
 
@@ -82,6 +84,10 @@ def _k3s_args_to_json(changes: Sequence[Change]) -> dict[str, object]:
             removed = [flag.old for flag in flags if flag.old]
             return {"k3s_args": {"key": key, "added": added, "removed": removed, "notes": list_notes(flags)}}
     return {}
+
+
+def unfinished_to_json(unfinished: Sequence[UnfinishedWork]) -> list[dict[str, object]]:
+    return [{"what": work.what, "command": work.command} for work in unfinished]
 
 
 def problem_to_json(problem: Problem) -> dict[str, object]:

@@ -13,7 +13,7 @@ from homelab.errors import RESUME_CURE, ConfigError, ExitCode, HomelabError, Pro
 from homelab.model import Notice, Outcome, Plan, RunResult, Status
 from homelab.model.settings import Config, DroppedNode
 from homelab.report import cron_filter, plan_messages, plan_table
-from homelab.report.json_output import problems_to_json, result_to_json
+from homelab.report.json_output import problems_to_json, result_to_json, unfinished_to_json
 from homelab.report.log_printer import print_records
 from homelab.report.printer import Printer
 from homelab.report.progress import ProgressTracker
@@ -190,7 +190,8 @@ class Report(Printer, DeprecatedReportAttributes):
         """Return `code`. With --json, also print it with the problems, which are already on stderr."""
         self._fatal_problems = tuple(problems)
         if self.is_json:
-            self.say_json({"exit_code": int(code), **problems_to_json(problems)})
+            unfinished = {"unfinished": unfinished_to_json(self.result.unfinished)} if self.result.unfinished else {}
+            self.say_json({"exit_code": int(code), **problems_to_json(problems), **unfinished})
         return code
 
     # --- results ---------------------------------------------------------------------------------------------

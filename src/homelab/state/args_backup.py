@@ -17,12 +17,18 @@ class ArgsBackup(NamedTuple):
 
 
 def record(journal: Journal, goal: Sequence[str], path: Path, nodes: Collection[str]) -> None:
-    journal.note(EVENT, goal=list(goal), file=str(path), nodes=sorted(nodes))
+    journal.note(EVENT, goal=list(goal), file=str(path), nodes=sorted(nodes), is_open=True)
 
 
 def close(journal: Journal) -> None:
     """Record that the change is complete, so that no later one takes its backup for its own."""
     journal.note(EVENT, goal=[], file="", nodes=[])
+
+
+def list_open_nodes(journal: Journal) -> frozenset[str]:
+    """Return the nodes of a change that is still open. Versions up to 1.8.1 closed none, so theirs are ignored."""
+    entry = journal.latest((EVENT,))
+    return frozenset(entry["nodes"] if entry and entry.get("is_open") else ())
 
 
 def find(journal: Journal, goal: Sequence[str]) -> ArgsBackup | None:

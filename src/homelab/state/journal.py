@@ -203,13 +203,6 @@ class Journal:
                     return entry
         return None
 
-    def end_cluster_operations(self) -> None:
-        """End every unfinished operation on the k3s cluster as a whole, because that cluster no longer exists."""
-        for end in (BOOTSTRAPPED, RESTORED, UPGRADED, RECONFIGURED):
-            entry = self.latest((START_OF[end], end))
-            if entry and entry["event"] != end:
-                self.note(end, uuid=entry.get("uuid"))
-
     def _rewrite(self, stored: Sequence[JournalEntry]) -> None:
         """Rewrite the file without its old entries. Unfinished work and all later entries are kept."""
         since = min([self._clock.now() - RETENTION_S, *(at - MAX_RUN_S for at in self._unfinished_start_times())])
@@ -465,12 +458,3 @@ def end_cluster_creation(journal: Journal) -> None:
     """Record that the creation of the k3s cluster is complete or was abandoned."""
     if uuid := find_bootstrap_uuid(journal):
         journal.note(BOOTSTRAPPED, uuid=uuid)
-
-
-# --- `destroy` --------------------------------------------------------------------------------------------------------
-
-
-def is_being_destroyed(journal: Journal) -> bool:
-    """Return whether a `destroy` has started and not finished."""
-    entry = journal.latest((DESTROYING, DESTROYED))
-    return entry is not None and entry["event"] == DESTROYING

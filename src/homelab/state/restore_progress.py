@@ -1,6 +1,6 @@
 """Tracks an unfinished `restore` in the journal, so that the command can resume and other runs change nothing."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
@@ -46,6 +46,11 @@ def find_unfinished_backup(journal: Journal) -> str:
     return str(entry.get("file", "")) if entry and entry["event"] == RESTORING else ""
 
 
+def list_options(journal: Journal) -> list[str]:
+    """Return the options that the command needs again to resume the latest restore, quoted for a shell."""
+    return list(map(str, (journal.latest((RESTORING,)) or {}).get("options", ())))
+
+
 def record_restore_end(journal: Journal) -> None:
     """Record that the restore is complete or was abandoned."""
     if find_unfinished_backup(journal):
@@ -65,8 +70,8 @@ class RestoreProgress(NamedTuple):
         entry = self.journal.latest((RESTORING, RESTORED))
         return entry is not None and entry.get("backup") == self.backup
 
-    def begin(self, file: str) -> None:
-        self.journal.note(RESTORING, file=file, backup=self.backup)
+    def begin(self, file: str, options: Sequence[str] = ()) -> None:
+        self.journal.note(RESTORING, file=file, backup=self.backup, options=list(options))
 
     def note(self, step: RestoreStep, name: str, config: VmConfig | None = None, **details: object) -> None:
         """Record a step for the VM with this name. `config` is the VM's configuration, if the VM exists."""

@@ -32,13 +32,25 @@ class UnfinishedRollback(NamedTuple):
 
 
 def record_rollback_start(
-    journal: Journal, file: Path, database_sha256: str, nodes: Sequence[RollbackNode], started_at: float
+    journal: Journal,
+    file: Path,
+    database_sha256: str,
+    nodes: Sequence[RollbackNode],
+    started_at: float,
+    options: Sequence[str] = (),
 ) -> None:
     documents = [
         {"name": node.name, "is_server": node.is_server, "uuid": node.system_uuid, "addresses": list(node.addresses)}
         for node in nodes
     ]
-    journal.note(RESTORING, file=str(file), rollback=database_sha256, nodes=documents, started_at=started_at)
+    journal.note(
+        RESTORING,
+        file=str(file),
+        rollback=database_sha256,
+        nodes=documents,
+        started_at=started_at,
+        options=list(options),
+    )
 
 
 def record_database_loaded(journal: Journal, server: str) -> None:

@@ -12,6 +12,7 @@ from homelab.model import DeletionRisks, Guard, K3sFacts, VmConfig, VmFacts
 from homelab.planning import guards
 from homelab.runtime.clock import Wait, wait_for
 from homelab.state.journal import end_cluster_creation, find_bootstrap_uuid, is_cordoned_by_us
+from homelab.state.k3s_change import close_changes
 from homelab.vm_manager.delete import check_unchanged, delete_vm
 
 UNCORDON_TIMEOUT_S = 180
@@ -130,6 +131,7 @@ def decommission_vm(
         if k3s and not isinstance(error, Interrupted):
             _uncordon(context, k3s, vm)
         raise
+    close_changes(context.journal, vm.config.uuid)
     if vm.config.uuid == find_bootstrap_uuid(context.journal) != "":
         end_cluster_creation(context.journal)  # so that create-cluster checks for other clusters again
     return leftover_config

@@ -2,28 +2,13 @@
 
 import logging
 import re
-import shlex
 from collections.abc import Callable, Collection
-from pathlib import Path
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
-from homelab.context.prompts import Prompter
-from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, Unreachable, join_hints, run_hint
-from homelab.k3s_manager.backup import retention
+from homelab.errors import HomelabError, NodeFailed, NotThere, Unreachable, join_hints, run_hint
 from homelab.model import CREATE_TASKS, TAG_UNFINISHED, TaskRow, VmConfig, VmCreation
-from homelab.runtime.invocation import command
-from homelab.state import destroyed, restore_progress, rollback_progress
-from homelab.state.destroy_progress import find_unfinished_destroy
-from homelab.state.journal import Journal, PendingWrite, find_creation, is_being_destroyed
-
-
-def recover_earlier_runs(context: Context) -> None:
-    """Finish the writes that earlier runs left unfinished. Raises HomelabError if no run is allowed now."""
-    check_run_allowed(context)
-    if context.journal.unfinished() and not context.is_dry_run:
-        with context.report.at_work(text="finishing interrupted operations"):
-            finish_earlier_writes(context)
+from homelab.state.journal import Journal, PendingWrite, find_creation
 
 
 def finish_earlier_writes(context: Context) -> None:
@@ -31,6 +16,8 @@ def finish_earlier_writes(context: Context) -> None:
 
     A write that cannot be finished, for example because the node does not answer, is left for the next run.
     """
+    if context.is_dry_run or not context.journal.unfinished():
+        return
     config = context.config
     report = context.report
     nodes = {node.name for node in config.nodes_in_run}
@@ -39,52 +26,13 @@ def finish_earlier_writes(context: Context) -> None:
         context.marker.acquire()
     for intent in pending:
         try:
-            _finish(context, intent)
+            with report.at_work(text="finishing interrupted operations"):
+                _finish(context, intent)
         except HomelabError as error:
             what = f"the {describe_write(intent)} that an earlier run started is not finished yet"
             report.progress(f"{intent.node}: {what}: {error}")
     configured = {node.name for node in config.nodes} | {node.name for node in config.dropped}
     warn_of_removed_nodes(context.pve, context.journal, report.warn, configured)
-
-
-def check_run_allowed(context: Context) -> None:
-    """Raise HomelabError during a `restore` or `destroy`, and after a completed `destroy`.
-
-    In the last case, a user at a terminal is asked whether to create the VMs again.
-    """
-    refusal = find_run_blocker(context)
-    if refusal is None:
-        return
-    questions = Prompter(context.report)
-    is_interrupted = is_being_destroyed(context.journal) or restore_progress.find_unfinished_backup(context.journal)
-    can_prompt = questions.can_prompt and not context.is_dry_run and not is_interrupted
-    if not (can_prompt and questions.agreed([f"{refusal.why}."], "Create them again?")):
-        raise HomelabError(*refusal)
-    destroyed.remove_marker(context.folder)
-
-
-def find_run_blocker(context: Context) -> Problem | None:
-    """Return why runs are blocked by a `restore` or `destroy`, or None if they are allowed."""
-    if (destroy := find_unfinished_destroy(context.journal)) and destroy.concerns(context.config):
-        cure = join_hints(
-            run_hint("To resume it, run:", command("destroy")),
-            run_hint("To keep what is left, run:", command("destroy --keep-rest")),
-        )
-        return Problem("no changes were made", "an earlier `homelab destroy` was interrupted", cure)
-    if (file := restore_progress.find_unfinished_backup(context.journal)) and not context.config.request.is_restore:
-        verb = "restore --rollback" if rollback_progress.find_unfinished_rollback(context.journal) else "restore"
-        resume_command = command(verb, shlex.quote(file), *retention.identity_hint(Path(file)))
-        cure = join_hints(
-            run_hint("To resume it, run:", resume_command),
-            run_hint("To abandon that cluster instead, run:", command("forget-cluster")),
-        )
-        return Problem("no changes were made", "an earlier `homelab restore` is not finished", cure)
-    if destroyed.is_blocked(context.folder, [node.vm_name for node in context.config.nodes]):
-        cure = run_hint("To start over, run:", command("init"))
-        if context.config.request.is_unattended:
-            cure = join_hints(cure, "Otherwise, remove the timer or crontab entry that starts this run.")
-        return Problem("no changes were made", "`homelab destroy` has deleted the VMs of this setup", cure)
-    return None
 
 
 # --- writes without a recorded result ---------------------------------------------------------------------------------

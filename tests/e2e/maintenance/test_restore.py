@@ -211,5 +211,5 @@ def test_after_ctrl_c_the_command_that_goes_on_is_named(lab, home):
 
     assert run.exit_code == 130
     assert run.err.endswith(f" restore {home.file}\n")
-    assert "an earlier `homelab restore` is not finished" in home("status").err
+    assert "an earlier `homelab restore` is not finished" in home("status").out
     assert [vm["status"] for vm in lab.snapshot()["vms"].values()] == ["running", "stopped", "stopped", "stopped"]

@@ -457,6 +457,7 @@ def test_finding_that_nodes_share_is_told_once(capsys: Captured) -> None:
     told = json.loads(capsys.readouterr().out)
     assert told == {
         "changes": {},
+        "unfinished": [],
         "exit_code": 1,
         "nodes": ["pve1", "pve2"],
         "vms": ["k3s-vm-pve1", "k3s-vm-pve2"],

@@ -133,6 +133,7 @@ def test_json_is_the_whole_answer_on_stdout(capsys: Captured) -> None:
             {"node": "pve3", "vm": None, "status": "failed", "what": FULL.what, "why": FULL.why, "cure": FULL.cure},
         ],
         "warnings": ["NODE_3 is missing"],
+        "unfinished": [],
     }
 
 

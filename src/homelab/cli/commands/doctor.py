@@ -10,6 +10,7 @@ from homelab.clients.proxmox.discovery import substitute_node_keys
 from homelab.context import Context
 from homelab.errors import ExitCode, HomelabError, Problem
 from homelab.health_checker import missing_storage
+from homelab.health_checker.unfinished import note_unfinished
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.flag_checks import check_flags
@@ -18,10 +19,10 @@ from homelab.main import Managers
 from homelab.model import Action, Facts, Finding, NodePlan, Plan, Severity, Verdict, strip_name_prefix
 from homelab.model.change import Approval
 from homelab.model.settings import Config, DroppedNode, NodeConfig, Via
-from homelab.operations import create_cluster
+from homelab.model.unfinished import WorkKind
 from homelab.report import Report
 from homelab.report.change_messages import list_unapplied
-from homelab.report.json_output import changes_to_json, problem_to_json
+from homelab.report.json_output import changes_to_json, problem_to_json, unfinished_to_json
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure, create_cluster_cure
 from homelab.report.text import ALL_NODES, count_of
 from homelab.runtime.clock import Clock
@@ -58,7 +59,7 @@ def check(config: Config, via: Via, report: Report, clock: Clock, *, shows_next_
                 has_checked_k3s=config.k3s.is_join_wanted,
                 plan=plan,
             )
-            omit_hint = report.is_json or report.is_quiet or any(create_cluster.find_unfinished_creation(opened))
+            omit_hint = report.is_json or report.is_quiet or bool(opened.result.unfinished)
             omit_hint = omit_hint or K3S_NOT_CONFIGURED in {finding.problem.what for finding in findings}
             if shows_next_step and not (config.k3s.is_join_wanted or omit_hint):
                 report.say_cure(f"{K3S_NOT_CONFIGURED}.\n{create_cluster_cure()}", indent="")
@@ -74,6 +75,8 @@ def run_checks(context: Context) -> tuple[list[Finding], Plan]:
     preflight = managers.preflight
     facts = managers.health.observe()
     plan = managers.changes.check(managers.changes.find(vm_manager.plan(context.config, facts)))
+    plan = note_unfinished(context, plan)
+    facts = facts._replace(k3s=plan.k3s)
     check_flags(context, plan)  # for its warnings
     nodes = [node for node in plan.nodes if node.config.is_enabled]
     reads = SharedReads()
@@ -89,10 +92,7 @@ def run_checks(context: Context) -> tuple[list[Finding], Plan]:
         check_together([result for result in checked.values() if result.node.facts.vm is None], facts.nodes)
         by_node = [_check_node(context, node, checked.get(node.label)) for node in nodes]
         problems = [Problem(text, "", "") for text in roles.check_roles(plan).warnings]
-        warnings = [
-            Finding("", problem, Severity.WARNING)
-            for problem in (*problems, *create_cluster.find_unfinished_creation(context))
-        ]
+        warnings = [Finding("", problem, Severity.WARNING) for problem in problems]
         return [
             *warnings,
             *(finding for findings in by_node for finding in findings),
@@ -181,12 +181,18 @@ def print_result(
     has_checked_k3s: bool = False,
     plan: Plan | None = None,
 ) -> int:
-    """Print the findings for these nodes. Return the exit code, which is 0 if there are no findings."""
+    """Print the findings for these nodes. Return the exit code, which is 0 if there are no findings.
+
+    Unfinished work is listed first. It affects the exit code only if there is no cluster until it is finished.
+    """
     skipped_nodes = [
         Finding(finding.node, Problem(finding.what, finding.why, finding.cure)) for finding in report.result.outcomes
     ]
-    nodes_by_finding = group_findings([*skipped_nodes, *findings])
-    code = ExitCode.FAILED if nodes_by_finding else ExitCode.OK
+    unfinished = report.result.unfinished
+    reminders = [Finding("", Problem(work.what, "", work.cure), Severity.WARNING) for work in unfinished]
+    nodes_by_finding = group_findings([*reminders, *skipped_nodes, *findings])
+    lacks_cluster = any(work.kind is WorkKind.CLUSTER_CREATION for work in unfinished)
+    code = ExitCode.FAILED if skipped_nodes or findings or lacks_cluster else ExitCode.OK
     if report.is_json:
         blocks: dict[str, NodeConfig | DroppedNode] = {block.label: block for block in dropped}
         blocks |= {vm.label: vm for vm in vms}
@@ -199,7 +205,15 @@ def print_result(
             for finding, affected in nodes_by_finding.items()
         ]
         changes = {vm.config.vm_name: changes_to_json(vm.changes) for vm in plan.nodes} if plan else {}
-        report.say_json({"exit_code": int(code), **_names_to_json(vms), "findings": entries, "changes": changes})
+        report.say_json(
+            {
+                "exit_code": int(code),
+                **_names_to_json(vms),
+                "findings": entries,
+                "changes": changes,
+                "unfinished": unfinished_to_json(unfinished),
+            }
+        )
     elif not report.is_quiet or nodes_by_finding:
         _print_findings(report, vms, nodes_by_finding, plan, has_checked_k3s=has_checked_k3s)
     return code

@@ -15,6 +15,7 @@ from homelab.operations.kubeconfig import fetch
 from homelab.report import Report
 from homelab.report.plan_messages import configure_cluster_cure
 from homelab.runtime.clock import Clock
+from homelab.vm_manager.resumption import explaining_outage
 
 
 def add_arguments(parser: CommandParser) -> None:
@@ -36,7 +37,7 @@ def run(args: argparse.Namespace, app: App) -> int:
 
 def _write_kubeconfig(config: Config, via: Via, report: Report, clock: Clock, output: Path | None) -> int:
     """Write the kubeconfig, print a command that uses it, and return the exit code."""
-    with context.opened(config, via, report, clock, is_dry_run=True) as opened:
+    with context.opened(config, via, report, clock, is_dry_run=True) as opened, explaining_outage(opened):
         if not config.k3s.is_join_wanted:
             cure = configure_cluster_cure(K3sManager(opened).observe())
             raise NodeFailed("cannot fetch a kubeconfig", "K3S_EXISTING_NODE_IP is not set", cure)

@@ -19,6 +19,7 @@ from homelab.operations.destroy.inventory import (
 from homelab.operations.destroy.local_files import Schedule
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
+from homelab.state.cluster_records import end_cluster_records
 from homelab.state.destroy_progress import (
     find_unfinished_destroy,
     record_destroy_end,
@@ -111,7 +112,7 @@ def _end_records(context: Context) -> None:
     record = find_unfinished_destroy(context.journal)
     known = load_known_cluster(context)
     if record and known and any(server.uuid in record.ending_uuids for server in known.servers):
-        context.journal.end_cluster_operations()
+        end_cluster_records(context.journal)
         ClusterStore(context.folder).forget()
     record_destroy_end(context.journal)
 

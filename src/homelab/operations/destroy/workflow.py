@@ -25,7 +25,7 @@ from homelab.state.destroy_progress import (
     find_unfinished_destroy,
     format_env_path,
 )
-from homelab.vm_manager import recovery
+from homelab.vm_manager.resumption import settle_unfinished
 
 
 def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None) -> int:
@@ -34,8 +34,7 @@ def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None)
     k3s = K3sManager(with_known_servers(context))
     context.config.require(Step.DESTROY)  # without its variable, a name may be that of another cluster's VM
     _refuse_other_destroy(context)
-    if not context.is_dry_run:
-        recovery.finish_earlier_writes(context)
+    settle_unfinished(context, "destroy")
     with report.at_work(text="finding what homelab has created"):
         inventory = take_inventory(context, k3s)
         connected = connect_extra_hosts(context, [vm.node for vm in inventory.covered])

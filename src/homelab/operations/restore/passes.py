@@ -7,10 +7,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from homelab.context import Context
-from homelab.main import Managers, apply_plan, make_plan, show_plan
+from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Plan, VmFacts
 from homelab.model.settings import Role, StoppedVm
-from homelab.vm_manager.recovery import finish_earlier_writes
 
 
 def plan_vms(context: Context, numbers: frozenset[int]) -> Plan:
@@ -42,14 +41,5 @@ def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None 
     return replace(context, config=replace(config, k3s=k3s, policy=policy, request=request))
 
 
-def finish_writes(context: Context) -> None:
-    """Wait for the writes of an interrupted attempt, because Proxmox may still be creating or starting a VM."""
-    if context.journal.unfinished() and not context.is_dry_run:
-        with context.report.at_work(text="finishing interrupted operations"):
-            finish_earlier_writes(context)
-
-
 def _run_pass(context: Context) -> dict[int, VmFacts]:
-    finish_writes(context)
-    managers = Managers.create(context)
-    return apply_plan(context, managers, show_plan(context, managers))
+    return reconcile(context).usable_vms

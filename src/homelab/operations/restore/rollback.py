@@ -37,13 +37,12 @@ from homelab.state import rollback_progress
 from homelab.state.restore_progress import record_restore_end
 from homelab.state.upgrade_progress import record_upgrade_end
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.recovery import find_run_blocker
+from homelab.vm_manager.resumption import settle_unfinished
 
 
 def run(context: Context, file: Path | None, request: RestoreRequest) -> int:
     """Roll back to this backup, or else to that of the last upgrade, and return the exit code."""
-    if not rollback_progress.find_unfinished_rollback(context.journal) and (blocker := find_run_blocker(context)):
-        return context.report.refuse_to_start([blocker])
+    settle_unfinished(context, "restore --rollback")
     k3s = K3sManager(context)
     facts = Managers.create(context, k3s).health.observe()
     path = file or rollback_point.find_default(context, k3s.cluster, request.keyring.decrypted)
@@ -58,7 +57,8 @@ def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackP
     report = context.report
     journal = context.journal
     report.hide(point.token, Secret(point.token.reveal().rpartition(":")[2]))
-    options = [*request.keyring.options, *(f"--off {shlex.quote(name)}" for name in request.off)]
+    off_options = [f"--off {shlex.quote(name)}" for name in request.off]
+    options = [*request.keyring.options, *off_options]
     report.resumed_by = command("restore --rollback", shlex.quote(str(point.path.absolute())), *options)
     unfinished = rollback_progress.find_unfinished_rollback(journal)
     nodes = list_nodes(facts, point, k3s.cluster, unfinished.nodes if unfinished else ())
@@ -88,7 +88,7 @@ def _roll_back(context: Context, k3s: K3sManager, facts: Facts, point: RollbackP
         for release in releases:
             k3s.joining.releases.bring(release)
         rollback_progress.record_rollback_start(
-            journal, point.path.absolute(), point.database_sha256, nodes, started_at
+            journal, point.path.absolute(), point.database_sha256, nodes, started_at, off_options
         )
 
     blocked: list[Outcome] = []

@@ -9,6 +9,7 @@ from pathlib import Path
 from homelab.context import Context
 from homelab.context.prompts import NO_TERMINAL, Prompter, Question, TypedName
 from homelab.errors import RESUME_CURE, CannotBegin, ExitCode, HomelabError, Interrupted, Problem, join_hints, run_hint
+from homelab.health_checker.unfinished import list_unfinished
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive
 from homelab.k3s_manager.backup.manifest import Backup
@@ -27,13 +28,13 @@ from homelab.operations.runner import Procedure
 from homelab.report import Conclusion, Report
 from homelab.runtime.invocation import command
 from homelab.state import destroyed, restore_progress, rollback_progress
-from homelab.state.journal import is_being_destroyed
+from homelab.state.cluster_records import end_cluster_records
 from homelab.state.k3s_change import close_changes
 from homelab.state.restore_progress import RestoreProgress, RestoreStep
 from homelab.state.trust_store import ClusterStore
 from homelab.state.upgrade_progress import record_upgrade_end
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.recovery import find_run_blocker
+from homelab.vm_manager.resumption import settle_unfinished
 
 INTERRUPTED = Outcome.failed("k3s", Problem("the restore is not finished", "it was interrupted", RESUME_CURE))
 
@@ -60,13 +61,11 @@ def run(context: Context, backup: Backup, file: Path, request: RestoreRequest) -
         *request.keyring.options,
     )
     progress = RestoreProgress(context.journal, archive.database_sha256(file))
-    refusal = find_run_blocker(context)
-    if refusal and (is_being_destroyed(context.journal) or (progress.server_address and not progress.is_begun)):
-        return report.refuse_to_start([refusal])
+    settle_unfinished(context, "restore")
+    if progress.server_address and not progress.is_begun:  # the restore of another backup has started its cluster
+        return report.refuse_to_start([work.refusal for work in list_unfinished(context)])
     if progress.server_address:
         return _join_others(context, backup, progress)
-    if restore_progress.find_unfinished_backup(context.journal):
-        passes.finish_writes(context)
     inspect = partial(take_inventory, context, backup, progress, allows_new_address=request.allows_new_address)
     inventory = inspect()
     if problems := find_blockers(inventory, context.config) or tuple(_check_vm_creation(context, inventory, progress)):
@@ -83,7 +82,7 @@ def run(context: Context, backup: Backup, file: Path, request: RestoreRequest) -
         inventory = inspect()  # the prompt may have been open for a long time
         if problems := find_blockers(inventory, context.config):
             return report.refuse_to_start(problems)
-    if not _start_cluster(context, inventory, file, progress):
+    if not _start_cluster(context, inventory, file, progress, request):
         return report.finish()
     return _join_others(context, backup, progress)
 
@@ -145,18 +144,19 @@ def _is_confirmed(context: Context, inventory: RestoreInventory, request: Restor
     return request.is_confirmed or prompter.confirm(Question("Restore the cluster?"))
 
 
-def _start_cluster(context: Context, inventory: RestoreInventory, file: Path, progress: RestoreProgress) -> bool:
+def _start_cluster(
+    context: Context, inventory: RestoreInventory, file: Path, progress: RestoreProgress, request: RestoreRequest
+) -> bool:
     """Create the VMs and start the first server. Return whether that worked, and report the reason if not."""
     report = context.report
 
     def begin() -> None:
-        progress.begin(str(file.absolute()))
+        progress.begin(str(file.absolute()), [NEW_ADDRESS_OPTION] if request.allows_new_address else [])
         destroyed.remove_marker(context.folder)
 
     runner.carry_out(context, Procedure(begin))
     restorer = ClusterRestorer(context, inventory, file, progress)
     try:
-        passes.finish_writes(context)
         vms = restorer.create_missing_vms()
         runner.shield(context, partial(restorer.start_cluster, vms))
     except Interrupted:
@@ -197,7 +197,7 @@ def _join_others(context: Context, backup: Backup, progress: RestoreProgress) ->
         report.warn(warning)
     conclusion = _conclude(passes.scope(context, server=progress.server_address), saved_message)
     exit_code = report.finish(conclusion)
-    restore_progress.record_restore_end(context.journal)
+    end_cluster_records(context.journal)
     return exit_code
 
 

@@ -18,6 +18,7 @@ from homelab.context import Context
 from homelab.context.lifecycle import locate_state_dir
 from homelab.errors import ExitCode, HomelabError, Problem, join_hints, run_hint
 from homelab.guest.address import find_known_address
+from homelab.health_checker.unfinished import note_unfinished
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster import roles
 from homelab.k3s_manager.cluster.versions import find_available_upgrades
@@ -43,10 +44,11 @@ from homelab.model import (
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
 from homelab.model.settings import Config, DroppedNode, Role, Via, is_address
-from homelab.operations import backup, backup_status, create_cluster
+from homelab.model.unfinished import BLOCKS_RUNS, UnfinishedWork
+from homelab.operations import backup, backup_status
 from homelab.operations.backup_status import VmBackupStatus
 from homelab.report import Report, change_messages
-from homelab.report.json_output import changes_to_json, problem_to_json
+from homelab.report.json_output import changes_to_json, problem_to_json, unfinished_to_json
 from homelab.report.plan_messages import K3S_NOT_CONFIGURED, configure_cluster_cure
 from homelab.report.text import count_of
 from homelab.runtime.clock import Clock
@@ -55,7 +57,7 @@ from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import destroyed
 from homelab.state.vm_notes import format_time
-from homelab.vm_manager.recovery import find_run_blocker
+from homelab.vm_manager.resumption import find_destroyed_problem
 from homelab.vm_manager.virtual_ip import summary as virtual_ip_summary
 
 
@@ -95,14 +97,7 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
             if cluster_backup and cluster_backup.file
             else ()
         )
-        creation_warnings = (
-            join_hints(str(problem), problem.cure) for problem in create_cluster.find_unfinished_creation(opened)
-        )
-        plan = plan._replace(warnings=(*plan.warnings, *creation_warnings, *location_warnings))
-        if refusal := find_run_blocker(opened):
-            plan = plan._replace(
-                warnings=(*plan.warnings, join_hints(f"runs are blocked: {refusal.why}", refusal.cure))
-            )
+        plan = plan._replace(warnings=(*plan.warnings, *_warn_of_earlier_commands(opened), *location_warnings))
     rows = {node.config.number: build_node_row(node, plan.k3s, addresses[node.label]) for node in plan.nodes}
     rows = {number: row._replace(old_systems=kept_disks.get(row.vmid or 0, ())) for number, row in rows.items()}
     rows |= {node.number: build_dropped_row(node) for node in config.dropped if config.request.includes_vm(node.number)}
@@ -113,6 +108,7 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     status = StatusSnapshot(sorted_rows, plan.k3s, plan.warnings, clock.now(), newer, vm_backups, cluster_backup)
     status = status._replace(critical_nodes=roles.find_critical_hosts(plan.all_facts, plan.k3s))
     status = status._replace(virtual_ip=virtual_ip, pending=change_messages.list_pending(plan))
+    status = status._replace(unfinished=report.result.unfinished)
     for warning in status.warnings:
         report.warn(warning)
     if report.is_json:
@@ -124,6 +120,14 @@ def _print_status(config: Config, via: Via, report: Report, clock: Clock) -> int
     return status.exit_code
 
 
+def _warn_of_earlier_commands(context: Context) -> list[str]:
+    """Return a warning after a `destroy`. With --json, unfinished work is among the warnings too."""
+    if unfinished := context.result.unfinished:
+        return [work.warning for work in unfinished] if context.report.is_json else []
+    problem = find_destroyed_problem(context)
+    return [join_hints(f"runs are blocked: {problem.why}", problem.cure)] if problem else []
+
+
 # --- observing --------------------------------------------------------------------------------------------------------
 
 
@@ -131,7 +135,7 @@ def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
     """Return the plan of a run and the address of each VM by label, which is empty if it is unknown."""
     managers = Managers.create(context, k3s)
     plan = main.make_plan(context, managers)
-    plan = managers.changes.check(managers.changes.find(plan))
+    plan = note_unfinished(context, managers.changes.check(managers.changes.find(plan)))
     plan = plan._replace(warnings=(*plan.warnings, *k3s.check_certificates(plan)))
     with ThreadPool() as pool:
         addresses = pool.map(lambda node: _find_address(context.pve, node.facts, plan.k3s), plan.nodes)
@@ -388,12 +392,13 @@ class StatusSnapshot(NamedTuple):
     virtual_ip: virtual_ip_summary.VirtualIpStatus | None = None
     pending: Sequence[Outcome] = ()
     """The changes that a run would not apply."""
+    unfinished: Sequence[UnfinishedWork] = ()
 
     @property
     def exit_code(self) -> ExitCode:
         is_in_desired_state = all(row.is_in_desired_state for row in self.rows) and self.k3s.problem is None
         is_in_desired_state &= self.virtual_ip is None or self.virtual_ip.is_in_desired_state
-        return ExitCode.OK if is_in_desired_state else ExitCode.FAILED
+        return ExitCode.OK if is_in_desired_state and not self.unfinished else ExitCode.FAILED
 
 
 def to_json(status: StatusSnapshot) -> dict[str, object]:
@@ -407,6 +412,7 @@ def to_json(status: StatusSnapshot) -> dict[str, object]:
         "k3s": {"is_wanted": status.k3s.is_wanted, "problem": problem_to_json(problem) if problem else None},
         "backup": status.cluster_backup.as_json() if status.cluster_backup else None,
         "warnings": list(status.warnings),
+        "unfinished": unfinished_to_json(status.unfinished),
         "virtual_ip": status.virtual_ip.as_json() if status.virtual_ip else None,
         "critical_nodes": list(status.critical_nodes),
         "newer": {
@@ -484,8 +490,13 @@ def print_table(status: StatusSnapshot, report: Report) -> None:
         *leading_cells, state = (f"{text:<{width}}  " for text, width in zip(line, widths, strict=True))
         report.say_row(*((text, "bold" if line is table[0] else "") for text in leading_cells), (state.rstrip(), style))
     report.say("")
+    for work in status.unfinished:
+        _print_with_cures(report, "Unfinished: ", work.what, [work.cure])
+    if any(work.kind in BLOCKS_RUNS for work in status.unfinished):
+        return  # all other advice would be refused
     for nodes, text, cures in list_next_steps(status):
-        _print_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
+        if not (status.unfinished and text == NOTHING_TO_DO):
+            _print_with_cures(report, f"{', '.join(nodes)}: ", text, cures)
     for outcome in status.pending:
         _print_with_cures(report, "", str(outcome), [outcome.cure])
     for row in status.rows:
@@ -503,7 +514,7 @@ def print_table(status: StatusSnapshot, report: Report) -> None:
     if status.backups:
         text, cure = backup_status.describe(status.backups, status.now, suggests_job=suggests_job)
         _print_with_cures(report, "VM backups: ", text, [cure])
-    for hint in describe_updates(status.newer):
+    for hint in () if status.unfinished else describe_updates(status.newer):
         report.say_cure(hint, indent="")
 
 

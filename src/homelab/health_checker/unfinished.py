@@ -1,0 +1,126 @@
+"""Lists all work that was begun and not finished, from the journal and the VMs' notes. It sends no request."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from homelab.context import Context
+from homelab.errors import run_hint
+from homelab.k3s_manager.backup import retention
+from homelab.k3s_manager.cluster.server import parse_version
+from homelab.model import K3sFacts, NodeFacts, Plan, Verdict
+from homelab.model.change import Impact
+from homelab.model.unfinished import STOPS_K3S, UnfinishedWork, WorkKind
+from homelab.planning.guards.k3s import data_migration_guards
+from homelab.runtime.invocation import command
+from homelab.state import args_backup, restore_progress
+from homelab.state.destroy_progress import find_unfinished_destroy
+from homelab.state.journal import Journal, find_bootstrap_uuid
+from homelab.state.k3s_change import list_unfinished_changes
+from homelab.state.rollback_progress import find_unfinished_rollback
+from homelab.state.upgrade_progress import find_last_upgrade, find_upgrade_without_steps
+
+
+def list_unfinished(context: Context, plan: Plan | None = None) -> tuple[UnfinishedWork, ...]:
+    """Return the unfinished work in the order in which to resume it. Without a plan, only the journal is consulted.
+
+    A destroy, restore, rollback or creation of the cluster is listed alone, because its command covers all the rest.
+    """
+    if work := _find_cluster_operation(context):
+        return (work,)
+    journal = context.journal
+    steps = [
+        UnfinishedWork(WorkKind.K3S_STEP, f"{change.title} was interrupted", command())
+        for change in list_unfinished_changes(journal)
+    ]
+    if plan is None:
+        return (*steps, *_list_writes(context))
+    on_vms = (_find_vm_work(vm.facts, plan.k3s) for vm in plan.nodes if vm.config.is_enabled)
+    return (
+        *steps,
+        *filter(None, on_vms),
+        *_list_writes(context),
+        *_list_upgrade(journal, plan.k3s),
+        *_list_options(journal, plan),
+    )
+
+
+def note_unfinished(context: Context, plan: Plan) -> Plan:
+    """Put the unfinished work into the command's result, and return the plan with advice that takes it into account."""
+    context.result.unfinished = list_unfinished(context, plan)
+    if plan.k3s.problem and (cause := find_cause_of_outage(context.result.unfinished)):
+        return plan._replace(k3s=plan.k3s._replace(problem=plan.k3s.problem._replace(cure=cause.cure)))
+    return plan
+
+
+def find_cause_of_outage(unfinished: Sequence[UnfinishedWork]) -> UnfinishedWork | None:
+    """Return the work that may have stopped k3s. Starting k3s manually would then fail or do harm."""
+    return next((work for work in unfinished if work.kind in STOPS_K3S), None)
+
+
+def _find_cluster_operation(context: Context) -> UnfinishedWork | None:
+    journal = context.journal
+    if (destroy := find_unfinished_destroy(journal)) and destroy.concerns(context.config):
+        keep_hint = run_hint("To keep what is left, run:", command("destroy --keep-rest"))
+        what = "an earlier `homelab destroy` was interrupted"
+        return UnfinishedWork(WorkKind.DESTROY, what, command("destroy"), keep_hint)
+    if file := restore_progress.find_unfinished_backup(journal):
+        kind = WorkKind.ROLLBACK if find_unfinished_rollback(journal) else WorkKind.RESTORE
+        verb = "restore --rollback" if kind is WorkKind.ROLLBACK else "restore"
+        options = (*restore_progress.list_options(journal), *retention.identity_hint(Path(file)))
+        abandon_hint = run_hint("To abandon that cluster instead, run:", command("forget-cluster"))
+        what = f"an earlier `homelab {verb}` is not finished"
+        return UnfinishedWork(kind, what, command(verb, shlex.quote(file), *options), abandon_hint)
+    if find_bootstrap_uuid(journal) and not context.config.k3s.is_join_wanted:  # otherwise any run finishes it
+        what = "the new k3s cluster is not finished"
+        return UnfinishedWork(WorkKind.CLUSTER_CREATION, what, command("create-cluster"))
+    return None
+
+
+def _find_vm_work(vm: NodeFacts, k3s: K3sFacts) -> UnfinishedWork | None:
+    name = vm.config.vm_name
+    past = vm.past
+    resume = command("--node", vm.label)
+    if past.rebuild or past.is_due:
+        operation = "rollback" if past.rebuild and not past.rebuild.is_new else "rebuild"
+        return UnfinishedWork(WorkKind.REBUILD, f"the {operation} of {name} is not finished", resume)
+    if vm.is_half_made or (past.replacing and vm.verdict is Verdict.ABSENT):
+        return UnfinishedWork(WorkKind.REPAIR, f"the creation of {name} is not finished", resume)
+    if vm.vm and vm.vm.is_running and k3s.has_member(vm.vm) and data_migration_guards(vm.vm):
+        what = f"the move of {name} to a data disk is not finished"
+        return UnfinishedWork(WorkKind.REPAIR, what, command("data-disk", name))
+    if past.has_cordoned and (node := k3s.node(name)) and node.is_cordoned:
+        return UnfinishedWork(WorkKind.REPAIR, f"{name} was drained and is still cordoned", resume)
+    return None
+
+
+def _list_writes(context: Context) -> Iterator[UnfinishedWork]:
+    nodes = {write.node for write in context.journal.unfinished()} & {vm.name for vm in context.config.nodes_in_run}
+    if nodes:
+        yield UnfinishedWork(
+            WorkKind.REPAIR, f"a request to Proxmox was interrupted on {', '.join(sorted(nodes))}", command()
+        )
+
+
+def _list_upgrade(journal: Journal, k3s: K3sFacts) -> Iterator[UnfinishedWork]:
+    """Yield what is left of an upgrade. One that has changed no node, or was completed elsewhere, leaves nothing."""
+    upgrade = find_last_upgrade(journal)
+    if upgrade is None or upgrade.is_finished:
+        return
+    title = f"the upgrade to k3s {upgrade.goal}"
+    is_healthy = k3s.is_known and all(node.is_ready for node in k3s.nodes)
+    if k3s.is_wanted and not is_healthy and find_upgrade_without_steps(journal):
+        yield UnfinishedWork(WorkKind.K3S_STEP, f"{title} was interrupted", command())
+    nodes = [node for node in k3s.nodes if node.name in upgrade.releases]
+    behind = [node.name for node in nodes if parse_version(node.version) < parse_version(upgrade.goal)]
+    if behind and any(node.version != upgrade.releases[node.name] for node in nodes):
+        what = f"{title} is not finished on {', '.join(behind)}"
+        yield UnfinishedWork(WorkKind.UPGRADE, what, command("upgrade --to", upgrade.goal))
+
+
+def _list_options(journal: Journal, plan: Plan) -> Iterator[UnfinishedWork]:
+    begun = args_backup.list_open_nodes(journal) & {vm.config.vm_name for vm in plan.nodes}
+    pending = {vm.config.vm_name for vm, change in plan.changes if change.impact is Impact.K3S_RESTART}
+    if pending and pending < begun:
+        what = f"the change of k3s options is not finished on {', '.join(sorted(pending))}"
+        yield UnfinishedWork(WorkKind.OPTIONS, what, command("--yes"))

@@ -1,0 +1,137 @@
+"""Decides what each command does about unfinished work before it starts: finish it, report it or refuse."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.context.prompts import Prompter
+from homelab.errors import HomelabError, Interrupted, Problem, join_hints, run_hint
+from homelab.health_checker import VMHealthChecker
+from homelab.health_checker.unfinished import find_cause_of_outage, list_unfinished
+from homelab.k3s_manager import K3sManager
+from homelab.model import Plan, Status
+from homelab.model.change import Impact
+from homelab.model.unfinished import BLOCKS_RUNS, UnfinishedWork, WorkKind
+from homelab.planning import planner
+from homelab.runtime.invocation import command
+from homelab.state import args_backup, destroyed
+from homelab.state.upgrade_progress import find_last_upgrade
+from homelab.vm_manager.k3s_recovery import finish_k3s_changes
+from homelab.vm_manager.recovery import finish_earlier_writes
+
+
+class Rule(NamedTuple):
+    """How one command treats unfinished work."""
+
+    waits_for: frozenset[WorkKind] = frozenset()
+    """The command refuses to start while such work remains."""
+    finishes_k3s_step: bool = False
+    may_follow_destroy: bool = True
+
+
+RUN = "run"
+_REPAIRS = Rule(BLOCKS_RUNS, finishes_k3s_step=True, may_follow_destroy=False)
+_UNSETTLED = BLOCKS_RUNS | {WorkKind.CLUSTER_CREATION, WorkKind.K3S_STEP}
+RULES: Mapping[str, Rule] = {
+    RUN: _REPAIRS,
+    "undo": _REPAIRS,
+    "create-cluster": _REPAIRS._replace(may_follow_destroy=True),
+    "data-disk": _REPAIRS._replace(waits_for=_UNSETTLED),
+    "renew": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.UPGRADE}),
+    "upgrade": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.REBUILD}),
+    "backup": Rule(frozenset({WorkKind.RESTORE, WorkKind.ROLLBACK, WorkKind.CLUSTER_CREATION})),
+    "restore": Rule(frozenset({WorkKind.DESTROY})),
+    "restore --rollback": Rule(frozenset({WorkKind.DESTROY, WorkKind.RESTORE}), may_follow_destroy=False),
+    # These are the ways out of work that cannot be finished, so they wait for nothing.
+    "delete-vm": Rule(),
+    "forget-cluster": Rule(),
+    "destroy": Rule(),
+}
+
+
+def settle_unfinished(context: Context, name: str) -> bool:
+    """Finish the interrupted steps that the command `name` may finish. Raise HomelabError if it has to wait for more.
+
+    Return True if a step on k3s waits for a VM to be started. A dry run assumes that the steps would be finished.
+    """
+    rule = RULES[name]
+    _refuse_for(context, rule.waits_for - {WorkKind.K3S_STEP})
+    if not rule.may_follow_destroy:
+        _check_not_destroyed(context, may_ask=name == RUN)
+    finish_earlier_writes(context)
+    is_waiting_for_vm = rule.finishes_k3s_step and finish_k3s_changes(context)
+    if WorkKind.K3S_STEP in rule.waits_for:
+        remaining = rule.waits_for - {WorkKind.K3S_STEP} if context.is_dry_run else rule.waits_for
+        _refuse_for(context, remaining, _observe_if_needed(context, rule))
+    return is_waiting_for_vm
+
+
+def report_remaining(context: Context, plan: Plan) -> None:
+    """Warn at the end of a run about the work that it has left. Its failures on VMs are already in its result."""
+    has_seen_all = plan.k3s.is_known and len(plan.members) == len(context.config.nodes_in_run) and not plan.others
+    has_restarts = any(change.impact is Impact.K3S_RESTART for _, change in plan.changes)
+    if has_seen_all and not has_restarts and args_backup.list_open_nodes(context.journal):
+        args_backup.close(context.journal)  # the change was reverted in .env, or was interrupted at its very end
+    attempted = (WorkKind.REBUILD, WorkKind.REPAIR)
+    context.result.unfinished = tuple(work for work in list_unfinished(context, plan) if work.kind not in attempted)
+    for work in context.result.unfinished:
+        context.report.warn(work.warning)
+
+
+@contextmanager
+def explaining_outage(context: Context) -> Iterator[None]:
+    """If the block fails while unfinished work may have stopped k3s, advise resuming that work."""
+    try:
+        yield
+    except HomelabError as error:
+        cause = find_cause_of_outage(list_unfinished(context))
+        if cause is None or isinstance(error, Interrupted):
+            raise
+        raise error.reworded(error.what, f"{error.why}; {cause.what}", cause.cure) from error
+
+
+def find_destroyed_problem(context: Context) -> Problem | None:
+    """Return why runs are blocked if `destroy` has deleted the VMs of this `.env`."""
+    if not destroyed.is_blocked(context.folder, [node.vm_name for node in context.config.nodes]):
+        return None
+    cure = run_hint("To start over, run:", command("init"))
+    if context.config.request.is_unattended:
+        cure = join_hints(cure, "Otherwise, remove the timer or crontab entry that starts this run.")
+    return Problem("no changes were made", "`homelab destroy` has deleted the VMs of this setup", cure)
+
+
+def _check_not_destroyed(context: Context, *, may_ask: bool) -> None:
+    """Raise HomelabError after a `destroy`, unless a user at a terminal agrees to create the VMs again."""
+    problem = find_destroyed_problem(context)
+    if problem is None:
+        return
+    prompter = Prompter(context.report)
+    can_ask = may_ask and prompter.can_prompt and not context.is_dry_run
+    if not (can_ask and prompter.agreed([f"{problem.why}."], "Create them again?")):
+        raise HomelabError(*problem)
+    destroyed.remove_marker(context.folder)
+
+
+def _observe_if_needed(context: Context, rule: Rule) -> Plan | None:
+    """Return a plan if the command waits for work that the journal alone cannot rule out."""
+    upgrade = find_last_upgrade(context.journal) if WorkKind.UPGRADE in rule.waits_for else None
+    if WorkKind.REBUILD in rule.waits_for or (upgrade and not upgrade.is_finished):
+        return planner.plan(context.config, VMHealthChecker(context, K3sManager(context)).observe())
+    return None
+
+
+def _refuse_for(context: Context, kinds: frozenset[WorkKind], plan: Plan | None = None) -> None:
+    unfinished = list_unfinished(context, plan)
+    if work := next((work for work in unfinished if work.kind in kinds), None):
+        context.result.unfinished = unfinished
+        raise HomelabError(*_explain_refusal(context, work))
+
+
+def _explain_refusal(context: Context, work: UnfinishedWork) -> Problem:
+    """Return the refusal. If finishing a step on k3s has just failed, trying again would not help, so say why."""
+    dropped = {node.label for node in context.config.dropped}
+    for outcome in context.result.outcomes:
+        if work.kind is WorkKind.K3S_STEP and outcome.status is Status.FAILED and outcome.node not in dropped:
+            return Problem(outcome.what, outcome.why, outcome.cure)
+    return work.refusal._replace(what="cannot continue") if context.result.count(Status.CHANGED) else work.refusal
