@@ -49,7 +49,25 @@ def _takes(properties: dict[str, Any], check: list[Any] | None = None) -> dict[s
     return {"parameters": {"properties": properties}, "permissions": {"check": check} if check else {}}
 
 
+def _mapping_methods(kind: str) -> dict[str, dict[str, Any]]:
+    may_modify = ["perm", f"/mapping/{kind}", ["Mapping.Modify"]]
+    mapping = {"id": _TEXT, "map": {"type": "array", "items": _TEXT}, "description": _OPTIONAL_TEXT}
+    return {
+        f"/cluster/mapping/{kind}": {"GET": _takes({}), "POST": _takes(mapping, may_modify)},
+        f"/cluster/mapping/{kind}/{{id}}": {"DELETE": _takes({"id": _TEXT}, may_modify)},
+    }
+
+
 BEYOND_SCHEMA: dict[str, dict[str, Any]] = {
+    **_mapping_methods("pci"),
+    **_mapping_methods("usb"),
+    **_mapping_methods("dir"),
+    "/nodes/{node}/hardware/pci": {
+        "GET": {
+            **_takes({"node": _TEXT, "pci-class-blacklist": _OPTIONAL_TEXT}, ["perm", "/", ["Sys.Audit"]]),
+            "proxyto": "node",
+        }
+    },
     "/access/acl": {"GET": _takes({}), "PUT": _takes(_ACL_CHANGE)},
     "/access/roles": {"POST": _takes(_ROLE, ["perm", "/access", ["Sys.Modify"]])},
     "/access/roles/{roleid}": {

@@ -175,6 +175,8 @@ class Vm:
     power_changed_at: float = 0.0
     was_running: bool = False
     cloudinit_seed: dict[str, str] = field(default_factory=dict)
+    cloudinit_options: dict[str, str] = field(default_factory=dict)
+    """The options from which `cloudinit_seed` was generated."""
     firewall: dict[str, list[dict[str, str]]] = field(default_factory=dict)
 
     @property
@@ -312,6 +314,8 @@ class Hooks:
     record: Callable[[ApiRequest], None] = lambda _: None
     task_fault: Callable[[Task], str | None] = lambda _: None
     task_delay_s: Callable[[Task], float] = lambda _: 0.0
+    fails_start: Callable[[Vm], bool] = lambda _: False
+    fails_boot: Callable[[Vm], bool] = lambda _: False
 
 
 @dataclass(slots=True, eq=False)
@@ -344,6 +348,8 @@ class World:
     ha: dict[str, dict[str, str]] = field(default_factory=dict)
     backup_jobs: dict[str, dict[str, str]] = field(default_factory=dict)
     replications: dict[str, dict[str, str]] = field(default_factory=dict)
+    mappings: dict[tuple[str, str], list[str]] = field(default_factory=dict)
+    """By kind (pci, usb or dir) and ID: an entry such as `node=pve1,path=0000:01:00.0` for each node."""
     shares: dict[str, FileSystem] = field(default_factory=dict)
     held: set[int] = field(default_factory=set)
     offline_storages: set[str] = field(default_factory=set)

@@ -14,7 +14,7 @@ from pvelab.spec import DAY_S, GIB
 if TYPE_CHECKING:
     from pvelab.guest.disks import DataDisk
     from pvelab.site import Site
-    from pvelab.state import Task
+    from pvelab.state import Task, Vm
 
 FAULTS = Catalogue("fault")
 UNKNOWN_STATES = ("io-error", "internal-error", "guest-panicked", "prelaunch")
@@ -33,6 +33,24 @@ def vm_state(site: Site, vmid: int, state: str = "io-error") -> None:
         raise UnknownChoice(f"vmid={vmid}: no such VM runs")
     site.world.guests.pause(vm)
     vm.qmp = state
+
+
+@FAULTS.add("bad-config")
+def bad_config(site: Site, option: str, value: str = "", vmid: int = 0, effect: str = "start") -> None:
+    """A VM fails whenever it is started with a Proxmox option, or with one value of it, such as memory 8192.
+
+    effect: start (QEMU exits) or boot (the guest hangs). Without vmid, this applies to every VM.
+    """
+    if effect not in ("start", "boot"):
+        raise UnknownChoice(f"effect={effect}: give start or boot")
+    hook = f"fails_{effect}"
+    before = getattr(site.world.hooks, hook)
+
+    def is_hit(vm: Vm) -> bool:
+        return int(vmid) in (0, vm.vmid) and option in vm.config and str(value) in ("", vm.config[option])
+
+    setattr(site.world.hooks, hook, lambda vm: is_hit(vm) or before(vm))
+    site.repairs.append(lambda: setattr(site.world.hooks, hook, before))
 
 
 @FAULTS.add("task-runs")

@@ -21,6 +21,10 @@ BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/access/acl"): frozenset(),
     ("GET", "/access/roles"): frozenset(),
     ("GET", "/cluster/options"): frozenset(),
+    ("GET", "/cluster/mapping/dir"): frozenset(),
+    ("GET", "/cluster/mapping/pci"): frozenset(),
+    ("GET", "/cluster/mapping/usb"): frozenset(),
+    ("GET", "/nodes/{node}/hardware/pci"): frozenset({"pci-class-blacklist"}),
     ("GET", "/access/users"): frozenset({"enabled", "full"}),
     ("GET", "/access/users/root@pam/token"): frozenset(),
     ("DELETE", "/access/users/root@pam/token/homelab"): frozenset(),
@@ -92,7 +96,7 @@ def published(release: str) -> Published:
 
 def request_problems(release: str, method: str, path: str, params: Mapping[str, str]) -> list[str]:
     """What a release would refuse of METHOD path with these parameters; nothing if all is well."""
-    beyond = BEYOND_EXTRACT.get((method, path.rstrip("/")))
+    beyond = BEYOND_EXTRACT.get((method, re.sub(r"^/nodes/[^/]+", "/nodes/{node}", path.rstrip("/"))))
     if beyond is not None:
         return [f"{name}: no such parameter" for name in params if name not in beyond]
     found = published(release).find(method, path)

@@ -46,6 +46,7 @@ _RESTORE: Properties = {
     "pool": {"type": "string", "format": "pve-poolid", "optional": 1},
     **{name: {"type": "boolean", "optional": 1} for name in ("force", "start", "unique")},
 }
+_AGENT: Properties = {"command": {"type": "string", "enum": ["get-fsinfo", "network-get-interfaces", "ping"]}}
 _PASSWORD = frozenset({"cipassword"})
 
 
@@ -55,6 +56,31 @@ async def config(run: Invocation) -> int:
     for name in sorted(shown.keys() - {"digest"}):
         value = quote(str(shown[name]), safe=_SAFE_IN_TEXT) if name == "description" else shown[name]
         run.process.print(f"{name}: {value}")
+    return 0
+
+
+async def pending(run: Invocation) -> int:
+    """qm pending and qm cloudinit pending: each value as current, new or to be deleted."""
+    for row in sorted((await run.call_own()).data, key=lambda row: str(row["key"])):
+        for field, prefix in (("value", "del" if row.get("delete") else "cur"), ("pending", "new")):
+            if field in row and row["key"] != "digest":
+                value = quote(row[field], safe=_SAFE_IN_TEXT) if row["key"] == "description" else row[field]
+                run.process.print(f"{prefix} {row['key']}: {value}")
+    return 0
+
+
+async def dump_cloudinit(run: Invocation) -> int:
+    """qm cloudinit dump: the generated data of one type."""
+    run.process.print((await run.call_own()).data)
+    return 0
+
+
+async def ask_agent(run: Invocation) -> int:
+    """qm guest cmd: the guest agent's answer, unless it is empty."""
+    command = run.params["command"]
+    answer = await run.call("POST" if command == "ping" else "GET", run.vm_path(f"/agent/{command}"))
+    if result := answer.data["result"]:
+        run.process.print(pretty(result))
     return 0
 
 
@@ -190,6 +216,9 @@ def _power(name: str) -> Entry:
 
 
 QM = (
+    Entry("qm cloudinit dump <vmid> <type>", "GET", f"{VM}/cloudinit/dump", dump_cloudinit),
+    Entry("qm cloudinit pending <vmid>", "GET", f"{VM}/cloudinit", pending),
+    Entry("qm cloudinit update <vmid>", "PUT", f"{VM}/cloudinit"),
     Entry("qm config <vmid> [OPTIONS]", "GET", f"{VM}/config", config),
     Entry("qm create <vmid> [OPTIONS]", "POST", VMS, write, asked_later=_PASSWORD),
     Entry("qm destroy <vmid> [OPTIONS]", "DELETE", VM),
@@ -199,18 +228,21 @@ QM = (
     Entry("qm disk rescan  [OPTIONS]", run=rescan, options=_RESCAN),
     Entry("qm disk resize <vmid> <disk> <size> [OPTIONS]", "PUT", f"{VM}/resize", tells_no_failure),
     Entry("qm disk unlink <vmid> --idlist <string> [OPTIONS]", "PUT", f"{VM}/unlink"),
+    Entry("qm guest cmd <vmid> <command>", run=ask_agent, options={**_VMID, **_AGENT}),
     Entry("qm guest exec <vmid> [<extra-args>] [OPTIONS]", run=execute, options={**_VMID, **_EXEC}),
     Entry("qm list  [OPTIONS]", "GET", VMS, list_vms),
     Entry("qm migrate <vmid> <target> [OPTIONS]", "POST", f"{VM}/migrate"),
+    Entry("qm pending <vmid>", "GET", f"{VM}/pending", pending),
     Entry("qm rollback <vmid> <snapname> [OPTIONS]", "POST", VM + "/snapshot/{snapname}/rollback"),
     Entry("qm set <vmid> [OPTIONS]", "PUT", f"{VM}/config", write, asked_later=_PASSWORD),
     Entry("qm snapshot <vmid> <snapname> [OPTIONS]", "POST", f"{VM}/snapshot"),
     Entry("qm status <vmid> [OPTIONS]", run=status, options={**_VMID, **_VERBOSE}),
     Entry("qm template <vmid> [OPTIONS]", "POST", f"{VM}/template", tells_no_failure),
     Entry("qm unlock <vmid>", run=unlock, options=_VMID),
-    *map(_power, ("resume", "shutdown", "start", "stop", "suspend")),
+    *map(_power, ("reboot", "reset", "resume", "shutdown", "start", "stop", "suspend")),
 )
 ALIASES = {
+    "agent": "guest cmd",
     "importdisk": "disk import",
     "move-disk": "disk move",
     "move_disk": "disk move",

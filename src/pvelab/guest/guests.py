@@ -123,7 +123,7 @@ class Guests:
         self._inside[vm.vmid] = inside
         is_stuck_when_new = self._is_hit(self.stuck_when_new, vm) and not machine.disk.boots
         is_stuck = self._is_hit(self.stuck, vm) or is_stuck_when_new or disk in self.broken
-        if disk is not None and not is_stuck:
+        if disk is not None and not is_stuck and not self.world.hooks.fails_boot(vm):
             self._boot(vm, inside, read_seed(vm.cloudinit_seed) if cloudinit.drive(self.world, vm) else None)
 
     def power_off(self, vm: Vm) -> None:

@@ -74,6 +74,21 @@ def read_pending(call: Call) -> list[dict[str, Any]]:
     return configs.pending(call.world, configs.find(call.world, call.vmid, call.node))
 
 
+@route("GET", f"{VM}/cloudinit")
+def read_pending_cloudinit(call: Call) -> list[dict[str, object]]:
+    return cloudinit.pending(configs.find(call.world, call.vmid, call.node))
+
+
+@route("PUT", f"{VM}/cloudinit")
+def update_cloudinit(call: Call) -> Answer:
+    vm = configs.find(call.world, call.vmid, call.node)
+    configs.check_lock(vm)
+    log: list[str] = []
+    if cloudinit.drive(call.world, vm):
+        cloudinit.generate(call.world, call.node, vm, log)
+    return Answer(None, log=log)
+
+
 @route("GET", f"{VM}/cloudinit/dump")
 def dump_cloudinit(call: Call) -> str:
     vm = configs.find(call.world, call.vmid, call.node)
@@ -106,6 +121,8 @@ for method, path, work in (
     ("POST", f"{VM}/status/start", ha.unless_managed(power.start)),
     ("POST", f"{VM}/status/stop", ha.unless_managed(power.stop)),
     ("POST", f"{VM}/status/shutdown", ha.unless_managed(power.shutdown)),
+    ("POST", f"{VM}/status/reboot", power.reboot),
+    ("POST", f"{VM}/status/reset", power.reset),
     ("POST", f"{VM}/status/suspend", power.suspend),
     ("POST", f"{VM}/status/resume", power.resume),
 ):

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 
 from pvelab.answers import ApiError, Who, bad_parameter, forbidden, refused
 from pvelab.formats import PROPERTY_FORMATS, split_list, split_property_string
-from pvelab.rules import configs, drives, permissions, storages, volume_names
+from pvelab.rules import configs, devices, drives, permissions, storages, volume_names
 from pvelab.rules.drives import NEW_DISK, Drive
 from pvelab.schema_beyond import TAG_ACCESS
 from pvelab.state import World
@@ -105,8 +105,10 @@ class ConfigAccess:
             check_tags(self.world, self.who, before or "", after or "")
         elif stem == "unused":
             self._need("VM.Config.Disk")
-        elif stem in ("serial", "usb", "hostpci"):
-            self._check_device(option, before, after)
+        elif stem == "serial":
+            self._check_serial_port(option, before, after)
+        elif stem in devices.MAPPING_KINDS:
+            self._check_device(option, values)
         elif stem == "net" and before:
             self.check_bridges({option: before})
 
@@ -168,9 +170,21 @@ class ConfigAccess:
         else:
             permissions.require(self.world, self.who, "/nodes", "Sys.Audit")
 
-    def _check_device(self, option: str, before: str | None, after: str | None) -> None:
+    def _check_device(self, option: str, values: Collection[str]) -> None:
+        """A token may use a mapping, but only root@pam in person may name a device of the host."""
+        for device in filter(None, (devices.parse(option, value) for value in values)):
+            if device.fields.get("host", "spice").lower() != "spice":
+                kind = "non-mapped" if device.kind == "pci" else "real"
+                raise refused(f"only root can set '{option}' config for {kind} devices")
+            self._need("VM.Config.Disk" if device.kind == "dir" else "VM.Config.HWType")
+            if device.mapping:
+                permissions.require(self.world, self.who, f"/mapping/{device.kind}/{device.mapping}", "Mapping.Use")
+            if "romfile" in device.fields:
+                raise bad_parameter(option, "only root@pam can set 'romfile' option")
+
+    def _check_serial_port(self, option: str, before: str | None, after: str | None) -> None:
         """A serial port that is a socket is harmless; devices of the host are for root@pam in person."""
-        if option.startswith("serial") and {before, after} <= {None, "socket"}:
+        if {before, after} <= {None, "socket"}:
             self._need("VM.Config.HWType")
             return
         doing = "delete" if after is None else "set" if before is None else "modify"

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 
 from pvelab import schema
 from pvelab.answers import refused
-from pvelab.rules import drives, storages, volume_names, volumes
+from pvelab.rules import configs, drives, storages, volume_names, volumes
 from pvelab.rules.disks import CLOUDINIT_BYTES
 from pvelab.state import Node, Vm, World
 
@@ -82,8 +82,33 @@ def generate(world: World, node: Node, vm: Vm, log: list[str]) -> None:
     for kind, volid in custom.items():
         seed[kind] = _custom_file(world, node, volid)
     vm.cloudinit_seed = seed
+    vm.cloudinit_options = _options(vm)
     _require_drive(world, node, vm, log)
     log.append("generating cloud-init ISO")
+
+
+def pending(vm: Vm) -> list[dict[str, object]]:
+    """Each option as it is on the drive, and as it will be written next. Proxmox omits a modified ipconfigN."""
+    written = vm.cloudinit_options
+    current = _options(vm)
+    rows = []
+    for name in sorted({*written, *current}):
+        texts = {"value": written.get(name), "pending": current.get(name)}
+        if texts["value"] == texts["pending"]:
+            del texts["pending"]
+        elif name.startswith("ipconfig") and name in written:
+            continue
+        shown = {field: "**********" if name == "cipassword" else text for field, text in texts.items() if text}
+        rows.append({"key": name, **shown, **({} if name in current else {"delete": 1})})
+    return rows
+
+
+def _options(vm: Vm) -> dict[str, str]:
+    return {
+        name: value
+        for name, value in vm.config.items()
+        if name in configs.CLOUDINIT_OPTIONS or name.startswith("ipconfig")
+    }
 
 
 def _require_drive(world: World, node: Node, vm: Vm, log: list[str]) -> None:

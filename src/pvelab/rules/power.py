@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pvelab import progress
-from pvelab.answers import Who, refused
-from pvelab.rules import cloudinit, configs, drives, filling, pending, storages, volume_names, volumes
+from pvelab.answers import ApiError, Who, refused
+from pvelab.rules import cloudinit, configs, devices, drives, filling, pending, storages, volume_names, volumes
 from pvelab.rules.access import only_root
 from pvelab.state import MIB, Node, Task, Vm, World
 
@@ -93,6 +93,41 @@ async def shutdown(world: World, node: Node, params: Params, who: Who) -> str:
         switch_off(world, vm)
 
     return await progress.begin(world, progress.Job(node, "qmshutdown", str(vmid), who, vmid), work)
+
+
+async def reboot(world: World, node: Node, params: Params, who: Who) -> str:
+    """POST status/reboot: a shutdown and a start, which apply the pending changes."""
+    vm = _running(world, node, params)
+    if vm.qmp in PAUSED_STATES:
+        raise refused("VM is paused - cannot shutdown")
+
+    async def work(task: Task) -> progress.Steps:
+        _check_lock(vm, params)
+        if not world.guests.obeys_acpi(vm):
+            yield float(params.get("timeout", SHUTDOWN_TIMEOUT_S))
+            raise refused("VM quit/powerdown failed - got timeout")
+        yield world.timings.acpi_s + world.guests.begin_shutdown(vm)
+        while world.guests.is_stopping_services(vm):
+            yield 1.0
+        switch_off(world, vm)
+        yield world.timings.start_s
+        switch_on(world, node, vm, task.log)
+
+    return await progress.begin(world, progress.Job(node, "qmreboot", str(vm.vmid), who, vm.vmid), work)
+
+
+async def reset(world: World, node: Node, params: Params, who: Who) -> str:
+    """POST status/reset: the guest boots again in the same QEMU process, so changes stay pending."""
+    only_root(who, params, "skiplock")
+    vm = _running(world, node, params)
+
+    async def work(_task: Task) -> progress.Steps:
+        _check_lock(vm, params)
+        yield 0.0
+        if vm.qmp == "running":
+            world.guests.power_on(vm)
+
+    return await progress.begin(world, progress.Job(node, "qmreset", str(vm.vmid), who, vm.vmid), work)
 
 
 async def suspend(world: World, node: Node, params: Params, who: Who) -> str:
@@ -197,7 +232,10 @@ def node_came_up(world: World, node: Node) -> None:
     node.booted_at = world.clock.now()
     for vm in world.vms.values():
         if vm.node == node.hostname and vm.config.get("onboot") == "1" and not {"template", "lock"} & vm.config.keys():
-            switch_on(world, node, vm, [])
+            try:
+                switch_on(world, node, vm, [])
+            except ApiError:
+                continue
             progress.note_done(world, progress.Job(node, "qmstart", str(vm.vmid), Who("root@pam")))
 
 
@@ -238,6 +276,9 @@ def check_host(world: World, node: Node, vm: Vm, log: list[str]) -> None:
         log.append("qemu-system-x86_64: cannot set up guest memory 'pc.ram': Cannot allocate memory")
         raise refused("start failed: QEMU exited with code 1")
     _check_disks(world, vm, log)
+    devices.check_present(world, node, vm)
+    if world.hooks.fails_start(vm):
+        raise refused("start failed: QEMU exited with code 1")
 
 
 def _check_topology(world: World, vm: Vm, log: list[str]) -> None:
