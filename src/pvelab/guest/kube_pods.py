@@ -309,6 +309,9 @@ class PodController:
         for pod in living:
             node = nodes.get(pod["spec"].get("nodeName"))
             is_pending = value_at(pod, "status.phase") == "Pending"
+            if node and _is_expelled(pod, node):
+                _disrupt(self._cluster, pod, "DeletionByTaintManager")
+                continue
             if node:
                 self._watch_node_of(pod, node)
             elif is_pending and _owner(pod) and not pod["spec"].get("nodeName"):
@@ -320,7 +323,7 @@ class PodController:
                 self._kubelets_seen[name] = running.kubelet
                 self._publish_containers(name)
         for name in sorted(nodes.keys() - {pod["spec"].get("nodeName") for pod in living if _owner(pod) == EVERYWHERE}):
-            if EVERYWHERE not in self._cluster.uninstalled:
+            if EVERYWHERE not in self._cluster.uninstalled and not _list_evicting_taints(nodes[name]):
                 self._start(EVERYWHERE, "DaemonSet", nodes[name])
         free = [node for node in nodes.values() if kube_nodes.is_ready(node) and not node["spec"].get("taints")]
         for name in DEPLOYED if free else ():
@@ -399,6 +402,18 @@ def _is_due_for_replacement(pod: Document, *, is_gone: bool) -> bool:
     if owner_kind(pod) == "StatefulSet":
         return is_gone
     return owner_kind(pod) in ("ReplicaSet", "Job") and (is_gone or _is_terminating(pod))
+
+
+def _list_evicting_taints(node: Document) -> list[Document]:
+    return [taint for taint in node["spec"].get("taints", []) if taint["effect"] == "NoExecute"]
+
+
+def _is_expelled(pod: Document, node: Document) -> bool:
+    """Check whether the node has a NoExecute taint that the pod does not tolerate. A static pod keeps running."""
+    tolerations = pod["spec"].get("tolerations", [])
+    return owner_kind(pod) != "Node" and not all(
+        any(kube_scheduler.tolerates(one, taint) for one in tolerations) for taint in _list_evicting_taints(node)
+    )
 
 
 def _toleration_s(pod: Document, node: Document) -> float | None:

@@ -287,15 +287,28 @@ async def _label(call: Call) -> None:
 
 
 async def _taint(call: Call) -> None:
-    """`taint node NAME KEY=VALUE:EFFECT`."""
+    """`taint node NAME KEY=VALUE:EFFECT KEY:EFFECT- KEY-`."""
     kind, (name, *texts) = _target(call, call.words)
     if kind.plural != "nodes" or not texts:
         raise Complaint("error: at least one taint update is required, of a node")
     held = call.cluster.store.get("nodes", name)["spec"].get("taints", [])
-    given = [parse_taint(text) for text in texts]
+    given = [parse_taint(text) for text in texts if not text.endswith("-")]
     kept = [one for one in held if all((one["key"], one["effect"]) != (new["key"], new["effect"]) for new in given)]
-    kube_api.patch(call.cluster, kind, name, {"spec": {"taints": [*kept, *given]}})
-    call.process.print(f"node/{name} tainted")
+    if kept != held and "--overwrite" not in call.options:
+        keys = ",".join(one["key"] for one in held if one not in kept)
+        raise Complaint(f"error: node {name} already has {keys} taint(s) with same effect(s) and --overwrite is false")
+    removals = [text.removesuffix("-") for text in texts if text.endswith("-")]
+    for text in removals:
+        pair, _, effect = text.partition(":")
+        removed = [one for one in kept if one["key"] == pair.partition("=")[0] and effect in ("", one["effect"])]
+        if not removed:
+            raise Complaint(f'error: taint "{text}" not found')
+        kept = [one for one in kept if one not in removed]
+    kube_api.patch(call.cluster, kind, name, {"spec": {"taints": [*given, *kept] or None}})
+    if "--overwrite" in call.options or (given and removals):
+        call.process.print(f"node/{name} modified")
+    else:
+        call.process.print(f"node/{name} {'tainted' if given else 'untainted'}")
 
 
 async def _cordon(call: Call) -> None:
