@@ -174,7 +174,7 @@ def _explain_added(flag: Flag, before: Settings) -> tuple[str, ...]:
     if flag.name == "disable" and flag not in args_file.list_flags(before):
         return (f"This uninstalls {COMPONENTS.get(flag.value, f'everything in the manifest {flag.value}')}.",)
     if flag.name == "node-taint":
-        return ("k3s sets taints only when a node first joins. To taint this node, also use kubectl.",)
+        return ("k3s sets taints only when a node first joins. To taint a running node, use K3S_TAINTS_n.",)
     return ()
 
 

@@ -33,4 +33,4 @@ class Labels(Setting):
 
     def apply(self, plan: Plan) -> None:
         for vm in plan.changed_vms:
-            self.context.report.add(self.k3s.members.set_labels(vm, [change.new for change in vm.changes]))
+            self.context.report.add(self.k3s.members.set_values(vm, "label", [change.new for change in vm.changes]))

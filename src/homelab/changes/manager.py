@@ -9,6 +9,7 @@ from homelab.changes.labels import Labels
 from homelab.changes.old_disks import OldDisks
 from homelab.changes.setting import Setting
 from homelab.changes.setup_scripts import SetupScripts
+from homelab.changes.taints import Taints
 from homelab.changes.virtual_ip import VirtualIp
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, or_none
@@ -20,7 +21,16 @@ from homelab.model.change import Approval, Impact
 from homelab.model.plan import VmChange
 from homelab.report.change_messages import CLUSTER, list_unapplied
 
-SETTINGS: tuple[type[Setting], ...] = (K3sRelease, Labels, OldDisks, VirtualIp, K3sFlags, Hardware, SetupScripts)
+SETTINGS: tuple[type[Setting], ...] = (
+    K3sRelease,
+    Labels,
+    Taints,
+    OldDisks,
+    VirtualIp,
+    K3sFlags,
+    Hardware,
+    SetupScripts,
+)
 """In the order in which their changes are listed and applied."""
 
 

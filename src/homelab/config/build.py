@@ -352,6 +352,7 @@ def build_node_config(entry: NodeEntry, api_port: int) -> NodeConfig:
         "api_port": node_api_port or api_port,
         "disk_storage": fields["disk_storage"] or fields["storage"],
         "labels": fields["labels"] or (),
+        "taints": fields["taints"] or (),
         "vm_named_after": "" if entry.is_vm_named else entry.node,
         "shares_node": entry.vms_on_node > 1,
     }

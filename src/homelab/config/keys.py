@@ -35,6 +35,8 @@ class Key(NamedTuple):
     """The steps that are refused while the value is unusable. All other work continues as if the key were not set."""
     is_essential: bool = False
     """No VM can be found or reached without the value, so it is tried even if a variable in it is undefined."""
+    is_tolerant: bool = False
+    """`parse` may raise UnusableValue, which stops only the steps in `blocks`."""
 
     @property
     def default_value(self) -> object:
@@ -79,6 +81,7 @@ KEYS = (
     Key("VMID_n", "node.vmid", whole_number(100, 999_999_999), blocks=WHICH_VM, is_essential=True),
     Key("K3S_ROLE_n", "node.role", one_of(Role), "auto", blocks=NEW_NODE),
     Key("K3S_LABELS_n", "node.labels", parsers.labels),
+    Key("K3S_TAINTS_n", "node.taints", parsers.taints, blocks=NEW_NODE, is_tolerant=True),
     Key("NODE_ENABLED_n", "node.is_enabled", boolean, "1", blocks=WHICH_VM),
     Key("NODE_OFTEN_OFF_n", "node.is_often_off", boolean, "0"),
     Key("SSH_PORT_n", "node.ssh_port", port, is_essential=True),
@@ -125,6 +128,7 @@ KEYS = (
         k3s_args.server_args,
         is_free_form=True,
         blocks=(Step.NEW_CLUSTER, Step.SERVER_FLAGS),
+        is_tolerant=True,
     ),
     Key(
         "K3S_AGENT_ARGS",
@@ -132,6 +136,7 @@ KEYS = (
         k3s_args.agent_args,
         is_free_form=True,
         blocks=(Step.NEW_CLUSTER, Step.AGENT_FLAGS),
+        is_tolerant=True,
     ),
     Key("K3S_INSTALL_URL", "k3s.install_url", parsers.web_url, "https://get.k3s.io", blocks=NEW_NODE),
     Key("K3S_ARTIFACT_URL", "k3s.artifact_url", parsers.web_url, blocks=NEW_NODE),

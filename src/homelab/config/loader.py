@@ -19,7 +19,7 @@ from homelab.config.env_file import (
 )
 from homelab.config.ineffective import find_ineffective
 from homelab.config.unknown_keys import find_unknown_keys
-from homelab.config.unusable import describe_unusable, find_unusable_flags, to_notice, without_unusable
+from homelab.config.unusable import describe_unusable, find_unusable_values, to_notice, without_unusable
 from homelab.config.variables import expand_variables, undefined_variable_problem
 from homelab.errors import ConfigError, Problem, join_hints, or_none, run_hint
 from homelab.model.settings import Config, NotificationConfig, Via
@@ -165,7 +165,7 @@ def load_without_file(environment: Mapping[str, str] | None = None) -> tuple[Con
         raise ConfigError(problems)
     values = {key: text for key, text in environment.items() if is_known(key) and text.strip()}
     general = {key: text for key, text in values.items() if not node_number_of(key)}
-    general = without_unusable(general, find_unusable_flags(general))
+    general = without_unusable(general, find_unusable_values(general))
     via = Via.AUTO if any(key in values for key in TOKEN_KEYS) else Via.SSH
     return build(RawValues({**general, "NODE_1": "pve", "STORAGE_1": "local"}), via), values
 
@@ -202,7 +202,7 @@ def _merge_sources(
         for key, names in expansion.undefined.items()
         if is_known(key) and key not in credentials
     }
-    return {**texts, **credentials, **environment}, find_unusable_flags(texts) | unusable
+    return {**texts, **credentials, **environment}, find_unusable_values(texts) | unusable
 
 
 def read_systemd_credentials(environment: Mapping[str, str]) -> dict[str, str]:

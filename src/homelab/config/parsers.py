@@ -13,6 +13,7 @@ from typing import TypeVar
 from urllib.parse import SplitResult, urlsplit
 
 from homelab.model.settings import ZONE_LABEL, ApiToken, Secret, TimeWindow, is_address
+from homelab.model.taints import SYSTEM_TAINT, find_counterpart
 from homelab.runtime.urls import join_host_port
 
 Member = TypeVar("Member", bound=Enum)
@@ -20,6 +21,7 @@ Member = TypeVar("Member", bound=Enum)
 MIB = 1024**2
 MIN_DISK_BYTES = 4 * 1024**3
 MAX_WAIT_S = 86_400
+MAX_TAINTS = 100
 
 _QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 
@@ -547,6 +549,7 @@ def k3s_version(text: str) -> str:
 _LABEL_NAME = r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL_PREFIX = r"(?=.{1,253}$)[a-z0-9](?:[a-z0-9-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]*[a-z0-9])?)*"
 _LABELS_WANTED = "labels such as disk=ssd,example.com/rack=2, separated by commas"
+_TAINTS_WANTED = "taints such as gpu=true:NoSchedule. The other effects are PreferNoSchedule and NoExecute"
 
 
 def labels(text: str) -> tuple[tuple[str, str], ...]:
@@ -580,9 +583,27 @@ def taint(text: str) -> str:
         rf"(?:(.*)/)?{_LABEL_NAME}(?:=(?:{_LABEL_NAME})?)?:(?:NoSchedule|PreferNoSchedule|NoExecute)", text
     )
     if not match or (match[1] is not None and not re.fullmatch(_LABEL_PREFIX, match[1])):
-        wanted = "taints such as gpu=true:NoSchedule. The other effects are PreferNoSchedule and NoExecute"
-        raise BadValue("a taint is not in key=value:effect format", wanted)
+        raise UnusableValue("a taint is not in key=value:effect format", _TAINTS_WANTED)
     return text
+
+
+def taints(text: str) -> tuple[str, ...]:
+    """Parse taints that are separated by commas or spaces, and spell them as Kubernetes reports them."""
+    words = text.replace(",", " ").split()
+    if not 0 < len(words) <= MAX_TAINTS:
+        raise UnusableValue(f"it must contain between 1 and {MAX_TAINTS} taints", _TAINTS_WANTED)
+    parsed: list[str] = []
+    for word in words:
+        if word.endswith("-"):
+            wanted = "the taints to add. To remove one, use `kubectl taint node NAME KEY-`"
+            raise UnusableValue("homelab does not remove taints", wanted)
+        if SYSTEM_TAINT.match(word):
+            wanted = "your own taints. For Cilium's, use --node-taint in K3S_SERVER_ARGS and K3S_AGENT_ARGS"
+            raise UnusableValue("it contains a taint that Kubernetes or Cilium would remove again", wanted)
+        if find_counterpart(word, parsed):
+            raise UnusableValue("two taints have the same key and effect", "one value for each key and effect")
+        parsed.append(taint(word).replace("=:", ":"))
+    return tuple(parsed)
 
 
 def _check_label_key(key: str) -> None:

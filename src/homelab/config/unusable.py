@@ -3,8 +3,7 @@
 from collections.abc import Iterable, Mapping
 
 from homelab.config.build import INHERITED_KEYS, RawValues
-from homelab.config.env_file import node_number_of, row_of
-from homelab.config.k3s_args import ROLE_OF_KEY, parse_flags
+from homelab.config.env_file import is_known, node_number_of, row_of
 from homelab.config.parsers import BadValue, UnusableValue
 from homelab.errors import Problem, join_hints
 from homelab.model.settings import Config, UnusableSetting
@@ -17,13 +16,16 @@ DEPENDENT_KEYS = {
 """For a key, the other one that must not be used without it."""
 
 
-def find_unusable_flags(texts: Mapping[str, str]) -> dict[str, Problem]:
-    """Return the problems of K3S_SERVER_ARGS and K3S_AGENT_ARGS that must not stop a run, by key."""
+def find_unusable_values(texts: Mapping[str, str]) -> dict[str, Problem]:
+    """Return the problems of the invalid values that must not stop a run, by key."""
     values = RawValues(texts)
     problems = {}
-    for key, role in ROLE_OF_KEY.items():
+    for key in filter(is_known, texts):
+        row = row_of(key)
+        if not (row.is_tolerant and values.get(key)):
+            continue
         try:
-            parse_flags(values.get(key), role)
+            row.parse(values.get(key))
         except UnusableValue as error:
             problems[key] = values.invalid(key, error)
         except BadValue:

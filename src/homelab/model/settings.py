@@ -129,6 +129,8 @@ class NodeConfig(NamedTuple):
     """Another block of `.env` puts a VM on the same Proxmox node."""
     has_default_memory_share: bool = False
     """`memory_ratio` is the default, divided among the VMs of the node. It applies only to a VM that is created."""
+    taints: tuple[str, ...] = ()
+    """The taints to set on the VM's k3s Node."""
 
     @property
     def label(self) -> str:

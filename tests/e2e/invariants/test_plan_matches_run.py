@@ -12,6 +12,7 @@ import pytest
 
 from pvelab.lab import Lab
 from support.scenarios.harness import Homelab
+from support.scenarios.taints import list_taints
 from support.scenarios.virtual_ip import with_keepalived
 from support.scenarios.world import all_ready, k3s
 
@@ -23,7 +24,10 @@ Value = tuple[str, str, str]
 def list_choices(lab: Lab) -> dict[str, list[str]]:
     """Return the values that each key can get. An empty one removes the key."""
     labels = ["", "disk=ssd", "disk=hdd,gpu=", "rack=2"]
+    taints = ["", "gpu=a:NoSchedule", "gpu=b:NoSchedule,slow=:PreferNoSchedule", "gpu=a:NoExecute"]
     return {
+        "K3S_TAINTS_2": taints,
+        "K3S_TAINTS_3": taints,
         "K3S_LABELS_1": labels,
         "K3S_LABELS_3": labels,
         "K3S_SERVER_ARGS": ["", "--disable traefik", "--disable-kube-proxy", "--disable traefik --embedded-registry"],
@@ -41,6 +45,7 @@ def read_values(lab: Lab) -> set[Value]:
         _, *arguments = json.loads(node["metadata"]["annotations"]["k3s.io/node-args"])
         found = {
             "label": [f"{key}={value}" for key, value in node["metadata"]["labels"].items()],
+            "taint": list_taints(node),
             "k3s flag": [flag for flag in spell_flags(arguments) if not flag.startswith("--tls-san")],
             "server flag": k3s(lab)["fetched_flags"].get(name, []),
             "virtual IP": read_virtual_ips(lab, name, arguments) if name in sharing else [],

@@ -47,6 +47,7 @@ OTHER_VALUES = {
     "VMID_n": "107",
     "K3S_ROLE_n": "agent",
     "K3S_LABELS_n": "disk=ssd",
+    "K3S_TAINTS_n": "gpu=true:NoSchedule",
     "NODE_ENABLED_n": "0",
     "NODE_OFTEN_OFF_n": "1",
     "SSH_PORT_n": "2222",

@@ -50,6 +50,7 @@ VALUES = {key.name.replace("_n", "_1"): key.default for key in KEYS if key.defau
     "K3S_VIP": "192.0.2.6",
     "K3S_VERSION": "1.33.4",
     "K3S_LABELS_1": "a=b, c=d",
+    "K3S_TAINTS_1": "a=b:NoSchedule, c:NoExecute",
     "K3S_SERVER_ARGS": "k3s server --disable traefik, servicelb --debug",
     "K3S_AGENT_ARGS": "--node-label a=b --kubelet-arg max-pods=200",
     "CLOUD_IP_CONFIG_1": "ip=192.0.2.7/24, gw=192.0.2.254",

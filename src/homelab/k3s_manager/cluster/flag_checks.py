@@ -1,4 +1,4 @@
-"""Checks K3S_SERVER_ARGS and K3S_AGENT_ARGS against the planned cluster, before any VM is created. Read-only."""
+"""Checks the k3s flags and the taints against the planned cluster, before any VM is created. Read-only."""
 
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
@@ -10,7 +10,8 @@ from homelab.k3s_manager.cluster.args_file import key_of
 from homelab.k3s_manager.cluster.role_preview import preview_roles
 from homelab.model import Action, NodePlan, Plan
 from homelab.model.k3s_args import Flags
-from homelab.model.settings import Config, K3sConfig, Role, Step, is_address
+from homelab.model.settings import Config, K3sConfig, NodeConfig, Role, Step, is_address
+from homelab.model.taints import repel_pods
 
 CIDR_FLAGS = ("cluster-cidr", "service-cidr")
 
@@ -22,7 +23,7 @@ def check_flags(context: Context, plan: Plan) -> Plan:
     """
     config = context.config
     k3s = config.k3s
-    if not (k3s.server_args or k3s.agent_args or config.unusable):
+    if not (k3s.server_args or k3s.agent_args or config.unusable or any(node.taints for node in config.nodes)):
         return plan
     roles = preview_roles(plan, creates_cluster=k3s.is_new_cluster)
     is_new = k3s.is_new_cluster and not config.request.is_restore  # a backup keeps its networks
@@ -33,7 +34,7 @@ def check_flags(context: Context, plan: Plan) -> Plan:
             raise NodeFailed(*overlap)
         problems += [overlap] if overlap else []
     if roles and all(node.number in roles for node in config.nodes if node.is_enabled):
-        problems += find_role_problems(k3s, set(roles.values()))
+        problems += find_role_problems(k3s, [(node, roles[node.number]) for node in config.nodes if node.is_enabled])
     for problem in problems:
         context.report.warn(join_hints(str(problem), problem.cure))
     return plan._replace(nodes=tuple(_drop_if_blocked(config, node, roles) for node in plan.nodes))
@@ -54,25 +55,27 @@ def find_overlap(flags: Flags, networks: Mapping[str, str], *, is_new_cluster: b
     return None
 
 
-def find_role_problems(k3s: K3sConfig, roles: Collection[Role]) -> Iterator[Problem]:
-    """Yield the problems of the flags if the VMs have only these roles. Pure."""
-    used = {flag for role in roles for flag in k3s.args_for(role)}
+def find_role_problems(k3s: K3sConfig, vms: Collection[tuple[NodeConfig, Role]]) -> Iterator[Problem]:
+    """Yield the problems of the flags and taints if there are only these VMs, with these roles. Pure."""
+    used = {flag for _, role in vms for flag in k3s.args_for(role)}
     for role in (Role.SERVER, Role.AGENT):
         if not used.issuperset(k3s.args_for(role)):
             cure = f"Remove the key, or add a VM with K3S_ROLE_n={role.value}."
             yield Problem(f"{key_of(role)} has no effect", f"none of the VMs in .env is a k3s {role.value}", cure)
-    if k3s.is_new_cluster and all(_repels_pods(k3s.args_for(role)) for role in roles):
+    sources = {_find_taint_source(k3s, node, role) for node, role in vms}
+    if k3s.is_new_cluster and all(sources):
         yield Problem(
-            f"--node-taint in {' and '.join(sorted(map(key_of, roles)))} leaves no node for your apps",
+            f"setting {' and '.join(sorted(sources))} leaves no node for your apps",
             "every node of the new cluster gets a taint, so only pods that tolerate it can run",
-            "Remove the flag, or add a VM with K3S_ROLE_n=agent that has no taint.",
+            "Remove a taint, or add a VM with K3S_ROLE_n=agent that has none.",
         )
 
 
-def _repels_pods(flags: Flags) -> bool:
-    """Return whether the flags set a lasting taint that keeps pods away. Cilium removes its own once it runs."""
-    taints = (flag.value for flag in flags if flag.name == "node-taint")
-    return any(not taint.endswith(":PreferNoSchedule") and not taint.startswith("node.cilium.io/") for taint in taints)
+def _find_taint_source(k3s: K3sConfig, node: NodeConfig, role: Role) -> str:
+    """Return the setting that keeps pods off this VM, or "" if there is none."""
+    if repel_pods(flag.value for flag in k3s.args_for(role) if flag.name == "node-taint"):
+        return f"--node-taint in {key_of(role)}"
+    return node.key("K3S_TAINTS") if repel_pods(node.taints) else ""
 
 
 def _read_networks(context: Context, plan: Plan) -> dict[str, str]:

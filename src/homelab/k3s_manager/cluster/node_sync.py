@@ -1,7 +1,8 @@
-"""Updates the Nodes of VMs that have already joined and are Ready: uncordons them and applies labels from `.env`."""
+"""Updates the Nodes of VMs that have already joined and are Ready: uncordons them and sets labels and taints."""
 
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Literal
 
 from homelab.errors import HomelabError, run_hint
 from homelab.k3s_manager.cluster import roles
@@ -9,6 +10,7 @@ from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import ServerPool
 from homelab.model import TAG_SERVER, K3sNode, NodePlan, Outcome, Status, VmConfig, VmFacts
 from homelab.model.settings import NodeConfig, Role
+from homelab.model.taints import find_counterpart
 from homelab.planning.vm_spec import configured_address
 from homelab.state.journal import NODE_SETTINGS_APPLIED, UNCORDONED, Journal, find_former_node, is_cordoned_by_us
 
@@ -82,6 +84,7 @@ class NodeSync:
         labels = [label for label in previous.labels if label.partition("=")[0] not in configured]
         has_become_agent = previous.role == TAG_SERVER and plan.config.role is Role.AGENT
         taints = [taint for taint in previous.taints if not (has_become_agent and roles.SERVER_TAINT.match(taint))]
+        taints = [taint for taint in taints if not find_counterpart(taint, plan.config.taints)]
         values_by_verb = {"label": labels, "taint": taints}
         commands = [[verb, "node", name, *args, "--overwrite"] for verb, args in values_by_verb.items() if args]
         what = f"the labels and taints of its previous k3s node: {', '.join([*labels, *taints])}"
@@ -103,14 +106,21 @@ class NodeSync:
         """Return a warning if the Node's role differs from that in `.env`."""
         return Outcome.noted(plan.label, roles.check_role_matches(plan, roles.role_of(node)))
 
-    def set_labels(self, plan: NodePlan, labels: Sequence[str]) -> tuple[Outcome, ...]:
-        """Set labels, each written as key=value, on the VM's Node."""
-        if not labels:
+    def complete(self, plan: NodePlan, node: K3sNode) -> tuple[Outcome, ...]:
+        """Give a Node that has just joined the labels and taints from `.env` that it did not register with."""
+        labels = roles.missing_labels(plan.config, node)
+        taints = [taint for taint in plan.config.taints if taint not in node.taints]
+        return (*self.set_values(plan, "label", labels), *self.set_values(plan, "taint", taints))
+
+    def set_values(self, plan: NodePlan, kind: Literal["label", "taint"], values: Sequence[str]) -> tuple[Outcome, ...]:
+        """Set labels or taints on the VM's Node, replacing their earlier values."""
+        if not values:
             return ()
         name = plan.config.vm_name
+        listed = f"the {kind}s {', '.join(values)}"
         try:
-            self._servers.ask(lambda server: server.label_node(name, labels))
+            self._servers.ask(lambda server: server.kubectl(kind, "node", name, *values, "--overwrite"))
         except HomelabError as error:
-            what = f"cannot set the labels {', '.join(labels)} on {name}"
+            what = f"cannot set {listed} on {name}"
             return (Outcome(plan.label, Status.FAILED, what, str(error), error.cure or "Run again."),)
-        return (Outcome(plan.label, Status.CHANGED, f"{name} now has the labels {', '.join(labels)}"),)
+        return (Outcome(plan.label, Status.CHANGED, f"{name} now has {listed}"),)

@@ -23,6 +23,7 @@ from homelab.model import (
     Rule,
 )
 from homelab.model.settings import ZONE_LABEL, NodeConfig, Role
+from homelab.model.taints import SYSTEM_TAINT
 from homelab.planning.data_disk import is_in_use
 from homelab.runtime.invocation import command
 
@@ -51,8 +52,7 @@ USER_LABEL = re.compile(
     r"node-role\.kubernetes\.io/(?!control-plane|master|etcd)|topology\.kubernetes\.io/region"
     r"|node\.kubernetes\.io/exclude-from-external-load-balancers"
 )
-SYSTEM_TAINT = re.compile(r"node\.(?:cloudprovider\.)?(?:kubernetes|cilium)\.io/")
-"""Software sets its labels and taints again on a new Node. USER_LABEL lists the exceptions under its prefixes."""
+"""Software sets its labels again on a new Node. USER_LABEL lists the exceptions under its prefixes."""
 SERVER_TAINT = re.compile(r"node-role\.kubernetes\.io/|CriticalAddonsOnly\b")
 """Taints that users set to keep other pods off the control plane."""
 

@@ -286,10 +286,6 @@ class K3sServer(NamedTuple):
                 ),
             )
 
-    def label_node(self, name: str, labels: Sequence[str]) -> None:
-        """Set labels (key=value) on a Node, replacing earlier values."""
-        self.kubectl("label", "node", name, *labels, "--overwrite")
-
     def kubectl(self, *args: str, timeout_s: float = 30) -> CommandResult:
         """Run kubectl. Raises Refused if it fails."""
         return self.run(kubectl_command(*args), timeout_s=timeout_s)

@@ -113,6 +113,7 @@ class ClusterCreator:
         log = partial(install.read_service_log, shell, join_config.unit, since)
         awaited = WaitTarget(name, vm, log, report_progress=self._progress, is_server=True, is_etcd=True)
         wait_until_ready(find_node, awaited, self._context.clock, READY_TIMEOUT_S[Role.SERVER])
+        install.remove_initial_taints(shell, join_config)
         return self._remember(server, vm)
 
     def _choose_shared_flags(self, shell: Shell) -> dict[str, object]:

@@ -24,7 +24,7 @@ from homelab.guest.cloud_init import wait_for_cloud_init
 from homelab.guest.login import MountedShell, has_new_os
 from homelab.k3s_manager.cluster import k3s_config, roles
 from homelab.k3s_manager.cluster.node_sync import NodeSync, is_ready_member
-from homelab.k3s_manager.cluster.roles import RoleAssignment, missing_labels
+from homelab.k3s_manager.cluster.roles import RoleAssignment
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.server_pool import NOT_READY_DELAY_S, SERVER_FAILURES, ServerPool
 from homelab.k3s_manager.data_disk.access import DataDisks
@@ -338,7 +338,7 @@ class Joiner:
         with suppress(HomelabError):  # the next run sets the labels
             if node := self._servers.node(name):
                 settings = () if role_problem else self._members.apply_settings(plan, node)
-                settings += self._members.set_labels(plan, missing_labels(plan.config, node))
+                settings += self._members.complete(plan, node)
         pending_restart = self.join_configs.credentials().inherited.pending_restart if role is Role.SERVER else None
         notes = (*Outcome.noted(plan.label, role_problem), *Outcome.noted(plan.label, pending_restart))
         return (joined, *settings, *notes)
@@ -417,6 +417,7 @@ class Joiner:
                     with suppress(HomelabError):
                         install.disable_service(shell, join_config.unit)
                 raise
+            install.remove_initial_taints(shell, join_config)
 
     def _begin_change(self, vm: VmFacts) -> None:
         """Take the cluster lock and record the VM as started, before its first change. Raises Interrupted or Locked."""

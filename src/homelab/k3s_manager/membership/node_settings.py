@@ -33,6 +33,7 @@ def build_join_config(config: Config, node: NodeConfig, host: str, role: Role, c
         script=cluster.script,
         shared_flags=cluster.shared_flags,
         labels=roles.zone_labels(node, host),
+        taints=node.taints,
         inherited=cluster.inherited,
         args=config.k3s.args_for(role) if cluster.args is None else cluster.args,
         virtual_ip=config.k3s.virtual_ip,

@@ -15,11 +15,12 @@ from homelab.errors import NodeFailed, join_hints, run_hint
 from homelab.guest.files import k3s_files
 from homelab.guest.login import MountedShell
 from homelab.k3s_manager.cluster import args_file, ca, k3s_config, vip_file
-from homelab.k3s_manager.cluster.server import REGISTRIES
+from homelab.k3s_manager.cluster.server import REGISTRIES, K3sServer
 from homelab.k3s_manager.cluster.shared_config import MANIFESTS_DIR, CopiedFile, SharedServerConfig
 from homelab.k3s_manager.service.download import ARCHITECTURES, COPY_TIMEOUT_S, ReleaseDownloader, release_files
 from homelab.model.k3s_args import Flags
 from homelab.model.settings import Role, Secret
+from homelab.model.taints import find_counterpart
 from homelab.report.redact import redact_tokens
 
 # --- an existing installation -----------------------------------------------------------------------------------------
@@ -137,6 +138,7 @@ def check_same_cluster(local: LocalK3s, name: str, authorities: frozenset[str], 
 
 SCRIPT = "/var/lib/homelab/install-k3s.sh"
 CONFIG = "/etc/rancher/k3s/config.yaml"
+INITIAL_TAINTS = f"{CONFIG}.d/zz-homelab-taints.yaml"
 ENVIRONMENT_FILES = ("/etc/default/{unit}", "/etc/sysconfig/{unit}", "/etc/systemd/system/{unit}.service.env")
 """The EnvironmentFile entries of the k3s unit. Source: install.sh of k3s."""
 RESTORED_HEADER = "# Restored from a homelab backup of a k3s {role}.\n"
@@ -176,6 +178,8 @@ class JoinConfig(NamedTuple):
     """The flags for the drop-in file. A node whose configuration was restored keeps its own."""
     virtual_ip: str | None = None
     """The address to add to the certificate of a server."""
+    taints: tuple[str, ...] = ()
+    """The taints that the Node registers with."""
 
     @property
     def files(self) -> tuple[CopiedFile, ...]:
@@ -191,7 +195,24 @@ class JoinConfig(NamedTuple):
 def install_k3s(shell: MountedShell, join_config: JoinConfig, releases: ReleaseDownloader) -> str:
     """Install k3s and start it. Return the start time, as `restart_service` does."""
     install_without_starting(shell, join_config, releases)
+    if join_config.taints:
+        _put_initial_taints(shell, join_config)
     return restart_service(shell, join_config.unit)
+
+
+def _put_initial_taints(shell: MountedShell, join_config: JoinConfig) -> None:
+    """Write the taints that k3s' other settings lack. Kubernetes rejects a Node that has a taint twice."""
+    remove_initial_taints(shell, join_config)
+    settings = args_file.SettingsReader(K3sServer(shell, shell.machine.host), join_config.unit).current()
+    others = [flag.value for flag in args_file.list_flags(settings) if flag.name == "node-taint"]
+    if taints := [taint for taint in join_config.taints if not find_counterpart(taint, others)]:
+        put_private_file(SudoRunner(shell), INITIAL_TAINTS, yaml.safe_dump({"node-taint+": taints}).encode())
+
+
+def remove_initial_taints(shell: Shell, join_config: JoinConfig) -> None:
+    """Remove the taints from k3s' settings once the Node has them, so that a later Node cannot get outdated ones."""
+    if join_config.taints:
+        SudoRunner(shell).run(["rm", "-f", INITIAL_TAINTS])
 
 
 def install_without_starting(shell: MountedShell, join_config: JoinConfig, releases: ReleaseDownloader) -> None:

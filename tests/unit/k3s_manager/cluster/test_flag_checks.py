@@ -5,7 +5,7 @@ import pytest
 from homelab.config.k3s_args import agent_args, server_args
 from homelab.k3s_manager.cluster.flag_checks import find_overlap, find_role_problems
 from homelab.model.settings import Role
-from unit.builders import config
+from unit.builders import config, node_config
 
 TAINT = "--node-taint a=b:NoExecute"
 
@@ -37,6 +37,6 @@ def test_overlapping_network_is_found(flag, network, overlaps):
 def test_flags_are_compared_with_the_roles(server, agent, roles, expected):
     k3s = config().k3s._replace(server_args=server_args(server), agent_args=agent_args(agent), is_new_cluster=True)
 
-    problems = list(find_role_problems(k3s, roles))
+    problems = list(find_role_problems(k3s, [(node_config(), role) for role in roles]))
 
     assert [expected in problem.what for problem in problems] == ([True] if expected else [])

@@ -1,0 +1,55 @@
+"""K3S_TAINTS_n: sets taints through the Kubernetes API. A taint that is removed from `.env` stays on the node."""
+
+from collections.abc import Collection, Iterator
+
+from homelab.changes.setting import Setting
+from homelab.model import NodePlan, Plan
+from homelab.model.change import Approval, Change
+from homelab.model.plan import VmChange
+from homelab.model.settings import NodeConfig, Role
+from homelab.model.taints import find_counterpart, repel_pods
+
+KEY = "K3S_TAINTS"
+EVICTS = "A NoExecute taint evicts the pods that do not tolerate it, regardless of their disruption budgets."
+LEAVES_NO_NODE = "Every node is then tainted, so only pods with a toleration can be scheduled."
+
+
+def compare(config: NodeConfig, current: Collection[str], *, is_any_node_free: bool = True) -> Iterator[Change]:
+    """Yield a change for each taint in `.env` that a node with the `current` taints lacks."""
+    for taint in config.taints:
+        if taint in current:
+            continue
+        notes = [EVICTS] if taint.endswith(":NoExecute") else []
+        if repel_pods([taint]) and not is_any_node_free:
+            notes.append(LEAVES_NO_NODE)
+        approval = Approval.QUESTION if notes else Approval.ATTENDED
+        old = find_counterpart(taint, current)
+        yield Change(config.key(KEY), "taint", old, taint, notes=tuple(notes), approval=approval)
+
+
+def leaves_free_node(plan: Plan) -> bool:
+    """Return whether any node takes ordinary pods once the plan's VMs have their taints."""
+    taints = {node.name: node.taints for node in plan.k3s.nodes}
+    for config in (vm.config for vm in plan.nodes if vm.ends_running):
+        taints[config.vm_name] = (*taints.get(config.vm_name, ()), *config.taints)
+    return not all(map(repel_pods, taints.values()))
+
+
+class Taints(Setting):
+    """The taints of each VM's k3s node."""
+
+    keys = (KEY,)
+
+    def find(self, plan: Plan) -> Iterator[VmChange]:
+        is_any_node_free = leaves_free_node(plan)
+        is_restore = self.context.config.request.is_restore  # the first server's Node comes from the backup
+        for vm, node in plan.members:
+            for change in compare(vm.config, node.taints, is_any_node_free=is_any_node_free):
+                yield vm, change._replace(approval=Approval.AUTOMATIC) if is_restore else change
+
+    def list_for_new_node(self, vm: NodePlan, _role: Role) -> list[Change]:
+        return [Change(vm.config.key(KEY), "taint", "", taint) for taint in vm.config.taints]
+
+    def apply(self, plan: Plan) -> None:
+        for vm in plan.changed_vms:
+            self.context.report.add(self.k3s.members.set_values(vm, "taint", [change.new for change in vm.changes]))
