@@ -77,6 +77,8 @@ def run(context: Context, operations: Operations) -> int:
     report = context.report
     is_waiting_for_vm = resumption.settle_unfinished(context, resumption.RUN)
     result = reconcile(context)
+    if result.plan and result.plan.k3s.is_stopped_on_purpose:
+        return report.finish()
     if is_waiting_for_vm and not context.journal.interruption.is_requested:
         finish_k3s_changes(context)
     if result.unresponsive:
@@ -201,6 +203,7 @@ def apply_node(context: Context, managers: Managers, node: NodePlan, before: K3s
         report.add(disk_retention.forget_reattached(context, node, vm))
     except HomelabError as error:
         report.add(managers.finalizer.give_up(node, vm, cluster, error))
+    report.add(managers.vms.end_downtime(node, vm))
     return vm
 
 

@@ -58,6 +58,7 @@ from homelab.model import (
 )
 from homelab.model.settings import ApiToken, NodeConfig, StoppedVm
 from homelab.planning import data_disk, guards
+from homelab.planning.downtime import note_downtime
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state import vm_notes
 from homelab.state.journal import read_vm_history
@@ -145,7 +146,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
             judged = list(pool.map(lambda node: self._judge(node, k3s_facts, inventory), observed))
         self._context.marker.note_pools(inventory.pools)
         vms = [node.vm for node in judged if node.vm and self._config.request.includes_vm(node.config.number)]
-        return Facts(tuple(judged), k3s_facts, full_storage.find_warnings(inventory.storages, vms))
+        return note_downtime(Facts(tuple(judged), k3s_facts, full_storage.find_warnings(inventory.storages, vms)))
 
     def _history_of(self, node: NodeFacts) -> VmHistory:
         config = node.vm.config if node.vm else None

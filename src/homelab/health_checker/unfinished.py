@@ -89,6 +89,12 @@ def _find_vm_work(vm: NodeFacts, k3s: K3sFacts) -> UnfinishedWork | None:
     if vm.vm and vm.vm.is_running and k3s.has_member(vm.vm) and data_migration_guards(vm.vm):
         what = f"the move of {name} to a data disk is not finished"
         return UnfinishedWork(WorkKind.REPAIR, what, command("data-disk", name))
+    if vm.is_stopped_on_purpose or k3s.is_stopped_on_purpose:
+        return None
+    if vm.downtime and vm.downtime.is_stop:
+        return UnfinishedWork(WorkKind.REPAIR, f"{name} is running, but still marked as stopped", resume)
+    if vm.downtime:
+        return UnfinishedWork(WorkKind.REBUILD, f"the restart of {name} is not finished", resume)
     if past.has_cordoned and (node := k3s.node(name)) and node.is_cordoned:
         return UnfinishedWork(WorkKind.REPAIR, f"{name} was drained and is still cordoned", resume)
     return None

@@ -5,6 +5,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from homelab.errors import Problem
+from homelab.model.downtime import Downtime
 from homelab.model.history import VmHistory
 from homelab.model.k3s import DeletionRisks, K3sFacts
 from homelab.model.proxmox import PAUSE_TASKS, STOP_TASKS, TAG_KEEP, TaskRow, VmConfig, VmFacts
@@ -191,6 +192,14 @@ class NodeFacts(NamedTuple):
 
     Its OS must not be started, because k3s would undo writes that the cluster has confirmed.
     """
+    downtime: Downtime | None = None
+    """The record of a stop or restart in the VM's notes."""
+    stopped_at: float | None = None
+    """When `stop` took the VM down, if it is still off. While its host is unreachable, its k3s node says so."""
+
+    @property
+    def is_stopped_on_purpose(self) -> bool:
+        return self.stopped_at is not None
 
     @property
     def name(self) -> str:

@@ -44,6 +44,8 @@ class K3sNode(NamedTuple):
     awaits_cni: bool = False
     """The node would be Ready, but the user has not installed a CNI yet. `is_ready` is true for such a node."""
     created_at: float | None = None
+    stopped_at: float | None = None
+    """When `stop` took the machine down. None if it has booted since."""
 
 
 class KnownServer(NamedTuple):
@@ -108,6 +110,8 @@ class K3sFacts(NamedTuple):
     """Those servers' addresses. Only set if K3S_EXISTING_NODE_IP is empty and no `create-cluster` is unfinished."""
     is_starting: bool = False
     """The query failed because a server has not finished starting."""
+    is_stopped_on_purpose: bool = False
+    """The query failed because `stop` has taken too many servers down."""
 
     @property
     def is_known(self) -> bool:

@@ -172,6 +172,11 @@ class NodePlan(NamedTuple):
         """Return True if the VM will be running at the end of the run."""
         return self.is_write or (self.action is Action.KEEP and not self.facts.is_down)
 
+    @property
+    def ends_downtime(self) -> bool:
+        """Return True if the run cleans up after a stop or an interrupted restart."""
+        return self.facts.downtime is not None and self.ends_running
+
     def dropped(self, problem: Problem, *more: Problem) -> NodePlan:
         """Return the fallback plan for when these problems prevent the planned action.
 
@@ -270,7 +275,7 @@ class Plan(NamedTuple):
     @property
     def alters_nodes(self) -> bool:
         """Return True if the run creates, starts, rebuilds or joins a VM, after which the plan's facts are outdated."""
-        return any(node.is_write or self._joins(node) for node in self.nodes)
+        return any(node.is_write or node.ends_downtime or self._joins(node) for node in self.nodes)
 
     def _joins(self, node: NodePlan) -> bool:
         return node.facts.verdict is Verdict.JOINING and node.ends_running and self.k3s.is_known

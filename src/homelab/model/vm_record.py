@@ -6,9 +6,10 @@ import re
 from collections.abc import Collection
 from typing import NamedTuple
 
+from homelab.model.downtime import Downtime, SpareDisk
 from homelab.model.history import DAY_S, DataDisk, KnownImage, PreviousOs, Rebuild
 from homelab.model.os_changes import SCAN_VERSION
-from homelab.model.proxmox import VmConfig
+from homelab.model.proxmox import TAG_KEEP, VmConfig
 
 CLAIM_DURATION_S = 1800
 """How long other runs leave a VM alone while it is being created. Creation takes less time than this."""
@@ -117,6 +118,14 @@ class VmRecord(NamedTuple):
     only_copies: frozenset[str] = frozenset()
     """The old OS disks that hold files which were not preserved. They are never deleted because of their age."""
     redundant_disks: frozenset[RedundantDisk] = frozenset()
+
+    downtime: Downtime | None = None
+    spare_disks: tuple[SpareDisk, ...] = ()
+
+    @property
+    def tags_without_stop(self) -> frozenset[str]:
+        """The VM's tags, without homelab-keep if `stop` added it."""
+        return self.tags - {TAG_KEEP} if self.downtime and self.downtime.owns_tag else self.tags
 
     # --- the current OS -----------------------------------------------------------------------------------------------
 
@@ -237,6 +246,7 @@ class VmRecord(NamedTuple):
         """Return the record without this VM's claim, k3s cluster, host key, hourly job and data disk."""
         remaining = self._replace(claim=None, cluster="", forgotten_cluster="", noted_key=None, is_key_unseen=False)
         remaining = remaining._replace(hourly_job=None, virtual_ip=None, redundant_disks=frozenset())
+        remaining = remaining._replace(downtime=None, spare_disks=(), tags=self.tags_without_stop)
         return remaining._replace(data_disk=None, is_data_disk_new=False, is_disk_by_uuid=False, host_paths=frozenset())
 
     # --- previous OS installations ------------------------------------------------------------------------------------

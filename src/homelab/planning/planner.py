@@ -42,6 +42,8 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut
     """Return the plan for a stopped or paused VM. The first rule that applies decides."""
     stopped_vm = config.policy.stopped_vm
     token = config.api.token
+    if node.downtime and not node.downtime.is_stop:
+        return plan_start(node, f"{node.reason}, because its restart was interrupted", None)
     if keep_reason := _keep_reason(node, stopped_vm):
         return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)
     if has_just_booted(node):
@@ -198,7 +200,9 @@ def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
     """Return the reasons to keep the VM that only --force-replace overrides."""
     soft_guards = []
     force_hint = run_hint("To rebuild the VM anyway, run:", command("--force-replace", node.config.vm_name))
-    if keep_tag_reason(node):
+    if node.is_stopped_on_purpose:
+        soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
+    elif keep_tag_reason(node):
         cure = join_hints(f"Remove the tag {TAG_KEEP} from VM {node.found.vmid} in Proxmox.", force_hint)
         soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
     if node.is_down and has_just_booted(node):
@@ -220,7 +224,9 @@ def stays_off(node: NodeFacts, stopped_vm: StoppedVm) -> bool:
 
 
 def keep_tag_reason(node: NodeFacts) -> str:
-    """Return the reason to keep a VM that has the tag homelab-keep, or an empty string."""
+    """Return the reason to keep a VM that is stopped on purpose or has the tag homelab-keep, or an empty string."""
+    if node.is_stopped_on_purpose:
+        return node.reason
     if TAG_KEEP in node.found.config.tags:
         return f"{node.reason}; it has the tag {TAG_KEEP}"
     return ""
@@ -250,7 +256,7 @@ def _plan_after_boot(node: NodeFacts) -> NodePlan:
     return NodePlan(node, Action.KEEP, problem.why, problem, rule=Rule.GRACE)
 
 
-def plan_start(node: NodeFacts, reason: str, rule: Rule) -> NodePlan:
+def plan_start(node: NodeFacts, reason: str, rule: Rule | None) -> NodePlan:
     if not _may_start(node):
         return plan_guarded(node, rule)
     return NodePlan(node, Action.START, f"{reason}{_describe_start_failure(node)}", rule=rule)
@@ -447,6 +453,8 @@ def _plan_node(node: NodeFacts, config: Config, k3s: K3sFacts, *, is_power_cut: 
     if request.has_operation and node.vm:
         request_reason = "rebuild requested" if request.is_named else "a newer image is available"
         return plan_requested_rebuild(node, request_reason, is_forced=request.force)
+    if k3s.is_stopped_on_purpose and not node.is_stopped_on_purpose:
+        return NodePlan(node, Action.NOTHING, "the k3s servers that it needs are stopped on purpose")
     return _plan_by_verdict(node, config, k3s, is_power_cut=is_power_cut)
 
 

@@ -23,6 +23,7 @@ from homelab.model import (
     VmFacts,
     VmRecord,
 )
+from homelab.model.downtime import Downtime, SpareDisk
 from homelab.model.vm_record import HourlyJob, RedundantDisk, VirtualIp
 from homelab.runtime import safe_json
 from homelab.state.legacy.vm_notes import complete_record
@@ -138,6 +139,8 @@ CLUSTER = _line_pattern(
 )
 DUE = _line_pattern(r"due for a new system since (?P<when>\S+), generation (?P<generation>\S+)")
 REBUILD = _line_pattern(r"rebuilding (?P<fields>\{.*\})")
+DOWNTIME = _line_pattern(r"(?:(?P<stop>stopped on purpose)|restarting) since (?P<when>\S+) (?P<fields>\{.*\})")
+SPARE_DISK = _line_pattern(r"disk (?P<volume>\S+) on (?P<host>\S+) was allocated for (?P<slot>\w+)=(?P<request>\S+)")
 CLAIM = _line_pattern(r"being made by (?P<owner>\S+) until (?P<when>\S+)")
 
 
@@ -190,6 +193,7 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         state = f"set up on {vip.volume}" if vip.volume else "not set up yet"
         yield VIRTUAL_IP, f"virtual IP {vip.address}, router ID {vip.router_id}, {state}"
     yield from _identity_lines(record)
+    yield from _downtime_lines(record)
     if due := record.due:
         yield DUE, f"due for a new system since {format_time(due.since)}, generation {due.generation or 'none'}"
     if rebuild := record.rebuild:
@@ -223,6 +227,14 @@ def _identity_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield CLUSTER, f"member of k3s cluster {record.cluster}"
     elif record.forgotten_cluster:
         yield CLUSTER, f"forgot k3s cluster {record.forgotten_cluster}"
+
+
+def _downtime_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
+    if downtime := record.downtime:
+        state = "stopped on purpose" if downtime.is_stop else "restarting"
+        yield DOWNTIME, f"{state} since {format_time(downtime.since)} {json.dumps(_downtime_to_json(downtime))}"
+    for spare in record.spare_disks:
+        yield SPARE_DISK, f"disk {spare.volume} on {spare.host} was allocated for {spare.slot}={spare.request}"
 
 
 def _format_redundant_disk(disk: RedundantDisk) -> str:
@@ -293,6 +305,10 @@ def _parse_notes(text: str) -> VmRecord:
             RedundantDisk(line["volume"], int(at), int(line["written"] or 0), int(line["scan"] or 1))
             for line, at in dated(REDUNDANT_DISK)
         ),
+        downtime=_downtime_or_none(first(DOWNTIME)),
+        spare_disks=tuple(
+            SpareDisk(line["slot"], line["request"], line["volume"], line["host"]) for line in SPARE_DISK.finditer(text)
+        ),
         hourly_job=HourlyJob(int(job["version"]), job["volume"]) if job["volume"] else None,
         virtual_ip=VirtualIp(vip["address"], int(vip["id"]), vip["volume"]) if vip["address"] else None,
     )
@@ -305,6 +321,46 @@ def _generation(line: Mapping[str, str]) -> str:
 
 def _read_image(line: Mapping[str, str]) -> KnownImage | None:
     return KnownImage(line["sum"], parse_time(line["when"])) if line["sum"] else None
+
+
+def _downtime_to_json(downtime: Downtime) -> dict[str, object]:
+    fields = {
+        "boot_id": downtime.boot_id,
+        "cordon": downtime.owns_cordon,
+        "tag": downtime.owns_tag,
+        "previous": dict(downtime.previous),
+        "pending": dict(downtime.pending),
+        "new_disks": dict(downtime.new_disks),
+        "root": downtime.needs_root,
+        "verify": downtime.needs_verification,
+    }
+    return {key: value for key, value in fields.items() if value}
+
+
+def _downtime_or_none(line: Mapping[str, str]) -> Downtime | None:
+    """Parse the line. If its details are damaged, it still protects the VM from a rebuild."""
+    since = parse_time(line["when"])
+    if since is None:
+        return None
+    downtime = Downtime(since, is_stop=line["stop"] != "")
+    try:
+        fields = safe_json.read(line["fields"])
+        return downtime._replace(
+            boot_id=str(fields.get("boot_id", "")),
+            owns_cordon=bool(fields.get("cordon")),
+            owns_tag=bool(fields.get("tag")),
+            previous=_read_texts(fields.get("previous", {})),
+            pending=_read_texts(fields.get("pending", {})),
+            new_disks=_read_texts(fields.get("new_disks", {})),
+            needs_root=bool(fields.get("root")),
+            needs_verification=bool(fields.get("verify")),
+        )
+    except (ValueError, AttributeError):
+        return downtime
+
+
+def _read_texts(values: Mapping[str, object]) -> dict[str, str]:
+    return {key: str(value) for key, value in values.items()}
 
 
 def _rebuild_or_none(fields: str) -> Rebuild | None:

@@ -57,12 +57,24 @@ class VmManager:
                     self.pve, node.label, clear_stale_rebuild(self.pve, node.facts.vm)
                 )
                 node = node._replace(facts=node.facts._replace(vm=vm))
+            if node.ends_downtime and node.action in (Action.KEEP, Action.START):
+                from homelab.vm_manager import comeback  # noqa: PLC0415 - rarely needed
+
+                node = comeback.prepare(self.context, self.k3s, node)
             result = self._apply(node)
             if result.running:
                 journal.end_recreation(self.context.journal, node.config.vm_name, result.running.config)
             return result._replace(outcomes=(*result.outcomes, *snippet_outcomes))
         except HomelabError as error:
             return NodeResult((Outcome.failed(node.label, error.problem),))
+
+    def end_downtime(self, node: NodePlan, vm: VmFacts) -> Iterable[Outcome]:
+        """Clean up after a stop or an interrupted restart, now that the VM is running."""
+        if not node.ends_downtime:
+            return ()
+        from homelab.vm_manager import comeback  # noqa: PLC0415 - rarely needed
+
+        return comeback.conclude(self.context, self.k3s, node, vm)
 
     def _apply(self, node: NodePlan) -> NodeResult:
         self.creator.remove_leftover_probes(node)

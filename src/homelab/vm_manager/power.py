@@ -1,13 +1,22 @@
-"""Starts a VM, and prepares one for its shutdown."""
+"""Starts a VM, and shuts one down as cleanly as it allows."""
 
+from collections.abc import Sequence
+from contextlib import suppress
+
+from homelab.clients.ssh.files import SudoRunner
 from homelab.context import Context
-from homelab.errors import HomelabError, Interrupted
+from homelab.errors import HomelabError, Interrupted, TimedOut, Undecided
+from homelab.guest.qemu_agent import is_agent_responding
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.service.stop import stop_for_shutdown
 from homelab.model import (
     NodePlan,
     VmFacts,
 )
+from homelab.model.settings import NodeConfig
+from homelab.runtime.durations import format_duration
+
+SHUTDOWN_TIMEOUT_S = 120
 
 
 def power_on(context: Context, vm: VmFacts) -> None:
@@ -30,6 +39,79 @@ def stop_k3s(context: Context, k3s: K3sManager, plan: NodePlan) -> None:
     except Interrupted:
         raise
     except HomelabError as error:
-        context.report.progress(
-            f"{plan.config.vm_name}: cannot stop its pods first, so the shutdown takes 90 s longer: {error}"
-        )
+        _report_running_pods(context, plan.config, error)
+
+
+def shut_down(
+    context: Context,
+    k3s: K3sManager,
+    node: NodeConfig,
+    vm: VmFacts,
+    *,
+    logs_in: bool = True,
+    stale_files: Sequence[str] = (),
+) -> None:
+    """Shut a VM down. If it is paused or takes too long, cut its power with a warning. Raises HomelabError.
+
+    With `logs_in`, the pods are stopped first, and `stale_files` are then deleted.
+    """
+    pve = context.pve
+    context.report.progress(f"{node.label}: shutting down VM {vm.config.name}")
+    k3s.guests.log_out(vm)
+    can_log_in = logs_in and vm.config.uuid not in k3s.guests.hanging
+    if not vm.is_running:
+        is_off = False
+    elif can_log_in and _begin_shutdown_in_guest(context, k3s, node, vm, stale_files):
+        is_off = _wait_until_off(context, vm)
+    else:
+        is_off = pve.request_shutdown(vm.node, vm.vmid, SHUTDOWN_TIMEOUT_S)
+    if not is_off:
+        pve.stop_vm(vm.node, vm.vmid)
+        why = f"did not shut down within {format_duration(SHUTDOWN_TIMEOUT_S)}" if vm.is_running else "was paused"
+        context.report.warn(f"{vm.title} {why}, so it was forced off")
+
+
+def _begin_shutdown_in_guest(
+    context: Context, k3s: K3sManager, node: NodeConfig, vm: VmFacts, stale_files: Sequence[str]
+) -> bool:
+    """Prepare the guest for its shutdown. Without a guest agent, also power it off, and return whether that began.
+
+    Before qemu-server 8.3.4, Proxmox asks only the agent to shut down a VM that is configured to have one.
+    """
+    has_agent = is_agent_responding(context.pve, vm)
+    may_have_pods = k3s.last_facts.has_ready(vm) or k3s.last_facts.problem is not None
+    if has_agent and not (may_have_pods or stale_files):
+        return False
+    try:
+        shell = k3s.guests.connect(node, vm)
+        if may_have_pods:
+            stop_for_shutdown(shell, vm.title)
+        root = SudoRunner(shell)
+        if stale_files:
+            root.run(["rm", "-f", *stale_files])
+        return not has_agent and _power_off(root)
+    except Interrupted:
+        raise
+    except HomelabError as error:
+        _report_running_pods(context, node, error)
+        return False
+
+
+def _power_off(root: SudoRunner) -> bool:
+    try:
+        result = root.run(["systemctl", "poweroff"])
+    except (TimedOut, Undecided):  # the shutdown closes the connection
+        return True
+    return result.exit_code == 0 or result.is_inconclusive
+
+
+def _wait_until_off(context: Context, vm: VmFacts) -> bool:
+    pve = context.pve
+    with suppress(TimedOut):
+        pve.wait_while(lambda: pve.vm_status(vm.node, vm.vmid).status != "stopped", "shutdown", SHUTDOWN_TIMEOUT_S)
+        return True
+    return False
+
+
+def _report_running_pods(context: Context, node: NodeConfig, error: HomelabError) -> None:
+    context.report.progress(f"{node.vm_name}: cannot stop its pods first, so the shutdown takes 90 s longer: {error}")

@@ -59,6 +59,7 @@ LONG_START_TIMEOUT_S = 600
 """The start timeout that Proxmox is told to allow kvm. The caller may stop waiting earlier."""
 GRACE_S = 30
 """How long a change may take to become visible, and how long a command may run past its own timeout."""
+SHUTDOWN_IGNORED = "VM quit/powerdown failed"
 RETRIED_AFTER_UNLOCK = ("/config", "/resize", "/status/start")
 """The writes that are retried after a VM's backup has finished.
 
@@ -132,6 +133,19 @@ class Proxmox(ProxmoxQueries):
         return self._write_and_verify(
             what, node, vmid, lambda: self._configure(node, vmid, params), self.vm_config, is_set
         )
+
+    def set_vm_options(self, node: str, vmid: int, values: Mapping[str, str], *, as_root: bool = False) -> None:
+        """Set hardware options, which may allocate disks. An empty value deletes the option.
+
+        Proxmox reformats many of these values, so they are not read back, and a lost response raises Undecided.
+        """
+        params = {key: value for key, value in values.items() if value}
+        if deleted_keys := [key for key in values if key not in params]:
+            params["delete"] = ",".join(deleted_keys)
+        if any(map(DRIVE_KEY.fullmatch, params)):  # only POST runs as a task, which a slow storage needs
+            self._write(node, "POST", f"/nodes/{node}/qemu/{vmid}/config", params, RESIZE_TIMEOUT_S, as_root=as_root)
+        else:
+            self._write(node, "PUT", f"/nodes/{node}/qemu/{vmid}/config", params, CONFIG_TIMEOUT_S, as_root=as_root)
 
     def set_password(self, node: str, vmid: int, password: Secret) -> None:
         """Set the cloud-init user's password without exposing it in a command line or message.
@@ -262,6 +276,17 @@ class Proxmox(ProxmoxQueries):
         return self._run_power_action(
             node, vmid, "shutdown", lambda status: status.status == "stopped", timeout_s, params
         )
+
+    def request_shutdown(self, node: str, vmid: int, timeout_s: int) -> bool:
+        """Ask the guest to shut down, and return whether it did so in time. The VM is never forced off."""
+        params = {"timeout": timeout_s}
+        try:
+            self._run_power_action(node, vmid, "shutdown", lambda status: status.status == "stopped", timeout_s, params)
+        except (Refused, TaskFailed) as error:
+            if SHUTDOWN_IGNORED not in error.why:
+                raise
+            return False
+        return True
 
     def delete_vm(self, node: str, vmid: int, *, timeout_s: float = 300) -> None:
         """Destroy a stopped VM and the disks in its config, and wait until the config is gone.

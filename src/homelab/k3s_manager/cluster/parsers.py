@@ -9,7 +9,7 @@ from homelab.errors import Misunderstood, run_hint
 from homelab.k3s_manager.cluster import cni, k3s_config
 from homelab.model import K3sNode
 from homelab.runtime import safe_json
-from homelab.state.vm_notes import parse_time
+from homelab.state.vm_notes import format_time, parse_time
 
 CHECK_SERVER_CURE = run_hint(
     "Check that the machine is a working k3s server. On that machine, run:", "sudo k3s kubectl get nodes"
@@ -19,6 +19,8 @@ ETCD = "node-role.kubernetes.io/etcd"
 NODE_ARGUMENTS = "k3s.io/node-args"
 AGENT_ARGUMENTS = re.compile(r'\[("-[^"]*",)*"agent"')
 """Matches the start of that annotation on an agent. Global k3s options may precede the subcommand."""
+STOP_MARK = "homelab/stopped"
+"""The annotation that `stop` sets, because a VM's notes cannot be read while its host is off."""
 UNHEALTHY = "Unhealthy"
 """Reason of the condition EtcdIsVoter=False if a voter does not answer. Learners and non-members have other reasons."""
 VOTER_CONDITION_SINCE = {25: 16, 26: 11, 27: 8, 28: 4}
@@ -103,8 +105,19 @@ def _parse_node(item: Mapping[str, Any]) -> K3sNode:
         is_being_deleted="deletionTimestamp" in metadata,
         created_at=parse_time(str(metadata.get("creationTimestamp"))),
         settings=_parse_settings(annotations),
+        stopped_at=_parse_stop_mark(str(annotations.get(STOP_MARK)), str(info.get("bootID"))),
         is_started_as_agent=AGENT_ARGUMENTS.match(str(annotations.get(NODE_ARGUMENTS))) is not None,
     )
+
+
+def format_stop_mark(stopped_at: float, boot_id: str) -> str:
+    """Return the value of STOP_MARK. It has the boot ID, so that a leftover mark cannot excuse a later outage."""
+    return f"{format_time(stopped_at)}/{boot_id}"
+
+
+def _parse_stop_mark(mark: str, boot_id: str) -> float | None:
+    stopped_at, _, marked_boot_id = mark.partition("/")
+    return parse_time(stopped_at) if marked_boot_id == boot_id else None
 
 
 def _reports_voter_status(version: str) -> bool:

@@ -184,11 +184,10 @@ class MembershipChanges:
 
         If it `comes_back`, the journal keeps it marked as cordoned by homelab until then.
         """
-        self.progress(f"{node.name}: draining the node (up to {format_duration(DRAIN_TIMEOUT_S)})")
         if not node.is_cordoned:
             self.journal.note(CORDONED, uuid=node.system_uuid)
         try:
-            self._drain(node.name, comes_back=comes_back)
+            self.evict_pods(node.name, comes_back=comes_back)
             yield
             if not comes_back:
                 self.journal.note(UNCORDONED, uuid=node.system_uuid)
@@ -199,8 +198,9 @@ class MembershipChanges:
                     self.journal.note(UNCORDONED, uuid=node.system_uuid)
             raise
 
-    def _drain(self, name: str, *, comes_back: bool) -> None:
+    def evict_pods(self, name: str, *, comes_back: bool) -> None:
         """Drain the node and report the pods that stay on it. Raises StillMember."""
+        self.progress(f"{name}: draining the node (up to {format_duration(DRAIN_TIMEOUT_S)})")
         drained = drain(self.servers, name, comes_back=comes_back)
         if drained.held_by_budget:
             pods = ", ".join(drained.held_by_budget)

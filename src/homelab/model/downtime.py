@@ -1,0 +1,39 @@
+"""What homelab records in a VM's notes before it shuts the VM down for `stop` or for a restart."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from homelab.model.proxmox import EMPTY_MAPPING
+
+
+class Downtime(NamedTuple):
+    """Why a VM is off, and what to undo once it is back. No run rebuilds a VM with this record unless it is told to."""
+
+    since: float
+    is_stop: bool = False
+    """The VM stays off until someone starts it. Otherwise this is a restart, which the next run completes."""
+    boot_id: str = ""
+    """The boot that its k3s node last reported. The node's status is stale until that changes."""
+    owns_cordon: bool = False
+    owns_tag: bool = False
+    """`stop` added the tag homelab-keep."""
+    previous: Mapping[str, str] = EMPTY_MAPPING
+    """The value that the VM ran with, for each setting that the restart changes. It is empty if there was none."""
+    pending: Mapping[str, str] = EMPTY_MAPPING
+    """The user's pending changes in Proxmox, which any shutdown applies."""
+    new_disks: Mapping[str, str] = EMPTY_MAPPING
+    """The disks that the restart allocates, as STORAGE:GIB by slot."""
+    needs_root: bool = False
+    needs_verification: bool = False
+    """A Ready node does not prove that the new values work, so an interrupted restart is rolled back."""
+
+
+class SpareDisk(NamedTuple):
+    """A disk that was allocated by a restart and detached by its rollback. The next attempt uses it."""
+
+    slot: str
+    request: str
+    """What was asked for, as STORAGE:GIB."""
+    volume: str
+    host: str
+    """The VM's Proxmox node. After a migration, the volume's name may mean another disk."""

@@ -1,0 +1,105 @@
+"""Decides what follows from VMs that are stopped on purpose or in the middle of a restart. Pure."""
+
+from collections.abc import Collection, Iterable, Sequence
+
+from homelab.errors import Problem, run_hint
+from homelab.model import TAG_SERVER, Facts, K3sFacts, NodeFacts, Verdict
+from homelab.runtime.durations import format_rough_duration
+from homelab.runtime.invocation import command
+from homelab.state import vm_notes
+
+
+def note_downtime(facts: Facts) -> Facts:
+    """Return the facts with the records of `stop` and of restarts, and with what those explain."""
+    nodes = [_with_record(node, facts.k3s) for node in facts.nodes]
+    stopped = [node for node in nodes if node.is_stopped_on_purpose]
+    needed_hosts = {node.name for node in nodes if node.config.is_enabled and not node.is_stopped_on_purpose}
+    k3s = facts.k3s
+    if k3s.problem and is_k3s_down_without(stopped, facts):
+        problem = Problem("k3s is not running", _describe_stopped(stopped), start_hint(stopped))
+        k3s = k3s._replace(problem=problem, is_stopped_on_purpose=True)
+    return facts._replace(nodes=tuple(_with_reason(node, needed_hosts) for node in nodes), k3s=k3s)
+
+
+def _with_record(node: NodeFacts, k3s: K3sFacts) -> NodeFacts:
+    if node.vm:
+        downtime = vm_notes.read(node.vm.config).downtime
+        stopped_at = downtime.since if downtime and downtime.is_stop and not node.vm.is_running else None
+        return node._replace(downtime=downtime, stopped_at=stopped_at)
+    member = k3s.node(node.config.vm_name)
+    return node._replace(stopped_at=member.stopped_at) if member and node.verdict is Verdict.UNREACHABLE else node
+
+
+def _with_reason(node: NodeFacts, needed_hosts: Collection[str]) -> NodeFacts:
+    if node.stopped_at is None:
+        return node
+    reason = f"stopped on purpose {format_rough_duration(max(node.past.now - node.stopped_at, 0))} ago"
+    if node.verdict is Verdict.UNREACHABLE and node.name not in needed_hosts:
+        return node._replace(reason=f"{reason}, and {node.name} does not respond", cure="", may_be_off=True)
+    return node._replace(reason=reason, cure=start_hint([node])) if node.is_down else node
+
+
+def is_server(node: NodeFacts, k3s: K3sFacts) -> bool:
+    return node.vm is not None and k3s.role_tag(node.vm) == TAG_SERVER
+
+
+def is_k3s_down_without(off: Sequence[NodeFacts], facts: Facts) -> bool:
+    """Return whether these VMs are so many of the servers that k3s cannot work without them. k3s need not respond."""
+    off_count = sum(is_server(node, facts.k3s) for node in off)
+    server_count = max(
+        len(facts.k3s.known_servers),
+        sum(member.is_server for member in facts.k3s.nodes),
+        sum(is_server(node, facts.k3s) for node in facts.nodes),
+    )
+    return off_count > 0 and 2 * off_count >= server_count
+
+
+def count_remaining_servers(off: Sequence[NodeFacts], k3s: K3sFacts) -> tuple[int, int]:
+    """Return how many servers are healthy without these VMs, and how many the cluster has.
+
+    A server that has just been stopped is still Ready, so its mark decides.
+    """
+    uuids = {node.vm.config.uuid for node in off if node.vm}
+    servers = k3s.voters or [member for member in k3s.nodes if member.is_server]
+    healthy = [member for member in servers if member.is_ready and member.is_etcd_healthy and member.stopped_at is None]
+    return sum(member.system_uuid not in uuids for member in healthy), len(servers)
+
+
+def describe_outage(going_down: Sequence[NodeFacts], facts: Facts) -> str:
+    """Return a sentence if taking these VMs down stops the Kubernetes API or may do so, and otherwise ""."""
+    k3s = facts.k3s
+    servers = [node for node in going_down if is_server(node, k3s) and node.found.is_running]
+    names = _join_names(servers)
+    if not servers or k3s.is_stopped_on_purpose:
+        return ""
+    if not k3s.is_known:
+        return f"k3s cannot be queried, so the cluster may depend on {names}."
+    remaining, total = count_remaining_servers([*servers, *(node for node in facts.nodes if node.is_off)], k3s)
+    if remaining > (total // 2 if k3s.voters else 0):
+        return ""
+    if total == 1:
+        return f"{names} is the only server, so the Kubernetes API is down while it is off."
+    return f"Without {names}, {remaining} of {total} servers remain, so the Kubernetes API is down for lack of quorum."
+
+
+def find_rolling_blocker(nodes: Iterable[NodeFacts]) -> Problem | None:
+    """Return why no operation may take the nodes down one at a time, if a VM is stopped on purpose."""
+    stopped = [node for node in nodes if node.is_stopped_on_purpose]
+    if not stopped:
+        return None
+    return Problem("no other node can be restarted now", _describe_stopped(stopped), start_hint(stopped))
+
+
+def start_hint(stopped: Sequence[NodeFacts]) -> str:
+    pronoun = "it" if len(stopped) == 1 else "them"
+    hosts = sorted({node.name for node in stopped if node.verdict is Verdict.UNREACHABLE})
+    first = f"power on {', '.join(hosts)} and " if hosts else ""
+    return run_hint(f"To start {pronoun}, {first}run:", command("start", *(node.config.vm_name for node in stopped)))
+
+
+def _describe_stopped(stopped: Sequence[NodeFacts]) -> str:
+    return f"{_join_names(stopped)} {'is' if len(stopped) == 1 else 'are'} stopped on purpose"
+
+
+def _join_names(nodes: Sequence[NodeFacts]) -> str:
+    return ", ".join(node.config.vm_name for node in nodes)

@@ -1,0 +1,208 @@
+"""Restarts VMs one at a time, changes their Proxmox settings while they are off, and rolls back what does not work."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, NodeFailed, RolledBack, TimedOut, join_hints, or_none, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster import disruption
+from homelab.k3s_manager.cluster.rolling import RollingStep, run_rolling
+from homelab.k3s_manager.membership.leave import check_quorum_during_restart
+from homelab.model import NodePlan, Outcome, Status, VmFacts
+from homelab.model.downtime import Downtime
+from homelab.model.proxmox import EMPTY_MAPPING
+from homelab.runtime.invocation import command
+from homelab.vm_manager import vm_values
+from homelab.vm_manager.downtime import VmDowntime, require_control
+
+CPU_COUNT_KEYS = frozenset({"cores", "sockets", "vcpus"})
+CPU_MANAGER_STATE = "/var/lib/kubelet/cpu_manager_state"
+"""With the static CPU policy, the kubelet does not start if this file was written for another number of CPUs."""
+
+
+class Restart(NamedTuple):
+    """The restart of one VM."""
+
+    node: NodePlan
+    values: Mapping[str, str] = EMPTY_MAPPING
+    """The complete Proxmox values to write while the VM is off. An empty one deletes the setting."""
+    summary: str = ""
+    """What changes or why the VM is restarted, for the result."""
+    needs_root: bool = False
+    """Only root may write some of the values."""
+    prepare: Callable[[VmFacts], object] | None = None
+    """Runs before anything is changed. A HomelabError cancels the restart."""
+    verify: Callable[[VmFacts], object] | None = None
+    """Runs once the node is Ready. A HomelabError causes a rollback."""
+    is_hung: bool = False
+    """The VM responds to nothing, so there is no health gate, drain or login."""
+    skips_gate: bool = False
+    """The restart does not wait for a healthy cluster."""
+
+
+class VmRestarter:
+    """Restarts VMs. The caller holds the cluster lock."""
+
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._pve = context.pve
+        self._report = context.report
+        self._k3s = k3s
+
+    def restart_all(self, restarts: Sequence[Restart]) -> list[Restart]:
+        """Restart each VM once the cluster is healthy, until one fails. Report all, and return those that succeeded."""
+        servers = self._k3s.servers
+        ready_pods = or_none(lambda: disruption.read_ready_pods(servers)) if len(restarts) > 1 else None
+        succeeded = []
+
+        def work(restart: Restart) -> bool:
+            try:
+                self._report.add([self.restart(restart)])
+            except HomelabError as error:
+                self._report.add([Outcome.failed(restart.node.label, error.problem)])
+                return False
+            succeeded.append(restart)
+            return True
+
+        def make_step(restart: Restart) -> RollingStep:
+            gate = partial(disruption.reasons_to_wait, servers, restart.node.config.vm_name, ready_pods or {})
+            is_gated = not (restart.is_hung or restart.skips_gate)
+            return RollingStep(restart.node.label, partial(work, restart), gate if is_gated else None)
+
+        begun, error = run_rolling(self._context, list(map(make_step, restarts)))
+        for restart in restarts[begun:]:
+            outcome = Outcome(restart.node.label, Status.SKIPPED, f"{restart.node.config.vm_name} was not restarted")
+            if error and restart is restarts[begun]:
+                cure = "Run again when the cluster is healthy." if isinstance(error, TimedOut) else error.cure
+                outcome = outcome._replace(status=Status.FAILED, why=str(error), cure=cure)
+            self._report.add([outcome])
+        return succeeded
+
+    def restart(self, restart: Restart) -> Outcome:
+        """Restart one VM at once. Raise RolledBack if it runs with its previous settings again, or HomelabError."""
+        node = restart.node
+        with self._report.at_work(node.label), self._k3s.servers.expecting_outages():
+            self._pve.wait_for_backup(node.facts.found.node, node.facts.found.vmid)
+            self._k3s.observe()
+            steps = VmDowntime(self._context, self._k3s, node.config, node.facts.found)
+            require_control(steps.reload(), "restart")
+            if steps.record and steps.record.previous:
+                self.settle(steps)
+            if restart.prepare:
+                restart.prepare(steps.vm)
+            downtime = self._describe(restart, steps.vm)
+            try:
+                self._take_down(restart, steps, downtime)
+                self._bring_up(restart, steps, downtime)
+            except Interrupted:
+                raise
+            except HomelabError:
+                if or_none(lambda: self._has_new_values(steps.vm, downtime)) is False:
+                    steps.cancel()
+                raise
+            steps.end()
+        return Outcome(node.label, Status.CHANGED, f"{node.config.vm_name} was restarted", restart.summary)
+
+    def settle(self, steps: VmDowntime) -> None:
+        """Leave the VM of an interrupted stop or restart with settings that work. Raises HomelabError.
+
+        New settings stay only if the VM is running with them and becomes Ready. A VM that is off stays off.
+        """
+        steps.wait_for_tasks()
+        downtime = steps.record
+        if downtime is None or not self._has_new_values(steps.vm, downtime):
+            steps.revive_k3s()
+            steps.reload()
+            return
+        if steps.vm.is_running and not downtime.needs_verification and _comes_back(steps):
+            return
+        if steps.vm.status.status == "stopped":
+            vm_values.roll_back_values(self._pve, steps.vm, downtime)
+            self._warn_of_lost_changes(steps.vm, downtime)
+        else:
+            if steps.member and steps.member.is_ready:
+                check_quorum_during_restart(steps.member, self._k3s.servers.nodes())
+            self._roll_back(steps, downtime)
+        steps.reload()
+        what = f"{steps.node.vm_name} has its previous settings again"
+        self._report.add([Outcome(steps.node.label, Status.CHANGED, what, "its restart was interrupted")])
+
+    def _describe(self, restart: Restart, vm: VmFacts) -> Downtime:
+        now = self._context.clock.now()
+        downtime = Downtime(now, needs_root=restart.needs_root, needs_verification=restart.verify is not None)
+        current, upcoming = self._pve.current_and_pending_config(vm.node, vm.vmid)
+        return vm_values.with_previous_values(downtime, restart.values, current, upcoming)
+
+    def _take_down(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
+        drains = not restart.is_hung and steps.can_drain()
+        steps.begin(downtime, drains=drains)
+        if drains:
+            steps.drain()
+        if drains and steps.member and not restart.skips_gate:  # another server may have failed during the drain
+            check_quorum_during_restart(steps.member, self._k3s.servers.nodes())
+        steps.shut_down(logs_in=not restart.is_hung, stale_files=_list_stale_files(downtime))
+
+    def _bring_up(self, restart: Restart, steps: VmDowntime, downtime: Downtime) -> None:
+        try:
+            values = vm_values.with_spare_disks(restart.values, steps.vm)
+            vm_values.write_values(self._pve, steps.vm, values, as_root=restart.needs_root)
+            steps.power_on()
+            steps.wait_until_back()
+            if restart.verify:
+                restart.verify(steps.vm)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            if not downtime.previous:
+                raise
+            raise self._roll_back_after(error, steps, downtime) from error
+
+    def _roll_back_after(self, failure: HomelabError, steps: VmDowntime, downtime: Downtime) -> NodeFailed:
+        """Roll back, and return the error to raise."""
+        name = steps.node.vm_name
+        try:
+            self._roll_back(steps, downtime)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            cure = join_hints(error.cure, run_hint("To try again to bring it back, run:", command("start", name)))
+            return NodeFailed(f"{name} did not come back", f"{failure}; the rollback also failed: {error}", cure)
+        where = "in .env, or the VM's pending changes in Proxmox" if downtime.pending else "in .env"
+        cure = join_hints(f"Correct the new values {where}, then run again.", failure.cure)
+        return RolledBack(f"{name} was rolled back to its previous settings", str(failure), cure)
+
+    def _roll_back(self, steps: VmDowntime, downtime: Downtime) -> None:
+        """Start the VM with its previous settings, and make the user's own changes pending again."""
+        self._report.progress(f"{steps.node.label}: rolling back to the previous settings")
+        steps.wait_for_tasks()
+        steps.shut_down(stale_files=_list_stale_files(downtime))
+        vm_values.roll_back_values(self._pve, steps.vm, downtime)
+        steps.power_on()
+        steps.wait_until_back()
+        try:
+            vm_values.write_values(self._pve, steps.vm, downtime.pending, as_root=downtime.needs_root)
+        except HomelabError:
+            self._warn_of_lost_changes(steps.vm, downtime)
+
+    def _warn_of_lost_changes(self, vm: VmFacts, downtime: Downtime) -> None:
+        if changes := [f"{key}={value}" if value else f"no {key}" for key, value in downtime.pending.items()]:
+            self._report.warn(f"the rollback of {vm.title} also undid its pending changes: {', '.join(changes)}")
+
+    def _has_new_values(self, vm: VmFacts, downtime: Downtime) -> bool:
+        if not downtime.previous:
+            return False
+        return bool(vm_values.list_rollback_values(downtime, self._pve.vm_config(vm.node, vm.vmid, is_current=True)))
+
+
+def _comes_back(steps: VmDowntime) -> bool:
+    try:
+        steps.wait_until_back()
+    except NodeFailed:
+        return False
+    return True
+
+
+def _list_stale_files(downtime: Downtime) -> list[str]:
+    return [CPU_MANAGER_STATE] if CPU_COUNT_KEYS & downtime.previous.keys() else []

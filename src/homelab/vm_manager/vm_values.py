@@ -1,0 +1,76 @@
+"""Writes the Proxmox settings of a restart to a VM that is off, and puts the previous ones back."""
+
+import re
+from collections.abc import Mapping
+
+from homelab.clients.proxmox.client import Proxmox
+from homelab.model import DRIVE_KEY, VmConfig, VmFacts
+from homelab.model.downtime import Downtime, SpareDisk
+from homelab.state import vm_notes
+
+NEW_DISK = re.compile(r"[^:]+:[0-9.]+")
+"""A volume such as tank:300, for which Proxmox allocates a disk."""
+CLOUD_INIT_VOLUME = re.compile(r"(?P<storage>[^:]+):(?:\d+/)?vm-\d+-cloudinit(?:\.\w+)?")
+NEVER_PENDING = re.compile(r"unused\d+|description|tags|lock|cipassword")
+
+
+def with_previous_values(
+    downtime: Downtime, values: Mapping[str, str], current: VmConfig, upcoming: VmConfig
+) -> Downtime:
+    """Return the record with what a rollback needs. `upcoming` is the config with the user's pending changes."""
+    pending = {
+        key: upcoming.values.get(key, "")
+        for key in sorted({*current.values, *upcoming.values})
+        if current.values.get(key) != upcoming.values.get(key) and not NEVER_PENDING.fullmatch(key)
+    }
+    previous = {key: current.values.get(key, "") for key in (*values, *pending)}
+    new_disks = {drive.key: drive.volume for drive in VmConfig(values).drives if NEW_DISK.fullmatch(drive.volume)}
+    return downtime._replace(previous=previous, pending=pending, new_disks=new_disks)
+
+
+def with_spare_disks(values: Mapping[str, str], vm: VmFacts) -> dict[str, str]:
+    """Return the values with each request for a new disk replaced by the disk that an earlier attempt allocated."""
+    record = vm_notes.read(vm.config)
+    available = {drive.volume for drive in vm.config.unused_drives} - {old.volume for old in record.old_systems}
+    result = dict(values)
+    for spare in record.spare_disks:
+        if spare.host == vm.node and spare.volume in available and VmConfig(values).volume(spare.slot) == spare.request:
+            result[spare.slot] = values[spare.slot].replace(spare.request, spare.volume, 1)
+    return result
+
+
+def list_rollback_values(downtime: Downtime, config: VmConfig) -> dict[str, str]:
+    """Return what to write so that the VM has its previous settings. A disk is never exchanged for another one."""
+    values = {}
+    for key, previous in downtime.previous.items():
+        if config.values.get(key, "") == previous:
+            continue
+        volume = VmConfig(downtime.previous).volume(key) if DRIVE_KEY.fullmatch(key) else ""
+        is_detached = not config.volume(key) and any(drive.volume == volume for drive in config.unused_drives)
+        if not volume or volume == config.volume(key) or is_detached:
+            values[key] = previous
+        elif cloud_init := CLOUD_INIT_VOLUME.fullmatch(volume):  # Proxmox deletes this volume when it is detached
+            values[key] = f"{cloud_init['storage']}:cloudinit"
+        elif "media=cdrom" in previous:
+            values[key] = previous
+    return values
+
+
+def write_values(pve: Proxmox, vm: VmFacts, values: Mapping[str, str], *, as_root: bool) -> None:
+    """Write the values. Drives are detached first, because a VM cannot have two cloud-init drives."""
+    detached = {key: value for key, value in values.items() if DRIVE_KEY.fullmatch(key) and not value}
+    others = {key: value for key, value in values.items() if key not in detached}
+    for part in (detached, others):
+        if part:
+            pve.set_vm_options(vm.node, vm.vmid, part, as_root=as_root)
+
+
+def roll_back_values(pve: Proxmox, vm: VmFacts, downtime: Downtime) -> None:
+    """Put the previous settings back. A disk that the restart allocated stays in the VM as an unused disk."""
+    record = vm_notes.load(pve, vm)
+    spares = {spare.slot: spare for spare in record.spare_disks}
+    for slot, request in downtime.new_disks.items():
+        if volume := record.config.volume(slot):
+            spares[slot] = SpareDisk(slot, request, volume, vm.node)
+    vm_notes.save(pve, vm, record._replace(spare_disks=tuple(spares.values())))
+    write_values(pve, vm, list_rollback_values(downtime, record.config), as_root=downtime.needs_root)
