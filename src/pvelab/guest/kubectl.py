@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from pvelab.machine import Process
 
 _FLAGS = ("ignore-not-found", "no-headers", "overwrite", "ignore-daemonsets", "delete-emptydir-data", "force")
-_VALUES = ("request-timeout=", "timeout=", "field-selector=", "raw=", "pod-selector=")
+_VALUES = ("request-timeout=", "timeout=", "field-selector=", "raw=", "pod-selector=", "patch=", "type=")
 _DURATION = re.compile(r"(\d+)([smh]?)")
 _UNITS_S = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 _SERVER_TIMEOUT_S = 60.0
@@ -66,7 +66,7 @@ class Call:
 
 async def kubectl(guest: GuestMachine, process: Process) -> int:
     """`kubectl VERB ...`, with the credentials in k3s's own kubeconfig."""
-    options, words = read_options(process, "An:o:f:", (*_FLAGS, *_VALUES))
+    options, words = read_options(process, "An:o:f:p:", (*_FLAGS, *_VALUES))
     verb, *rest = words or ["help"]
     try:
         if verb not in _VERBS:
@@ -269,15 +269,69 @@ async def _delete(call: Call) -> None:
             left_s -= _LOOK_S
 
 
+async def _annotate(call: Call) -> None:
+    """`annotate KIND NAME KEY=VALUE KEY-`."""
+    kind, words = _target(call, call.words)
+    changes = _parse_updates(words[1:])
+    if not changes:
+        raise Complaint("error: at least one annotation update is required")
+    name = words[0]
+    held = call.cluster.store.get(kind.key, name, call.place(kind))["metadata"].get("annotations") or {}
+    for key, value in changes.items():
+        if value is not None and held.get(key, value) != value and "--overwrite" not in call.options:
+            found = f"'{key}' already has a value ({held[key]})"
+            raise Complaint(f"error: --overwrite is false but found the following declared annotation(s): {found}")
+    kube_api.patch(call.cluster, kind, name, {"metadata": {"annotations": changes}}, call.place(kind))
+    call.process.print(f"{kind.shown}/{name} annotated")
+
+
+def _parse_updates(words: Sequence[str]) -> dict[str, str | None]:
+    """Parse KEY=VALUE, and KEY- for a removal."""
+    return {word.rstrip("-").partition("=")[0]: word.partition("=")[2] if "=" in word else None for word in words}
+
+
+async def _patch(call: Call) -> None:
+    """`patch KIND NAME -p PATCH`, as a merge patch. A strategic patch is the same unless it has a list."""
+    kind, names = _target(call, call.words)
+    change = _parse_patch(call.options)
+    if not names:
+        raise Complaint("error: resource(s) were provided, but no name was specified")
+    for name in names:
+        before = _contents(call.cluster.store.get(kind.key, name, call.place(kind)))
+        after = _contents(kube_api.patch(call.cluster, kind, name, change, call.place(kind)))
+        call.process.print(f"{kind.shown}/{name} patched{' (no change)' if before == after else ''}")
+
+
+def _parse_patch(options: Mapping[str, str]) -> Document:
+    text = options.get("-p") or options.get("--patch")
+    if not text:
+        raise Complaint("error: must specify --patch or --patch-file containing the contents of the patch")
+    try:
+        change = yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise Complaint(f"error: unable to parse {json.dumps(text)}") from error
+    style = options.get("--type", "strategic")
+    if not (isinstance(change, dict) and (style == "merge" or (style == "strategic" and not _has_list(change)))):
+        raise Complaint("error: the emulator's kubectl only applies merge patches, and strategic ones without lists")
+    return change
+
+
+def _has_list(value: object) -> bool:
+    return isinstance(value, list) or (isinstance(value, dict) and any(map(_has_list, value.values())))
+
+
+def _contents(document: Document) -> str:
+    return json.dumps({**document, "metadata": {**document["metadata"], "resourceVersion": ""}}, sort_keys=True)
+
+
 async def _label(call: Call) -> None:
     """`label KIND NAME KEY=VALUE KEY-`, for a node or a pod."""
     kind, words = _target(call, call.words)
-    changes = {word.rstrip("-").partition("=")[0]: word for word in words[1:]}
-    if kind.plural not in ("nodes", "pods") or not changes:
+    labels = _parse_updates(words[1:])
+    if kind.plural not in ("nodes", "pods") or not labels:
         raise Complaint("error: at least one label update is required, of a node or a pod")
     name = words[0]
     held = call.cluster.store.get(kind.key, name, call.place(kind))["metadata"].get("labels") or {}
-    labels = {key: word.partition("=")[2] if "=" in word else None for key, word in changes.items()}
     for key, value in labels.items():
         if value is not None and held.get(key, value) != value and "--overwrite" not in call.options:
             raise Complaint(f"error: '{key}' already has a value ({held[key]}), and --overwrite is false")
@@ -435,12 +489,14 @@ def _names(pods: Sequence[Document]) -> str:
 
 
 _VERBS: dict[str, Callable[[Call], Awaitable[None]]] = {
+    "annotate": _annotate,
     "cordon": _cordon,
     "create": _create,
     "delete": _delete,
     "drain": _drain,
     "get": _get,
     "label": _label,
+    "patch": _patch,
     "taint": _taint,
     "uncordon": _uncordon,
 }
