@@ -19,10 +19,11 @@ def open_context(lab, shared_clock, tmp_path, monkeypatch):
     """Open each context with an empty state directory, as on another machine."""
     lab.reset("healthy")
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
     @contextmanager
     def open_one():
-        shutil.rmtree(tmp_path / ".local", ignore_errors=True)
+        shutil.rmtree(tmp_path / "state", ignore_errors=True)
         with opened(config.load(lab.write_env(tmp_path / ".env"), Via.API), Via.API, Report(), shared_clock) as context:
             yield context
 

@@ -7,7 +7,13 @@ from homelab.errors import run_hint
 from homelab.runtime.invocation import command
 
 _SYNONYMS = {
-    "up apply start deploy sync reconcile repair fix provision join": [""],
+    "up": ["start --all", "plan"],
+    "boot resume unpause wake poweron power-on uncordon": ["start NAME"],
+    "shutdown halt off poweroff power-off pause suspend drain cordon maintenance": ["stop NAME"],
+    "down": ["stop --all"],
+    "reboot reset reload": ["restart NAME"],
+    "resize scale": ["plan"],
+    "apply deploy sync reconcile repair fix provision join": [""],
     "create bootstrap install new": ["create-cluster"],
     "setup configure config add add-node": ["init"],
     "ls list ps get show info nodes state": ["status"],
@@ -19,7 +25,7 @@ _SYNONYMS = {
     "rollback revert": ["undo NAME"],
     "snapshot save": ["backup"],
     "rm remove delete": ["delete-vm NAME"],
-    "down teardown uninstall reset purge": ["destroy"],
+    "teardown uninstall purge": ["destroy"],
     "cron timer": ["schedule"],
     "kubectl": ["kubeconfig"],
 }

@@ -18,6 +18,7 @@ from homelab.model.settings import Operation, VmRequest
 from homelab.operations import backup_status, runner
 from homelab.operations.runner import Procedure
 from homelab.planning.data_disk import is_in_use
+from homelab.planning.downtime import find_rolling_blocker
 from homelab.planning.renew import (
     RenewalKind,
     RenewalStep,
@@ -166,6 +167,8 @@ def _plan_steps(context: Context, k3s: K3sManager) -> tuple[Plan, list[RenewalSt
     )
     managers = Managers.create(renew_context, k3s)
     plan = make_plan(renew_context, managers)
+    if stopped := find_rolling_blocker(plan.all_facts):
+        raise HomelabError("cannot renew VMs now", stopped.why, stopped.cure)
     newest = managers.images.newest()
     return plan, sort_steps([plan_renewal(node, newest, is_named=bool(named)) for node in plan.nodes], plan.k3s)
 

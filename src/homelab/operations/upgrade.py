@@ -18,6 +18,7 @@ from homelab.main import Managers
 from homelab.model import Facts, K3sFacts, K3sNode, Outcome, Status
 from homelab.operations import backup_status, runner
 from homelab.operations.runner import Procedure, SafetyBackup
+from homelab.planning.downtime import find_rolling_blocker
 from homelab.report import Conclusion
 from homelab.report.text import count_of
 from homelab.runtime.invocation import command
@@ -35,6 +36,8 @@ def _plan_upgrade(context: Context, target: str) -> Procedure | int:
     report = context.report
     k3s = K3sManager(context)
     facts = Managers.create(context, k3s).health.observe()
+    if stopped := find_rolling_blocker(facts.nodes):
+        raise NodeFailed("cannot upgrade k3s now", stopped.why, stopped.cure)
     if facts.k3s.problem:
         raise HomelabError(*facts.k3s.problem)
     if not facts.k3s.is_wanted:

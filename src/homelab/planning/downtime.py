@@ -77,6 +77,8 @@ def describe_outage(going_down: Sequence[NodeFacts], facts: Facts) -> str:
     remaining, total = count_remaining_servers([*servers, *(node for node in facts.nodes if node.is_off)], k3s)
     if remaining > (total // 2 if k3s.voters else 0):
         return ""
+    if len(servers) == total > 1:
+        return f"This takes all {total} servers down, and the Kubernetes API with them."
     if total == 1:
         return f"{names} is the only server, so the Kubernetes API is down while it is off."
     return f"Without {names}, {remaining} of {total} servers remain, so the Kubernetes API is down for lack of quorum."

@@ -26,8 +26,9 @@ from homelab.model import (
 )
 from homelab.model.settings import ApiToken, Config, Operation, Request, StoppedVm
 from homelab.planning import guards
-from homelab.planning.data_disk import is_in_use
-from homelab.planning.guards import combine_guards, has_joined_k3s, start_cure
+from homelab.planning.data_disk import is_in_use, is_restored
+from homelab.planning.downtime import start_hint
+from homelab.planning.guards import combine_guards, has_joined_k3s
 from homelab.planning.renew import plan_updates
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command
@@ -91,10 +92,8 @@ def _plan_interactive(node: NodeFacts, token: ApiToken | None) -> NodePlan:
     node_plan = _replace(
         node, f"{node.reason}; stopped by {_format_user(task)} at {format_time(task.start_time)}", Rule.BY_HAND
     )
-    tags = ";".join(sorted(node.found.config.tags | {TAG_KEEP}))
-    keep_hint = run_hint(
-        f"To keep {node.config.vm_name} off instead, run on {node.name}:", f"qm set {node.found.vmid} --tags '{tags}'"
-    )
+    name = node.config.vm_name
+    keep_hint = run_hint(f"To keep {name} off instead, run:", command("stop", name))
     return node_plan._replace(alternative=keep_hint) if node_plan.action is Action.REPLACE else node_plan
 
 
@@ -200,9 +199,9 @@ def _find_overridable_guards(node: NodeFacts) -> tuple[Guard, ...]:
     """Return the reasons to keep the VM that only --force-replace overrides."""
     soft_guards = []
     force_hint = run_hint("To rebuild the VM anyway, run:", command("--force-replace", node.config.vm_name))
-    if node.is_stopped_on_purpose:
+    if node.is_stopped_on_purpose and not is_restored(node.found.config):  # `start` refuses a restored VM
         soft_guards.append(Guard(f"it was {node.reason}", join_hints(node.cure, force_hint)))
-    elif keep_tag_reason(node):
+    elif TAG_KEEP in vm_notes.read(node.found.config).tags_without_stop:
         cure = join_hints(f"Remove the tag {TAG_KEEP} from VM {node.found.vmid} in Proxmox.", force_hint)
         soft_guards.append(Guard(f"it has the tag {TAG_KEEP}", cure))
     if node.is_down and has_just_booted(node):
@@ -383,19 +382,14 @@ def _flag_if_all_off(nodes: Sequence[NodePlan], others: Sequence[NodeFacts]) -> 
 
 
 def _all_off_problem(node: NodePlan, off_count: int) -> Problem:
-    """Return the problem for a VM that is left off while no other VM runs.
-
-    If two or more are down, an interactive run starts them, as it does after a power cut.
-    """
-    run_starts_them = off_count > 1 and node.rule is Rule.PARKED
-    if run_starts_them:
-        start_hint = run_hint("To start the VMs, run:", command())
-    else:
-        start_hint = run_hint(f"To start the VM, run on {node.name}:", f"qm start {node.facts.found.vmid}")
-    what = f"{node.facts.vm_title} stays off, and no other VM is running"
-    return Problem(
-        what, node.reason, join_hints(start_hint, f"To keep a VM off on purpose, give it the tag {TAG_KEEP}.")
+    """Return the problem for a VM that is left off while no other VM runs."""
+    subject, name = ("the VMs", "--all") if off_count > 1 else ("the VM", node.config.vm_name)
+    cure = join_hints(
+        run_hint(f"To start {subject}, run:", command("start", name)),
+        run_hint(f"To keep {subject} off on purpose, run:", command("stop", name)),
     )
+    what = f"{node.facts.vm_title} stays off, and no other VM is running"
+    return Problem(what, node.reason, cure)
 
 
 def _is_power_cut(config: Config, facts: Facts) -> bool:
@@ -539,7 +533,7 @@ def _plan_data_disk(node: NodeFacts) -> NodePlan:
         is_joining = node.verdict is Verdict.JOINING
         return NodePlan(node, Action.KEEP, node.reason if is_joining else reason, note="it has a data disk")
     if not node.found.is_running:
-        return _plan_refusal(node, node.reason, join_hints(start_cure(node.found), "Then try again."), verb)
+        return _plan_refusal(node, node.reason, join_hints(start_hint([node]), "Then try again."), verb)
     if not node.is_changeable:
         return _plan_refusal(node, node.reason, node.cure, verb)
     return NodePlan(node, Action.MOVE_DATA, "its k3s data moves to a separate data disk")

@@ -56,7 +56,6 @@ def shut_down(
     With `logs_in`, the pods are stopped first, and `stale_files` are then deleted.
     """
     pve = context.pve
-    context.report.progress(f"{node.label}: shutting down VM {vm.config.name}")
     k3s.guests.log_out(vm)
     can_log_in = logs_in and vm.config.uuid not in k3s.guests.hanging
     if not vm.is_running:
@@ -64,6 +63,7 @@ def shut_down(
     elif can_log_in and _begin_shutdown_in_guest(context, k3s, node, vm, stale_files):
         is_off = _wait_until_off(context, vm)
     else:
+        context.report.progress(f"{node.label}: waiting for VM {vm.config.name} to power off")
         is_off = pve.request_shutdown(vm.node, vm.vmid, SHUTDOWN_TIMEOUT_S)
     if not is_off:
         pve.stop_vm(vm.node, vm.vmid)
@@ -83,7 +83,8 @@ def _begin_shutdown_in_guest(
     if has_agent and not (may_have_pods or stale_files):
         return False
     try:
-        shell = k3s.guests.connect(node, vm)
+        shell = k3s.guests.connect(node, _as_booted(context, vm))
+        context.report.progress(f"{node.label}: shutting down VM {vm.config.name}")
         if may_have_pods:
             stop_for_shutdown(shell, vm.title)
         root = SudoRunner(shell)
@@ -95,6 +96,12 @@ def _begin_shutdown_in_guest(
     except HomelabError as error:
         _report_running_pods(context, node, error)
         return False
+
+
+def _as_booted(context: Context, vm: VmFacts) -> VmFacts:
+    """Return the VM as if its time for booting had passed, so that a login does not wait minutes for a stuck one."""
+    uptime_s = max(vm.status.uptime_s, int(context.config.guest.start_timeout_s))
+    return vm._replace(status=vm.status._replace(uptime_s=uptime_s))
 
 
 def _power_off(root: SudoRunner) -> bool:

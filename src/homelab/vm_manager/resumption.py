@@ -36,6 +36,9 @@ _UNSETTLED = BLOCKS_RUNS | {WorkKind.CLUSTER_CREATION, WorkKind.K3S_STEP}
 RULES: Mapping[str, Rule] = {
     RUN: _REPAIRS,
     "undo": _REPAIRS,
+    "start": _REPAIRS,
+    "stop": _REPAIRS._replace(waits_for=_UNSETTLED),
+    "restart": _REPAIRS._replace(waits_for=_UNSETTLED),
     "create-cluster": _REPAIRS._replace(may_follow_destroy=True),
     "data-disk": _REPAIRS._replace(waits_for=_UNSETTLED),
     "renew": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.UPGRADE}),

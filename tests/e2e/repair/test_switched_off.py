@@ -45,11 +45,11 @@ def test_who_switched_a_vm_off_is_said_before_it_is_replaced_and_how_to_keep_it(
     plan = run.out if words else run.err.partition("switching VM")[0]
     who = r"rebuild[: ] VM is stopped; stopped by root@pam at 20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ"
     assert re.search(who, plan), run.text
-    command = re.search(r"To keep k3s-vm-pve3 off instead, run on pve3:\n +(qm set \S+ --tags '[^']+')\n", plan)
+    command = re.search(r"To keep k3s-vm-pve3 off instead, run:\n.* (stop \S+)\n", plan)
     assert command, run.text
     assert (uuids(lab) == before) == bool(words)
     if words:
-        lab.shell("pve3", command[1])
+        assert homelab(*command[1].split(), "--via", via).exit_code == 0
         homelab("--via", via)
         assert uuids(lab) == before
         assert nodes_with_running_vm(lab) == ["pve1", "pve2"]

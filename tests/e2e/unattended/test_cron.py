@@ -237,7 +237,7 @@ def test_where_no_vm_runs_cron_says_so_once_a_day_and_how_to_start_them(
 
     assert [run.exit_code for run in runs] == [1, 1, 1], runs[0].text
     assert "stays off, and no other VM is running: VM is stopped" in runs[0].err
-    assert ("qm start 100" if cause == "setting" else "To start the VMs, run:") in runs[0].err
+    assert " start --all" in runs[0].err
     assert (runs[1].text, runs[2].text) == ("", runs[0].text)
     assert uuids(lab) == before
 

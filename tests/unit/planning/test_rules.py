@@ -24,6 +24,7 @@ from homelab.model import (
     VmHistory,
 )
 from homelab.model.settings import ApiToken, Operation, Request, Secret, StoppedVm, VmRequest
+from homelab.runtime.invocation import command
 from homelab.vm_manager import plan
 from support.changes import replace
 from unit.builders import (
@@ -165,8 +166,8 @@ def test_unattended_a_vm_that_somebody_switched_off_is_no_sign_of_a_power_cut() 
         (
             [stopped(power=switched("qmstop"))],
             [
-                "To start the VM, run on pve1:\n  qm start 107\n"
-                "To keep a VM off on purpose, give it the tag homelab-keep."
+                f"To start the VM, run:\n  {command('start k3s-vm-pve1')}\n"
+                f"To keep the VM off on purpose, run:\n  {command('stop k3s-vm-pve1')}"
             ],
         ),
         ([stopped(power=switched("qmstop")), node_facts(Verdict.HEALTHY, vm(node="pve2"), number=2)], []),

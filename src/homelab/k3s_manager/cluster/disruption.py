@@ -128,6 +128,20 @@ def _will_gain_replicas(volume: KubeObject, replicas: Sequence[KubeObject], node
     )
 
 
+def list_volumes_going_offline(
+    objects: Sequence[KubeObject], leaving: Collection[str], online: Collection[str]
+) -> list[str]:
+    """Name the Longhorn volumes that have healthy replicas on the `leaving` Nodes, and on no other `online` one."""
+    replicas = [item["spec"] for item in objects if item["kind"] == "Replica"]
+    healthy = [replica for replica in replicas if replica.get("healthyAt") and not replica.get("failedAt")]
+    staying = set(online).difference(leaving)
+    affected = {replica["volumeName"] for replica in healthy if replica.get("nodeID") in leaving}
+    affected -= {replica["volumeName"] for replica in healthy if replica.get("nodeID") in staying}
+    return [
+        _display_name(item) for item in objects if item["kind"] == "Volume" and item["metadata"]["name"] in affected
+    ]
+
+
 def _display_name(volume: KubeObject) -> str:
     """Return the name that users know the volume by: its claim if it has one, otherwise its own name."""
     binding = volume["status"].get("kubernetesStatus") or {}
@@ -149,6 +163,14 @@ def read_ready_pods(servers: ServerPool) -> dict[str, int]:
     objects = servers.ask(lambda server: server.objects(WORKLOADS, "-A"))
     with parse_errors_for("a Kubernetes object"):
         return count_ready_pods(objects)
+
+
+def read_volumes_going_offline(servers: ServerPool, leaving: Collection[str]) -> list[str]:
+    """Name the Longhorn volumes whose last replica is on one of these Nodes. Raises HomelabError."""
+    online = [node.name for node in servers.nodes() if node.is_ready and node.stopped_at is None]
+    objects = servers.ask(_read_objects)
+    with parse_errors_for("a Longhorn volume"):
+        return list_volumes_going_offline(objects, leaving, online)
 
 
 def reasons_to_wait(servers: ServerPool, name: str, before: Mapping[str, int] = NO_PODS) -> tuple[str, ...]:

@@ -1,0 +1,1 @@
+"""The commands `stop`, `start` and `restart`."""

@@ -1,0 +1,1 @@
+"""Stops, starts and restarts the VMs that the user names."""

@@ -1,0 +1,89 @@
+"""Finds the VMs that `stop`, `start` and `restart` work on, and checks that they may be started."""
+
+from collections.abc import Sequence
+
+from homelab.config.node_names import node_numbers_by_name, unknown_name_problem
+from homelab.context import Context
+from homelab.errors import CannotBegin, NodeFailed, run_hint
+from homelab.health_checker import VMHealthChecker
+from homelab.health_checker.checker import find_live_copy, wait_for_node_status
+from homelab.k3s_manager import K3sManager
+from homelab.model import Facts, K3sFacts, NodeFacts, Outcome, Status, Verdict
+from homelab.report.text import Conclusion
+from homelab.runtime.invocation import command
+from homelab.vm_manager.downtime import require_control
+
+
+def observe(context: Context, k3s: K3sManager) -> Facts:
+    """Observe all VMs, because those that are not named decide about the quorum."""
+    with k3s.servers.expecting_outages():
+        return VMHealthChecker(context, k3s).observe()
+
+
+def select_vms(context: Context, facts: Facts, verb: str, names: Sequence[str]) -> list[NodeFacts]:
+    """Return the named VMs, or all without `names`. Report those that cannot be found, and leave them out."""
+    context.report.resumed_by = command(verb, *(names or ["--all"]))
+    if names:
+        numbers = {number for name in names for number in _resolve(context, facts, verb, name)}
+    else:
+        numbers = {node.config.number for node in facts.nodes if _is_in_service(node)}
+    selected = [node for node in facts.nodes if node.config.number in numbers]
+    context.report.add(_describe_missing(node, verb) for node in selected if node.vm is None)
+    return [node for node in selected if node.vm]
+
+
+def _resolve(context: Context, facts: Facts, verb: str, name: str) -> set[int]:
+    """Return the block numbers for one name. A Proxmox node stands for the VMs that are on it now."""
+    config = context.config
+    word = name.lower()
+    hosts = {member.name.lower() for member in context.cluster.members} if context.cluster else set()
+    if word in hosts:
+        on_host = [node for node in facts.nodes if (node.vm.node if node.vm else node.name).lower() == word]
+        return {node.config.number for node in on_host if _is_in_service(node)}
+    vmids = {node.config.number: node.vm.vmid for node in facts.nodes if node.vm}
+    numbers = node_numbers_by_name(config, vmids).get(word)
+    if numbers is None:
+        raise CannotBegin(*unknown_name_problem(config, verb, name, vmids))
+    return set(numbers)
+
+
+def _is_in_service(node: NodeFacts) -> bool:
+    """Return whether a host or --all includes the VM. That of a disabled block may still be a running k3s node."""
+    return node.config.is_enabled or node.downtime is not None or (node.vm is not None and node.vm.is_running)
+
+
+def _describe_missing(node: NodeFacts, verb: str) -> Outcome:
+    name = node.config.vm_name
+    if verb == "stop" and (node.verdict is Verdict.ABSENT or node.may_be_off):
+        return Outcome(node.label, Status.OK, f"{name} is not running", node.reason)
+    if node.verdict is Verdict.ABSENT:
+        cure = run_hint("To create it, run:", command("run", name))
+    else:
+        cure = node.cure or f"Power on {node.name}, and run the command again when it has booted."
+    return Outcome(node.label, Status.FAILED, f"cannot {verb} VM {name}", node.reason, cure)
+
+
+def require_startable(context: Context, k3s: K3sManager, node: NodeFacts, verb: str) -> None:
+    """Raise NodeFailed if a run would not start this VM either, for example because its etcd data is stale."""
+    vm = node.found
+    what = f"cannot {verb} {vm.title}"
+    require_control(vm, verb)
+    if node.verdict in (Verdict.UNKNOWN, Verdict.UNREACHABLE):
+        raise NodeFailed(what, node.reason, node.cure)
+    if node.has_stale_etcd_data:
+        cure = run_hint("To see how it can rejoin the cluster, run:", command("plan", node.config.vm_name))
+        raise NodeFailed(what, "it was restored from a backup or snapshot, so its etcd data is stale", cure)
+
+    def list_copies(cluster: K3sFacts) -> list[str]:
+        member = cluster.node(find_live_copy(vm, cluster))
+        return [member.name] if member and member.stopped_at is None else []
+
+    if list_copies(wait_for_node_status(context, k3s, k3s.last_facts, list_copies)):
+        cure = run_hint("To find the copy, run:", f"kubectl get node {node.config.vm_name} -o wide")
+        raise NodeFailed(what, "its k3s node is Ready, so a copy of it is running elsewhere", cure)
+
+
+def describe_dry_run(context: Context, verb: str, nodes: Sequence[NodeFacts]) -> int:
+    """Print what the command would do and what it could not, and return the exit code."""
+    context.report.add(Outcome(node.label, Status.OK, f"would {verb} {node.vm_title}") for node in nodes)
+    return context.report.finish(Conclusion("Nothing was changed"))

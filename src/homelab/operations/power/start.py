@@ -1,0 +1,112 @@
+"""Starts stopped or paused VMs, and undoes what `stop` did. It never rebuilds a VM."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from homelab.context import Context
+from homelab.errors import HomelabError, Interrupted, NodeFailed
+from homelab.k3s_manager import K3sManager
+from homelab.model import TAG_KEEP, Facts, NodeFacts, Outcome, Status, Verdict
+from homelab.operations import runner
+from homelab.operations.power import selection
+from homelab.operations.runner import Procedure
+from homelab.planning.downtime import is_k3s_down_without, is_server, start_hint
+from homelab.report.text import Conclusion
+from homelab.vm_manager.downtime import VmDowntime
+from homelab.vm_manager.k3s_recovery import finish_k3s_changes
+from homelab.vm_manager.restart import VmRestarter
+
+
+def start_vms(context: Context, names: Sequence[str]) -> int:
+    """Start the named VMs, or the whole cluster without `names`, and return the exit code."""
+    return runner.run(context, "start", partial(_plan_start, context, names))
+
+
+def _plan_start(context: Context, names: Sequence[str]) -> Procedure:
+    k3s = K3sManager(context)
+    facts = selection.observe(context, k3s)
+    selected = selection.select_vms(context, facts, "start", names)
+    nodes = []
+    for node in selected:
+        if outcome := _find_reason_to_skip(context, k3s, node, is_named=bool(names)):
+            context.report.add([outcome])
+        else:
+            nodes.append(node)
+    # An earlier `start` could not clean up after its VMs if k3s still lacked its quorum.
+    waiting = [node for node in facts.nodes if node not in selected and node.downtime and node.found.is_running]
+    start = _Start(context, k3s, facts, [*nodes, *(waiting if facts.k3s.problem else ())])
+    return Procedure(
+        work=start.carry_out if nodes else None,
+        preview=partial(selection.describe_dry_run, context, "start", nodes),
+        conclude=start.conclude,
+    )
+
+
+def _find_reason_to_skip(context: Context, k3s: K3sManager, node: NodeFacts, *, is_named: bool) -> Outcome | None:
+    name = node.config.vm_name
+    if node.found.is_running and node.downtime is None:
+        why = "" if node.verdict is Verdict.HEALTHY else node.reason
+        return Outcome(node.label, Status.OK, f"{name} is already running", why)
+    if node.is_kept_off and node.downtime is None and not is_named:
+        return Outcome(node.label, Status.SKIPPED, f"{name} stays off", f"it has the tag {TAG_KEEP}")
+    try:
+        selection.require_startable(context, k3s, node, "start")
+    except NodeFailed as error:
+        return Outcome.failed(node.label, error.problem)
+    return None
+
+
+@dataclass(frozen=True)
+class _Start:
+    """One `start` command."""
+
+    context: Context
+    k3s: K3sManager
+    facts: Facts
+    nodes: Sequence[NodeFacts]
+
+    def carry_out(self) -> None:
+        """Start all servers before waiting for any, because each needs the others for its quorum. Agents follow."""
+        ordered = sorted(self.nodes, key=lambda node: not is_server(node, self.facts.k3s))
+        vms = [VmDowntime(self.context, self.k3s, node.config, node.found) for node in ordered]
+        with self.k3s.servers.expecting_outages():
+            running = [vm for vm in vms if self._attempt(self._power_on, vm)]
+            finish_k3s_changes(self.context)
+            for vm in running:
+                self._attempt(self._return_to_service, vm)
+
+    def _attempt(self, step: Callable[[VmDowntime], None], vm: VmDowntime) -> bool:
+        try:
+            with self.context.report.at_work(vm.node.label):
+                step(vm)
+        except Interrupted:
+            raise
+        except HomelabError as error:
+            self.context.report.add([Outcome.failed(vm.node.label, error.problem)])
+            return False
+        return True
+
+    def _power_on(self, vm: VmDowntime) -> None:
+        VmRestarter(self.context, self.k3s).settle(vm)
+        if not vm.vm.is_running:
+            vm.power_on()
+
+    def _return_to_service(self, vm: VmDowntime) -> None:
+        state = "running"
+        if not self._list_missing_servers():
+            vm.wait_until_back()
+            vm.end()
+            state = "running and Ready" if vm.member else state
+        self.context.report.add([Outcome(vm.node.label, Status.CHANGED, f"{vm.node.vm_name} is {state}")])
+
+    def _list_missing_servers(self) -> list[NodeFacts]:
+        """Return the servers that are still off, if k3s cannot work without them."""
+        off = [node for node in self.facts.nodes if node.is_off and is_server(node, self.facts.k3s)]
+        off = [node for node in off if node not in self.nodes or self.context.result.has_failed(node.label)]
+        return off if self.facts.k3s.problem and is_k3s_down_without(off, self.facts) else []
+
+    def conclude(self) -> int:
+        missing = [node for node in self._list_missing_servers() if not self.context.result.has_failed(node.label)]
+        notes = [f"k3s is waiting for the servers that are still off. {start_hint(missing)}"] if missing else []
+        return self.context.report.finish(Conclusion("Started" if self.nodes else "Nothing to start", notes=notes))

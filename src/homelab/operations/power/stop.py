@@ -1,0 +1,134 @@
+"""Drains VMs and shuts them down, with a record that keeps every run from starting or rebuilding them."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from homelab.context import Context
+from homelab.context.prompts import Question
+from homelab.errors import HomelabError, Interrupted, NodeFailed, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.cluster.disruption import read_volumes_going_offline
+from homelab.model import Facts, NodeFacts, Outcome, Status
+from homelab.model.downtime import Downtime
+from homelab.operations import runner
+from homelab.operations.power import selection
+from homelab.operations.runner import Procedure
+from homelab.planning.downtime import count_remaining_servers, describe_outage, is_server
+from homelab.report.text import Conclusion
+from homelab.runtime.invocation import command
+from homelab.runtime.thread_pool import ThreadPool
+from homelab.vm_manager.downtime import VmDowntime, require_control
+from homelab.vm_manager.restart import VmRestarter
+
+
+def stop_vms(context: Context, names: Sequence[str], *, is_confirmed: bool) -> int:
+    """Stop the named VMs, or the whole cluster without `names`, and return the exit code."""
+    make_procedure = partial(_plan_stop, context, names, is_confirmed=is_confirmed)
+    return runner.run(context, "stop", make_procedure, is_confirmed=is_confirmed)
+
+
+def _plan_stop(context: Context, names: Sequence[str], *, is_confirmed: bool) -> Procedure:
+    k3s = K3sManager(context)
+    facts = selection.observe(context, k3s)
+    selected = selection.select_vms(context, facts, "stop", names)
+    nodes = []
+    for node in selected:
+        if node.is_stopped_on_purpose and node.found.status.qmpstatus != "paused":
+            context.report.add([Outcome(node.label, Status.OK, f"{node.config.vm_name} is already off", node.reason)])
+        else:
+            require_control(node.found, "stop")
+            nodes.append(node)
+    outage = describe_outage(nodes, facts)
+    stop = _Stop(context, k3s, facts, nodes, names, may_lose_quorum=is_confirmed or bool(outage))
+    return Procedure(
+        work=stop.carry_out if nodes else None,
+        plan=list(filter(None, (outage, stop.describe_volumes()))),
+        confirmation=Question("Stop anyway?" if names else "Stop the whole cluster?") if outage else None,
+        preview=partial(selection.describe_dry_run, context, "drain and stop" if names else "stop", nodes),
+        conclude=partial(stop.conclude, selected),
+    )
+
+
+@dataclass(frozen=True)
+class _Stop:
+    """One `stop` command."""
+
+    context: Context
+    k3s: K3sManager
+    facts: Facts
+    nodes: Sequence[NodeFacts]
+    names: Sequence[str]
+    """Empty with --all."""
+    may_lose_quorum: bool
+
+    def describe_volumes(self) -> str:
+        if not (self.names and self.nodes and self.facts.k3s.is_known):
+            return ""
+        try:
+            volumes = read_volumes_going_offline(self.k3s.servers, {node.config.vm_name for node in self.nodes})
+        except HomelabError as error:
+            return f"Longhorn's volumes could not be checked: {error}"
+        return f"The last replica of these Longhorn volumes goes offline: {', '.join(volumes)}" if volumes else ""
+
+    def carry_out(self) -> None:
+        """Do everything that needs the Kubernetes API first. Then shut down the agents, and finally the servers."""
+        agents: list[VmDowntime] = []
+        servers: list[VmDowntime] = []
+        for node in self.nodes:
+            group = servers if is_server(node, self.facts.k3s) else agents
+            group.append(VmDowntime(self.context, self.k3s, node.config, node.found))
+        vms = [*agents, *servers]
+        try:
+            self._take_out_of_service(vms)
+        except Interrupted:
+            raise
+        except HomelabError:
+            for vm in vms:
+                vm.cancel()
+            raise
+        for group in (agents, servers):
+            with ThreadPool() as pool:
+                list(pool.map(self._shut_down, group))
+
+    def _take_out_of_service(self, vms: Sequence[VmDowntime]) -> None:
+        """Cordon all nodes before the first drain, so that no pod moves to a VM that stops next."""
+        context = self.context
+        drained = [vm for vm in vms if self.names and vm.can_drain(vms)]
+        for vm in vms:
+            if vm.record and vm.record.previous:
+                VmRestarter(context, self.k3s).settle(vm)
+            vm.begin(Downtime(context.clock.now(), is_stop=True), drains=vm in drained)
+        for vm in drained:
+            with context.report.at_work(vm.node.label):
+                vm.drain()
+        if not self.may_lose_quorum and describe_outage(self.nodes, self.facts._replace(k3s=self.k3s.observe())):
+            cure = run_hint("To stop anyway, run:", command("stop", *(self.names or ["--all"]), "--yes"))
+            raise NodeFailed("nothing was stopped", "another server has gone down, so etcd would lose quorum", cure)
+
+    def _shut_down(self, vm: VmDowntime) -> None:
+        report = self.context.report
+        label = vm.node.label
+        try:
+            with report.at_work(label):
+                vm.shut_down()
+        except HomelabError as error:
+            report.add([Outcome.failed(label, error.problem)])
+            return
+        state = "drained and off" if vm.is_drained else "off"
+        report.add([Outcome(label, Status.CHANGED, f"{vm.node.vm_name} is {state}")])
+
+    def conclude(self, selected: Sequence[NodeFacts]) -> int:
+        report = self.context.report
+        if self.context.result.count(Status.FAILED):
+            return report.finish()
+        if not selected:
+            return report.finish(Conclusion("Nothing to stop"))
+        off = [node for node in self.facts.nodes if node in selected or node.is_off]
+        remaining, total = count_remaining_servers(off, self.facts.k3s)
+        detail = f"{remaining} of {total} servers remain" if 0 < remaining < total else ""
+        busy_hosts = {node.vm.node for node in self.facts.nodes if node.vm and node not in off}
+        free_hosts = sorted({node.found.node for node in selected} - busy_hosts)
+        notes = [f"You can now reboot {', '.join(free_hosts)}."] if free_hosts else []
+        start = command("start", *(self.names or ["--all"]))
+        return report.finish(Conclusion("Stopped", detail, notes=notes, next_commands=[start]))

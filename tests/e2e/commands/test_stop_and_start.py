@@ -1,0 +1,136 @@
+"""`stop`, `start` and `restart`, and what other commands do about a VM that is stopped on purpose."""
+
+import shutil
+
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.world import NAME, all_ready, k3s, nodes_with_running_vm, vm_on
+
+SECOND = "k3s-vm-pve2"
+
+
+def lasting_state(lab):
+    """Return what must be the same after a stop and a start."""
+    configs = [vm["config"] for vm in lab.snapshot()["vms"].values()]
+    vms = [(config["scsi0"], config["tags"], "on purpose" in config["description"]) for config in configs]
+    return vms, k3s(lab)["nodes"]
+
+
+def test_host_is_rebooted_between_stop_and_start(lab, homelab):
+    lab.reset("self-founded")
+    before = lasting_state(lab)
+
+    stop = homelab("stop", "pve2")
+
+    assert (stop.exit_code, "2 of 3 servers remain" in stop.text) == (0, True), stop.text
+    assert k3s(lab)["nodes"][SECOND]["unschedulable"]
+    assert "homelab-keep" in vm_on(lab, "pve2")[1]["config"]["tags"]
+    assert homelab().exit_code == 0
+    assert "stopped on purpose" in homelab("status").text
+    for words in (["renew"], ["upgrade"], ["restart", "pve3"]):
+        refused = homelab(*words)
+        assert (refused.exit_code, f"start {SECOND}" in refused.err) == (1, True), refused.text
+    assert "--yes" in homelab("stop", "pve3").err
+    assert nodes_with_running_vm(lab) == ["pve1", "pve3"]
+
+    lab.fault("node-down", node="pve2")
+    assert homelab().exit_code == 0
+    lab.clear_faults()
+
+    assert homelab("start", "pve2").exit_code == 0
+    assert lasting_state(lab) == before
+
+
+def test_run_on_another_machine_cleans_up_after_a_start_in_proxmox(lab, homelab, tmp_path):
+    lab.reset("healthy")
+    before = lasting_state(lab)
+    assert homelab("stop", "102").exit_code == 0
+    shutil.rmtree(tmp_path / "state")
+    lab.shell("pve3", "qm start 102")
+    lab.wait_until(lambda: all_ready(lab))
+
+    run = homelab("--cron")
+
+    assert run.exit_code == 0, run.text
+    assert lasting_state(lab) == before
+
+
+def test_users_own_cordon_and_tag_outlast_a_stop_and_a_restart(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("k3s-server", f"k3s kubectl cordon {NAME}")
+    lab.shell("pve3", "qm set 102 --tags 'homelab;homelab-agent;homelab-keep'")
+    before = lasting_state(lab)
+
+    assert [homelab(verb, NAME).exit_code for verb in ("stop", "start", "restart")] == [0, 0, 0]
+    assert lasting_state(lab) == before
+
+
+def test_whole_cluster_stays_off_and_can_be_started_in_parts(lab, homelab):
+    lab.reset("self-founded")
+    before = lasting_state(lab)
+
+    assert homelab("stop", "--all", "--yes").exit_code == 0
+    assert homelab("--cron").exit_code == 0
+    assert nodes_with_running_vm(lab) == []
+    assert not any("kubectl drain" in str(request) for request in lab.requests)
+
+    first = homelab("start", "pve1")
+    assert (first.exit_code, f"start {SECOND} {NAME}" in first.text) == (0, True), first.text
+    assert homelab().exit_code == 0
+    assert homelab("start", "--all").exit_code == 0
+    assert lasting_state(lab) == before
+
+
+def test_failed_drain_leaves_the_vm_in_service(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("pod-on", node=NAME, kind="bare")
+    before = lasting_state(lab)
+
+    assert homelab("stop", NAME).exit_code == 1
+    assert vm_on(lab, "pve3")[1]["status"] == "running"
+    assert lasting_state(lab) == before
+
+
+def test_paused_vm_is_resumed_with_its_os(lab, homelab):
+    lab.reset("paused")
+    disk = lab.system_disk(102)
+
+    assert homelab("start", NAME).exit_code == 0
+    assert (all_ready(lab), lab.system_disk(102)) == (True, disk)
+
+
+def test_server_with_stale_etcd_data_is_not_started(lab, homelab):
+    lab.reset("self-founded")
+    lab.shell("pve2", "qm snapshot 101 old")
+    assert homelab("stop", SECOND).exit_code == 0
+    lab.shell("pve2", "qm rollback 101 old")
+
+    run = homelab("start", SECOND)
+
+    assert (run.exit_code, "stale" in run.err) == (1, True), run.text
+    assert vm_on(lab, "pve2")[1]["status"] == "stopped"
+
+
+@with_sparse_polling
+def test_shutdown_that_had_to_be_forced_is_reported(lab, homelab):
+    lab.reset("stopped")
+    lab.fault("stuck-boot", vm=NAME)
+    lab.shell("pve3", "qm start 102")
+
+    run = homelab("stop", NAME)
+
+    assert (run.exit_code, "forced off" in run.err) == (0, True), run.text
+    assert vm_on(lab, "pve3")[1]["status"] == "stopped"
+
+
+def test_restore_and_destroy_ignore_the_tag_of_a_stop(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    assert homelab("backup").exit_code == 0
+    assert homelab("stop", "--all", "--yes").exit_code == 0
+
+    assert homelab("restore", "latest", "--yes").exit_code == 0
+    assert all_ready(lab)
+    assert not any("homelab-keep" in vm["config"]["tags"] for vm in lab.snapshot()["vms"].values())
+
+    assert homelab("stop", NAME).exit_code == 0
+    assert homelab("destroy", "--yes", "pve1").exit_code == 0
+    assert not lab.snapshot()["vms"]
