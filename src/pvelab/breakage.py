@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from pvelab.guest.guests import NotRunning
-from pvelab.rules import power, storages
+from pvelab.rules import ha, power, storages
 from pvelab.shell.files import FileSystem, Mounted
 from pvelab.state import Capacity, Node, Storage
 
@@ -30,6 +30,7 @@ async def power_off(site: Site, node: Node, mode: Literal["refused", "hang"] = "
     """A node loses power, and with it its VMs and whatever it was doing; nobody is told how that ended."""
     site.doors.cut(node.hostname)
     power.node_went_down(site.world, node)
+    ha.fence_later(site.world, node)
     site.repairs.append(lambda: power.node_came_up(site.world, node))
     await shut(site, node, "api", mode)
     await shut(site, node, "ssh", mode)

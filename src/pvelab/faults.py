@@ -11,7 +11,7 @@ from pvelab.assembly import PROFILES, upgrade_hosts
 from pvelab.catalogue import Catalogue, UnknownChoice
 from pvelab.identity import TOKEN_NAME, TOKEN_USER
 from pvelab.rules import permissions, storages
-from pvelab.state import Acl
+from pvelab.state import Acl, Isolation
 
 if TYPE_CHECKING:
     from pvelab.site import Site
@@ -164,6 +164,19 @@ def no_quorum(site: Site) -> None:
     """The Proxmox nodes cannot reach each other, so /etc/pve is read-only. Their APIs still respond."""
     site.world.is_split = True
     site.repairs.append(lambda: setattr(site.world, "is_split", False))
+
+
+@FAULTS.add("cut-off")
+def cut_off(site: Site, node: str, unnoticed: float = 10.0) -> None:
+    """One node loses contact with the cluster, so its /etc/pve is read-only and stale. Its API and VMs keep running.
+
+    unnoticed: for how many seconds it still reports quorum.
+    """
+    found = _node(site, node)
+    now = site.world.clock.now()
+    others = (replace(vm, config=dict(vm.config)) for vm in site.world.vms.values() if vm.node != found.hostname)
+    found.isolation = Isolation(now, now + unnoticed, tuple(others))
+    site.repairs.append(lambda: setattr(found, "isolation", None))
 
 
 @FAULTS.add("token-lacks")

@@ -81,6 +81,7 @@ class Node:
     is_up: bool = True
     down_since: float = 0.0
     has_config: bool = True
+    isolation: Isolation | None = None
     api: Literal["answers", "refuses", "hangs"] = "answers"
     fingerprint: str = ""
     accounts: dict[str, Account] = field(default_factory=dict)
@@ -90,6 +91,15 @@ class Node:
     forwards_ssh: bool = True
 
     @property
+    def is_heard(self) -> bool:
+        """The other members can count its vote."""
+        return self.is_up and self.has_config and self.isolation is None
+
+    @property
+    def knows_it_is_alone(self) -> bool:
+        return self.isolation is not None and self.clock.now() >= self.isolation.noticed_at
+
+    @property
     def mac(self) -> str:
         """The address of its network card."""
         return f"a0:36:9f:{hashlib.sha256(self.hostname.encode()).digest()[:3].hex(':')}"
@@ -97,6 +107,17 @@ class Node:
     def command(self, name: str) -> Command | None:
         """See Machine."""
         return self.commands.get(name)
+
+
+@dataclass(frozen=True, slots=True)
+class Isolation:
+    """The view of a node that no longer hears the other members."""
+
+    since: float
+    noticed_at: float
+    """Until then, it reports quorum and all members as before."""
+    vms: tuple[Vm, ...]
+    """The VMs of the other members, as it last saw them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -365,5 +386,9 @@ class World:
     @property
     def is_quorate(self) -> bool:
         """More than half of the members are up, and hear one another."""
-        heard = 1 if self.is_split else sum(node.is_up and node.has_config for node in self.nodes.values())
+        heard = 1 if self.is_split else sum(node.is_heard for node in self.nodes.values())
         return 2 * heard > len(self.nodes)
+
+    def is_writable_on(self, node: Node | None) -> bool:
+        """Return whether /etc/pve accepts writes on this node, or with None on the majority."""
+        return self.is_quorate and (node is None or node.isolation is None)

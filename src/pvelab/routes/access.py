@@ -96,7 +96,7 @@ def create_role(call: Call) -> None:
     name, given = call.params["roleid"], _privileges(call)
     if name.lower().startswith("pve"):
         raise bad_parameter("roleid", "cannot use role ID starting with the (case-insensitive) 'PVE' namespace")
-    configs.require_lock(call.world, "user.cfg", "create role failed: ")
+    configs.require_lock(call.world, "user.cfg", "create role failed: ", node=call.node)
     if name in permissions.known_roles(call.world):
         raise refused(f"create role failed: role '{name}' already exists")
     call.world.roles = {**call.world.roles, name: given}
@@ -107,7 +107,7 @@ def update_role(call: Call) -> None:
     name, given = call.params["roleid"], _privileges(call)
     if name in permissions.roles(call.world.profile.release):
         raise refused(f"auto-generated role '{name}' cannot be modified")
-    configs.require_lock(call.world, "user.cfg", "update role failed: ")
+    configs.require_lock(call.world, "user.cfg", "update role failed: ", node=call.node)
     if name not in call.world.roles:
         raise refused(f"update role failed: role '{name}' does not exist")
     kept = call.world.roles[name] if call.flag("append") else frozenset()
@@ -125,7 +125,7 @@ def _privileges(call: Call) -> frozenset[str]:
 @route("POST", "/access/users")
 def create_user(call: Call) -> None:
     userid = call.params["userid"]
-    configs.require_lock(call.world, "user.cfg", "create user failed: ")
+    configs.require_lock(call.world, "user.cfg", "create user failed: ", node=call.node)
     if userid in call.world.users:
         raise refused(f"create user failed: user '{userid}' already exists")
     call.world.users[userid] = User(userid, is_enabled=call.params.get("enable") != "0")

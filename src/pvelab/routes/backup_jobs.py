@@ -27,7 +27,7 @@ def add_job(call: Call) -> None:
         job["all"] = "1"
     if not job.keys() & {"vmid", "all", "pool"}:
         raise bad_parameter("vmid", "property is missing")
-    configs.require_lock(call.world, "jobs.cfg")
+    configs.require_lock(call.world, "jobs.cfg", node=call.node)
     name = job.pop("id", f"backup-{secrets.token_hex(4)}-{secrets.token_hex(2)}")
     if name in call.world.backup_jobs:
         raise refused(f"Job '{name}' already exists")

@@ -58,7 +58,7 @@ def cluster_status(call: Call) -> list[dict[str, Any]]:
         "id": "cluster",
         "name": world.cluster_name,
         "nodes": count,
-        "quorate": int(world.is_quorate),
+        "quorate": int(world.is_quorate and not call.node.knows_it_is_alone),
         "type": "cluster",
         "version": count,
     }
@@ -89,7 +89,7 @@ def show_options(call: Call) -> dict[str, Any]:
 
 @route("PUT", OPTIONS)
 def change_options(call: Call) -> None:
-    configs.require_lock(call.world, "datacenter.cfg")
+    configs.require_lock(call.world, "datacenter.cfg", node=call.node)
     gone = set(split_list(call.params.get("delete", "")))
     given = {name: value for name, value in call.params.items() if name != "delete"}
     call.world.options = {name: text for name, text in {**call.world.options, **given}.items() if name not in gone}

@@ -27,7 +27,10 @@ def _pools(call: Call) -> Iterator[dict[str, Any]]:
 
 
 def _vms(call: Call) -> Iterator[dict[str, Any]]:
-    for vm in call.world.vms.values():
+    vms = list(call.world.vms.values())
+    if isolation := call.node.isolation:
+        vms = [*isolation.vms, *(vm for vm in vms if vm.node == call.node.hostname)]
+    for vm in vms:
         if call.may(f"/vms/{vm.vmid}", "VM.Audit"):
             shown = {**_vm(call, vm), **{name: vm.config[name] for name in ("lock", "tags") if vm.config.get(name)}}
             pool = next((pool.poolid for pool in call.world.pools.values() if vm.vmid in pool.vmids), "")
@@ -43,7 +46,9 @@ def _vm(call: Call, vm: Vm) -> dict[str, Any]:
     node = call.world.nodes[vm.node]
     head: dict[str, Any] = {"id": f"qemu/{vm.vmid}", "node": vm.node, "type": "qemu", "vmid": vm.vmid}
     is_known = call.world.clock.now() - vm.created_at >= call.world.timings.status_daemon_s
-    if not is_known or not status.has_statistics(call.world, node):
+    isolation = None if node is call.node else node.isolation or call.node.isolation
+    is_forgotten = isolation is not None and call.world.clock.now() - isolation.since >= status.STATISTICS_KEPT_S
+    if is_forgotten or not is_known or not status.has_statistics(call.world, node):
         return {**head, "status": "unknown"}
     is_running = status.is_running_by_statistics(call.world, vm)
     shown = status.listed(call.world, node, vm, full=False)

@@ -53,7 +53,7 @@ def create(call: Call) -> dict[str, str]:
     known = storages.all_storages(call.world)
     options = {key: value for key, value in call.params.items() if key not in CONTROL}
     storages.check_new(kind, options)
-    configs.require_lock(call.world, "storage.cfg", "create storage failed: ")
+    configs.require_lock(call.world, "storage.cfg", "create storage failed: ", node=call.node)
     if name in known:
         raise refused(f"create storage failed: storage ID '{name}' already defined")
     if kind == "nfs":
@@ -73,7 +73,7 @@ def update(call: Call) -> dict[str, str]:
     name, known = call.params["storage"], storages.all_storages(call.world)
     if name not in known:
         raise refused(f"update storage failed: storage '{name}' does not exist")
-    configs.require_lock(call.world, "storage.cfg", "update storage failed: ")
+    configs.require_lock(call.world, "storage.cfg", "update storage failed: ", node=call.node)
     storage = known[name]
     given = {key: value for key, value in call.params.items() if key not in CONTROL}
     deleted = split_list(call.params.get("delete", ""))
@@ -90,7 +90,7 @@ def update(call: Call) -> dict[str, str]:
 @route("DELETE", "/storage/{storage}")
 def delete(call: Call) -> None:
     name, known = call.params["storage"], storages.all_storages(call.world)
-    configs.require_lock(call.world, "storage.cfg", "delete storage failed: ")
+    configs.require_lock(call.world, "storage.cfg", "delete storage failed: ", node=call.node)
     if known.pop(name, None) is None:
         raise refused(f"delete storage failed: storage '{name}' does not exist")
     storages.write(call.world, known.values())

@@ -86,22 +86,22 @@ def remove(world: World, vm: Vm) -> None:
         pool.vmids.discard(vm.vmid)
 
 
-def require_quorum(world: World) -> None:
+def require_quorum(world: World, node: Node | None = None) -> None:
     """Refuse what Proxmox asks a majority of the members for before it begins."""
-    if not world.is_quorate:
+    if not world.is_writable_on(node):
         raise refused("cluster not ready - no quorum?")
 
 
 def require_writable(world: World, vm: Vm) -> None:
     """Refuse to write a VM's file without a majority of the members: /etc/pve is read-only then."""
-    if not world.is_quorate:
+    if not world.is_writable_on(world.nodes.get(vm.node)):
         temporary = f"/etc/pve{file_path(vm)}.tmp.{world.random.randrange(1000, 100_000)}"
         raise refused(f"unable to open file '{temporary}' - {os.strerror(EACCES)}")
 
 
-def require_lock(world: World, file: str, doing: str = "") -> None:
+def require_lock(world: World, file: str, doing: str = "", *, node: Node | None = None) -> None:
     """Refuse to change one of the cluster's own files without a majority: its lock cannot be had."""
-    if not world.is_quorate:
+    if not world.is_writable_on(node):
         raise refused(f"{doing}cfs-lock 'file-{file.replace('.', '_')}' error: no quorum!")
 
 

@@ -27,7 +27,7 @@ async def create(world: World, node: Node, params: Mapping[str, str], who: Who) 
     access.check_devices(options)
     access.check_bridges(options)
     plain = configs.normalised(world, {name: value for name, value in options.items() if name not in wanted})
-    configs.require_quorum(world)
+    configs.require_quorum(world, node)
     if "archive" in params:
         return await backups.restore(world, node, params, who, plain)
     if vmid in world.vms:

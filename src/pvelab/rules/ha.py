@@ -1,6 +1,7 @@
 """VMs under Proxmox HA: who starts, stops or migrates one only asks the HA manager, which does it a little later.
 
-The lab's manager acts when it is asked for another state or node. It neither restarts a VM by itself nor fences a node.
+The lab's manager acts when it is asked for another state or node, and when a node dies. It neither restarts a crashed
+VM nor resets a node that has lost quorum.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from pvelab.state import Node, Task, Vm, World
 
 MANAGER_S = 10.0
 """One round of the manager."""
+FENCED_AFTER_S = 120.0
+"""How long the manager waits for the lock of a dead node to expire."""
 
 Params = Mapping[str, str]
 Work = Callable[[World, Node, Params, Who], Awaitable[str]]
@@ -71,6 +74,38 @@ def unless_managed(work: Work) -> Work:
         return await progress.begin(world, progress.Job(node, kind, vmid, who), say)
 
     return begin
+
+
+def fence_later(world: World, dead: Node) -> None:
+    """Move the HA resources of a node that has just died to another node, unless it returns in time."""
+    died_at = dead.down_since
+
+    def recover() -> None:
+        if dead.is_up or dead.down_since != died_at or not world.is_quorate:
+            return
+        target = next(node for node in world.nodes.values() if node.is_heard)
+        for vm in world.vms.values():
+            resource = world.ha.get(f"vm:{vm.vmid}", {})
+            if vm.node == dead.hostname and resource.get("state") in ("started", "enabled", "stopped"):
+                _recover(world, vm, resource, target)
+
+    if world.ha:
+        world.clock.after(FENCED_AFTER_S, recover)
+
+
+def _recover(world: World, vm: Vm, resource: dict[str, str], target: Node) -> None:
+    """Move only the VM's configuration, so that a VM with local disks fails to start."""
+    world.pve.remove(configs.file_path(vm))
+    vm.node = target.hostname
+    configs.save(world, vm)
+    if resource["state"] == "stopped":
+        return
+    try:
+        power.switch_on(world, target, vm, [])
+    except ApiError:
+        resource["state"] = "error"
+    else:
+        progress.note_done(world, progress.Job(target, "qmstart", str(vm.vmid), ROOT_SSH))
 
 
 def _sid(params: Params) -> str:

@@ -59,7 +59,7 @@ def check(world: World, node: Node, params: Params) -> tuple[Vm, Node]:
     """The VM and where it goes, unless Proxmox refuses that before it begins a task. Raises ApiError."""
     if params["target"] == node.hostname:
         raise bad_parameter("target", "target is local node.")
-    configs.require_quorum(world)
+    configs.require_quorum(world, node)
     if params["target"] not in world.nodes:
         raise refused(f"no such cluster node '{params['target']}'")
     vm, target = configs.find(world, params["vmid"], node), world.nodes[params["target"]]

@@ -25,7 +25,7 @@ async def start(world: World, node: Node, params: Params, who: Who) -> str:
     """POST status/start. Returns a UPID; a missing VM shows in the task only."""
     only_root(who, params, *ROOT_STARTS)
     vmid = int(params["vmid"])
-    configs.require_quorum(world)
+    configs.require_quorum(world, node)
 
     async def work(task: Task) -> progress.Steps:
         vm = configs.find(world, vmid, node)

@@ -18,7 +18,8 @@ STATISTICS_KEPT_S = 300.0
 
 def is_online(world: World, node: Node, seen_from: Node) -> bool:
     """Does one member count another among those that are there?"""
-    return node is seen_from or (node.is_up and node.has_config and seen_from.has_config and not world.is_split)
+    hears_others = seen_from.has_config and not (world.is_split or seen_from.knows_it_is_alone)
+    return node is seen_from or (node.is_heard and hears_others)
 
 
 def has_statistics(world: World, node: Node) -> bool:
@@ -65,7 +66,8 @@ def listed(world: World, node: Node, vm: Vm, *, full: bool) -> dict[str, Any]:
 def current(world: World, node: Node, vm: Vm) -> dict[str, Any]:
     """A VM as status/current shows it."""
     shown = listed(world, node, vm, full=True)
-    shown["ha"] = {"managed": 1, **world.ha[f"vm:{vm.vmid}"]} if f"vm:{vm.vmid}" in world.ha else {"managed": 0}
+    resource = world.ha.get(f"vm:{vm.vmid}")
+    shown["ha"] = {"managed": 1, **resource} if resource and resource["state"] != "ignored" else {"managed": 0}
     if has_agent(vm):
         shown["agent"] = 1
     if any(option.startswith("serial") for option in vm.config):

@@ -1,0 +1,41 @@
+"""A node that is cut off from its cluster, and what Proxmox HA does when a node dies."""
+
+import json
+
+import pytest
+
+from pvelab.admin import SeedFailed
+
+
+def read(lab, node, path):
+    return json.loads(lab.shell(node, f"pvesh get {path} --output-format json"))
+
+
+def view_of(lab, node):
+    head, *members = read(lab, node, "/cluster/status")
+    return head["quorate"], [member["name"] for member in members if member["online"]]
+
+
+def test_node_that_is_cut_off_notices_late_and_keeps_its_old_list_of_vms(lab):
+    lab.fault("cut-off", node="pve1", unnoticed=30)
+    lab.shell("pve2", "qm create 200")
+
+    assert view_of(lab, "pve1") == (1, ["pve1", "pve2", "pve3"])
+    assert view_of(lab, "pve2") == (1, ["pve2", "pve3"])
+    assert read(lab, "pve1", "/cluster/resources --type vm") == []
+    for write in ("qm create 201", "pvesh create /pools --poolid new"):
+        with pytest.raises(SeedFailed, match="no quorum"):
+            lab.shell("pve1", write)
+    lab.wait_until(lambda: view_of(lab, "pve1") == (0, ["pve1"]))
+
+
+def test_ha_recovers_only_managed_vms_whose_disks_the_other_nodes_have(lab):
+    lab.shell("pve3", "qm create 200; qm create 201 --scsi0 vmdata:1; qm create 202")
+    lab.shell("pve3", "ha-manager add vm:200; ha-manager add vm:201; ha-manager add vm:202 --state ignored")
+    assert read(lab, "pve3", "/nodes/pve3/qemu/202/status/current")["ha"] == {"managed": 0}
+
+    lab.fault("node-down", node="pve3")
+
+    lab.wait_until(lambda: lab.snapshot()["vms"][200]["status"] == "running")
+    states = [(vm["node"], vm["hastate"]) for vm in read(lab, "pve1", "/cluster/resources --type vm")]
+    assert states == [("pve1", "started"), ("pve1", "error"), ("pve3", "ignored")]
