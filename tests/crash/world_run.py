@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from crash.arena import LED_ELSEWHERE, STATE, Arena
@@ -11,8 +12,23 @@ from crash.matrix import last_lines, never_said
 from crash.points import CrashPoint, Killer, Moment, Write
 from crash.processes import KILLED, Ended
 from crash.soundness import OURS, UNFINISHED, broken_promises, leftovers, unsound, vms_of_nodes
-from crash.worlds import CANNOT_START, CHANGES_LATER, FAULTS, Condition, Reboot, Run, Setting, Step, Switch, Wait
+from crash.worlds import (
+    CANNOT_START,
+    CHANGES_LATER,
+    FAULTS,
+    Condition,
+    Migrate,
+    Outage,
+    Reboot,
+    Run,
+    Setting,
+    Step,
+    Switch,
+    Wait,
+)
+from pvelab.admin import SeedFailed
 from pvelab.lab import Arrival, Request
+from pvelab.state import Interface
 
 SETTLED_S = 120.0
 DAY_S = 86_400.0
@@ -71,28 +87,63 @@ class WorldRun:
             lab.fault("node-down", node=step.node)
             self.arena.pass_time(step.off_s)
             self.arena.clear_faults()
-            self._parked.discard(OURS + step.node)
+            self._parked -= self._names_on(step.node)
             self.arena.pass_time(30.0)
+        elif isinstance(step, Migrate):
+            self._migrate(step)
+        elif isinstance(step, Outage):
+            self._run_during(step)
         else:
             self._run(step)
 
+    def _migrate(self, step: Migrate) -> None:
+        """Migrate the VM to the target's own storage, which renames its volumes. Proxmox may refuse that."""
+        lab = self.arena.lab
+        second_bridge = Interface("vmbr1", ports="none")  # some VMs have a card on it
+        lab.look(lambda world: world.nodes[step.target].interfaces.setdefault("vmbr1", second_bridge))
+        options = f"--online --with-local-disks --targetstorage {lab.spec.node(step.target).disk_storage}"
+        for vmid, vm in self._own_vms().items():
+            if _name(vm) == OURS + step.node:
+                with suppress(SeedFailed):
+                    lab.shell(vm["node"], f"qm migrate {vmid} {step.target} {options}")
+        self.arena.pass_time(30.0)
+
+    def _run_during(self, outage: Outage) -> None:
+        """Run during the outage, and check that no VM changes on a node without quorum."""
+        self._inject(outage.fault, outage.node)
+        self.arena.pass_time(outage.after_s)
+        before = self._own_vms()
+        if outage.fault == "node-down":
+            self._parked -= self._names_on(outage.node)
+        self._run(outage.run, outage.fault)
+        after = self._own_vms()
+        for vmid, vm in before.items():
+            lacked_quorum = outage.fault == "no-quorum" or (outage.fault == "cut-off" and vm["node"] == outage.node)
+            if lacked_quorum and after.get(vmid) != vm:
+                self._say(outage.run, f"{_name(vm)} was changed without quorum, from {vm} to {after.get(vmid)}")
+
+    def _inject(self, fault: str, node: str) -> None:
+        name, options = FAULTS[fault]
+        self.arena.fault(name, **{key: value.format(node=node) for key, value in options.items()})
+
     def _switch(self, step: Switch) -> None:
         """A person's `qm stop` is a task of theirs; a crash is nobody's."""
-        own = [vmid for vmid, vm in self._own_vms().items() if vm["node"] == step.node and vm["status"] == "running"]
-        for vmid in own:
+        for vmid, vm in self._own_vms().items():
+            if _name(vm) != OURS + step.node or vm["status"] != "running":
+                continue
             if step.is_by_person:
-                self.arena.lab.shell(step.node, f"qm stop {vmid}")
+                self.arena.lab.shell(vm["node"], f"qm stop {vmid}")
                 self._parked.add(OURS + step.node)
             else:
                 self.arena.lab.power_off(vmid)
         self.arena.pass_time(30.0)
 
-    def _run(self, run: Run) -> Ended:
+    def _run(self, run: Run, outage: str = "") -> Ended:
+        """Run the tool, and then repair all faults. `outage` is a fault that was injected before."""
         lab = self.arena.lab
         if run.fault and (run.fault != LED_ELSEWHERE or self._has_joined()):
-            name, options = FAULTS[run.fault]
-            node = self._faulty(run)
-            self.arena.fault(name, **{key: value.format(node=node) for key, value in options.items()})
+            self._inject(run.fault, self._faulty(run))
+        run = replace(run, fault=outage or run.fault)
         if run.kill_at:
             point = CrashPoint(Write("", "", run.kill_at), run.moment)
             lab.on_request(OrdinalKiller(point, self.arena.tool.kill, number=run.kill_at).take)
@@ -211,9 +262,9 @@ class WorldRun:
     def _check_success(self, run: Run) -> None:
         """It reported success: each VM runs, but for those that are left as they are by choice."""
         by_choice = [node for node, condition in self.setting.condition.items() if condition is Condition.KEPT]
-        running = {vm["node"] for vm in self._own_vms().values() if vm["status"] == "running"}
+        running = {_name(vm) for vm in self._own_vms().values() if vm["status"] == "running"}
         for node in self.setting.nodes:
-            if node not in running and node not in by_choice:
+            if OURS + node not in running and node not in by_choice:
                 self._say(run, f"success, but the VM of {node} does not run")
         for problem in leftovers(self.arena.lab, self.arena.lab.snapshot()):
             self._say(run, f"success, but {problem}")
@@ -230,6 +281,9 @@ class WorldRun:
         names = {OURS + node for node in self.setting.nodes}
         vms = self.arena.lab.snapshot()["vms"]
         return {vmid: vm for vmid, vm in vms.items() if vm["config"].get("name") in names and vmid not in self._foreign}
+
+    def _names_on(self, node: str) -> set[str]:
+        return {_name(vm) for vm in self._own_vms().values() if vm["node"] == node}
 
     def _others(self) -> dict[int, Any]:
         """What foreign VMs are, without their power state, which a host's reboot changes."""

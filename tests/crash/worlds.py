@@ -93,7 +93,25 @@ class Switch:
     is_by_person: bool
 
 
-Step = Run | Reboot | Wait | Switch
+@dataclass(frozen=True, slots=True)
+class Migrate:
+    """A user migrates the VM that was created on `node`. The target may have no block."""
+
+    node: str
+    target: str
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A host dies, is cut off, or all lose quorum. The run follows `after_s` later, and then the outage ends."""
+
+    fault: str
+    node: str
+    after_s: float
+    run: Run
+
+
+Step = Run | Reboot | Wait | Switch | Migrate | Outage
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +146,7 @@ FAULTS: Mapping[str, tuple[str, Mapping[str, str]]] = {
     "node-down": ("node-down", {"node": "{node}"}),
     "bridge-missing": ("bridge-missing", {"node": "{node}"}),
     "no-quorum": ("no-quorum", {}),
+    "cut-off": ("cut-off", {"node": "{node}"}),
     "create-fails": ("task-fails", {"kind": "qmcreate"}),
     "start-fails": ("task-fails", {"kind": "qmstart"}),
     "destroy-fails": ("task-fails", {"kind": "qmdestroy"}),
@@ -138,6 +157,7 @@ FAULTS: Mapping[str, tuple[str, Mapping[str, str]]] = {
     "no-kvm": ("task-fails", {"kind": "qmstart", "node": "{node}", **NO_KVM}),
     LED_ELSEWHERE: (LED_ELSEWHERE, {}),
 }
+OUTAGES = ("node-down", "cut-off", "no-quorum")
 CANNOT_START = frozenset({"no-bus", "no-kvm"})
 LASTING = sorted({*CANNOT_START, LED_ELSEWHERE})
 """Faults that are there for some time: a run that is killed meanwhile is done again with the same fault."""
@@ -158,9 +178,24 @@ _events = st.one_of(
     st.builds(Wait, st.sampled_from((60.0, 900.0, 7200.0, 90_000.0))),
     st.builds(Switch, _nodes, st.booleans()),
 ).map(lambda event: (event,))
-_steps = st.lists(st.one_of(_runs, _runs, _lasting, _events), min_size=1, max_size=4).map(
-    lambda parts: tuple(step for part in parts for step in part)
-)
+_outages = st.builds(Outage, st.sampled_from(OUTAGES), _nodes, st.sampled_from((1.0, 60.0, 900.0)), _plain_runs)
+
+
+@st.composite
+def _migrations(draw: st.DrawFn) -> tuple[Step, ...]:
+    """Return a migration, after which the VM often stops, and often one of the two hosts fails."""
+    node, target, *_ = draw(st.permutations(NODES))
+    steps: list[Step] = [Migrate(node, target)]
+    if draw(st.booleans()):
+        steps.append(Switch(node, is_by_person=draw(st.booleans())))
+    if draw(st.booleans()):
+        steps.append(replace(draw(_outages), node=draw(st.sampled_from((node, target)))))
+    return tuple(steps)
+
+
+_steps = st.lists(
+    st.one_of(_runs, _runs, _lasting, _events, _migrations(), st.tuples(_outages)), min_size=1, max_size=4
+).map(lambda parts: tuple(step for part in parts for step in part))
 _calm = st.sampled_from((Condition.HEALTHY, Condition.HEALTHY, Condition.HEALTHY, Condition.ABSENT))
 _conditions = st.tuples(st.lists(_calm, max_size=3), st.sampled_from(Condition), st.lists(_calm, max_size=3)).map(
     lambda parts: (*parts[0], parts[1], *parts[2])[:4]
