@@ -5,9 +5,9 @@ from contextlib import suppress
 from homelab.config import node_names
 from homelab.context import Context, opened
 from homelab.context.lifecycle import collect_secrets
+from homelab.context.vm_inventory import VmInventory, find_node_vm
 from homelab.errors import CannotBegin, ConfigError, HomelabError, NodeFailed, Problem
 from homelab.health_checker import VMHealthChecker
-from homelab.health_checker.vm_lookup import VmInventory, find_node_vm
 from homelab.main import Managers
 from homelab.model import NodeFacts, Verdict
 from homelab.model.settings import Config, RequestByName, Via

@@ -19,13 +19,13 @@ def node_numbers_by_name(config: Config, vmids: Mapping[int, int] = NO_VMIDS) ->
     blocks = _list_blocks(config)
     on_node: dict[str, frozenset[int]] = {}
     for block in blocks:
-        on_node[block.name.lower()] = on_node.get(block.name.lower(), frozenset()) | {block.number}
+        on_node[block.home.lower()] = on_node.get(block.home.lower(), frozenset()) | {block.number}
     vmid_by_number = {node.number: node.vmid for node in config.nodes if node.vmid} | dict(vmids)
     return (
         {str(vmid): frozenset({number}) for number, vmid in vmid_by_number.items()}
         | {block.vm_name.lower(): frozenset({block.number}) for block in blocks if block.vm_name}
-        | {node.vm_named_after.lower(): on_node[node.name.lower()] for node in config.nodes if node.vm_named_after}
-        | {node.host.lower(): on_node[node.name.lower()] for node in config.nodes if node.host}
+        | {node.vm_named_after.lower(): on_node[node.home.lower()] for node in config.nodes if node.vm_named_after}
+        | {node.host.lower(): on_node[node.home.lower()] for node in config.nodes if node.host}
         | on_node
     )
 
@@ -42,7 +42,7 @@ def find_one_vm(config: Config, option: str, name: str, vmids: Mapping[int, int]
     names = ", ".join(block.vm_name or f"NODE_{block.number}" for block in candidates)
     return Problem(
         f"{option} {name} is ambiguous",
-        f"Proxmox node {candidates[0].name} has several VMs: {names}",
+        f"Proxmox node {candidates[0].home} has several VMs: {names}",
         "Use the name of one VM instead.",
     )
 
@@ -125,7 +125,7 @@ def with_request(config: Config, by_name: RequestByName, vmids: Mapping[int, int
 
 def unknown_name_problem(config: Config, option: str, name: str, vmids: Mapping[int, int] = NO_VMIDS) -> Problem:
     """Return the problem to report when the name after this option or command matches no node or VM."""
-    nodes = dict.fromkeys(block.name for block in _list_blocks(config))
+    nodes = dict.fromkeys(block.home for block in _list_blocks(config))
     vms = [node.vm_name + (f" ({vmids[node.number]})" if node.number in vmids else "") for node in config.nodes]
     valid_names = ", ".join([*nodes, *vms])
     expected = "any configured Proxmox node" if option == "--node" else "any configured Proxmox node or VM"

@@ -13,15 +13,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.discovery import DiscoveredNodes, MembersHidden, find_nodes
+from homelab.clients.proxmox.discovery import DiscoveredNodes, MemberConnector, MembersHidden, find_nodes
 from homelab.clients.proxmox.vm_locks import LockWait
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
 from homelab.config.files import home
 from homelab.context.cluster_lock import ClusterLock
+from homelab.context.placement import follow_vms
 from homelab.context.privileges import missing_privileges_error
 from homelab.context.prompts import Prompter
+from homelab.context.quorum import find_quorum_problem
 from homelab.context.trust import TrustManager
+from homelab.context.vm_inventory import FirstInventory, read_inventory
 from homelab.errors import HomelabError, Locked, NoNodeReached, Problem, Refused, Unreachable, join_hints
 from homelab.model import ClusterStatus, RunResult
 from homelab.model.settings import Config, Request, Role, Secret, Via, VmRequest
@@ -53,7 +56,7 @@ class Context:
     """The settings, connections and state that all parts of one run share."""
 
     config: Config
-    """The settings, with each node named as it is in Proxmox."""
+    """The settings, with each block named after the Proxmox node on which its VM is now."""
     pve: Proxmox
     shells: SshPool
     report: Report
@@ -70,6 +73,8 @@ class Context:
     """The problem for each node that cannot be reached."""
     silent: frozenset[str] = frozenset()
     """The nodes that appear to be powered off."""
+    via: Via = Via.AUTO
+    first_inventory: FirstInventory = field(default_factory=FirstInventory)
 
     @property
     def is_dry_run(self) -> bool:
@@ -79,6 +84,11 @@ class Context:
     def result(self) -> RunResult:
         """Return what the command has planned and achieved so far."""
         return self.report.result
+
+    def require_quorum(self, node: str = "") -> None:
+        """Raise HomelabError if the cluster, or this node, had no quorum when the command began. Sends no request."""
+        if self.cluster and (problem := find_quorum_problem(self.cluster, node)):
+            raise HomelabError(*problem)
 
     def asking(self, vms: Mapping[int, VmRequest]) -> Context:
         """Return a copy for a pass that carries out these requests and leaves all other VMs alone."""
@@ -94,7 +104,7 @@ class Context:
 
 @contextmanager
 def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run: bool = False) -> Iterator[Context]:
-    """Open the state directory, discover the nodes, and yield the context. Close all connections afterwards.
+    """Open the state directory, find the nodes and VMs, and yield the context. Close all connections afterwards.
 
     Unless this is a dry run, raises Locked before contacting any node if another run is in progress.
     """
@@ -115,9 +125,8 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
         report.news = _unreported_filter(first_journal, config)
         with report.at_work(text="connecting to the Proxmox nodes"):
             discovered = _find_nodes(config, via, shells, report, clock, identities)
-        pve = Proxmox(discovered.links, clock)
         if not is_identified(dir_by_name, cluster) or first_journal.unfinished():
-            cluster = cluster._replace(identity=_read_cluster_identity(pve))
+            cluster = cluster._replace(identity=_read_cluster_identity(Proxmox(discovered.links, clock)))
         state_dir = find_state_dir_by_identity(state_root(), dir_by_name, cluster)
         other_journal = (
             None if state_dir == dir_by_name else _open_journal(state_dir, clock, report, is_dry_run=is_dry_run)
@@ -126,15 +135,20 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
             report.news = _unreported_filter(journal, config)
             if not is_dry_run:
                 record_cluster(state_dir, cluster)
-            cluster_lock = ClusterLock(pve, clock, journal.owner, report.note, journal)
+            connector = MemberConnector(via, shells, report.fallback, clock, identities)
+            with report.at_work(text="connecting to the Proxmox nodes"):
+                discovered, inventory = follow_vms(
+                    discovered, connector.connect, lambda nodes: read_inventory(Proxmox(nodes.links, clock))
+                )
+            cluster_lock = ClusterLock(Proxmox(discovered.links, clock), clock, journal.owner, report.note, journal)
             interruptible_clock = InterruptibleClock(clock, journal.interruption, report.refresh_steps)
+            pve = Proxmox(discovered.links, clock, cluster_lock.write, LockWait(interruptible_clock, report.progress))
+            pve.listed_vms = inventory.rows
             release_timeout_s = None
             try:
                 yield Context(
                     config=discovered.config,
-                    pve=Proxmox(
-                        discovered.links, clock, cluster_lock.write, LockWait(interruptible_clock, report.progress)
-                    ),
+                    pve=pve,
                     shells=shells,
                     report=report,
                     clock=interruptible_clock,
@@ -145,6 +159,9 @@ def opened(config: Config, via: Via, report: Report, clock: Clock, *, is_dry_run
                     own_macs=read_local_macs(),
                     unreached=discovered.problems,
                     silent=discovered.silent,
+                    via=via,
+                    # Finishing the writes of an earlier run may add or remove a VM.
+                    first_inventory=FirstInventory(None if journal.unfinished() else inventory, clock.now()),
                 )
             except NoNodeReached:
                 for problem in discovered.problems.values():
@@ -235,7 +252,7 @@ def locate_state_dir(config: Config) -> Path:
 
 def _configured_cluster(config: Config) -> ProxmoxClusterId:
     addresses = filter(None, (*config.fallback_addresses, *(node.host for node in config.nodes)))
-    return ProxmoxClusterId(frozenset(node.name for node in config.nodes), frozenset(addresses))
+    return ProxmoxClusterId(frozenset(node.home for node in config.nodes), frozenset(addresses))
 
 
 def collect_secrets(config: Config, report: Report) -> tuple[Secret, ...]:

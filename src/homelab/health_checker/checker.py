@@ -3,14 +3,18 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
-from homelab.clients.proxmox.errors import NO_QUORUM, QEMU_FAILED, cure_for_missing_privileges, has_external_cause
+from homelab.clients.proxmox.discovery import BLOCK_HINT
+from homelab.clients.proxmox.errors import QEMU_FAILED, cure_for_missing_privileges, has_external_cause
 from homelab.clients.proxmox.errors import extract_failure_reason as failure_of
-from homelab.clients.proxmox.queries import OfflineVms, fill_in_name, find_creation_task
+from homelab.clients.proxmox.queries import find_creation_task
 from homelab.compat import OPENED, DeprecatedHealthMethods, shows_call
 from homelab.context import Context
+from homelab.context.quorum import find_quorum_problem
+from homelab.context.vm_inventory import VmInventory, find_node_vm, read_inventory
 from homelab.errors import HomelabError, NotThere, Problem, join_hints, or_none, run_hint
-from homelab.health_checker import full_storage, missing_storage
+from homelab.health_checker import full_storage, host_warnings, missing_storage
 from homelab.health_checker.power_history import (
     TASK_HISTORY_LIMIT,
     boot_time,
@@ -18,14 +22,14 @@ from homelab.health_checker.power_history import (
     find_clock_problem,
     has_complete_task_list,
     is_host_at_fault,
+    last_arrival,
     last_power_task,
     last_start,
     was_restored_since,
+    without_migration_stops,
 )
 from homelab.health_checker.risks import RiskAssessor
 from homelab.health_checker.vm_lookup import (
-    VmInventory,
-    find_node_vm,
     is_from_homelab,
     is_parked,
     may_be_renamed_vm,
@@ -56,6 +60,7 @@ from homelab.model import (
     VmHistory,
     VmRow,
 )
+from homelab.model.proxmox import MIGRATE_TASK
 from homelab.model.settings import ApiToken, NodeConfig, StoppedVm
 from homelab.planning import data_disk, guards
 from homelab.planning.downtime import note_downtime
@@ -146,7 +151,11 @@ class VMHealthChecker(DeprecatedHealthMethods):
             judged = list(pool.map(lambda node: self._judge(node, k3s_facts, inventory), observed))
         self._context.marker.note_pools(inventory.pools)
         vms = [node.vm for node in judged if node.vm and self._config.request.includes_vm(node.config.number)]
-        return note_downtime(Facts(tuple(judged), k3s_facts, full_storage.find_warnings(inventory.storages, vms)))
+        warnings = (
+            *host_warnings.find_warnings(self._context, judged),
+            *full_storage.find_warnings(inventory.storages, vms),
+        )
+        return note_downtime(Facts(tuple(judged), k3s_facts, warnings))
 
     def _history_of(self, node: NodeFacts) -> VmHistory:
         config = node.vm.config if node.vm else None
@@ -158,21 +167,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
     # --- which VMs are there ---------------------------------------------------------------------------------
 
     def inventory(self) -> VmInventory:
-        """Return all VMs in the cluster. Names that the cluster's list still lacks are read from the VM configs."""
-        try:
-            resources = self._pve.resources()
-        except HomelabError as error:
-            return VmInventory((), error.problem)
-        rows = []
-        unread = None
-        offline: OfflineVms = {}
-        for row in resources.guests:
-            try:
-                rows.append(fill_in_name(self._pve, row, offline))
-            except HomelabError as error:
-                rows.append(row)
-                unread = unread or Problem("the names of some VMs cannot be read", str(error), error.cure)
-        return VmInventory(tuple(rows), unread=unread, pools=resources.pools, storages=resources.storages)
+        """Return all VMs in the cluster."""
+        return self._context.first_inventory.take(self._context.clock.now()) or read_inventory(self._pve)
 
     # --- one node --------------------------------------------------------------------------------------------
 
@@ -181,10 +177,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         if problem := self._unreached.get(node.name):
             is_off = node.is_often_off and node.name in self._silent
             reason = f"the Proxmox node is off, which {node.key('NODE_OFTEN_OFF')} allows" if is_off else str(problem)
-            vm = or_none(lambda: self._vm_elsewhere(node, inventory))
-            if vm:
-                reason += f"; its VM is {'running' if vm.is_running else 'down'} on {vm.node}"
-            return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, vm, may_be_off=is_off)
+            return NodeFacts(node, Verdict.UNREACHABLE, reason, "" if is_off else problem.cure, may_be_off=is_off)
         if inventory.problem:
             return _unknown(node, Problem("the VMs cannot be listed", str(inventory.problem), inventory.problem.cure))
         try:
@@ -195,29 +188,22 @@ class VMHealthChecker(DeprecatedHealthMethods):
         except HomelabError as error:
             return _unknown(node, error.problem)
 
-    def _vm_elsewhere(self, node: NodeConfig, inventory: VmInventory) -> VmFacts | None:
-        """Return the VM of an unreachable node, if it has been migrated to a reachable one."""
-        row = find_node_vm(node, inventory)
-        if row is None or row.node in self._unreached:
-            return None
-        return self._read_vm(row)
-
     def _observe_absence(self, node: NodeConfig, inventory: VmInventory) -> NodeFacts:
         """Return the facts for a node whose VM is not listed.
 
         The VM counts as absent only if the list is complete and the cluster has quorum. A VM that is being created has
         no name yet, and may be this one.
         """
-        if not self._is_quorate():
-            return _unknown(node, NO_QUORUM)
+        if problem := find_quorum_problem(self._cluster):
+            return _unknown(node, problem)
         if inventory.unread:
             return _unknown(node, inventory.unread)
         if not self._pve.sees_all_vms():
             return _unknown(node, _token_problem(self._config.api.token))
         if creation := find_creation_task(self._pve, node.name, inventory.rows):
             return _unknown(node, _creation_in_progress_problem(*creation))
-        if self._is_cut_off(node):  # checked last, because the node's own error is more informative
-            return _unknown(node, _cut_off_problem(node))
+        if problem := find_quorum_problem(self._cluster, node.name):  # last, because the node's own error says more
+            return _unknown(node, problem)
         return NodeFacts(node, Verdict.ABSENT, f"no VM named {node.vm_name} in Proxmox")
 
     def _observe_vm(self, node: NodeConfig, row: VmRow) -> NodeFacts:
@@ -229,7 +215,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
         if is_left_alone and not (is_due or self._is_replacement_requested(node)):
             return facts
         if row.node != node.name:
-            return _on_another_node(facts, row.node)
+            return _not_followed(facts, row.node)
         return self._observe_for_change(facts, vm)
 
     def _read_vm(self, row: VmRow) -> VmFacts:
@@ -237,8 +223,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
 
     def _observe_for_change(self, facts: NodeFacts, vm: VmFacts) -> NodeFacts:
         """Add what is needed to decide on starting or deleting: quorum, running tasks, uptimes."""
-        if not self._is_quorate() or self._is_cut_off(facts.config):
-            problem = _cut_off_problem(facts.config) if self._is_quorate() else NO_QUORUM
+        if problem := find_quorum_problem(self._cluster, vm.node):
             return facts._replace(verdict=Verdict.UNKNOWN, reason=f"{facts.reason}; {problem}", cure=problem.cure)
         if running := self._pve.tasks(vm.node, vmid=vm.vmid, is_active=True):
             reason = f"a Proxmox task is running on the VM ({running[0].kind})"
@@ -259,14 +244,6 @@ class VMHealthChecker(DeprecatedHealthMethods):
         """Return whether the user requested an operation on this node's VM, for example with --replace."""
         return self._config.request.for_vm(node.number).has_operation
 
-    def _is_quorate(self) -> bool:
-        return self._cluster is not None and self._cluster.is_quorate
-
-    def _is_cut_off(self, node: NodeConfig) -> bool:
-        """Return whether the Proxmox cluster reports this node as offline although it answers."""
-        members = self._cluster.members if self._cluster else ()
-        return any(member.name == node.name and not member.is_online for member in members)
-
     def power_history(self, vm: VmFacts) -> PowerHistory:
         """Return the history of the VM's starts and stops. Raise HomelabError if the host's tasks cannot be read."""
         with ThreadPool() as pool:
@@ -276,20 +253,32 @@ class VMHealthChecker(DeprecatedHealthMethods):
         uptime_s = uptime.result()
         host_now = clock.result()
         local_now = self._context.clock.now()
-        started = last_start(vm, host_now, tasks)
+        all_tasks = tasks if vm.is_running else self._add_tasks_of_earlier_nodes(vm, tasks)
+        started = last_start(vm, host_now, all_tasks)
         booted_at = boot_time(host_now, uptime_s, local_now)
         clock_problem = find_clock_problem(vm, tasks, host_now, booted_at, local_now)
         return PowerHistory(
             host_uptime_s=uptime_s,
             host_boot_time=booted_at,
-            last_vm_start_time=started,
+            last_vm_start_time=started and max(started, last_arrival(all_tasks)),
             has_never_run=started is None and not clock_problem and has_complete_task_list(vm, tasks),
-            last_power_task=self._started_by_backup(vm.node, last_power_task(vm, tasks)),
+            last_power_task=self._started_by_backup(vm.node, last_power_task(vm, all_tasks)),
             is_unused=started is None and any(task.succeeded and task.kind in NEW_VM_TASKS for task in tasks),
             start_failure=self._start_failure(vm.node, None if clock_problem else failed_start(vm, tasks, booted_at)),
             clock_trouble=clock_problem,
-            has_old_disks=was_restored_since(tasks, started),
+            has_old_disks=was_restored_since(all_tasks, started),
         )
+
+    def _add_tasks_of_earlier_nodes(self, vm: VmFacts, tasks: Sequence[TaskRow]) -> Sequence[TaskRow]:
+        """Return the VM's tasks on its present node and, if it was ever migrated, on the others that respond."""
+        is_away = any(node.is_migrated and node.vm_name == vm.config.name.lower() for node in self._config.nodes)
+        if self._cluster is None or not (is_away or any(task.kind == MIGRATE_TASK for task in tasks)):
+            return tasks
+        others = [member.name for member in self._cluster.members if member.is_online and member.name != vm.node]
+        read = partial(self._pve.tasks, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT)
+        with ThreadPool() as pool:
+            by_node = list(pool.map(lambda node: or_none(partial(read, node)) or (), others))
+        return without_migration_stops([task for listed in (tasks, *by_node) for task in listed])
 
     def _start_failure(self, node: str, failed: TaskRow | None) -> StartFailure | None:
         if failed is None:
@@ -399,7 +388,8 @@ class VMHealthChecker(DeprecatedHealthMethods):
         if not has_problem or (is_healthy and data_disk.find_data_drive(vm.config)):
             return None
         tasks = or_none(lambda: self._pve.tasks(vm.node, vmid=vm.vmid, limit=TASK_HISTORY_LIMIT)) or ()
-        restored_at = max((task.start_time for task in tasks if task.kind in RESTORING_TASKS), default=None)
+        all_tasks = self._add_tasks_of_earlier_nodes(vm, tasks)
+        restored_at = max((task.start_time for task in all_tasks if task.kind in RESTORING_TASKS), default=None)
         if is_healthy and not data_disk.is_from_backup(vm.config, known, restored_at):
             return None
         return data_disk.find_data_problem(vm, known, restored_at, is_shared=is_shared)
@@ -502,32 +492,10 @@ def why_not_member(vm: VmFacts, k3s: K3sFacts) -> str:
     return "" if node.is_ready else f"running; the k3s node {node.name} is not Ready"
 
 
-def _on_another_node(facts: NodeFacts, actual_host: str) -> NodeFacts:
-    reason = f"{facts.reason}, but it is on {actual_host} instead of {facts.name}, so homelab does not change it"
-    online = " --online" if facts.found.status.status == "running" else ""
-    move = f"qm migrate {facts.found.vmid} {facts.name}{online} --with-local-disks"
-    os_drive = facts.found.config.system_drive
-    storage = facts.config.disk_storage
-    if os_drive and not os_drive.volume.startswith(f"{storage}:"):
-        move += f" --targetstorage {storage}"
-    cure = join_hints(
-        run_hint(f"To move the VM back, run this on {actual_host}:", move),
-        "" if online else f"Alternatively, start it on {actual_host}.",
-    )
+def _not_followed(facts: NodeFacts, host: str) -> NodeFacts:
+    reason = f"{facts.reason}, but it is on {host}, and either it has only just moved or that node cannot be reached"
+    cure = join_hints(f"Check that this machine can reach {host}, and try again.", BLOCK_HINT)
     return facts._replace(verdict=Verdict.UNKNOWN, reason=reason, cure=cure)
-
-
-def _cut_off_problem(node: NodeConfig) -> Problem:
-    return Problem(
-        f"{node.name} is disconnected from the Proxmox cluster",
-        "it responds, but the cluster reports it as offline, so no VM can be created or changed there",
-        join_hints(
-            run_hint(
-                f"Check that this is the right machine. Then run this on {node.name}:", "systemctl status corosync"
-            ),
-            'If it was reinstalled, it must rejoin the cluster. See "Remove a Cluster Node" in the Proxmox manual.',
-        ),
-    )
 
 
 def _creation_in_progress_problem(host: str, task: TaskRow) -> Problem:

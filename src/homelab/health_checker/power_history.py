@@ -19,6 +19,7 @@ from homelab.model import (
     VmFacts,
     is_same_boot,
 )
+from homelab.model.proxmox import MIGRATE_TASK
 from homelab.runtime.durations import format_duration
 
 CREATED_WITHIN_S = 60
@@ -81,6 +82,21 @@ def last_start(vm: VmFacts, now: int | None, tasks: Sequence[TaskRow]) -> int | 
     return max((task.start_time for task in starts if task.start_time >= created_at), default=None)
 
 
+def last_arrival(tasks: Iterable[TaskRow]) -> int:
+    """Return when the VM's last successful migration ended, or 0 if there is none."""
+    return max((task.end_time or 0 for task in tasks if task.kind == MIGRATE_TASK and task.succeeded), default=0)
+
+
+def without_migration_stops(tasks: Sequence[TaskRow]) -> list[TaskRow]:
+    """Return the tasks without the stops during a migration, which only end its second QEMU process."""
+    periods = [(task.start_time, task.end_time or 0) for task in tasks if task.kind == MIGRATE_TASK]
+    return [
+        task
+        for task in tasks
+        if task.kind not in STOP_TASKS or not any(start < task.start_time < end for start, end in periods)
+    ]
+
+
 def was_restored_since(tasks: Sequence[TaskRow], since: int | None) -> bool:
     """Return whether the VM was restored from a backup or snapshot after `since`, or ever if that is None."""
     return any(task.kind in RESTORING_TASKS and task.start_time >= (since or 0) for task in tasks)
@@ -118,7 +134,7 @@ def has_complete_task_list(vm: VmFacts, tasks: Sequence[TaskRow]) -> bool:
     was_created_here = any(is_creation_of(vm, task) for task in tasks)
     created_at = vm.config.created_at
     was_moved_or_restored = any(
-        task.kind in ("qmigrate", RESTORE_TASK) and task.start_time > created_at for task in tasks
+        task.kind in (MIGRATE_TASK, RESTORE_TASK) and task.start_time > created_at for task in tasks
     )
     return was_created_here and not was_moved_or_restored
 

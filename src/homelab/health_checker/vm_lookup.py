@@ -1,71 +1,11 @@
-"""Matches the VMs of the Proxmox cluster to the nodes in `.env`."""
+"""Recognizes VMs that no block of `.env` names, such as one that was renamed."""
 
 import re
-from typing import NamedTuple
 
-from homelab.clients.proxmox.queries import GONE
-from homelab.errors import NodeFailed, Problem, join_hints, run_hint
+from homelab.context.vm_inventory import VmInventory
+from homelab.errors import Problem, join_hints, run_hint
 from homelab.model import MEMBER_TAGS, TAG, TAG_KEEP, K3sFacts, NodeFacts, VmConfig, VmFacts, VmRow
-from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import Config, NodeConfig, is_address
-
-
-class VmInventory(NamedTuple):
-    """All VMs of the Proxmox cluster."""
-
-    rows: tuple[VmRow, ...]
-    problem: Problem | None = None
-    """Why the VMs could not be listed."""
-    unread: Problem | None = None
-    """Why the names of some VMs are empty."""
-    pools: frozenset[str] = frozenset()
-    """The IDs of the visible resource pools."""
-    storages: tuple[StorageUsage, ...] = ()
-
-    def named(self, name: str) -> tuple[VmRow, ...]:
-        """Return the VMs with this name, ignoring case. Older VMs may have capitals in their names, unlike Nodes."""
-        return tuple(row for row in self.rows if row.name.lower() == name and not row.is_container)
-
-    def numbered(self, vmid: int) -> VmRow | None:
-        return next((row for row in self.rows if row.vmid == vmid and row.name != GONE), None)
-
-
-def find_node_vm(node: NodeConfig, inventory: VmInventory) -> VmRow | None:
-    """Return the node's VM, found by VMID_n if that is set and otherwise by name. The name must match either way."""
-    named = inventory.named(node.vm_name)
-    if node.vmid is not None:
-        return _vm_by_vmid(node, node.vmid, inventory, named)
-    if len(named) > 1:
-        raise NodeFailed(
-            f"more than one VM is named {node.vm_name}",
-            f"the VMIDs are {_format_locations(named)}",
-            f"Rename the wrong VM, or set {node.key('VMID')} to the ID of the right one.",
-        )
-    return named[0] if named else None
-
-
-def _vm_by_vmid(node: NodeConfig, vmid: int, inventory: VmInventory, named: tuple[VmRow, ...]) -> VmRow | None:
-    row = inventory.numbered(vmid)
-    if row and not row.name and inventory.unread:
-        raise NodeFailed(inventory.unread.what, inventory.unread.why, inventory.unread.cure)
-    if row is None and named:
-        raise NodeFailed(
-            f"{node.key('VMID')}={vmid} does not exist",
-            f"{node.vm_name} is VM {_format_locations(named)}",
-            f"Set {node.key('VMID')}={named[0].vmid}, or rename that VM.",
-        )
-    if row and (row.is_container or row.name.lower() != node.vm_name):
-        adopt = f"To let homelab manage that VM, and rebuild it when it is down, set {node.key('VM_NAME')}={row.name}."
-        raise NodeFailed(
-            f"{node.key('VMID')}={vmid} belongs to another {'container' if row.is_container else 'VM'}",
-            f"guest {vmid} on {row.node} is named {row.name or '(none)'}, not {node.vm_name}",
-            join_hints(f"Set {node.key('VMID')} to a free ID.", "" if row.is_container or not row.name else adopt),
-        )
-    return row
-
-
-def _format_locations(rows: tuple[VmRow, ...]) -> str:
-    return ", ".join(f"{row.vmid} on {row.node}" for row in rows)
 
 
 def unassigned_vms(node: str, config: Config, inventory: VmInventory) -> tuple[VmRow, ...]:

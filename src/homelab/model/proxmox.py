@@ -23,6 +23,7 @@ DELETE_TASK = "qmdestroy"
 CREATE_TASKS = frozenset({"qmcreate", "qmclone", RESTORE_TASK})
 """Until such a task ends, its VM has no name."""
 START_TASK = "qmstart"
+MIGRATE_TASK = "qmigrate"
 STOP_TASKS = frozenset({"qmstop", "qmshutdown"})
 PAUSE_TASKS = frozenset({"qmpause", "qmsuspend"})
 POWER_TASKS = STOP_TASKS | PAUSE_TASKS | {START_TASK, "qmreboot", "qmreset", "qmresume"}
@@ -51,6 +52,10 @@ class ClusterStatus(NamedTuple):
 
     members: tuple[ProxmoxHost, ...]
     is_quorate: bool
+
+    @property
+    def offline_names(self) -> frozenset[str]:
+        return frozenset(member.name for member in self.members if not member.is_online)
 
 
 class HostStatus(NamedTuple):
@@ -82,6 +87,8 @@ class VmRow(NamedTuple):
     """Only set in the cluster-wide listing."""
     uuid: str = ""
     """Not part of either listing. Only set once clients.proxmox.queries has read the VM's config."""
+    is_ha_resource: bool = False
+    """Only set in the cluster-wide listing."""
 
 
 class StorageUsage(NamedTuple):

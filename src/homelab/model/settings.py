@@ -131,11 +131,22 @@ class NodeConfig(NamedTuple):
     """`memory_ratio` is the default, divided among the VMs of the node. It applies only to a VM that is created."""
     taints: tuple[str, ...] = ()
     """The taints to set on the VM's k3s Node."""
+    migrated_from: str = ""
+    """The node in NODE_n, if the VM was found on another one. The connection settings still describe this node."""
+
+    @property
+    def is_migrated(self) -> bool:
+        return self.migrated_from != ""
+
+    @property
+    def home(self) -> str:
+        """The Proxmox node that NODE_n names, wherever the VM is now."""
+        return self.migrated_from or self.name
 
     @property
     def label(self) -> str:
         """The name that identifies this VM in results and progress: that of its node, unless that is ambiguous."""
-        return self.vm_name if self.shares_node else self.name
+        return self.vm_name if self.shares_node or self.is_migrated else self.name
 
     def key(self, name: str) -> str:
         """Return this node's `.env` key. For node 2, key("STORAGE") is STORAGE_2."""
@@ -288,6 +299,11 @@ class DroppedNode(NamedTuple):
     vm_name: str = ""
     """Empty if the block has no valid VM name of its own."""
     shares_node: bool = False
+
+    @property
+    def home(self) -> str:
+        """See NodeConfig.home."""
+        return self.name
 
     @property
     def label(self) -> str:
@@ -450,10 +466,11 @@ class Config:
 
     @property
     def hosts(self) -> tuple[NodeConfig, ...]:
-        """Return the first block of each Proxmox node, which has its connection settings."""
+        """Return the first block of each Proxmox node in `.env`, which has its connection settings."""
         first_blocks: dict[tuple[str, int], NodeConfig] = {}
         for node in self.nodes:
-            first_blocks.setdefault((node.name, node.api_port), node)
+            host = node._replace(name=node.home, migrated_from="") if node.is_migrated else node
+            first_blocks.setdefault((host.name, host.api_port), host)
         return tuple(first_blocks.values())
 
     @property

@@ -43,7 +43,7 @@ def _with_next_step(outcome: Outcome, result: RunResult) -> Outcome:
 
 def _identify_vm(block: NodeConfig | DroppedNode | None) -> dict[str, object]:
     """Return the Proxmox node and the VM. An entry about the whole cluster keeps its `node`, such as "k3s"."""
-    return {"node": block.name, "vm": block.vm_name or None} if block else {"vm": None}
+    return {"node": block.home, "vm": block.vm_name or None} if block else {"vm": None}
 
 
 def _node_to_json(result: RunResult, node: NodePlan) -> dict[str, object]:

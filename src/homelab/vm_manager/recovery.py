@@ -20,7 +20,7 @@ def finish_earlier_writes(context: Context) -> None:
         return
     config = context.config
     report = context.report
-    nodes = {node.name for node in config.nodes_in_run}
+    nodes = {name for node in config.nodes_in_run for name in (node.name, node.home)}
     pending = [intent for intent in context.journal.unfinished() if intent.node in nodes]
     if pending:
         context.marker.acquire()
@@ -31,7 +31,8 @@ def finish_earlier_writes(context: Context) -> None:
         except HomelabError as error:
             what = f"the {describe_write(intent)} that an earlier run started is not finished yet"
             report.progress(f"{intent.node}: {what}: {error}")
-    configured = {node.name for node in config.nodes} | {node.name for node in config.dropped}
+    configured = {name for node in config.nodes for name in (node.name, node.home)}
+    configured |= {node.name for node in config.dropped}
     warn_of_removed_nodes(context.pve, context.journal, report.warn, configured)
 
 

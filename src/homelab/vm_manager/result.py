@@ -46,8 +46,8 @@ def report_running(node: NodePlan, state: str) -> Outcome:
         remarks.append(f"locked: {vm.status.lock}")
     if node.note:
         remarks.append(node.note)
-    if vm.node != node.name:
-        remarks.append(f"it runs on {vm.node} instead of {node.name} and stays there")
+    if vm.node != node.config.home:
+        remarks.append(f"it runs on {vm.node} instead of {node.config.home} and stays there")
     note = f" ({'; '.join(remarks)})" if remarks else ""
     if node.facts.verdict is Verdict.HEALTHY:
         state = "healthy, skipping."

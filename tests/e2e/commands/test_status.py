@@ -136,7 +136,7 @@ SITUATIONS = {
     "cordoned": ("healthy", cordoned, {}, 0, "Ready, cordoned", "pve1, pve2, pve3: nothing to do"),
     "moved": (
         *("healthy", lambda lab: lab.move_vm(102, "pve2"), {}, 0),
-        *("Ready on pve2", "pve1, pve2, pve3: nothing to do"),
+        *("Ready on pve2", "pve1, pve2, k3s-vm-pve3: nothing to do"),
     ),
     "renamed": (
         *("healthy", typed("pve3", "qm set 102 --name other"), {}, 1),

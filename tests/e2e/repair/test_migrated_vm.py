@@ -1,10 +1,8 @@
 """Stories of a VM that its owner has migrated to another node."""
 
-import re
-
 import pytest
 
-from support.scenarios.world import ALL_MEMBERS, NAME, k3s, ready_members, uuids, work_on
+from support.scenarios.world import NAME, k3s, work_on
 
 
 @pytest.fixture(autouse=True)
@@ -16,16 +14,16 @@ def migrate(lab):
     lab.shell("pve3", "pvesm set vmdata --nodes pve1,pve3; qm migrate 102 pve1 --online --with-local-disks")
 
 
-@pytest.mark.parametrize(("settings", "exit_code"), [({}, 3), ({"NODE_OFTEN_OFF_3": "1"}, 0)])
-def test_vm_whose_own_node_is_off_is_told_where_it_runs(lab, homelab, settings, exit_code):
+@pytest.mark.parametrize(("settings", "warns"), [({}, True), ({"NODE_OFTEN_OFF_3": "1"}, False)])
+def test_run_succeeds_while_the_old_host_is_off(lab, homelab, settings, warns):
     migrate(lab)
     lab.fault("node-down", node="pve3")
     written = work_on(lab)
 
     run = homelab(**settings)
 
-    assert run.exit_code == exit_code, run.text
-    assert "its VM is running on pve1" in run.out
+    assert run.exit_code == 0, run.text
+    assert ("cannot reach Proxmox node pve3" in run.err) is warns
     assert "3 of 3 VMs running" in run.out
     assert work_on(lab) == written
     assert "Ready on pve1" in homelab("status", **settings).out
@@ -41,18 +39,18 @@ def test_vm_whose_own_node_is_off_is_upgraded_with_the_others(lab, homelab):
     assert k3s(lab)["nodes"][NAME]["version"] != lab.spec.k3s_version
 
 
-def test_vm_that_is_down_on_another_storage_of_another_node_comes_back_by_the_command_that_is_told(lab, homelab):
-    lab.shell("pve3", "pvesm add dir ssd --path /mnt/ssd --content images --nodes pve1")
-    lab.shell("pve3", "qm shutdown 102; qm migrate 102 pve1 --targetstorage ssd")
-    before = uuids(lab)
+@pytest.mark.parametrize("is_stopped_by_user", [True, False])
+def test_scheduled_run_reads_on_the_old_host_who_stopped_the_vm(lab, homelab, is_stopped_by_user):
+    if is_stopped_by_user:
+        lab.shell("pve3", "qm shutdown 102")
+    migrate(lab)
+    lab.power_off(102)
 
-    run = homelab()
+    run = homelab("--cron")
 
-    assert (run.exit_code, uuids(lab)) == (3, before), run.text
-    (cure,) = re.findall(r"move the VM back, run this on pve1:\n +(qm migrate .+)", run.err)
-    lab.shell("pve1", cure)
-    again = homelab()
-    assert (again.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), again.text
+    assert run.exit_code == 0, run.text
+    assert "power cut" not in run.text
+    assert lab.snapshot()["vms"][102]["status"] == ("stopped" if is_stopped_by_user else "running")
 
 
 def test_vm_on_another_node_that_is_off_is_told_so(lab, homelab):

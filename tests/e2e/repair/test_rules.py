@@ -17,8 +17,6 @@ from support.scenarios.world import (
     power_off,
     ready_members,
     take_out,
-    twin,
-    uuid_of,
     uuids,
     vm_on,
 )
@@ -124,16 +122,16 @@ def test_two_vms_down_at_once_are_started_not_replaced(lab: Lab, homelab: Homela
 
 def test_vm_that_is_down_on_another_node_counts_among_those_that_are_down(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
-    lab.shell("pve2", "qm stop 101 && qm destroy 101 && sleep 2")
-    twin(lab, 140, "pve1", "k3s-vm-pve2")
-    _, before = vm_on(lab, "pve3")
+    lab.shell(
+        "pve1", "qm set 100 --delete net1; qm migrate 100 pve3 --online --with-local-disks --targetstorage vmdata"
+    )
+    lab.power_off(100)
+    before = uuids(lab)
 
     run = homelab("--via", via, **NO_JOIN)
 
-    assert run.exit_code == 3, run.text
-    assert uuid_of(vm_on(lab, "pve3")[1]) == uuid_of(before)
-    assert "but it is on pve1 instead of pve2, so homelab does not change it" in run.err
-    assert run.out.count("probably after a power cut") == 1
+    assert (run.exit_code, uuids(lab)) == (0, before), run.text
+    assert run.out.count("probably after a power cut") == 2
 
 
 def test_vms_that_did_not_start_after_a_power_cut_are_replaced_by_the_next_run_as_many_as_allowed(

@@ -73,7 +73,7 @@ def test_vmid_that_is_not_that_vm_stops_the_node(
 
 def only_pve1_but_its_vm_is_on_pve3(homelab: Homelab, via: str) -> Run:
     gone = {f"{key}_{n}": None for key in ("NODE", "STORAGE", "IMG_STORAGE") for n in (2, 3)}
-    return homelab("--via", via, VM_NAME_1="k3s-vm-pve3", **gone, **NO_JOIN)
+    return homelab("--via", via, VM_NAME_1="k3s-vm-pve3", STOPPED_VM="start", **gone, **NO_JOIN)
 
 
 def test_running_vm_on_another_node_is_left_there_and_that_is_said(lab: Lab, homelab: Homelab, via: str) -> None:
@@ -86,16 +86,14 @@ def test_running_vm_on_another_node_is_left_there_and_that_is_said(lab: Lab, hom
     assert lab.writes == []
 
 
-def test_stopped_vm_on_another_node_is_left_alone_and_reported(lab: Lab, homelab: Homelab, via: str) -> None:
+def test_stopped_vm_on_a_node_without_a_block_is_started_there(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
-    there = lab.snapshot()
 
     run = only_pve1_but_its_vm_is_on_pve3(homelab, via)
 
-    assert run.exit_code == 1, run.text
-    assert "VM is stopped, but it is on pve3 instead of pve1, so homelab does not change it" in run.err
-    assert "qm migrate 102 pve1" in run.err
-    assert_untouched(lab, there)
+    assert run.exit_code == 0, run.text
+    vm = lab.snapshot()["vms"][102]
+    assert (vm["node"], vm["status"]) == ("pve3", "running")
 
 
 def test_healthy_vm_of_the_old_script_is_kept_and_named_as_such(lab: Lab, homelab: Homelab, via: str) -> None:

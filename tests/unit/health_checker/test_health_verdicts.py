@@ -431,12 +431,12 @@ def test_without_quorum_a_running_vm_is_still_healthy() -> None:
     assert observed(ProxmoxReads([vm()]), cluster=None).verdict is Verdict.HEALTHY
 
 
-def test_a_vm_that_is_down_on_another_node_is_left_alone() -> None:
+def test_stopped_vm_that_moved_after_the_command_began_is_left_alone() -> None:
     found = observed(ProxmoxReads([vm({"name": "k3s-vm-pve1"}, node="pve2", **STOPPED)]))
 
     assert found.verdict is Verdict.UNKNOWN
-    assert found.reason == "VM is stopped, but it is on pve2 instead of pve1, so homelab does not change it"
-    assert "qm migrate 107 pve1" in found.cure
+    assert found.reason.startswith("VM is stopped, but it is on pve2")
+    assert "try again" in found.cure
 
 
 @pytest.mark.parametrize("read", ["vm_status", "vm_config", "active_tasks"])

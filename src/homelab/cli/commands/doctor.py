@@ -221,7 +221,7 @@ def print_result(
 
 def _names_to_json(blocks: Sequence[NodeConfig | DroppedNode]) -> dict[str, object]:
     return {
-        "nodes": list(dict.fromkeys(block.name for block in blocks)),
+        "nodes": list(dict.fromkeys(block.home for block in blocks)),
         "vms": [block.vm_name for block in blocks if block.vm_name],
     }
 

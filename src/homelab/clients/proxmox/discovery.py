@@ -58,6 +58,11 @@ def format_env_entry(node: NodeConfig) -> str:
     return f"{node.key('NODE')}={node.name}"
 
 
+def is_env_entry(name: str) -> bool:
+    """Return whether discovery has named a node by its line in `.env`, as a duplicate or a node of another cluster."""
+    return "=" in name
+
+
 def is_cluster_member(status: ClusterStatus, member: ProxmoxHost | None) -> bool:
     """Return whether the member belongs to this cluster.
 
@@ -142,6 +147,7 @@ Endpoints = tuple[Endpoint, ...]
 
 GRACE_S = 0.25
 """How long to wait for a preferred address once another one has responded."""
+BLOCK_HINT = "If the node needs connection settings of its own, give it a block in .env with NODE_ENABLED_n=0."
 NO_ROUTE = "no route to host"
 LOCAL_NETWORK = "On macOS, allow your terminal under System Settings > Privacy & Security > Local Network."
 """macOS reports NO_ROUTE to programs that lack this permission."""
@@ -214,6 +220,53 @@ def find_nodes(
     return discovered._replace(hidden=hidden)
 
 
+class MemberConnector(NamedTuple):
+    """Connects to cluster members that have no block in `.env`, with the ports of the first block."""
+
+    via: Via
+    shells: SshPool
+    on_fallback: FallbackCallback
+    clock: Clock
+    certificates: KnownCertificates | None
+
+    def connect(self, known: DiscoveredNodes, names: Collection[str]) -> DiscoveredNodes:
+        """Return `known` with a connection or a problem for each of these members."""
+        missing = sorted(set(names) - known.links.keys() - known.problems.keys())
+        if not missing or known.status is None:
+            return known
+        config = known.config
+        first_free = max(node.number for node in config.nodes) + 1
+        blocks = tuple(
+            config.hosts[0]._replace(number=number, name=name, host=None, fingerprint=None)
+            for number, name in enumerate(missing, first_free)
+        )
+        first_link = next(iter(known.links.values()), None)
+        via = first_link.via if first_link else self.via
+        discovery = _Discovery(
+            replace(config, nodes=blocks), via, self.shells, self.on_fallback, self.clock, self.certificates
+        )
+        discovery.statuses[()] = known.status  # it has their addresses, so no node needs to be asked again
+        found = discovery.run()
+        for link in found.links.values():
+            link.may_fall_back_to_root = first_link is not None and first_link.may_fall_back_to_root
+        problems = {
+            name: problem._replace(cure=join_hints(f"Check that {name} is powered on.", BLOCK_HINT))
+            if name in found.silent
+            else problem._replace(cure=join_hints(problem.cure, BLOCK_HINT))
+            for name, problem in found.problems.items()
+        }
+        return known._replace(
+            links=_sort_online_first({**known.links, **found.links}, known.status),
+            problems={**known.problems, **problems},
+            silent=known.silent | found.silent,
+        )
+
+
+def _sort_online_first(links: Mapping[str, NodeConnection], status: ClusterStatus | None) -> dict[str, NodeConnection]:
+    offline = status.offline_names if status else frozenset()
+    return dict(sorted(links.items(), key=lambda item: item[0] in offline))
+
+
 @dataclass(slots=True)
 class _Discovery:
     """The state of one discovery run."""
@@ -283,8 +336,7 @@ class _Discovery:
                     links[name] = link
             renamed[name] = node._replace(name=name)
             proxmox_names[node.name, node.api_port] = name
-        offline = {member.name for member in status.members if not member.is_online} if status else set()
-        online_first = dict(sorted(links.items(), key=lambda item: item[0] in offline))
+        online_first = _sort_online_first(links, status)
         blocks = tuple(node._replace(name=proxmox_names[node.name, node.api_port]) for node in self.config.nodes)
         return DiscoveredNodes(replace(self.config, nodes=blocks), online_first, status, problems, frozenset(silent))
 

@@ -172,6 +172,7 @@ def parse_cluster_vms(data: Any) -> tuple[VmRow, ...]:
             pool=get_text(row, "pool"),
             memory_bytes=get_int(row, "maxmem", 0),
             is_running=get_text(row, "status") == "running",
+            is_ha_resource=get_text(row, "hastate") != "",
         )
         for row in guests
     )

@@ -78,6 +78,8 @@ class ProxmoxQueries:
     ) -> None:
         """Create a client from `links`, keyed by Proxmox node name. `record` logs writes for a later run to resume."""
         self.links = links
+        self.listed_vms: tuple[VmRow, ...] = ()
+        """The guests that `resources` returned last."""
         self._clock = clock
         self._record = record
         self._cache: dict[tuple[str, ...], tuple[float, Any]] = {}
@@ -142,7 +144,9 @@ class ProxmoxQueries:
     def resources(self) -> Resources:
         """Return the VMs, containers, pools and storages, using a single request."""
         data = self._read("", "/cluster/resources")
-        return Resources(parsers.parse_cluster_vms(data), parsers.parse_pools(data), parsers.parse_storage_usage(data))
+        guests = parsers.parse_cluster_vms(data)
+        self.listed_vms = guests
+        return Resources(guests, parsers.parse_pools(data), parsers.parse_storage_usage(data))
 
     def cluster_vms(self) -> tuple[VmRow, ...]:
         """Return the VMs and containers that the token may see. A newly created VM may not have a name here yet."""
@@ -183,7 +187,10 @@ class ProxmoxQueries:
 
     def vm_status(self, node: str, vmid: int) -> VmStatus:
         """Return the VM's current status. Raises NotThere if the node has no such VM."""
-        return parsers.parse_vm_status(self._read(node, f"/nodes/{node}/qemu/{vmid}/status/current"))
+        status = parsers.parse_vm_status(self._read(node, f"/nodes/{node}/qemu/{vmid}/status/current"))
+        if any(row.is_ha_resource and row.vmid == vmid for row in self.listed_vms):
+            return status._replace(is_ha_managed=True)  # in the state `ignored`, a resource reports `managed: 0`
+        return status
 
     def vm_config(self, node: str, vmid: int, *, is_current: bool = False) -> VmConfig:
         """Return the VM's config, including pending changes unless `is_current`.

@@ -62,7 +62,7 @@ def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None)
     deletion = Deletion(context, k3s, inventory, schedule)
     procedure = Procedure(
         deletion.delete_all,
-        confirmation=_choose_confirmation(context.config.nodes[0].name, confirmed_node),
+        confirmation=_choose_confirmation(context.config.nodes[0].home, confirmed_node),
         prepare=deletion.check_unchanged if confirmed_node is None else None,
     )
     if not runner.carry_out(context, procedure):

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from homelab.clients.proxmox.queries import OfflineVms, identify_vm
 from homelab.clients.tcp_probe import TcpProber
 from homelab.context import Context
+from homelab.context.vm_inventory import VmInventory
 from homelab.errors import HomelabError, or_none
-from homelab.health_checker.vm_lookup import VmInventory
 from homelab.k3s_manager.backup.manifest import Backup, SavedNode
 from homelab.k3s_manager.backup.restorability import find_first_server_candidates
 from homelab.k3s_manager.cluster.vm_membership import membership_of

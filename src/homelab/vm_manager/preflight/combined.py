@@ -1,5 +1,6 @@
 """Applies the capacity checks to the VMs that share a Proxmox node, and records the results in their preflights."""
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -18,7 +19,8 @@ def check_together(preflights: Sequence[NodePreflight], all_vms: Sequence[NodeFa
     `all_vms` includes the VMs that are not being created or rebuilt. A new VM that is blocked for another reason still
     counts, because it will be created later. Rebuilds are checked first, so that new VMs never block a repair.
     """
-    shared = [preflight for preflight in preflights if preflight.wanted.shares_node]
+    vm_counts = Counter(vm.name for vm in all_vms)  # migrated VMs count too
+    shared = [preflight for preflight in preflights if preflight.wanted.shares_node or vm_counts[preflight.name] > 1]
     for node in dict.fromkeys(preflight.name for preflight in shared):
         on_node = [preflight for preflight in shared if preflight.name == node]
         rebuilt = [preflight for preflight in on_node if _is_rebuild(preflight) and not preflight.obstacles]

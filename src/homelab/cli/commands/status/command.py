@@ -220,7 +220,7 @@ def build_node_row(plan: NodePlan, k3s: K3sFacts, address: str) -> StatusRow:
     k3s_node = find_k3s_node(plan.facts, k3s)
     image = node.past.image if vm else None
     return StatusRow(
-        node=node.name,
+        node=node.config.home,
         label=node.label,
         state=describe_state(node, k3s_node, k3s),
         next_run=describe_next_run(plan, k3s),
@@ -277,7 +277,7 @@ def describe_state(node: NodeFacts, k3s_node: K3sNode | None, k3s: K3sFacts) -> 
     if node.vm is None:
         state = {Verdict.ABSENT: "no VM", Verdict.UNREACHABLE: "unreachable"}.get(node.verdict, "unknown")
         return f"{state}, but Ready" if k3s_node and k3s_node.is_ready else state
-    where = f" on {node.vm.node}" if node.vm.node != node.name else ""
+    where = f" on {node.vm.node}" if node.vm.node != node.config.home else ""
     if not node.vm.is_running:
         return f"{node.vm.status.qmpstatus or node.vm.status.status}{where}"
     if k3s_node is None:
