@@ -1,12 +1,12 @@
 """K3S_LABELS_n: sets labels through the Kubernetes API. A label that is removed from `.env` stays on the node."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 
 from homelab.changes.setting import Setting
 from homelab.model import NodePlan, Plan
 from homelab.model.change import Approval, Change
 from homelab.model.plan import VmChange
-from homelab.model.settings import NodeConfig, Role
+from homelab.model.settings import ZONE_LABEL, NodeConfig, Role
 
 KEY = "K3S_LABELS"
 
@@ -20,13 +20,27 @@ def compare(config: NodeConfig, current: Mapping[str, str]) -> Iterator[Change]:
             yield Change(config.key(KEY), "label", old, new, approval=Approval.AUTOMATIC, fails_status=True)
 
 
+def compare_zone(config: NodeConfig, current: Mapping[str, str], hosts: Container[str]) -> Iterator[Change]:
+    """Yield a change if the zone names one of the Proxmox `hosts` that the VM has left. Other zones are the user's."""
+    zone = current.get(ZONE_LABEL, config.name)
+    if zone != config.name and (zone in hosts or zone == config.home) and ZONE_LABEL not in dict(config.labels):
+        old = f"{ZONE_LABEL}={zone}"
+        yield Change(config.key(KEY), "label", old, f"{ZONE_LABEL}={config.name}", approval=Approval.AUTOMATIC)
+
+
 class Labels(Setting):
     """The labels of each VM's k3s node."""
 
     keys = (KEY,)
 
     def find(self, plan: Plan) -> list[VmChange]:
-        return [(vm, change) for vm, node in plan.members for change in compare(vm.config, node.labels)]
+        hosts = {host.name for host in self.context.cluster.members} if self.context.cluster else set()
+        changes: list[VmChange] = []
+        for vm, node in plan.members:
+            changes += [(vm, change) for change in compare(vm.config, node.labels)]
+            if vm.facts.found.node == vm.name:
+                changes += [(vm, change) for change in compare_zone(vm.config, node.labels, hosts)]
+        return changes
 
     def list_for_new_node(self, vm: NodePlan, _role: Role) -> Iterator[Change]:
         return compare(vm.config, {})

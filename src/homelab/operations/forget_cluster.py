@@ -62,7 +62,10 @@ def forget_cluster(context: Context, *, is_confirmed: bool) -> int:
 
 def _require_every_node(context: Context) -> None:
     """Raise NodeFailed if a node cannot be reached, since its VM would keep marks that other machines trust."""
-    problems = {node.name: node.problems[0] for node in context.config.dropped} | dict(context.unreached)
+    blocks = context.config.nodes
+    vacated = {block.home for block in blocks} - {block.name for block in blocks}
+    problems = {node.name: node.problems[0] for node in context.config.dropped}
+    problems |= {name: problem for name, problem in context.unreached.items() if name not in vacated}
     for name, problem in problems.items():
         cure = join_hints(problem.cure, f"If {name} no longer exists, remove its settings from .env.")
         raise _not_forgotten_error(f"the VM on {name} cannot be checked: {problem}", cure)

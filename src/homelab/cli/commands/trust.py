@@ -11,6 +11,7 @@ from homelab.cli.common import App
 from homelab.cli.options import CHECK_EXIT_CODES, CommandParser, add_shared_options, read_request
 from homelab.clients.proxmox import tls
 from homelab.clients.proxmox.discovery import configured_hosts, find_member, read_cluster_status
+from homelab.clients.proxmox.parsers import parse_cluster_vms
 from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.proxmox.tls import is_node_certificate
 from homelab.clients.ssh.host_keys import RevokedHostKey
@@ -177,6 +178,7 @@ def _review_all(config: Config, via: Via, report: Report) -> int:
         review = TrustReview(config, via, report, shells, store)
         review.check(review.list_configured_endpoints())
         review.check(review.discover_cluster_endpoints())
+        review.check(review.discover_migration_targets())
         for address in config.k3s.existing_servers:
             review.check_host_key(shells.server(address, config.ssh.guest_port, config.guest.user))
     return review.finish()
@@ -237,6 +239,23 @@ class TrustReview:
         hosts = self._read_cluster_hosts() if missing and self.via is not Via.API else ()
         candidates = [(host.address, node) for node in missing if (host := find_member(node, hosts))]
         return [self._endpoint(address, node) for address, node in candidates if address not in tried]
+
+    def discover_migration_targets(self) -> list[TrustEndpoint]:
+        """Return the endpoints of the nodes without a block to which one of the selected VMs has been migrated."""
+        hosts = self._read_cluster_hosts() if self.via is not Via.API else ()
+        configured = {find_member(node, hosts) for node in self.config.hosts}
+        tried = {"", *(endpoint.host for endpoint in self._responding)}
+        others = [host for host in hosts if host not in configured and host.address not in tried]
+        in_use = self._read_nodes_in_use() if others else set()
+        return [self._endpoint(host.address) for host in others if host.name in in_use]
+
+    def _read_nodes_in_use(self) -> set[str]:
+        names = {node.vm_name for node in self.config.nodes_in_run}
+        for endpoint in self._responding:
+            with suppress(HomelabError):
+                rows = parse_cluster_vms(self._ssh(endpoint).call("GET", "/cluster/resources"))
+                return {row.node for row in rows if row.name.lower() in names}
+        return set()
 
     def _endpoint(self, host: str, node: NodeConfig | None = None) -> TrustEndpoint:
         ports = node or self.config

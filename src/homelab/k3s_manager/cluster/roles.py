@@ -39,7 +39,7 @@ def missing_labels(config: NodeConfig, node: K3sNode) -> tuple[str, ...]:
     """Return the labels from K3S_LABELS_n that a Node lacks, as key=value.
 
     These labels are set only through the API, because k3s reapplies the labels in its config.yaml on every start, even
-    outdated ones. The zone of an existing Node is not changed.
+    outdated ones.
     """
     return tuple(f"{key}={value}" for key, value in config.labels if node.labels.get(key) != value)
 
