@@ -54,6 +54,7 @@ def delete(context: Context, request: DeletionRequest, *, is_confirmed: bool) ->
         return EXIT_NOT_FOUND
     if problem := context.unreached.get(host):  # other nodes can report on the VM, but cannot delete it
         raise NodeFailed(*problem)
+    context.require_quorum(host)
     expected_name = _expected_name(context, vm)
     block = next((node for node in context.config.nodes if node.vm_name == vm.config.name.lower()), None)
     for line in describe_vm(vm):

@@ -60,6 +60,7 @@ def run(
         procedure = make_procedure()
     if isinstance(procedure, int):
         return procedure
+    _require_quorum(context, procedure)
     for text in procedure.plan:
         report.say(text)
     if context.is_dry_run:
@@ -80,6 +81,7 @@ def carry_out(context: Context, procedure: Procedure, *, is_confirmed: bool = Fa
 
     The plan goes to stderr, because stdout belongs to that result.
     """
+    _require_quorum(context, procedure)
     for text in procedure.plan:
         context.report.note(text)
     if context.is_dry_run or not (is_confirmed or _confirm(context, procedure)):
@@ -91,6 +93,12 @@ def carry_out(context: Context, procedure: Procedure, *, is_confirmed: bool = Fa
 def shield(context: Context, work: Callable[[], Result]) -> Result:
     """Return the result of `work`. Ctrl-C stops it only before its next write or wait, unless it is pressed twice."""
     return context.journal.interruption.run_to_completion(work, context.report.on_interrupt)
+
+
+def _require_quorum(context: Context, procedure: Procedure) -> None:
+    """Refuse before the question if the lock is already known to fail."""
+    if procedure.work and not context.is_dry_run:
+        context.require_quorum()
 
 
 def _confirm(context: Context, procedure: Procedure) -> bool:

@@ -2,6 +2,7 @@
 
 import re
 
+from support.scenarios.saved_home import SavedHome
 from support.scenarios.world import ALL_MEMBERS, ready_members, uuids, vm_on
 
 
@@ -30,6 +31,32 @@ def test_vm_under_ha_that_sees_its_data_disk_only_after_a_restart_is_restarted_t
     assert run.exit_code == 0, run.text
     assert ready_members(lab) == ALL_MEMBERS
     assert "state started" in lab.shell("pve3", "ha-manager config")
+
+
+def test_destroy_deletes_nothing_while_one_vm_is_an_ignored_ha_resource(lab, homelab):
+    lab.reset("healthy")
+    lab.shell("pve3", "ha-manager add vm:102 --state ignored")
+    before = uuids(lab)
+
+    doctor = homelab("doctor", "pve3")
+    run = homelab("destroy", "--yes", "pve1")
+
+    assert "Proxmox HA manages this VM" in doctor.out
+    assert doctor.exit_code == 0, doctor.text
+    assert (run.exit_code, uuids(lab)) == (1, before), run.text
+    assert "ha-manager remove vm:102" in run.err
+
+
+def test_restore_does_not_start_an_ha_resource(lab, homelab):
+    lab.reset("self-founded", servers=1)
+    home = SavedHome(lab, homelab).save()
+    lab.shell("pve1", "qm stop 100; ha-manager add vm:100 --state stopped")
+
+    run = home.restore()
+
+    assert run.exit_code != 0, run.text
+    assert "ha-manager remove vm:100" in run.err
+    assert "state stopped" in lab.shell("pve1", "ha-manager config")
 
 
 def test_replicated_vm_gets_a_new_system_and_keeps_its_job(lab, homelab):

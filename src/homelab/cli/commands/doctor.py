@@ -91,7 +91,7 @@ def run_checks(context: Context) -> tuple[list[Finding], Plan]:
         checked = {result.node.label: result for result in pool.map(check_as_new, reachable)}
         check_together([result for result in checked.values() if result.node.facts.vm is None], facts.nodes)
         by_node = [_check_node(context, node, checked.get(node.label)) for node in nodes]
-        problems = [Problem(text, "", "") for text in roles.check_roles(plan).warnings]
+        problems = [_split_warning(text) for text in roles.check_roles(plan).warnings]
         warnings = [Finding("", problem, Severity.WARNING) for problem in problems]
         return [
             *warnings,
@@ -99,6 +99,12 @@ def run_checks(context: Context) -> tuple[list[Finding], Plan]:
             *k3s_findings.result(),
             *diagnose(context, k3s, plan),
         ], plan
+
+
+def _split_warning(text: str) -> Problem:
+    """Return a warning of the plan, whose further lines are hints."""
+    what, _, cure = text.partition("\n")
+    return Problem(what, "", cure)
 
 
 def _check_node(context: Context, node: NodePlan, checked: NodePreflight | None) -> list[Finding]:
@@ -167,9 +173,18 @@ def _check_k3s(context: Context, k3s: K3sManager, facts: Facts) -> list[Finding]
 OK = "ok"
 PENDING = "pending"
 """A difference from `.env`. It is not a problem, so it does not affect the exit code."""
+NOTE = "note"
+HA_NOTE = "Proxmox HA manages this VM, so homelab does not start, stop, restart, rebuild or delete it"
 NODE_CHECKS = "access, privileges, CPU, memory, storage, network, keys, image"
 K3S_CHECKS = "access to the servers, settings for joining new VMs"
-SEVERITY_STYLES = {OK: "green", PENDING: "cyan", "error": "bold red", "warning": "yellow", "unknown": "magenta"}
+SEVERITY_STYLES = {
+    OK: "green",
+    PENDING: "cyan",
+    NOTE: "cyan",
+    "error": "bold red",
+    "warning": "yellow",
+    "unknown": "magenta",
+}
 
 
 def print_result(
@@ -245,6 +260,8 @@ def _print_findings(
     ]
     pending = plan.select(lambda change: change.approval is not Approval.INCLUDED).changes if plan else []
     rows += [(outcome.node, PENDING, str(outcome), outcome.cure) for outcome in list_unapplied(pending)]
+    under_ha = [vm for vm in plan.nodes if vm.facts.vm and vm.facts.vm.status.is_ha_managed] if plan else []
+    rows += [(vm.label, NOTE, HA_NOTE, "") for vm in under_ha]
     width = max((len(where) for where, *_ in rows), default=0)
     for where, severity, text, cure in rows:
         label = (f"{severity:<7}", SEVERITY_STYLES[severity])

@@ -1,14 +1,16 @@
 """The sequence of `destroy`: take the inventory, confirm, delete, and clean up."""
 
 import shlex
+from collections.abc import Iterable
 from pathlib import Path
 
 from homelab.config.files import is_file
 from homelab.context import Context
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.context.prompts import NO_TERMINAL, TypedName
-from homelab.errors import CannotBegin, ExitCode, HomelabError, join_hints, run_hint
+from homelab.errors import CannotBegin, ExitCode, HomelabError, Problem, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
+from homelab.model import VmFacts
 from homelab.model.settings import ApiToken, Step
 from homelab.operations import runner
 from homelab.operations.destroy import api_token, messages
@@ -45,6 +47,12 @@ def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None)
         token = None if inventory.is_shared else api_token.find_token_to_delete(context)
     if inventory.is_empty and token is None:
         return finish_without_deleting(context, inventory, schedule)
+    ha_problem = _find_ha_problem([managed.vm for managed in inventory.own])
+    if not context.is_dry_run:
+        for managed in inventory.going:
+            context.require_quorum(managed.vm.node)
+        if ha_problem:
+            raise HomelabError(*ha_problem)
     for line in (
         *messages.describe_inventory(inventory),
         *describe_tokens_and_local_files(context, inventory, token, schedule),
@@ -55,6 +63,8 @@ def destroy(context: Context, schedule: Schedule, *, confirmed_node: str | None)
     for line in messages.warn_of_vms_without_block(inventory.going):
         report.say(line)
     if context.is_dry_run:
+        if ha_problem:
+            report.problem(ha_problem, "warning")
         return ExitCode.OK
     if not inventory.going and (inventory.staying or (inventory.unread and not inventory.files)):
         report.say("Nothing can be deleted at the moment.")
@@ -83,6 +93,20 @@ def _refuse_other_destroy(context: Context) -> None:
         "nothing was deleted",
         f"a `destroy` of other VMs is not finished ({', '.join(sorted(record.names or ()))})",
         join_hints(resume_hint, run_hint("To keep what is left of them, run:", command("destroy --keep-rest"))),
+    )
+
+
+def _find_ha_problem(vms: Iterable[VmFacts]) -> Problem | None:
+    """Return a refusal if any of the VMs is an HA resource, because only the rest of its cluster could be deleted."""
+    resources = [vm for vm in vms if vm.status.is_ha_managed]
+    if not resources:
+        return None
+    return Problem(
+        "nothing can be deleted",
+        f"Proxmox HA manages {', '.join(vm.title for vm in resources)}, so a part of the cluster would remain",
+        run_hint(
+            "Run this on a Proxmox node, then try again:", *(f"ha-manager remove vm:{vm.vmid}" for vm in resources)
+        ),
     )
 
 

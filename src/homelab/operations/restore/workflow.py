@@ -75,6 +75,7 @@ def run(context: Context, backup: Backup, file: Path, request: RestoreRequest) -
     _show_plan(context, inventory, progress)
     if context.is_dry_run:
         return ExitCode.OK
+    context.require_quorum()
     if not progress.is_begun or inventory.has_old_servers:
         if not _is_confirmed(context, inventory, request):
             report.say(runner.NOTHING_CHANGED)
