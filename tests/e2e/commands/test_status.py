@@ -83,6 +83,11 @@ def test_but_for_backups_no_more_is_read_than_by_a_run_with_nothing_to_do(homela
     assert at_home() - before - by_run <= by_run + 3 * len(NODES) + 1
 
 
+def moved(lab):
+    lab.move_vm(102, "pve2")
+    lab.shell("k3s-server", f"kubectl label node {NAME} topology.kubernetes.io/zone=pve2 --overwrite")
+
+
 def cordoned(lab):
     lab.shell("k3s-server", f"kubectl cordon {NAME}")
 
@@ -135,7 +140,7 @@ SITUATIONS = {
     ),
     "cordoned": ("healthy", cordoned, {}, 0, "Ready, cordoned", "pve1, pve2, pve3: nothing to do"),
     "moved": (
-        *("healthy", lambda lab: lab.move_vm(102, "pve2"), {}, 0),
+        *("healthy", moved, {}, 0),
         *("Ready on pve2", "pve1, pve2, k3s-vm-pve3: nothing to do"),
     ),
     "renamed": (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from support.scenarios.world import NAME, k3s, work_on
+from support.scenarios.world import NAME, k3s
 
 
 @pytest.fixture(autouse=True)
@@ -18,14 +18,13 @@ def migrate(lab):
 def test_run_succeeds_while_the_old_host_is_off(lab, homelab, settings, warns):
     migrate(lab)
     lab.fault("node-down", node="pve3")
-    written = work_on(lab)
 
     run = homelab(**settings)
 
     assert run.exit_code == 0, run.text
     assert ("cannot reach Proxmox node pve3" in run.err) is warns
     assert "3 of 3 VMs running" in run.out
-    assert work_on(lab) == written
+    assert k3s(lab)["nodes"][NAME]["labels"]["topology.kubernetes.io/zone"] == "pve1"
     assert "Ready on pve1" in homelab("status", **settings).out
 
 

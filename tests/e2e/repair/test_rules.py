@@ -122,10 +122,10 @@ def test_two_vms_down_at_once_are_started_not_replaced(lab: Lab, homelab: Homela
 
 def test_vm_that_is_down_on_another_node_counts_among_those_that_are_down(lab: Lab, homelab: Homelab, via: str) -> None:
     lab.reset("stopped")
-    lab.shell(
-        "pve1", "qm set 100 --delete net1; qm migrate 100 pve3 --online --with-local-disks --targetstorage vmdata"
-    )
+    lab.shell("pve1", "qm set 100 --delete net1")
     lab.power_off(100)
+    lab.shell("pve1", "qm migrate 100 pve3 --targetstorage vmdata")
+    lab.shell("pve3", "qm set 100 --memory 2048")
     before = uuids(lab)
 
     run = homelab("--via", via, **NO_JOIN)

@@ -523,10 +523,14 @@ class Proxmox(ProxmoxQueries):
                 return self._send(link, method, path, params, POOL_TIMEOUT_S)
             except Unreachable as error:
                 unreachable = error
-            except Refused as error:
+            except (Refused, TaskFailed) as error:
                 if not lacks_quorum(error):
                     raise
                 without_quorum = error
+                # Its /etc/pve is stale, so the pool must be read back from another node.
+                self.links = {name: other for name, other in self.links.items() if other is not link} | {
+                    link.node: link
+                }
         raise without_quorum or unreachable
 
     # --- sending and verifying writes ----------------------------------------------------------------------

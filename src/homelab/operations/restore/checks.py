@@ -115,6 +115,9 @@ def _find_start_blocker(vm: VmFacts) -> tuple[str, str] | None:
         return "its rebuild is unfinished", run_hint("To finish the rebuild, run:", command("run", vm.config.name))
     if vm.is_running:
         return None
+    if vm.status.is_ha_managed:
+        cure = run_hint("To let the restore start it, run on a Proxmox node:", f"ha-manager remove vm:{vm.vmid}")
+        return "it is managed by Proxmox HA", cure
     if vm.status.status != "stopped":
         return f"it is {vm.status.qmpstatus}", run_hint(f"To stop it, run on {vm.node}:", f"qm stop {vm.vmid}")
     if TAG_KEEP in record.tags_without_stop:
