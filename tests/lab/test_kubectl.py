@@ -181,6 +181,19 @@ def test_labels_are_set_and_taken_away(kubectl: Kubectl) -> None:
     assert (labels["homelab/zone"], "other" in labels) == ("b", False)
 
 
+def test_annotate_and_patch_answer_as_kubectl_does(kubectl: Kubectl) -> None:
+    assert kubectl.over_ssh("annotate", "node", AGENT, "a=1") == kubectl("annotate", "node", AGENT, "b=2")
+    conflict = ("annotate", "node", AGENT, "a=2")
+    assert kubectl.refused(*conflict).strip() in kubectl.refused_over_ssh(*conflict)
+
+    kubectl.over_ssh("annotate", "node", AGENT, "a-")
+    patch = ("patch", "node", AGENT, "-p", """'{"metadata":{"annotations":{"b":"3"}}}'""")
+    assert kubectl.over_ssh(*patch) == f"node/{AGENT} patched\n"
+    assert kubectl.over_ssh(*patch) == f"node/{AGENT} patched (no change)\n"
+    annotations = kubectl.node(AGENT)["metadata"]["annotations"]
+    assert (annotations.get("a"), annotations["b"]) == (None, "3")
+
+
 def test_a_cordoned_node_takes_no_pods_until_it_is_uncordoned(kubectl: Kubectl) -> None:
     assert kubectl("cordon", AGENT) == f"node/{AGENT} cordoned\n"
     assert kubectl("cordon", AGENT) == f"node/{AGENT} already cordoned\n"

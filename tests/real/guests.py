@@ -132,6 +132,8 @@ class RealGuests(Guests):
             await asyncio.sleep(_LOOK_EVERY_S)
         if container.exit_code == REBOOTED:
             machine.systemd.reboot()
+        elif container.exit_code == 0 and machine in self._real:
+            machine.systemd.power_off()
 
     def _cut(self, inside: Inside) -> None:
         machine = inside.machine

@@ -115,6 +115,7 @@ class Guests:
         machine = GuestMachine(disk or self._empty_disk(), hardware, self._surroundings())
         machine.name = vm.name
         machine.crashes_k3s = lambda: self._is_hit(self.crashing, vm)
+        machine.systemd.power_off = lambda: power.switch_off(self.world, vm)
         machine.systemd.reboot = lambda: self.power_on(vm)
         machine.devices.on_write = lambda volume, size_bytes: filling.note_written(self.world, vm, volume, size_bytes)
         machine.devices.plug(self._plugged(vm))
@@ -184,8 +185,11 @@ class Guests:
             self._disks[volume] = contents.copy()
 
     def obeys_acpi(self, vm: Vm) -> bool:
-        """Does the guest shut down when asked?"""
+        """Does the guest shut down when asked? Before qemu-server 8.3.4, a configured agent is the only one asked."""
         inside = self._inside.get(vm.vmid)
+        needs_agent = self.world.profile.release == "8.2" and vm.config.get("agent", "").startswith(("1", "enabled=1"))
+        if inside and needs_agent and (not inside.agent.answers or self._is_hit(self.silent, vm)):
+            return False
         return inside is not None and inside.machine.has_sshd and not inside.machine.is_paused
 
     def begin_shutdown(self, vm: Vm) -> float:

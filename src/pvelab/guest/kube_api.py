@@ -23,7 +23,7 @@ HEALTH = ("/healthz", "/livez", "/readyz")
 """Asked by whoever wants to know whether the API server is well: one word, and no line end."""
 _MERGED = ("application/merge-patch+json", "application/strategic-merge-patch+json")
 """Both mean the same for what a Node lets one change here."""
-_CHANGEABLE = {"metadata": {"labels"}, "spec": {"unschedulable"}}
+_CHANGEABLE = {"metadata": {"labels", "annotations"}, "spec": {"unschedulable"}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,9 @@ def _node_change(body: bytes) -> Document:
     except (ValueError, AttributeError) as problem:
         raise KubeError(400, "BadRequest", f"error decoding patch: {problem}") from problem
     if not all(fields.keys() <= _CHANGEABLE.get(part, set()) for part, fields in change.items()):
-        raise KubeError(501, "NotImplemented", "the lab changes only labels and spec.unschedulable of a node")
+        raise KubeError(
+            501, "NotImplemented", "the lab changes only labels, annotations and spec.unschedulable of a node"
+        )
     return change
 
 

@@ -44,8 +44,8 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
     if verb in _NEEDS_ROOT and process.user != "root":
         process.complain(f"Failed to {verb} {' '.join(names)}: Interactive authentication required.")
         return 1
-    if verb == "reboot":
-        return _reboot(guest, process)
+    if verb in ("reboot", "poweroff"):
+        return _reboot(guest, process, stays_off=verb == "poweroff")
     if verb == "list-jobs" and "--no-legend" in options:
         return _list_jobs(guest, process)
     if verb == "daemon-reload":
@@ -67,19 +67,19 @@ def _list_jobs(guest: GuestMachine, process: Process) -> int:
     return 0
 
 
-def _reboot(guest: GuestMachine, process: Process) -> int:
+def _reboot(guest: GuestMachine, process: Process, *, stays_off: bool = False) -> int:
     """It begins as soon as the command has ended."""
     if process.user != "root":
         return _complain(process, "Call to Reboot failed: Interactive authentication required.", 1)
-    if guest.systemd.reboot is None:
+    finish = guest.systemd.power_off if stays_off else guest.systemd.reboot
+    if finish is None:
         raise Misused("the lab does not reboot this machine")
-    reboot = guest.systemd.reboot
 
     def reboot_when_stopped() -> None:
         if guest.systemd.is_stopping_services:
             guest.after(_POLL_S, reboot_when_stopped)
         else:
-            reboot()
+            finish()
 
     guest.after(_SHUTDOWN_S + guest.systemd.begin_shutdown(), reboot_when_stopped)
     return 0

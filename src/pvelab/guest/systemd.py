@@ -162,6 +162,7 @@ class Systemd:
     guest: GuestMachine
     programs: Callable[[Run], Program | None]
     units: dict[str, Unit] = field(default_factory=dict)
+    power_off: Callable[[], None] | None = None
     reboot: Callable[[], None] | None = None
     """Has the machine start anew without a word to what gives it power, such as Proxmox; None: the lab cannot."""
     fstab: list[Line] = field(default_factory=list)
