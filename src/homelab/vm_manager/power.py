@@ -56,15 +56,14 @@ def shut_down(
     With `logs_in`, the pods are stopped first, and `stale_files` are then deleted.
     """
     pve = context.pve
-    k3s.guests.log_out(vm)
     can_log_in = logs_in and vm.config.uuid not in k3s.guests.hanging
-    if not vm.is_running:
-        is_off = False
-    elif can_log_in and _begin_shutdown_in_guest(context, k3s, node, vm, stale_files):
+    has_begun = vm.is_running and can_log_in and _begin_shutdown_in_guest(context, k3s, node, vm, stale_files)
+    k3s.guests.drop_session(vm)
+    context.report.progress(f"{node.label}: shutting down VM {vm.config.name}")
+    if has_begun:
         is_off = _wait_until_off(context, vm)
     else:
-        context.report.progress(f"{node.label}: waiting for VM {vm.config.name} to power off")
-        is_off = pve.request_shutdown(vm.node, vm.vmid, SHUTDOWN_TIMEOUT_S)
+        is_off = vm.is_running and pve.request_shutdown(vm.node, vm.vmid, SHUTDOWN_TIMEOUT_S)
     if not is_off:
         pve.stop_vm(vm.node, vm.vmid)
         why = f"did not shut down within {format_duration(SHUTDOWN_TIMEOUT_S)}" if vm.is_running else "was paused"
@@ -84,7 +83,6 @@ def _begin_shutdown_in_guest(
         return False
     try:
         shell = k3s.guests.connect(node, _as_booted(context, vm))
-        context.report.progress(f"{node.label}: shutting down VM {vm.config.name}")
         if may_have_pods:
             stop_for_shutdown(shell, vm.title)
         root = SudoRunner(shell)
@@ -94,7 +92,8 @@ def _begin_shutdown_in_guest(
     except Interrupted:
         raise
     except HomelabError as error:
-        _report_running_pods(context, node, error)
+        if may_have_pods:
+            _report_running_pods(context, node, error)
         return False
 
 

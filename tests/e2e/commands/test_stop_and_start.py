@@ -2,6 +2,8 @@
 
 import shutil
 
+import pytest
+
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.world import NAME, all_ready, k3s, nodes_with_running_vm, vm_on
 
@@ -120,6 +122,20 @@ def test_shutdown_that_had_to_be_forced_is_reported(lab, homelab):
 
     assert (run.exit_code, "forced off" in run.err) == (0, True), run.text
     assert vm_on(lab, "pve3")[1]["status"] == "stopped"
+
+
+@pytest.mark.parametrize("words", [("restart", NAME), ("--replace", NAME)], ids=["restart", "rebuild"])
+def test_vm_without_a_guest_agent_is_shut_down_over_ssh(lab, homelab, words):
+    lab.reset("healthy")
+    lab.shell(NAME, "systemctl stop qemu-guest-agent")
+
+    run = homelab(*words)
+
+    assert run.exit_code == 0, run.text
+    sent = "\n".join(map(str, lab.writes))
+    assert "systemctl poweroff" in sent
+    assert "102/status/shutdown" not in sent
+    assert "102/status/stop" not in sent
 
 
 def test_restore_and_destroy_ignore_the_tag_of_a_stop(lab, homelab):

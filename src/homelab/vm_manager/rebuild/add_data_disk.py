@@ -97,8 +97,7 @@ def _restart(context: Context, k3s: K3sManager, node: NodePlan, vm: VmFacts) -> 
     context.report.progress(f"{node.label}: restarting {node.facts.vm_title} to attach its data disk")
     with k3s.changes.paused(vm.config.uuid, is_running=True):
         pve.require_quorum(vm.node)
-        power.stop_k3s(context, k3s, node)
-        pve.shut_down_vm(vm.node, vm.vmid)
+        power.shut_down(context, k3s, node.config, vm)
         pve.start_vm(vm.node, vm.vmid, timeout_s=context.config.guest.start_timeout_s)
     return vm._replace(status=pve.vm_status(vm.node, vm.vmid), config=pve.vm_config(vm.node, vm.vmid))
 

@@ -201,9 +201,7 @@ class DiskSwapper:
         vm = node.facts.found
         if vm.is_running:
             user_data.save_before_shutdown(self._context, self._k3s, node)
-            power.stop_k3s(self._context, self._k3s, node)
-            self._progress(f"{vm.node}: shutting down VM {vm.config.name}")
-            self._pve.shut_down_vm(vm.node, vm.vmid)
+            power.shut_down(self._context, self._k3s, node.config, vm)
         else:
             self._pve.stop_vm(vm.node, vm.vmid)
 
