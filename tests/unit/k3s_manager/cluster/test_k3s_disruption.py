@@ -11,6 +11,7 @@ from homelab.k3s_manager.cluster.disruption import (
     describe_lost_pods,
     describe_unhealthy,
     describe_unsafe_volumes,
+    list_volumes_going_offline,
 )
 from homelab.k3s_manager.cluster.parsers import EtcdMember
 from unit.builders import agent_node, k3s_node
@@ -169,3 +170,17 @@ def test_volumes_are_named_by_their_claims_and_not_all_of_many() -> None:
     assert describe_unsafe_volumes([volume()] * 4, TWO) == (
         "Longhorn is rebuilding 4 volumes (pvc-1, pvc-1, pvc-1, ...)",
     )
+
+
+@pytest.mark.parametrize(
+    ("replicas", "leaving", "online", "offline"),
+    [
+        (BOTH, {"a"}, THREE, []),
+        (BOTH, {"c"}, {"c"}, []),
+        (BOTH, {"a", "b"}, THREE, ["pvc-1"]),
+        (BOTH, {"a"}, {"a", "c"}, ["pvc-1"]),
+        ([replica("a"), replica("b", has_failed=True)], {"a"}, THREE, ["pvc-1"]),
+    ],
+)
+def test_volume_goes_offline_with_its_last_healthy_replica(replicas, leaving, online, offline) -> None:
+    assert list_volumes_going_offline([volume(state="detached"), *replicas], leaving, online) == offline

@@ -1,0 +1,78 @@
+"""What follows from the record of a stop or a restart."""
+
+import pytest
+
+from homelab.model import Action, Facts, K3sFacts, Verdict, VmConfig
+from homelab.model.downtime import Downtime, SpareDisk
+from homelab.model.settings import Request, StoppedVm
+from homelab.planning.downtime import describe_outage, note_downtime
+from homelab.state import vm_notes
+from homelab.vm_manager import plan
+from unit.builders import (
+    agent_node,
+    config,
+    facts,
+    k3s_cluster,
+    k3s_node,
+    node_config,
+    node_facts,
+    servers,
+    stopped,
+    vm,
+)
+
+STOP = 'homelab: stopped on purpose since 2026-01-02T03:04:05Z {"cordon": true}'
+RESTART = 'homelab: restarting since 2026-01-02T03:04:05Z {"previous": {"memory": "4096"}}'
+DAMAGED = 'homelab: restarting since 2026-01-02T03:04:05Z {"previous": 3}'
+
+
+def test_record_is_read_back_and_leaves_the_users_notes_alone():
+    downtime = Downtime(
+        1e9, False, "boot", True, True, {"args": 'a "b"\n'}, {"cores": ""}, {"scsi1": "x:3"}, True, True
+    )
+    spares = (SpareDisk("scsi1", "x:3", "x:vm-100-disk-2", "pve1"),)
+    record = vm_notes.read(VmConfig({"description": "mine"}))._replace(downtime=downtime, spare_disks=spares)
+
+    stored = vm_notes.read(VmConfig({"description": vm_notes.render_notes(record)}))
+
+    assert (stored.downtime, stored.spare_disks) == (downtime, spares)
+    assert vm_notes.render_notes(stored._replace(downtime=None, spare_disks=())) == "mine"
+
+
+@pytest.mark.parametrize("stopped_vm", StoppedVm)
+@pytest.mark.parametrize("is_unattended", [False, True])
+@pytest.mark.parametrize(("notes", "action"), [(STOP, Action.KEEP), (RESTART, Action.START), (DAMAGED, Action.START)])
+def test_no_policy_rebuilds_a_vm_with_a_record(notes, action, is_unattended, stopped_vm):
+    node = stopped(values={"description": notes})
+    settings = config(node.config, request=Request(is_unattended=is_unattended), stopped_vm=stopped_vm)
+
+    (planned,) = plan(settings, note_downtime(facts(node))).nodes
+
+    assert (planned.action, planned.problem) == (action, None)
+
+
+@pytest.mark.parametrize(("second_mark", "may_be_off"), [(1.0, True), (None, False)])
+def test_host_may_be_off_only_if_all_of_its_vms_are_marked(second_mark, may_be_off):
+    nodes = (node_facts(Verdict.UNREACHABLE), node_facts(Verdict.UNREACHABLE, config=node_config(2, name="pve1")))
+    cluster = k3s_cluster(agent_node("k3s-vm-pve1", stopped_at=1.0), agent_node("k3s-vm-pve2", stopped_at=second_mark))
+
+    assert [node.may_be_off for node in note_downtime(Facts(nodes, cluster)).nodes] == [may_be_off] * 2
+
+
+@pytest.mark.parametrize(
+    ("members", "is_outage"),
+    [
+        ([k3s_node("this")], True),
+        ([k3s_node("this", is_etcd=False, is_etcd_voter=False)], True),
+        ([k3s_node("this"), *servers(1)], True),
+        ([k3s_node("this"), *servers(2)], False),
+        ([k3s_node("this"), *servers(2, is_ready=False)], True),
+        ([k3s_node("this"), *servers(2, stopped_at=1.0)], True),
+        ([k3s_node("this"), *servers(4, is_ready=False)], False),
+        ([agent_node("this"), *servers(1)], False),
+    ],
+)
+def test_confirmation_is_needed_only_for_the_quorum_or_the_only_server(members, is_outage):
+    node = node_facts(Verdict.HEALTHY, vm())
+
+    assert bool(describe_outage([node], Facts((node,), K3sFacts(is_wanted=True, nodes=tuple(members))))) == is_outage
