@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -93,4 +94,8 @@ def test_token_and_names_alone_give_one_clear_problem_for_each_node() -> None:
 
 
 def test_commented_keys_show_their_defaults() -> None:
-    assert read(assignments(commented=True)) == read(assignments(commented=False))
+    def read_values(*, commented):
+        config = read(assignments(commented=commented))
+        return replace(config, nodes=tuple(node._replace(stated=()) for node in config.nodes))
+
+    assert read_values(commented=True) == read_values(commented=False)

@@ -2,15 +2,19 @@
 
 from collections.abc import Iterator
 
-from homelab.changes.hardware import Hardware
+from homelab.changes.address import Address
+from homelab.changes.disks import DiskSize, OsStorage
 from homelab.changes.k3s_flags import K3sFlags
 from homelab.changes.k3s_release import K3sRelease
 from homelab.changes.labels import Labels
+from homelab.changes.network import Network
 from homelab.changes.old_disks import OldDisks
 from homelab.changes.setting import Setting
 from homelab.changes.setup_scripts import SetupScripts
+from homelab.changes.size import Size
 from homelab.changes.taints import Taints
 from homelab.changes.virtual_ip import VirtualIp
+from homelab.changes.vm_setting import by_rebuild, limit_to_edits
 from homelab.context import Context
 from homelab.errors import HomelabError, Interrupted, or_none
 from homelab.k3s_manager import K3sManager
@@ -28,7 +32,11 @@ SETTINGS: tuple[type[Setting], ...] = (
     OldDisks,
     VirtualIp,
     K3sFlags,
-    Hardware,
+    DiskSize,
+    Size,
+    Network,
+    Address,
+    OsStorage,
     SetupScripts,
 )
 """In the order in which their changes are listed and applied."""
@@ -56,7 +64,11 @@ class ChangeManager:
                 if vm.config.number in roles
                 for change in setting.list_for_new_node(vm, roles[vm.config.number])
             ]
-        return plan.with_changes(changes)
+        changes = [
+            (vm, by_rebuild(change, vm.config) if change.is_applicable and change.vm_edit else change)
+            for vm, change in changes
+        ]
+        return self._with_changes(plan, changes)
 
     def check(self, plan: Plan) -> Plan:
         """Return the plan with the details of its changes, and with the reason for each refusal. Read-only."""
@@ -69,7 +81,7 @@ class ChangeManager:
             except HomelabError as error:
                 changes += [(vm, change.refused(error.problem)) for vm, change in own.changes]
         is_unattended = self._context.config.request.is_unattended
-        return plan.with_changes(changes).postpone(lambda change: is_unattended and change.needs_approval)
+        return self._with_changes(plan, changes).postpone(lambda change: is_unattended and change.needs_approval)
 
     def identify_goal(self, plan: Plan) -> list[str]:
         """Return texts that stay the same while these changes are applied to one VM after another."""
@@ -112,6 +124,10 @@ class ChangeManager:
             except HomelabError as error:
                 report.add([Outcome.failed(CLUSTER, error.problem._replace(cure=error.cure or RETRY_CURE))])
             has_restart_failed |= restarts and report.result.count(Status.FAILED) > failures_before
+
+    def _with_changes(self, plan: Plan, changes: list[VmChange]) -> Plan:
+        config = self._context.config
+        return plan.with_changes((vm, limit_to_edits(change, vm.config, config)) for vm, change in changes)
 
     def _split(self, plan: Plan) -> Iterator[tuple[Setting, Plan]]:
         """Yield each setting that has changes, with a plan that has only those."""

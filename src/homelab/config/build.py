@@ -23,6 +23,7 @@ from homelab.config.parsers import (
     static_addresses,
     vm_name,
 )
+from homelab.config.stated import list_stated
 from homelab.config.virtual_ip import find_virtual_ip_conflicts
 from homelab.errors import ConfigError, Problem, join_hints
 from homelab.model.settings import (
@@ -139,8 +140,8 @@ class NodeEntry(NamedTuple):
     """The problems of its invalid keys, by generic key name."""
     vms_on_node: int = 1
     """How many VMs `.env` puts on this block's Proxmox node."""
-    has_memory_ratio: bool = False
-    """True if MEMORY_RATIO_n is set."""
+    set_keys: frozenset[str] = frozenset()
+    """The keys that are set for this block, without their number. General and inherited keys are included."""
 
     @property
     def node(self) -> str:
@@ -253,8 +254,11 @@ def _read_entry(
     )
     address_problem = invalid.pop(f"CLOUD_IP_CONFIG_{number}", None)
     problems = list(invalid.values())
+    set_keys = {key.name for key in GENERAL_KEYS if texts.get(key.name)}
+    set_keys |= {key.name.removesuffix("_n") for key in NODE_KEYS if texts.get(key.of_node(number))}
     if first:
         inherited = _list_inherited_keys(texts, number)
+        set_keys |= first.set_keys & {name.removesuffix("_n") for name in inherited}
         values |= {name: first.values[name] for name in inherited} | {"NODE_n": first.node}
         problems += [first.invalid[name] for name in inherited if name in first.invalid]
     storage_keys = [
@@ -274,8 +278,7 @@ def _read_entry(
                     what, f"after VM_NAME_TEMPLATE is applied, {error.why}", f"Set VM_NAME_{number} to {error.wanted}."
                 )
             )
-    has_ratio = bool(texts.get(f"MEMORY_RATIO_{number}"))
-    return NodeEntry(number, values, problems, address_problem, is_vm_named, invalid_keys, has_memory_ratio=has_ratio)
+    return NodeEntry(number, values, problems, address_problem, is_vm_named, invalid_keys, set_keys=frozenset(set_keys))
 
 
 def _list_inherited_keys(texts: RawValues, number: int) -> list[str]:
@@ -343,22 +346,25 @@ def _add_duplicate_problems(texts: RawValues, entries: Sequence[NodeEntry]) -> N
             entry.values["VM_NAME_n"] = None
 
 
-def build_node_config(entry: NodeEntry, api_port: int) -> NodeConfig:
-    """Build the settings of a node that has no problems. `api_port` is used if NODE_HOST_n has no port."""
+def build_node_config(entry: NodeEntry, general: Mapping[str, Any]) -> NodeConfig:
+    """Build the settings of a node that has no problems. `general` has the values of the keys without a number."""
     fields = {key.fills.removeprefix("node."): entry.values[key.name] for key in NODE_KEYS}
     host, node_api_port = fields["host"] or (None, None)
     fields |= {
         "host": host,
-        "api_port": node_api_port or api_port,
+        "api_port": node_api_port or general["PROXMOX_PORT"],
+        "cpu_type": general["VM_CPU_TYPE"],
+        "nameserver": general["CLOUD_NAMESERVER"],
         "disk_storage": fields["disk_storage"] or fields["storage"],
         "labels": fields["labels"] or (),
         "taints": fields["taints"] or (),
         "vm_named_after": "" if entry.is_vm_named else entry.node,
         "shares_node": entry.vms_on_node > 1,
     }
-    if entry.vms_on_node > 1 and not entry.has_memory_ratio:
+    if entry.vms_on_node > 1 and "MEMORY_RATIO" not in entry.set_keys:
         fields |= {"memory_ratio": fields["memory_ratio"] / entry.vms_on_node, "has_default_memory_share": True}
-    return NodeConfig(number=entry.number, **fields)
+    node = NodeConfig(number=entry.number, **fields)
+    return node._replace(stated=list_stated(node, entry.set_keys))
 
 
 def build_dropped_node(entry: NodeEntry) -> DroppedNode:
@@ -457,7 +463,7 @@ def build(texts: RawValues, via: Via) -> Config:
     combined, more_warnings = combine_fields(texts, values)
     fields = {key.fills: values[key.name] for key in GENERAL_KEYS if key.fills} | combined
     return Config(
-        nodes=tuple(build_node_config(entry, values["PROXMOX_PORT"]) for entry in entries if not entry.problems),
+        nodes=tuple(build_node_config(entry, values) for entry in entries if not entry.problems),
         dropped=tuple(build_dropped_node(entry) for entry in entries if entry.problems),
         warnings=(*warnings, *token_warnings, *number_warnings(texts), *more_warnings),
         **{field: value for field, value in fields.items() if "." not in field},

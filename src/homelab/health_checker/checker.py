@@ -15,6 +15,7 @@ from homelab.context.quorum import find_quorum_problem
 from homelab.context.vm_inventory import VmInventory, find_node_vm, read_inventory
 from homelab.errors import HomelabError, NotThere, Problem, join_hints, or_none, run_hint
 from homelab.health_checker import full_storage, host_warnings, missing_storage
+from homelab.health_checker.kept_values import with_resolved_block
 from homelab.health_checker.power_history import (
     TASK_HISTORY_LIMIT,
     boot_time,
@@ -142,6 +143,7 @@ class VMHealthChecker(DeprecatedHealthMethods):
                 )
                 for node in observed
             ]
+            observed = [with_resolved_block(self._context, node) for node in observed]
             self._k3s.note_vms([node.vm for node in observed if node.vm])
             if not k3s_future.done():
                 self._k3s.search_stopped_servers()

@@ -1,5 +1,6 @@
 """A difference between `.env` and a VM, and what it takes to apply it."""
 
+from collections.abc import Mapping
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
@@ -29,10 +30,20 @@ class Approval(Enum):
     """Every manual run. On a terminal, the user has some seconds to cancel."""
     QUESTION = auto()
     """A manual run on a terminal, if the user agrees."""
+    INTERACTIVE = auto()
+    """Like QUESTION, but never with `--yes`, because nobody has edited this value in `.env`."""
     POSTPONED = auto()
     """A later run, because this one cannot."""
     OTHER_COMMAND = auto()
     """No run. It takes the command in the change's cure."""
+
+
+class VmEdit(NamedTuple):
+    """The `detail` of a change that is written to Proxmox while the VM is off. One restart applies all of a VM's."""
+
+    values: Mapping[str, str]
+    """The complete value of each Proxmox option."""
+    needs_root: bool = False
 
 
 class Change(NamedTuple):
@@ -58,6 +69,8 @@ class Change(NamedTuple):
     """`status` exits with 1 while the change is pending. Scripts rely on that code, so new settings leave it False."""
     detail: object = None
     """Whatever else the setting needs in order to apply the change."""
+    source: str = ""
+    """The name of the value in `NodeConfig.stated`, if `--yes` is to apply it only after an edit."""
 
     @property
     def is_automatic(self) -> bool:
@@ -65,7 +78,7 @@ class Change(NamedTuple):
 
     @property
     def needs_approval(self) -> bool:
-        return self.approval in (Approval.ATTENDED, Approval.COUNTDOWN, Approval.QUESTION)
+        return self.approval in (Approval.ATTENDED, Approval.COUNTDOWN, Approval.QUESTION, Approval.INTERACTIVE)
 
     @property
     def is_applicable(self) -> bool:
@@ -75,6 +88,10 @@ class Change(NamedTuple):
     @property
     def stays_pending(self) -> bool:
         return self.approval in (Approval.POSTPONED, Approval.OTHER_COMMAND)
+
+    @property
+    def vm_edit(self) -> VmEdit | None:
+        return self.detail if isinstance(self.detail, VmEdit) else None
 
     def refused(self, error: Problem) -> "Change":
         return self._replace(approval=Approval.POSTPONED, error=error)

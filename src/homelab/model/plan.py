@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ from homelab.model.change import Approval, Change, Impact
 from homelab.model.facts import NodeFacts, Verdict
 from homelab.model.history import KnownImage, PreservedSettings, PreviousOs
 from homelab.model.k3s import K3sFacts, K3sNode
-from homelab.model.proxmox import MEMBER_TAGS
+from homelab.model.proxmox import EMPTY_MAPPING, MEMBER_TAGS
 from homelab.model.results import Outcome, strip_name_prefix
 from homelab.model.settings import NodeConfig
 
@@ -135,6 +135,12 @@ class NodePlan(NamedTuple):
     @property
     def makes_vm(self) -> bool:
         return self.action in (Action.CREATE, Action.REPLACE)
+
+    @property
+    def gets_new_os(self) -> bool:
+        """Return True if the run creates or rebuilds the VM, or resumes its rebuild."""
+        rebuild = self.facts.past.rebuild
+        return self.makes_vm or (self.action is Action.FINISH and rebuild is not None and rebuild.is_new)
 
     @property
     def is_write(self) -> bool:
@@ -312,3 +318,7 @@ class VmSpec(NamedTuple):
     carried: PreservedSettings | None = None
     data_gib: int = 0
     """The size of the data disk, or 0 if the VM gets none."""
+    nameserver: str | None = None
+    """The DNS servers, if they are not those of CLOUD_NAMESERVER."""
+    edits: Mapping[str, str] = EMPTY_MAPPING
+    """The size and network settings that a rebuild changes."""

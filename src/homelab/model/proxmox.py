@@ -119,6 +119,9 @@ class VmStatus(NamedTuple):
     uptime_s: int
     is_ha_managed: bool
     memory_bytes: int
+    max_memory_bytes: int = 0
+    """Like `cpus`, this leaves out pending changes. It is 0 if unknown."""
+    cpus: int = 0
 
 
 class Drive(NamedTuple):
@@ -203,6 +206,12 @@ class VmConfig(NamedTuple):
         properties = parse_property_string(self.values.get("memory", ""))
         text = properties.get("current", properties.get("", ""))
         return (int(text) if MEBIBYTES.fullmatch(text) else 512) * MIB
+
+    @property
+    def cores(self) -> int:
+        """The cores on each socket."""
+        text = self.values.get("cores", "")
+        return int(text) if re.fullmatch("[0-9]{1,5}", text) else 1
 
     @property
     def is_template(self) -> bool:

@@ -92,6 +92,10 @@ class ScriptSource:
     backup_copy: bytes | None = field(default=None, repr=False)
 
 
+StatedValues = tuple[tuple[str, str], ...]
+"""What `.env` states for one VM, as pairs of a name and a text. Most names are keys without their number."""
+
+
 class NodeConfig(NamedTuple):
     """One numbered block of `.env`: a VM, and the Proxmox node `name` on which it runs."""
 
@@ -131,6 +135,15 @@ class NodeConfig(NamedTuple):
     """`memory_ratio` is the default, divided among the VMs of the node. It applies only to a VM that is created."""
     taints: tuple[str, ...] = ()
     """The taints to set on the VM's k3s Node."""
+    cpu_type: str = "host"
+    nameserver: str | None = None
+    stated: StatedValues = ()
+    applied: StatedValues | None = None
+    """What was stated when it was last applied to the VM. planning/values.py fills in this and the next two fields."""
+    kept_cores: int | None = None
+    """The VM's own cores, if they win over `cpu_ratio`."""
+    kept_memory_mib: int | None = None
+    """The VM's own memory, if it wins over `memory_ratio`."""
     migrated_from: str = ""
     """The node in NODE_n, if the VM was found on another one. The connection settings still describe this node."""
 
@@ -151,6 +164,16 @@ class NodeConfig(NamedTuple):
     def key(self, name: str) -> str:
         """Return this node's `.env` key. For node 2, key("STORAGE") is STORAGE_2."""
         return f"{name}_{self.number}"
+
+    def states(self, name: str) -> bool:
+        return name in dict(self.stated)
+
+    def last_applied(self, name: str) -> str:
+        return dict(self.applied or ()).get(name, "")
+
+    def is_edited(self, name: str) -> bool:
+        """Return True if `.env` states another value than when it was last applied. Without a record, it does not."""
+        return self.applied is not None and self.states(name) and dict(self.stated)[name] != self.last_applied(name)
 
 
 class ApiConfig(NamedTuple):

@@ -32,6 +32,8 @@ def confirm_and_apply(context: Context, plan: Plan, *, is_confirmed: bool) -> No
         plan = manager.check(plan.select(lambda change: change.needs_approval or change.stays_pending))
     if not (is_confirmed or Prompter(report).can_prompt):
         plan = plan.postpone(lambda change: change.approval is not Approval.COUNTDOWN)
+    if is_confirmed:
+        plan = plan.postpone(lambda change: change.approval is Approval.INTERACTIVE)
     context.result.update_changes(plan)
     plan = plan.select(lambda change: change.needs_approval)
     if not plan.changes:
@@ -57,7 +59,7 @@ def confirm_and_apply(context: Context, plan: Plan, *, is_confirmed: bool) -> No
 def _choose_confirmation(context: Context, plan: Plan) -> Confirmation | None:
     """Return the strictest confirmation that any change needs."""
     approvals = {change.approval for _, change in plan.changes}
-    if Approval.QUESTION in approvals:
+    if approvals & {Approval.QUESTION, Approval.INTERACTIVE}:
         return Question("Apply these changes?", WithoutTerminal.DECLINE)
     return Countdown("Starting", context.clock) if Approval.COUNTDOWN in approvals else None
 

@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import ceil
 from urllib.parse import quote, unquote
 
-from homelab.errors import Misunderstood, NodeFailed, join_hints
+from homelab.errors import NodeFailed, join_hints
 from homelab.model import (
-    GIB,
     MEMBER_TAGS,
     MIB,
     NET_KEY,
@@ -26,7 +25,6 @@ from homelab.model import (
 )
 from homelab.model.proxmox import has_setting
 from homelab.model.settings import GuestConfig, NodeConfig
-from homelab.model.sizes import parse_size
 from homelab.planning import data_disk
 from homelab.state import vm_notes
 
@@ -34,10 +32,12 @@ MIN_MEMORY_MIB = 2048
 
 
 def compute_cores(node: NodeConfig, host: HostStatus) -> int:
-    """Return the VM's core count: VM_CORES_n, or CPU_RATIO_n of the host's threads, rounded down but at least 1.
+    """Return the VM's core count: its own if it keeps that, VM_CORES_n, or CPU_RATIO_n of the host's threads.
 
     Raise NodeFailed if VM_CORES_n exceeds the host's threads, because Proxmox would refuse to start the VM.
     """
+    if node.kept_cores and node.kept_cores <= host.threads:
+        return node.kept_cores
     core_count = node.cores or max(1, int(round(host.threads * node.cpu_ratio, 6)))
     if core_count > host.threads:
         raise NodeFailed(
@@ -54,13 +54,15 @@ def compute_memory_mib(
     """Return the VM's memory in MiB: VM_MEMORY_n, or MEMORY_RATIO_n of the host's total memory.
 
     The ratio is capped at the available memory minus the reserve. VM_MEMORY_n is never reduced. Raise NodeFailed if
-    there is not enough memory.
+    there is not enough memory. A restored VM keeps its own memory only if that fits.
 
     `reclaimed_bytes` is the memory now used by the VM that is being replaced. `promised_bytes` is the maximum memory of
     the other guests that are running or start with the host. VM_MEMORY_n may use the part of it that is free.
     """
     total_mib = host.memory_total_bytes // MIB
     free_mib = (host.memory_free_bytes + reclaimed_bytes) // MIB
+    if node.kept_memory_mib and node.kept_memory_mib <= free_mib - reserve_mib:
+        return node.kept_memory_mib
     unassigned_mib = free_mib if node.memory_mib else (host.memory_total_bytes - promised_bytes) // MIB
     available_mib = min(free_mib, unassigned_mib) - reserve_mib
     desired_mib = node.memory_mib or int(host.memory_total_bytes / MIB * node.memory_ratio)
@@ -137,8 +139,8 @@ def build_vm_parameters(spec: VmSpec, guest: GuestConfig, image: ImageOnNode) ->
     }
     if spec.data_gib:
         parameters[data_disk.SLOTS[0]] = f"{spec.disk_storage}:{spec.data_gib},{data_disk.OPTIONS}"
-    if guest.nameserver:
-        parameters["nameserver"] = guest.nameserver
+    if nameserver := spec.nameserver or guest.nameserver:
+        parameters["nameserver"] = nameserver
     if preserved.pool:
         parameters["pool"] = preserved.pool
     parameters |= {key: value for key, value in preserved.kept.items() if _can_preserve(key, spec.bridges, preserved)}
@@ -165,28 +167,19 @@ def build_rebuild_settings(spec: VmSpec, guest: GuestConfig, config: VmConfig) -
     """
     desired = build_vm_parameters(spec, guest, ImageOnNode("", needs_root=True))
     settings = {
-        key: value for key, value in desired.items() if key in REBUILD_KEYS and not has_setting(config, key, value)
+        key: value for key, value in desired.items() if key in LOGIN_KEYS and not has_setting(config, key, value)
     }
-    devices = {
-        key: value
-        for key, value in desired.items()
-        if NET_KEY.fullmatch(key) and not _is_card_unchanged(config, key, value)
-    }
+    devices = {}
     if not any("cloudinit" in drive.volume for drive in config.drives):
         free_slot = next(key for key in ("ide2", "ide0", "ide1", "ide3") if key not in config.values)
         devices[free_slot] = f"{spec.disk_storage}:cloudinit"
     for required_key in ("agent", "serial0"):
         if required_key not in config.values:
             devices[required_key] = desired[required_key]
-    return settings | devices
+    return {**spec.edits, **settings, **devices}
 
 
-REBUILD_KEYS = frozenset({"cores", "memory", "cpu", "ciuser", "sshkeys", "ciupgrade", "nameserver", "ipconfig0"})
-
-
-def _is_card_unchanged(config: VmConfig, card_key: str, desired: str) -> bool:
-    """Return True if the VM's network card is on the desired bridge and VLAN."""
-    return _matches_network(parse_property_string(config.values.get(card_key, "")), parse_property_string(desired))
+LOGIN_KEYS = frozenset({"ciuser", "sshkeys", "ciupgrade"})
 
 
 def _matches_network(card: Mapping[str, str], desired: Mapping[str, str]) -> bool:
@@ -257,40 +250,6 @@ def static_address(ip_config: str) -> str | None:
 def configured_address(node: NodeConfig, config: VmConfig) -> str | None:
     """Return the static address that the VM was created with, even if `.env` has changed, or None for DHCP."""
     return static_address(config.values.get("ipconfig0", node.ip_config))
-
-
-def find_changed_settings(node: NodeConfig, config: VmConfig) -> tuple[str, ...]:
-    """Return the `.env` keys whose values differ from the VM."""
-    cards = [parse_property_string(config.values[key]) for key in sorted(config.values) if NET_KEY.fullmatch(key)]
-    differences = {
-        "VM_CORES": node.cores is not None and config.values.get("cores", "1") != str(node.cores),
-        "VM_MEMORY": node.memory_mib is not None and config.memory_bytes != node.memory_mib * MIB,
-        "VM_DISK_SIZE": _is_disk_smaller(config, node.disk_bytes),
-        "NETWORK_IFACES": len(cards) != len(node.bridges) or not all(map(_matches_network_name, cards, node.bridges)),
-        "CLOUD_IP_CONFIG": configured_address(node, config) != static_address(node.ip_config),
-    }
-    return tuple(node.key(name) for name, differs in differences.items() if differs)
-
-
-def _matches_network_name(card: Mapping[str, str], name: str) -> bool:
-    """Return True if the card is on the network that NETWORK_IFACES_n names: vmbr0, or vmbr0.40 for a VLAN."""
-    return name in (card.get("bridge"), f"{card.get('bridge')}.{card.get('tag')}")
-
-
-def _is_disk_smaller(config: VmConfig, size_bytes: int) -> bool:
-    """Return True if the disks total less than `size_bytes` and the data disk, if any, is below its share.
-
-    The data disk is the one that would be grown. Return False if a size is missing or invalid, because the result only
-    feeds a note and must not stop the run.
-    """
-    data_drive = data_disk.find_data_drive(config)
-    try:
-        sizes = [parse_size(drive.options.get("size", "")) for drive in (config.system_drive, data_drive) if drive]
-    except Misunderstood:
-        return False
-    return 0 < sum(sizes) < size_bytes and (
-        data_drive is None or sizes[-1] < data_disk.split_disk_size(size_bytes).data_gib * GIB
-    )
 
 
 KEPT_KEYS = re.compile(r"description|startup|ipconfig[1-9]\d*")

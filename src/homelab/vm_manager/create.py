@@ -77,7 +77,7 @@ class VmCreator:
 
     def spec(self, node: NodePlan, image: ImageOnNode) -> VmSpec:
         size = require_resources(self.context, self.images, node, image.disk_bytes)
-        return build_spec(self.pve, self.config, node, size)
+        return build_spec(self.pve, node, size)
 
     def probe_host(self, spec: VmSpec) -> None:
         """Raise NodeFailed unless the Proxmox node can start a VM like this one."""

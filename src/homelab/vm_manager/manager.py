@@ -20,6 +20,7 @@ from homelab.model import (
 from homelab.state import journal
 from homelab.state.legacy.snippets import remove_old_snippet
 from homelab.vm_manager import disk_retention
+from homelab.vm_manager.applied import record_pass
 from homelab.vm_manager.create import VmCreator
 from homelab.vm_manager.os_update import install_updates
 from homelab.vm_manager.rebuild.add_data_disk import move_to_data_disk
@@ -62,6 +63,7 @@ class VmManager:
 
                 node = comeback.prepare(self.context, self.k3s, node)
             result = self._apply(node)
+            record_pass(self.context, node, result.running)
             if result.running:
                 journal.end_recreation(self.context.journal, node.config.vm_name, result.running.config)
             return result._replace(outcomes=(*result.outcomes, *snippet_outcomes))

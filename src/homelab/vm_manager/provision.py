@@ -23,8 +23,8 @@ from homelab.model import (
     VmSize,
     VmSpec,
 )
-from homelab.model.settings import Config, GuestConfig
-from homelab.planning import data_disk, vm_spec
+from homelab.model.settings import GuestConfig
+from homelab.planning import data_disk, values, vm_spec
 from homelab.state import vm_notes
 from homelab.state.journal import Journal, record_creation
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
@@ -87,9 +87,9 @@ class VmidPool:
 # --- specification ----------------------------------------------------------------------------------------------------
 
 
-def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: VmSize) -> VmSpec:
+def build_spec(pve: Proxmox, node: NodePlan, size: VmSize) -> VmSpec:
     """Return the specification of the VM to create on this node. Raises HomelabError."""
-    node_config = node.config
+    node_config = network_validator.resolve_vlans(pve, node.config)
     facts = node.facts
     existing_vm = None if facts.is_half_made else facts.vm
     sizes = data_disk.split_disk_size(size.disk_bytes)
@@ -99,13 +99,15 @@ def build_spec(pve: Proxmox, config: Config, node: NodePlan, size: VmSize) -> Vm
         vmid=vm_spec.choose_vmid(pve.cluster_vms, node),
         cores=size.cores,
         memory_mib=size.memory_mib,
-        cpu_type=config.guest.cpu_type,
-        bridges=network_validator.resolve_vlans(pve, node_config).bridges,
+        cpu_type=node_config.cpu_type,
+        bridges=node_config.bridges,
         disk_storage=node_config.disk_storage,
         disk_bytes=data_disk.os_disk_bytes(existing_vm.config, size.disk_bytes) if existing_vm else sizes.system_bytes,
         ip_config=node_config.ip_config,
         carried=vm_spec.find_preserved_settings(node),
         data_gib=0 if existing_vm else sizes.data_gib,
+        nameserver=node_config.nameserver,
+        edits=values.find_edits(node_config, existing_vm.config, size) if existing_vm else {},
     )
 
 

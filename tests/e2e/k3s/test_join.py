@@ -112,9 +112,11 @@ def test_disk_that_env_wants_larger_can_grow_where_it_is(lab, homelab, disks):
 
     run = homelab(VM_DISK_SIZE="300G")
 
-    said = re.search(r"VM_DISK_SIZE_3 is not .*\s+To grow the disk, run on pve3:\s+(qm resize .*)", run.out)
-    assert said, run.text
-    lab.shell("pve3", said[1])
+    assert "VM_DISK_SIZE_3 is not applied" in run.out
+    if disks == 1:
+        lab.shell("pve3", re.search(r"To grow the disk, run on pve3:\s+(qm resize .*)", run.out)[1])
+    else:
+        homelab.at_terminal("y\n", "run", NAME, VM_DISK_SIZE="300G")
     assert "VM_DISK_SIZE_3" not in homelab(VM_DISK_SIZE="300G").out
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from homelab.changes import hardware, k3s_flags, labels
+from homelab.changes import k3s_flags, labels
 from homelab.config.k3s_args import server_args
 from homelab.k3s_manager.cluster import args_file
-from homelab.model import Action, Verdict
-from homelab.model.change import Approval, Change, Impact
+from homelab.model.change import Change
 from homelab.report import change_messages
-from unit.builders import node_config, node_facts, node_plan, vm
+from unit.builders import node_config
 
 
 def compare_flags(old: str, new: str, in_config_file: dict[str, object]) -> list[Change]:
@@ -64,22 +63,3 @@ def test_agents_fetch_only_some_server_flags() -> None:
     settings = {"disable": ["traefik"], "embedded-registry": False, "egress-selector-mode": "pod"}
 
     assert list(map(str, k3s_flags.list_fetched(settings))) == ["--egress-selector-mode=pod"]
-
-
-@pytest.mark.parametrize(
-    ("action", "approval"), [(Action.KEEP, Approval.OTHER_COMMAND), (Action.REPLACE, Approval.INCLUDED)]
-)
-def test_hardware_differences_have_both_values_and_take_a_rebuild(action: Action, approval: Approval) -> None:
-    found = vm(
-        {"tags": "homelab", "cores": "4", "memory": "8192", "net0": "virtio=BC:24:11:00:00:01,bridge=vmbr0,tag=7"}
-    )
-    config = node_config(cores=2, memory_mib=1536, bridges=("vmbr1",), disk_bytes=1)
-
-    changes = list(hardware.compare(node_plan(action, node_facts(Verdict.HEALTHY, found)._replace(config=config))))
-
-    assert change_messages.format_table(changes) == [
-        "cores    4 -> 2            VM_CORES_1",
-        "memory   8 GiB -> 1.5 GiB  VM_MEMORY_1",
-        "bridges  vmbr0.7 -> vmbr1  NETWORK_IFACES_1",
-    ]
-    assert {(change.impact, change.approval) for change in changes} == {(Impact.REBUILD, approval)}

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from homelab.errors import NodeFailed
-from homelab.model import GIB, MIB, VmConfig
-from homelab.planning.vm_spec import compute_cores, compute_memory_mib, find_changed_settings
+from homelab.model import GIB, MIB
+from homelab.planning.vm_spec import compute_cores, compute_memory_mib
 from support.changes import replace
 from unit.builders import HOST, node_config
 
@@ -105,35 +105,3 @@ def test_an_amount_of_memory_that_is_not_free_is_refused_not_cut(free_gib: int) 
         granted(free_gib, memory_mib=4096)
 
     assert "VM_MEMORY_2 requests 4096 MiB" in refusal.value.why
-
-
-MADE = {
-    "cores": "4",
-    "memory": "8192",
-    "net0": "virtio=BC:24:11:00:00:01,bridge=vmbr0",
-    "boot": "order=virtio0",
-    "virtio0": "local-lvm:vm-101-disk-0,size=200G",
-    "scsi0": "local-lvm:vm-101-disk-1,size=1G",
-    "ipconfig0": "ip=dhcp",
-}
-
-
-@pytest.mark.parametrize(
-    ("wanted", "keys"),
-    [
-        ({}, ()),
-        ({"cores": 4, "memory_mib": 8192, "disk_bytes": 100 * GIB}, ()),
-        ({"cores": 2}, ("VM_CORES_1",)),
-        ({"memory_mib": 4096, "disk_bytes": 300 * GIB}, ("VM_MEMORY_1", "VM_DISK_SIZE_1")),
-        ({"bridges": ("vmbr0", "vmbr1")}, ("NETWORK_IFACES_1",)),
-        ({"bridges": ("vmbr0.40",)}, ("NETWORK_IFACES_1",)),
-        ({"ip_config": "ip=192.0.2.7/24,gw=192.0.2.1"}, ("CLOUD_IP_CONFIG_1",)),
-    ],
-)
-def test_settings_that_a_vm_was_not_made_with_are_named(wanted, keys):
-    assert find_changed_settings(node_config(**wanted), VmConfig(MADE)) == keys
-
-
-@pytest.mark.parametrize("disk", ["local-lvm:vm-101-disk-0", "local-lvm:vm-101-disk-0,size=200 GB"])
-def test_disk_whose_size_cannot_be_read_stops_nothing(disk):
-    assert find_changed_settings(node_config(), VmConfig({**MADE, "scsi0": disk})) == ()

@@ -238,6 +238,8 @@ def parse_vm_status(data: Any) -> VmStatus:
         uptime_s=get_int(row, "uptime", 0),
         is_ha_managed=get_bool(expect_object(row.get("ha", {}), "VM status, ha"), "managed"),
         memory_bytes=get_int(row, "memhost" if "memhost" in row else "mem", 0),
+        max_memory_bytes=get_int(row, "maxmem", 0),
+        cpus=get_int(row, "cpus", 0),
     )
 
 

@@ -9,6 +9,7 @@ from homelab.clients.tcp_probe import TcpProber
 from homelab.context import Context
 from homelab.context.vm_inventory import VmInventory
 from homelab.errors import HomelabError, or_none
+from homelab.health_checker.kept_values import resolve_block
 from homelab.k3s_manager.backup.manifest import Backup, SavedNode
 from homelab.k3s_manager.backup.restorability import find_first_server_candidates
 from homelab.k3s_manager.cluster.vm_membership import membership_of
@@ -88,8 +89,8 @@ class RestoreInventory(NamedTuple):
         return self.known.updated_from(saved) if self.known and self.known.is_same_as(saved) else saved
 
     @property
-    def numbers_to_create(self) -> frozenset[int]:
-        return frozenset(target.config.number for target in self.places if target.needs_creation)
+    def blocks_to_create(self) -> tuple[NodeConfig, ...]:
+        return tuple(target.config for target in self.places if target.needs_creation)
 
     def is_old_server(self, target: RestoreTarget) -> bool:
         """Return whether the VM was a server of the old cluster.
@@ -155,6 +156,7 @@ def take_inventory(
     targets = tuple(
         RestoreTarget(facts, members.get(facts.config.vm_name), _find_hold(facts, progress)) for facts in node_facts
     )
+    targets = tuple(_with_kept_values(context, target) for target in targets)
     known = ClusterStore(context.folder).load()
     saved = cluster_from_backup(backup)
     remembered_servers = known.servers if known and known.is_same_as(saved) else ()
@@ -170,6 +172,15 @@ def take_inventory(
     if targets and not find_first_server_candidates(backup, context.config.nodes_in_run):
         bridges = or_none(lambda: context.pve.bridges(targets[0].config.name))
     return RestoreInventory(backup, known, targets, servers, strays, running, allows_new_address, bridges or ())
+
+
+def _with_kept_values(context: Context, target: RestoreTarget) -> RestoreTarget:
+    """Return the target with the values that a new VM keeps from the one in the backup."""
+    saved = target.member.vm if target.member else None
+    if saved is None or not target.needs_creation:
+        return target
+    block = resolve_block(context, target.config, saved.config, may_get_disk=True)
+    return target._replace(facts=target.facts._replace(config=block))
 
 
 def _find_hold(facts: NodeFacts, progress: RestoreProgress) -> VmRestoreState | None:

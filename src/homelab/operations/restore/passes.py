@@ -3,24 +3,24 @@
 Neither rebuilds a VM or uses K3S_VERSION, and neither is blocked by the unfinished restore that it belongs to.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from homelab.context import Context
 from homelab.main import Managers, make_plan, reconcile
 from homelab.model import Plan, VmFacts
-from homelab.model.settings import Role, StoppedVm
+from homelab.model.settings import NodeConfig, Role, StoppedVm
 
 
-def plan_vms(context: Context, numbers: frozenset[int]) -> Plan:
+def plan_vms(context: Context, blocks: Sequence[NodeConfig]) -> Plan:
     """Return what `create_vms` would do. Read-only."""
-    context = scope(context, numbers=numbers)
+    context = _scope_to_blocks(context, blocks)
     return make_plan(context, Managers.create(context))
 
 
-def create_vms(context: Context, numbers: frozenset[int]) -> dict[int, VmFacts]:
+def create_vms(context: Context, blocks: Sequence[NodeConfig]) -> dict[int, VmFacts]:
     """Create or finish these VMs without installing k3s, and return the usable ones by number."""
-    return _run_pass(scope(context, numbers=numbers))
+    return _run_pass(_scope_to_blocks(context, blocks))
 
 
 def join_vms(context: Context, server: str, roles: Mapping[str, Role]) -> None:
@@ -39,6 +39,13 @@ def scope(context: Context, *, server: str = "", numbers: frozenset[int] | None 
     policy = config.policy._replace(stopped_vm=StoppedVm.START)
     request = config.request._replace(only=numbers, is_restore=True)
     return replace(context, config=replace(config, k3s=k3s, policy=policy, request=request))
+
+
+def _scope_to_blocks(context: Context, blocks: Sequence[NodeConfig]) -> Context:
+    """Return a context for the VMs of these blocks, which have the values that they keep from the backup."""
+    by_number = {block.number: block for block in blocks}
+    nodes = tuple(by_number.get(node.number, node) for node in context.config.nodes)
+    return scope(replace(context, config=replace(context.config, nodes=nodes)), numbers=frozenset(by_number))
 
 
 def _run_pass(context: Context) -> dict[int, VmFacts]:

@@ -85,7 +85,7 @@ class ClusterRestorer:
                 record_deletion(context.journal, target.name, target.config.name, preserved)
         vms = {target.config.number: target.facts.found for target in targets if not target.needs_creation}
         if len(vms) < len(targets):
-            vms |= passes.create_vms(context, self._inventory.numbers_to_create)
+            vms |= passes.create_vms(context, self._inventory.blocks_to_create)
         context.journal.interruption.check()
         if missing := [target.config for target in targets if target.config.number not in vms]:
             disable_settings = " ".join(f"{node.key('NODE_ENABLED')}=0" for node in missing)

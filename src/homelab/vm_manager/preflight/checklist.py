@@ -8,7 +8,6 @@ from functools import partial
 from homelab import network_validator
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.private_keys import LoginKeys, find_login_keys
-from homelab.config.parsers import static_addresses
 from homelab.config.setup_scripts import read_scripts
 from homelab.context import Context
 from homelab.context.privileges import check_privileges, choose_image_storage
@@ -95,7 +94,7 @@ def run_preflight_checks(
             ),
         ),
         (plan, lambda: _check_leftover_volumes(preflight)),
-        (plan, lambda: host.check_name_server(pve, node_config, config.guest)),
+        (plan, lambda: host.check_name_server(pve, node_config)),
         (plan, lambda: _warn_if_name_server_is_unused(context, node_config)),
         (plan, lambda: _check_network(preflight, check_bridges)),
         (plan, lambda: addresses.check_address(pve, preflight.node, k3s, config.ssh.guest_port)),
@@ -268,7 +267,7 @@ def _with_vlans(pve: Proxmox, node: NodePlan) -> NodePlan:
 
 def _warn_if_name_server_is_unused(context: Context, node: NodeConfig) -> None:
     """Warn if cloud-init will ignore CLOUD_NAMESERVER. This is not a finding, which would make `doctor` fail."""
-    if context.config.guest.nameserver and not static_addresses(node.ip_config):
+    if context.config.guest.nameserver and not vm_spec.parse_static_addresses(node.ip_config):
         warning = join_hints(
             "CLOUD_NAMESERVER has no effect on VMs that use DHCP: cloud-init applies it only with a static address",
             "Set the DNS servers in your DHCP server, or give each VM a static address in CLOUD_IP_CONFIG_n.",

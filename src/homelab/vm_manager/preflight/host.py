@@ -8,7 +8,7 @@ from pathlib import Path
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.private_keys import LoginKeys
 from homelab.errors import HomelabError, NodeFailed, NotThere, Problem, join_hints, run_hint
-from homelab.model import MIB, HostStatus, NodePlan, VmRow
+from homelab.model import HostStatus, NodePlan, VmRow
 from homelab.model.settings import GuestConfig, NodeConfig, Policy
 from homelab.planning import vm_spec
 from homelab.runtime.clock import Clock
@@ -76,8 +76,8 @@ def check_clock(pve: Proxmox, node: str, clock: Clock) -> Problem | None:
 def memory_mib(pve: Proxmox, policy: Policy, node: NodePlan, host: HostStatus) -> int:
     """Return the memory size for the node's VM, given the host's other guests. See `vm_spec.memory_mib`."""
     old = node.facts.vm
-    if old and node.config.has_default_memory_share and not (node.config.memory_mib or node.facts.is_half_made):
-        return old.config.memory_bytes // MIB  # Adding a VM to its node must not shrink it.
+    if old and node.config.kept_memory_mib and not node.facts.is_half_made:
+        return node.config.kept_memory_mib
     return vm_spec.compute_memory_mib(
         node.config,
         host,
@@ -108,12 +108,12 @@ def _committed_to_stopped_guest(pve: Proxmox, row: VmRow) -> int:
 TAILSCALE_DNS = "100.100.100.100"
 
 
-def check_name_server(pve: Proxmox, node: NodeConfig, guest: GuestConfig) -> None:
+def check_name_server(pve: Proxmox, node: NodeConfig) -> None:
     """Raise NodeFailed if a VM with a static address would inherit a name server that only answers on the node.
 
     A VM that uses DHCP gets its own name servers. The check is skipped if the token may not read the node's.
     """
-    if guest.nameserver or vm_spec.static_address(node.ip_config) is None:
+    if node.nameserver or vm_spec.static_address(node.ip_config) is None:
         return
     try:
         servers = pve.name_servers(node.name)

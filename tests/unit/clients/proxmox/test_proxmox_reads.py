@@ -121,7 +121,7 @@ def test_paused_vm_shows_in_qmpstatus_only() -> None:
     paused = read(path, recorded("qemu-status.jsonl", "qemu.status.paused")).vm_status("pve1", 100)
     assert (paused.status, paused.qmpstatus, paused.lock, paused.is_ha_managed) == ("running", "paused", "", False)
     locked = read(path, recorded("qemu-status.jsonl", "qemu.status.locked_backup")).vm_status("pve1", 100)
-    assert locked == VmStatus("stopped", "stopped", "backup", 0, False, 0)
+    assert locked == VmStatus("stopped", "stopped", "backup", 0, False, 0, max_memory_bytes=64 << 20, cpus=1)
 
 
 def test_status_without_a_status_is_misunderstood() -> None:

@@ -144,7 +144,7 @@ def observe(context: Context, k3s: K3sManager) -> tuple[Plan, dict[str, str]]:
 
 def _warn_of_unconfirmed(plan: Plan) -> list[str]:
     """Return a warning for the changes that wait for the user's answer, since the exit code does not show them."""
-    waiting = plan.select(lambda change: change.approval in (Approval.ATTENDED, Approval.QUESTION))
+    waiting = plan.select(lambda change: change.needs_approval and change.approval is not Approval.COUNTDOWN)
     return [outcome.what for outcome in change_messages.list_unapplied(waiting.changes)]
 
 

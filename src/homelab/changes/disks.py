@@ -1,0 +1,99 @@
+"""The size and storage of a VM's disks. The data disk grows while the VM runs, and no disk shrinks or moves."""
+
+from collections.abc import Iterator
+
+from homelab.changes.vm_setting import VmSetting, by_rebuild
+from homelab.errors import HomelabError, Interrupted, run_hint
+from homelab.model import GIB, Action, NodePlan, Outcome, Plan, VmConfig
+from homelab.model.change import Approval, Change
+from homelab.model.plan import VmChange
+from homelab.model.settings import NodeConfig
+from homelab.model.sizes import format_size
+from homelab.planning.data_disk import find_data_drive, is_in_use, split_disk_size
+from homelab.planning.values import format_gib, get_os_storage, get_size_bytes
+from homelab.vm_manager.applied import GROWING
+
+KEY = "VM_DISK_SIZE"
+
+
+def compare_size(block: NodeConfig, current: VmConfig) -> Change | None:
+    """Return the growth of the data disk or the only disk, with the new size in bytes as its detail."""
+    data_drive = find_data_drive(current)
+    os_bytes = get_size_bytes(current.system_drive)
+    data_bytes = get_size_bytes(data_drive)
+    if not block.states(KEY) or not os_bytes or os_bytes + data_bytes >= block.disk_bytes:
+        return None
+    old_bytes = data_bytes if data_drive else os_bytes
+    new_bytes = split_disk_size(block.disk_bytes).data_gib * GIB if data_drive else block.disk_bytes
+    if not 0 < old_bytes < new_bytes:
+        return None
+    subject = "data disk" if data_drive else "disk"
+    return Change(block.key(KEY), subject, format_gib(old_bytes), format_gib(new_bytes), source=KEY, detail=new_bytes)
+
+
+class DiskSize(VmSetting):
+    """VM_DISK_SIZE and VM_DISK_SIZE_n."""
+
+    keys = (KEY,)
+
+    def compare(self, vm: NodePlan, current: VmConfig) -> Iterator[Change]:
+        block = vm.config
+        change = compare_size(block, current)
+        if change is None:
+            if block.last_applied(KEY) == GROWING and is_in_use(current):
+                yield Change(block.key(KEY), "size of the file system", "", "", approval=Approval.AUTOMATIC, source=KEY)
+        elif is_in_use(current):
+            request = self.context.config.request
+            is_requested = request.for_vm(block.number).has_operation and not request.is_unattended
+            approval = Approval.AUTOMATIC if vm.action is Action.REPLACE and is_requested else Approval.QUESTION
+            yield change._replace(approval=approval, notes=("A disk cannot be shrunk again.",))
+        elif current.system_drive and not (vm.is_write or find_data_drive(current)):
+            resize = f"qm resize {vm.facts.found.vmid} {current.system_drive.key} {format_size(block.disk_bytes)}"
+            cure = run_hint(f"To grow the disk, run on {vm.name}:", resize)
+            yield change._replace(approval=Approval.OTHER_COMMAND, cure=cure)
+
+    def check(self, plan: Plan) -> Iterator[VmChange]:
+        from homelab.vm_manager.disk_growth import DiskGrower  # noqa: PLC0415 - rarely needed
+
+        is_attended = not self.context.config.request.is_unattended
+        grower = DiskGrower(self.context, self.k3s)
+        for vm, change in plan.changes:
+            try:
+                warnings = grower.check(vm, _get_new_bytes(change)) if change.is_applicable and is_attended else ()
+                yield vm, change._replace(notes=(*change.notes, *warnings))
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                yield vm, change.refused(error.problem)
+
+    def apply(self, plan: Plan) -> None:
+        from homelab.vm_manager.disk_growth import DiskGrower  # noqa: PLC0415 - rarely needed
+
+        for vm, change in plan.changes:
+            try:
+                outcome = DiskGrower(self.context, self.k3s).grow(vm, _get_new_bytes(change))
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                outcome = Outcome.failed(vm.label, error.problem)
+            self.context.report.add([outcome])
+
+
+def _get_new_bytes(change: Change) -> int:
+    """Return the size of the disk after the change, or 0 if only its file system grows."""
+    return change.detail if isinstance(change.detail, int) else 0
+
+
+class OsStorage(VmSetting):
+    """STORAGE_n and IMG_STORAGE_n, which say where the next OS disk goes."""
+
+    keys = ("STORAGE", "IMG_STORAGE")
+
+    def compare(self, vm: NodePlan, current: VmConfig) -> Iterator[Change]:
+        block = vm.config
+        storage = get_os_storage(current)
+        if storage not in ("", block.disk_storage) and (vm.gets_new_os or block.is_edited("STORAGE")):
+            key = block.key("STORAGE" if block.disk_storage == block.storage else "IMG_STORAGE")
+            yield by_rebuild(
+                Change(key, "storage of the OS disk", storage, block.disk_storage, source="STORAGE"), block
+            )

@@ -1,0 +1,79 @@
+"""The cores, memory and CPU type of a VM, which a restart changes."""
+
+from collections.abc import Iterator
+
+from homelab.changes.vm_setting import VmSetting, explain_unedited
+from homelab.errors import HomelabError, Interrupted
+from homelab.model import MIB, NodePlan, VmConfig
+from homelab.model.change import Change, Impact, VmEdit
+from homelab.model.settings import NodeConfig
+from homelab.model.sizes import format_size
+from homelab.planning.values import find_size_edits, format_gib, get_cpu_type
+from homelab.planning.vm_spec import compute_cores
+from homelab.vm_manager.preflight import host
+
+
+def compare(block: NodeConfig, current: VmConfig, cores: int, memory_mib: int) -> Iterator[Change]:
+    """Yield the changes that give the VM these cores and this memory, and the block's CPU type."""
+    for option, value in find_size_edits(block, current, cores, memory_mib).items():
+        if option == "cores":
+            source = "VM_CORES" if block.cores else "CPU_RATIO"
+            change = Change(block.key(source), "cores", str(current.cores), value)
+        elif option == "memory":
+            source = "VM_MEMORY" if block.memory_mib else "MEMORY_RATIO"
+            change = Change(block.key(source), "memory", format_gib(current.memory_bytes), format_gib(memory_mib * MIB))
+        else:
+            source = "VM_CPU_TYPE"
+            change = Change(source, "CPU type", get_cpu_type(current.values.get("cpu", "")), get_cpu_type(value))
+        change = change._replace(impact=Impact.VM_RESTART, source=source, detail=VmEdit({option: value}))
+        yield explain_unedited(change, block, format_size(current.memory_bytes) if option == "memory" else change.old)
+
+
+def list_edited_ratios(block: NodeConfig) -> list[str]:
+    """Return the ratios that have been edited, and that no absolute size overrides."""
+    overrides = {"CPU_RATIO": block.cores, "MEMORY_RATIO": block.memory_mib}
+    return [name for name, size in overrides.items() if block.is_edited(name) and not size]
+
+
+class Size(VmSetting):
+    """VM_CORES_n, VM_MEMORY_n, their ratios, and VM_CPU_TYPE."""
+
+    keys = ("VM_CORES", "CPU_RATIO", "VM_MEMORY", "MEMORY_RATIO", "VM_CPU_TYPE")
+
+    def compare(self, vm: NodePlan, current: VmConfig) -> Iterator[Change]:
+        block = vm.config
+        if vm.makes_vm and vm.size:
+            yield from compare(block, current, vm.size.cores, vm.size.memory_mib)
+            return
+        cores = block.cores or current.cores
+        memory_mib = block.memory_mib or current.memory_bytes // MIB
+        for ratio in list_edited_ratios(block):
+            try:
+                if ratio == "CPU_RATIO":
+                    cores = compute_cores(block, self.context.pve.host(vm.name))
+                else:
+                    memory_mib = self._apply_memory_ratio(vm, memory_mib)
+            except Interrupted:
+                raise
+            except HomelabError as error:
+                yield Change(block.key(ratio), "size", "", "", Impact.VM_RESTART, source=ratio).refused(error.problem)
+        yield from compare(block, current, cores, memory_mib)
+
+    def may_be_pending(self, vm: NodePlan) -> bool:
+        status = vm.facts.found.status
+        config = vm.facts.found.config
+        has_other_memory = status.max_memory_bytes not in (0, config.memory_bytes)
+        has_other_cores = status.cpus not in (0, config.cores)
+        block = vm.config
+        return super().may_be_pending(vm) or bool(
+            (block.memory_mib and has_other_memory) or (block.cores and has_other_cores)
+        )
+
+    def _apply_memory_ratio(self, vm: NodePlan, current_mib: int) -> int:
+        """Return the VM's share in MiB. A full host limits its growth, but never takes away what it has."""
+        status = self.context.pve.host(vm.name)
+        share_mib = int(status.memory_total_bytes / MIB * vm.config.memory_ratio)
+        fitting_mib = host.memory_mib(self.context.pve, self.context.config.policy, vm, status)
+        if fitting_mib <= current_mib:
+            return share_mib  # if this is more than it has, the check before the restart decides
+        return fitting_mib

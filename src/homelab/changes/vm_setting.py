@@ -1,0 +1,85 @@
+"""What the settings that are stored in a VM's Proxmox configuration have in common."""
+
+from collections.abc import Iterable, Iterator
+
+from homelab.changes.setting import Setting
+from homelab.errors import or_none, run_hint
+from homelab.model import Action, NodePlan, Plan, VmConfig
+from homelab.model.change import Approval, Change, Impact
+from homelab.model.plan import VmChange
+from homelab.model.settings import Config, NodeConfig, Step
+from homelab.runtime.invocation import command
+
+
+class VmSetting(Setting):
+    """A setting that is compared with the configuration that a VM is running with."""
+
+    def compare(self, vm: NodePlan, current: VmConfig, /) -> Iterable[Change]:
+        """Return how this configuration differs from the VM's block. Each change needs a `source`."""
+        raise NotImplementedError
+
+    def may_be_pending(self, vm: NodePlan, /) -> bool:
+        """Return True if a pending change in Proxmox may hide a difference, so that it is worth a request."""
+        return any(map(vm.config.is_edited, self.keys))
+
+    def find(self, plan: Plan) -> list[VmChange]:
+        return [(vm, change) for vm in plan.nodes if self._is_comparable(vm) for change in self._find_for(vm)]
+
+    def _is_comparable(self, vm: NodePlan) -> bool:
+        if vm.facts.vm is None or vm.facts.is_half_made or vm.action is Action.NOTHING:
+            return False
+        return not self.context.config.find_blocker(Step.NEW_OS, vm.config.number)
+
+    def _find_for(self, vm: NodePlan) -> Iterator[Change]:
+        found = vm.facts.found
+        changes = self._list_relevant(vm, found.config)  # this configuration includes the pending changes
+        if found.is_running and not vm.gets_new_os and (changes or self.may_be_pending(vm)):
+            running = or_none(lambda: self.context.pve.vm_config(found.node, found.vmid, is_current=True))
+            if running and running.values != found.config.values:
+                changes = self._list_relevant(vm, running)
+        for change in changes:
+            if vm.gets_new_os and change.impact > Impact.NONE:
+                yield change._replace(impact=Impact.REBUILD, approval=Approval.INCLUDED, notes=())
+            elif change.is_applicable and not vm.ends_running:
+                yield change._replace(approval=Approval.OTHER_COMMAND, cure="Start the VM first, then run again.")
+            else:
+                yield change
+
+    def _list_relevant(self, vm: NodePlan, current: VmConfig) -> list[Change]:
+        """A VM that another tool created never had the values for new VMs, so only edits and its own size count."""
+        return [
+            change
+            for change in self.compare(vm, current)
+            if vm.facts.found.is_ours
+            or vm.gets_new_os
+            or vm.config.is_edited(change.source)
+            or change.source in ("VM_CORES", "VM_MEMORY")
+        ]
+
+
+def limit_to_edits(change: Change, block: NodeConfig, config: Config) -> Change:
+    """Return the change so that scripts and scheduled runs neither apply nor fail over a value that nobody edited."""
+    if not change.source:
+        return change
+    is_edited = block.is_edited(change.source)
+    if change.error and (config.request.is_unattended or not is_edited):
+        note = f"This is not possible now, because {change.error.why or change.error.what}."
+        return change._replace(error=None, notes=(note, *change.notes), cure=change.error.cure)
+    if change.approval is Approval.QUESTION and not is_edited:
+        cure = run_hint("To apply this, run on a terminal:", command("run", block.vm_name))
+        return change._replace(approval=Approval.INTERACTIVE, cure=cure)
+    return change
+
+
+def by_rebuild(change: Change, block: NodeConfig) -> Change:
+    """Return the change as one that only a rebuild applies."""
+    cure = run_hint("To apply this now, rebuild the VM:", command("--replace", block.vm_name))
+    return change._replace(impact=Impact.REBUILD, approval=Approval.OTHER_COMMAND, cure=cure, detail=None)
+
+
+def explain_unedited(change: Change, block: NodeConfig, keeping_value: str) -> Change:
+    """If nobody has edited the value in `.env`, add the line that would keep the VM's own."""
+    if block.is_edited(change.source) or not keeping_value:
+        return change
+    note = f"To keep the {change.subject} of {block.vm_name}, set {change.key}={keeping_value} in .env."
+    return change._replace(notes=(*change.notes, note))

@@ -1,0 +1,40 @@
+"""Remembers what `.env` stated for each VM when it was last applied, which tells an edit from a change in Proxmox."""
+
+import hashlib
+import json
+import logging
+from pathlib import Path
+
+from homelab.errors import HomelabError
+from homelab.model import VmConfig
+from homelab.model.settings import StatedValues
+from homelab.runtime import safe_json
+from homelab.state.directory import replace_file
+
+logger = logging.getLogger(__name__)
+
+DIRECTORY = "applied"
+
+
+def read(state_dir: Path, vm: VmConfig) -> StatedValues | None:
+    """Return the VM's record, or None if it is missing or unreadable. Nothing counts as edited then."""
+    try:
+        document = safe_json.read(_path(state_dir, vm).read_text(encoding="utf-8"))
+        return tuple((name, str(text)) for name, text in document["stated"].items())
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def record(state_dir: Path, vm: VmConfig, values: StatedValues) -> None:
+    """Replace the VM's record. A failure is only logged, because it must not fail a repair."""
+    if values == read(state_dir, vm):
+        return
+    try:
+        replace_file(_path(state_dir, vm), json.dumps({"vm": vm.name, "stated": dict(values)}))
+    except HomelabError as error:
+        logger.warning("cannot record the settings of VM %s: %s", vm.name, error)
+
+
+def _path(state_dir: Path, vm: VmConfig) -> Path:
+    identity = vm.uuid or vm.name
+    return state_dir / DIRECTORY / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}.json"

@@ -1,0 +1,45 @@
+"""Keeps the record of what has been applied to each VM up to date."""
+
+from collections.abc import Iterable, Mapping
+
+from homelab.context import Context
+from homelab.model import TAG_UNFINISHED, Action, NodePlan, Verdict, VmFacts
+from homelab.model.change import Approval
+from homelab.model.settings import Step
+from homelab.planning.values import settle
+from homelab.state import applied_values
+
+GROWING = "growing"
+"""Stands for VM_DISK_SIZE in the record until both the disk and its file system have grown."""
+
+
+def record_pass(context: Context, node: NodePlan, running: VmFacts | None) -> None:
+    """Make the VM's first record, or record the edits that it has now. `running` is the VM after its action."""
+    vm = running or node.facts.vm
+    if vm is None or node.problem or context.config.find_blocker(Step.NEW_OS, node.config.number):
+        return
+    if node.gets_new_os:
+        is_current = running is not None and TAG_UNFINISHED in running.config.tags  # a rollback removes the tag
+    else:
+        was_compared = node.action is Action.KEEP and node.facts.verdict is Verdict.HEALTHY
+        is_current = was_compared or node.config.applied is None
+    if is_current:
+        pending = {change.source for change in node.changes if change.approval is not Approval.INCLUDED}
+        applied_values.record(context.folder, vm.config, settle(node.config, pending))
+
+
+def record_applied(context: Context, node: NodePlan, names: Iterable[str]) -> None:
+    """Record that the stated values with these names have been applied to the VM."""
+    stated = dict(node.config.stated)
+    _update(context, node, {name: stated.get(name, "") for name in names})
+
+
+def record_growth(context: Context, node: NodePlan) -> None:
+    """Record that the data disk is about to grow, so that the next run does not forget its file system."""
+    _update(context, node, {"VM_DISK_SIZE": GROWING})
+
+
+def _update(context: Context, node: NodePlan, texts: Mapping[str, str]) -> None:
+    vm = node.facts.found.config
+    record = {**dict(applied_values.read(context.folder, vm) or node.config.stated), **texts}
+    applied_values.record(context.folder, vm, tuple(record.items()))

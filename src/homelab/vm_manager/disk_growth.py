@@ -1,0 +1,83 @@
+"""Grows the data disk of a running VM together with its file system."""
+
+from collections import Counter
+
+from homelab.clients.ssh.files import SudoRunner
+from homelab.clients.ssh.shell import Shell
+from homelab.context import Context
+from homelab.errors import NodeFailed, join_hints, run_hint
+from homelab.guest.fstab import DATA_MOUNT
+from homelab.k3s_manager import K3sManager
+from homelab.model import Drive, NodePlan, Outcome, Status, VmFacts
+from homelab.planning.data_disk import find_data_drive
+from homelab.planning.values import format_gib, get_size_bytes
+from homelab.vm_manager import applied
+from homelab.vm_manager.preflight.storage import is_thin, reserved_bytes
+
+RESIZE_TIMEOUT_S = 1800
+
+
+class DiskGrower:
+    """Grows data disks. One instance counts the space of all the disks that it has checked."""
+
+    def __init__(self, context: Context, k3s: K3sManager) -> None:
+        self._context = context
+        self._pve = context.pve
+        self._k3s = k3s
+        self._promised_bytes: Counter[tuple[str, str]] = Counter()
+
+    def check(self, node: NodePlan, size_bytes: int) -> tuple[str, ...]:
+        """Raise NodeFailed if the storage has no room. Return a warning if a thin disk could outgrow it."""
+        vm = node.facts.found
+        drive = _require_data_drive(vm)
+        growth_bytes = size_bytes - get_size_bytes(drive)
+        if growth_bytes <= 0:
+            return ()
+        name = drive.volume.partition(":")[0]
+        what = f"cannot grow the data disk of {vm.title}"
+        storage = next((row for row in self._pve.storages(vm.node) if row.name == name and row.is_active), None)
+        if storage is None:
+            cure = f"Check that it is active, and that the API token has Datastore.AllocateSpace on /storage/{name}."
+            raise NodeFailed(what, f"storage {name} is unavailable", cure)
+        place = ("" if storage.is_shared else vm.node, name)
+        free_bytes = max(storage.free_bytes - self._promised_bytes[place], 0)
+        is_sparse = is_thin(self._pve, vm.node, storage)
+        needed_bytes = growth_bytes if is_sparse else reserved_bytes(storage, growth_bytes)
+        shortage = f"storage {name} on {vm.node} has only {format_gib(free_bytes)} free"
+        if needed_bytes > free_bytes and not is_sparse:
+            cure = f"Free some space on that storage, or lower {node.config.key('VM_DISK_SIZE')}."
+            raise NodeFailed(what, f"it needs {format_gib(needed_bytes)} more, but {shortage}", cure)
+        self._promised_bytes[place] += needed_bytes
+        return (f"A VM stops when its storage is full, and {shortage}.",) if needed_bytes > free_bytes else ()
+
+    def grow(self, node: NodePlan, size_bytes: int) -> Outcome:
+        """Grow the disk unless it is that large already, and then its file system. Safe to repeat."""
+        context = self._context
+        with context.report.at_work(node.label):
+            context.marker.acquire()
+            self.check(node, size_bytes)
+            vm = self._pve.vm(node.facts.found.node, node.facts.found.vmid)
+            shell = self._k3s.data_disks.ensure_mounted(node.config, vm)
+            context.report.progress(f"{node.label}: growing the data disk")
+            applied.record_growth(context, node)
+            config = self._pve.resize_disk(vm.node, vm.vmid, _require_data_drive(vm).key, size_bytes)
+            self._grow_file_system(vm, shell, size_bytes)
+        applied.record_applied(context, node, ["VM_DISK_SIZE"])
+        size = format_gib(get_size_bytes(find_data_drive(config)))
+        return Outcome(node.label, Status.CHANGED, f"the data disk of {node.config.vm_name} was grown to {size}")
+
+    def _grow_file_system(self, vm: VmFacts, shell: Shell, _size_bytes: int) -> None:
+        root = SudoRunner(shell)
+        device = root.run(["findmnt", "-fno", "SOURCE", DATA_MOUNT]).stdout.strip()
+        result = root.run(["resize2fs", device], timeout_s=RESIZE_TIMEOUT_S)
+        if result.exit_code:
+            cure = join_hints(
+                "The next run tries again.", run_hint("To see the kernel's log, run:", f"{shell.login} 'sudo dmesg'")
+            )
+            raise NodeFailed(f"cannot grow the file system of {vm.title}", " ".join(result.stderr.split()), cure)
+
+
+def _require_data_drive(vm: VmFacts) -> Drive:
+    if drive := find_data_drive(vm.config):
+        return drive
+    raise NodeFailed(f"cannot grow the data disk of {vm.title}", "it has been detached", "Attach it, then run again.")

@@ -1,0 +1,45 @@
+"""A rebuild and a restore keep the values that `.env` does not state."""
+
+from __future__ import annotations
+
+import json
+
+from support.scenarios.on_real_linux import succeeds
+from support.scenarios.world import all_ready, change, power_off, vm_on
+
+ONE_VM = {"NODE_ENABLED_2": "0", "NODE_ENABLED_3": "0"}
+SET_IN_PROXMOX = {"memory": "5120", "cores": "1", "cpu": "x86-64-v3", "nameserver": "192.0.2.53"}
+
+
+def test_rebuild_and_restore_keep_what_was_set_in_proxmox(lab, homelab):
+    lab.reset("bare")
+    address = f"ip={lab.network.guest(150)}/24,gw={lab.network.guest(254)}"
+    succeeds(homelab, "create-cluster", CLOUD_IP_CONFIG_1=address, K3S_EXISTING_NODE_IP=None, **ONE_VM)
+    env = {"K3S_EXISTING_NODE_IP": lab.network.guest(150), **ONE_VM}
+    vmid, _ = vm_on(lab, "pve1")
+    change(lab, vmid, **SET_IN_PROXMOX)
+    wanted = SET_IN_PROXMOX | {"ipconfig0": address}
+
+    def read_values() -> dict[str, str]:
+        return {key: str(vm_on(lab, "pve1")[1]["config"][key]) for key in wanted}
+
+    succeeds(homelab, "--replace", "pve1", **env)
+    assert read_values() == wanted
+
+    succeeds(homelab, "backup", **env)
+    lab.shell("pve1", f"qm stop {vmid}; qm destroy {vmid}")
+    succeeds(homelab, "restore", "latest", "--yes", **env)
+    assert read_values() == wanted
+    assert all_ready(lab)
+
+
+def test_rebuild_without_a_record_applies_the_ratio_and_shows_it(lab, homelab):
+    lab.reset("healthy")
+    vmid, vm = vm_on(lab, "pve3")
+    power_off(lab, "pve3")
+    change(lab, vmid, memory="3072")
+
+    (listed,) = json.loads(homelab("--json").out)["nodes"][2]["changes"]
+
+    assert (listed["key"], listed["old"], listed["impact"]) == ("MEMORY_RATIO_3", "3 GiB", "rebuild")
+    assert vm_on(lab, "pve3")[1]["config"]["memory"] == vm["config"]["memory"]
