@@ -14,6 +14,7 @@ from homelab.model.unfinished import STOPS_K3S, UnfinishedWork, WorkKind
 from homelab.planning.guards.k3s import data_migration_guards
 from homelab.runtime.invocation import command
 from homelab.state import args_backup, restore_progress
+from homelab.state.cluster_records import are_vms_for_new_cluster
 from homelab.state.destroy_progress import find_unfinished_destroy
 from homelab.state.journal import Journal, find_bootstrap_uuid
 from homelab.state.k3s_change import list_unfinished_changes
@@ -26,7 +27,7 @@ def list_unfinished(context: Context, plan: Plan | None = None) -> tuple[Unfinis
 
     A destroy, restore, rollback or creation of the cluster is listed alone, because its command covers all the rest.
     """
-    if work := _find_cluster_operation(context):
+    if work := _find_cluster_operation(context, plan):
         return (work,)
     journal = context.journal
     steps = [
@@ -58,7 +59,7 @@ def find_cause_of_outage(unfinished: Sequence[UnfinishedWork]) -> UnfinishedWork
     return next((work for work in unfinished if work.kind in STOPS_K3S), None)
 
 
-def _find_cluster_operation(context: Context) -> UnfinishedWork | None:
+def _find_cluster_operation(context: Context, plan: Plan | None) -> UnfinishedWork | None:
     journal = context.journal
     if (destroy := find_unfinished_destroy(journal)) and destroy.concerns(context.config):
         keep_hint = run_hint("To keep what is left, run:", command("destroy --keep-rest"))
@@ -71,7 +72,9 @@ def _find_cluster_operation(context: Context) -> UnfinishedWork | None:
         abandon_hint = run_hint("To abandon that cluster instead, run:", command("forget-cluster"))
         what = f"an earlier `homelab {verb}` is not finished"
         return UnfinishedWork(kind, what, command(verb, shlex.quote(file), *options), abandon_hint)
-    if find_bootstrap_uuid(journal) and not context.config.k3s.is_join_wanted:  # otherwise any run finishes it
+    has_half_made_vms = plan is not None and any(vm.is_half_made for vm in plan.all_facts)
+    is_begun = find_bootstrap_uuid(journal) or (has_half_made_vms and are_vms_for_new_cluster(journal))
+    if is_begun and not context.config.k3s.is_join_wanted:  # otherwise any run finishes it
         what = "the new k3s cluster is not finished"
         return UnfinishedWork(WorkKind.CLUSTER_CREATION, what, command("create-cluster"))
     return None
@@ -83,7 +86,8 @@ def _find_vm_work(vm: NodeFacts, k3s: K3sFacts) -> UnfinishedWork | None:
     resume = command("--node", vm.label)
     if past.rebuild or past.is_due:
         operation = "rollback" if past.rebuild and not past.rebuild.is_new else "rebuild"
-        return UnfinishedWork(WorkKind.REBUILD, f"the {operation} of {name} is not finished", resume)
+        what = f"the {operation} of {name} is not finished"
+        return UnfinishedWork(WorkKind.REBUILD, what, resume, rebuilt_vm=vm.config.number)
     if vm.is_half_made or (past.replacing and vm.verdict is Verdict.ABSENT):
         return UnfinishedWork(WorkKind.REPAIR, f"the creation of {name} is not finished", resume)
     if vm.vm and vm.vm.is_running and k3s.has_member(vm.vm) and data_migration_guards(vm.vm):

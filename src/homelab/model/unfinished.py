@@ -38,6 +38,8 @@ class UnfinishedWork(NamedTuple):
     command: str
     alternative: str = ""
     """A hint that says how to abandon the work instead."""
+    rebuilt_vm: int | None = None
+    """The number of the block whose VM is being rebuilt."""
 
     @property
     def cure(self) -> str:

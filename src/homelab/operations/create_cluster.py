@@ -23,6 +23,7 @@ from homelab.operations.runner import Procedure
 from homelab.report import Conclusion
 from homelab.runtime.invocation import command
 from homelab.state import destroyed
+from homelab.state.cluster_records import record_vms_for_new_cluster
 from homelab.state.journal import end_cluster_creation
 from homelab.state.vm_notes import format_time
 from homelab.vm_manager.virtual_ip.checks import check_for_new_cluster
@@ -77,6 +78,7 @@ class _Creation:
         if cluster is None:
             self.creator.check_release()
             check_for_new_cluster(context)
+            record_vms_for_new_cluster(context.journal)
             cluster = _bootstrap_first_server(context, self.creator, main.reconcile(context).usable_vms)
             if cluster is None:
                 return

@@ -1,10 +1,23 @@
-"""Ends the journal's records about a k3s cluster that no longer exists."""
+"""Records in the journal that a k3s cluster is about to be created, or no longer exists."""
 
 from homelab.state import args_backup
-from homelab.state.journal import Journal, end_cluster_creation
+from homelab.state.journal import BOOTSTRAPPING, DESTROYING, Journal, end_cluster_creation
 from homelab.state.k3s_change import close_changes
 from homelab.state.restore_progress import record_restore_end
 from homelab.state.upgrade_progress import record_upgrade_end
+
+VMS_FOR_NEW_CLUSTER = "vms-for-new-cluster"
+
+
+def record_vms_for_new_cluster(journal: Journal) -> None:
+    """Record that `create-cluster` is about to create its VMs."""
+    journal.note(VMS_FOR_NEW_CLUSTER)
+
+
+def are_vms_for_new_cluster(journal: Journal) -> bool:
+    """Return whether `create-cluster` has started to create VMs, and has not got as far as installing k3s."""
+    entry = journal.latest((VMS_FOR_NEW_CLUSTER, BOOTSTRAPPING, DESTROYING))
+    return entry is not None and entry["event"] == VMS_FOR_NEW_CLUSTER
 
 
 def end_cluster_records(journal: Journal) -> None:
