@@ -12,11 +12,11 @@ from homelab.health_checker.unfinished import find_cause_of_outage, list_unfinis
 from homelab.k3s_manager import K3sManager
 from homelab.model import Plan, Status
 from homelab.model.change import Impact
+from homelab.model.settings import VmRequest
 from homelab.model.unfinished import BLOCKS_RUNS, UnfinishedWork, WorkKind
 from homelab.planning import planner
 from homelab.runtime.invocation import command
 from homelab.state import args_backup, destroyed
-from homelab.state.upgrade_progress import find_last_upgrade
 from homelab.vm_manager.k3s_recovery import finish_k3s_changes
 from homelab.vm_manager.recovery import finish_earlier_writes
 
@@ -28,6 +28,8 @@ class Rule(NamedTuple):
     """The command refuses to start while such work remains."""
     finishes_k3s_step: bool = False
     may_follow_destroy: bool = True
+    resumes_rebuilds: bool = False
+    """The command finishes the rebuilds of the VMs that it works on, so it waits only for those of other VMs."""
 
 
 RUN = "run"
@@ -41,7 +43,7 @@ RULES: Mapping[str, Rule] = {
     "restart": _REPAIRS._replace(waits_for=_UNSETTLED),
     "create-cluster": _REPAIRS._replace(may_follow_destroy=True),
     "data-disk": _REPAIRS._replace(waits_for=_UNSETTLED),
-    "renew": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.UPGRADE}),
+    "renew": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.UPGRADE, WorkKind.REBUILD}, resumes_rebuilds=True),
     "upgrade": _REPAIRS._replace(waits_for=_UNSETTLED | {WorkKind.REBUILD}),
     "backup": Rule(frozenset({WorkKind.RESTORE, WorkKind.ROLLBACK, WorkKind.CLUSTER_CREATION})),
     "restore": Rule(frozenset({WorkKind.DESTROY})),
@@ -59,14 +61,13 @@ def settle_unfinished(context: Context, name: str) -> bool:
     Return True if a step on k3s waits for a VM to be started. A dry run assumes that the steps would be finished.
     """
     rule = RULES[name]
-    _refuse_for(context, rule.waits_for - {WorkKind.K3S_STEP})
+    _refuse_if_waiting(context, rule, None, counts_k3s_step=False)
     if not rule.may_follow_destroy:
         _check_not_destroyed(context, may_ask=name == RUN)
     finish_earlier_writes(context)
     is_waiting_for_vm = rule.finishes_k3s_step and finish_k3s_changes(context)
-    if WorkKind.K3S_STEP in rule.waits_for:
-        remaining = rule.waits_for - {WorkKind.K3S_STEP} if context.is_dry_run else rule.waits_for
-        _refuse_for(context, remaining, _observe_if_needed(context, rule))
+    needs_plan = not rule.waits_for.isdisjoint({WorkKind.REBUILD, WorkKind.UPGRADE})
+    _refuse_if_waiting(context, rule, _observe(context) if needs_plan else None, counts_k3s_step=not context.is_dry_run)
     return is_waiting_for_vm
 
 
@@ -116,19 +117,21 @@ def _check_not_destroyed(context: Context, *, may_ask: bool) -> None:
     destroyed.remove_marker(context.folder)
 
 
-def _observe_if_needed(context: Context, rule: Rule) -> Plan | None:
-    """Return a plan if the command waits for work that the journal alone cannot rule out."""
-    upgrade = find_last_upgrade(context.journal) if WorkKind.UPGRADE in rule.waits_for else None
-    if WorkKind.REBUILD in rule.waits_for or (upgrade and not upgrade.is_finished):
-        return planner.plan(context.config, VMHealthChecker(context, K3sManager(context)).observe())
-    return None
+def _observe(context: Context) -> Plan:
+    """Return the plan of a plain run over all VMs, whichever of them the command names."""
+    whole = context.asking({node.number: VmRequest() for node in context.config.nodes})
+    return planner.plan(whole.config, VMHealthChecker(whole, K3sManager(whole)).observe())
 
 
-def _refuse_for(context: Context, kinds: frozenset[WorkKind], plan: Plan | None = None) -> None:
+def _refuse_if_waiting(context: Context, rule: Rule, plan: Plan | None, *, counts_k3s_step: bool) -> None:
+    config = context.config
+    kinds = rule.waits_for if counts_k3s_step else rule.waits_for - {WorkKind.K3S_STEP}
+    own_vms = set(config.request.vms) or {node.number for node in config.nodes_in_run}
     unfinished = list_unfinished(context, plan)
-    if work := next((work for work in unfinished if work.kind in kinds), None):
-        context.result.unfinished = unfinished
-        raise HomelabError(*_explain_refusal(context, work))
+    for work in unfinished:
+        if work.kind in kinds and not (rule.resumes_rebuilds and work.rebuilt_vm in own_vms):
+            context.result.unfinished = unfinished
+            raise HomelabError(*_explain_refusal(context, work))
 
 
 def _explain_refusal(context: Context, work: UnfinishedWork) -> Problem:

@@ -37,12 +37,13 @@ def test_half_finished_upgrade_and_its_interrupted_rollback_are_named_by_every_c
     assert len(json.loads(homelab("plan", "--json").out)["unfinished"]) == 1
 
 
-def test_upgrade_waits_for_an_interrupted_rebuild(lab, homelab):
+def test_upgrade_and_the_renewal_of_another_vm_wait_for_an_interrupted_rebuild(lab, homelab):
     lab.reset("healthy")
     with killed("POST", "/nodes/pve3/qemu/102/status/start"):
         homelab("--replace", "pve3")
 
-    refused = homelab(*UPGRADE)
+    for words in (UPGRADE, ("renew", "pve2")):
+        refused = homelab(*words)
 
-    assert (refused.exit_code, "the rebuild of k3s-vm-pve3 is not finished" in refused.err) == (1, True), refused.text
-    assert refused.err.endswith("--node pve3\n")
+        assert (refused.exit_code, "rebuild of k3s-vm-pve3 is not finished" in refused.err) == (1, True), refused.text
+        assert refused.err.endswith("--node pve3\n")
