@@ -25,7 +25,7 @@ _READING_VERBS: dict[str, frozenset[str]] = {
     "pvesh": frozenset({"get", "ls", "usage"}),
     "pvesm": frozenset({"status", "list", "path"}),
     "qm": frozenset({"status", "config", "list", "pending", "showcmd", "listsnapshot"}),
-    "systemctl": frozenset({"is-active", "is-enabled", "show", "cat"}),
+    "systemctl": frozenset({"is-active", "is-enabled", "is-system-running", "show", "cat"}),
 }
 
 

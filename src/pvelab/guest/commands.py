@@ -19,7 +19,7 @@ from pvelab.guest.mounts import blkid, df, findmnt, lsblk, mkfs_ext4, mount, res
 from pvelab.guest.network import ip
 from pvelab.guest.python import python3
 from pvelab.guest.sysctl import sysctl
-from pvelab.guest.systemctl import systemctl, systemd_run
+from pvelab.guest.systemctl import reboot, systemctl, systemd_run
 from pvelab.guest.systemd import Idle, Program, Run
 from pvelab.machine import Misused
 from pvelab.shell.coreutils import COMMANDS, show_date
@@ -97,6 +97,7 @@ GUEST_COMMANDS: Mapping[str, GuestCommand] = MappingProxyType(
         "pvelab-k3s-killall": killall,
         "pvelab-k3s-uninstall": uninstall,
         "python3": python3,
+        "reboot": reboot,
         "resize2fs": resize2fs,
         "rsync": rsync,
         "sysctl": sysctl,

@@ -5,6 +5,7 @@ Texts and exit codes as util-linux 2.38, e2fsprogs 1.47 and coreutils 9.1 have t
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -335,10 +336,17 @@ async def lsblk(guest: GuestMachine, process: Process) -> int:
 
 
 async def findmnt(guest: GuestMachine, process: Process) -> int:
-    """`findmnt -fno SOURCE FOLDER`: 1 where nothing is mounted"""
-    options, words = read_options(process, "fno:")
+    """`findmnt -fno SOURCE FOLDER`: 1 where nothing is mounted. `findmnt -rno TARGET,UUID` lists the mounted disks."""
+    options, words = read_options(process, "fnro:")
+    if options == {"-r": "", "-n": "", "-o": "TARGET,UUID"} and not words:
+        disks = [disk.held for disk in guest.devices.disks.values() if isinstance(disk.held, DataDisk)]
+        for mounted in guest.files.mounts:
+            uuid = next((disk.uuid for disk in disks if disk.files is mounted.files), "")
+            target = re.sub(rb"[^!-\[\]-~]", lambda byte: b"\\x%02x" % byte[0][0], os.fsencode(mounted.point))
+            process.print(f"{target.decode()} {uuid}")
+        return 0
     if options != {"-f": "", "-n": "", "-o": "SOURCE"} or len(words) != 1:
-        raise Misused("only -fno SOURCE FOLDER is known here")
+        raise Misused("only -fno SOURCE FOLDER and -rno TARGET,UUID are known here")
     mount = guest.files.mount_at(process.path(words[0]))
     if mount is None:
         return 1

@@ -75,7 +75,10 @@ class System:
             remove=lambda name: self.files.remove(self.process.path(name), self.process.user),
             lstat=lambda name: self.stat(name, follow=False),
             stat=self.stat,
+            chown=self.chown,
             makedirs=self.makedirs,
+            symlink=lambda target, name: self.files.make_link(self.process.path(name), target, self.process.user),
+            utime=lambda name, times: self.files.change(self.process.path(name), self.process.user, modified=times[1]),
             readlink=self.readlink,
             replace=self.replace,
             statvfs=self.statvfs,
@@ -127,6 +130,11 @@ class System:
         usage = self.files.usage(self.process.path(name))
         free = usage.available_bytes
         return SimpleNamespace(f_frsize=1, f_blocks=usage.total_bytes, f_bfree=free, f_bavail=free)
+
+    def chown(self, name: str, uid: int, _gid: int) -> None:
+        """Set the owner. An emulated file always has its owner's group."""
+        owner = next((login for login, account in self.guest.accounts.items() if account.uid == uid), "root")
+        self.files.change(self.process.path(name), self.process.user, owner=owner)
 
     def makedirs(self, name: str, mode: int = 0o777, exist_ok: bool = False) -> None:
         path = self.process.path(name)

@@ -48,6 +48,10 @@ async def systemctl(guest: GuestMachine, process: Process) -> int:
         return _reboot(guest, process, stays_off=verb == "poweroff")
     if verb == "list-jobs" and "--no-legend" in options:
         return _list_jobs(guest, process)
+    if verb == "is-system-running":
+        state = "stopping" if guest.systemd.is_shutting_down else "running" if guest.is_booted else "starting"
+        process.print(state)
+        return int(state != "running")
     if verb == "daemon-reload":
         guest.systemd.reload()
     code = 0
@@ -65,6 +69,13 @@ def _list_jobs(guest: GuestMachine, process: Process) -> int:
         if unit.active == "deactivating":
             process.print(f"{number} {unit.name} stop running")
     return 0
+
+
+async def reboot(guest: GuestMachine, process: Process) -> int:
+    """reboot [now]"""
+    if process.argv[1:] not in ([], ["now"]):
+        raise Misused("no options are known here")
+    return _reboot(guest, process)
 
 
 def _reboot(guest: GuestMachine, process: Process, *, stays_off: bool = False) -> int:

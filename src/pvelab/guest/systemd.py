@@ -167,6 +167,7 @@ class Systemd:
     """Has the machine start anew without a word to what gives it power, such as Proxmox; None: the lab cannot."""
     fstab: list[Line] = field(default_factory=list)
     """As it was at the boot or when systemd was last reloaded."""
+    is_shutting_down: bool = False
     _next_pid: int = _FIRST_PID
 
     def find(self, name: str) -> Unit:
@@ -347,6 +348,7 @@ class Systemd:
 
     def begin_shutdown(self) -> float:
         """Returns by how many seconds pods hold it up; k3s is stopped meanwhile."""
+        self.is_shutting_down = True
         for unit in self.units.values():
             if unit.sub == "exited":
                 self.stop(unit)
