@@ -54,7 +54,6 @@ logger = logging.getLogger(__name__)
 
 HOST_KEY_FILE = "/etc/ssh/ssh_host_ed25519_key.pub"
 INSTALL_AGENT = "Install and start qemu-guest-agent in the VM."
-NO_ADDRESS = "it has no address"
 NO_ROUTE_HINT = "Check that this machine has a route to the network of the VM (VLAN, guest Wi-Fi, VPN)."
 DEFAULT_PUBLIC_KEY = "~/.ssh/id_ed25519.pub"
 """Where ssh-keygen puts a new public key."""
@@ -270,10 +269,12 @@ class GuestAccess(DeprecatedGuestsMethods):
                 self.note(f"{vm.config.name}: waiting for the guest agent to report the address, because {error}")
 
         refused: LoginRefused | None = None
+        has_answered = False
 
         def poll() -> tuple[str, str]:
             """Return the address, or "" and the reasons why it is not known yet."""
-            nonlocal refused
+            nonlocal refused, has_answered
+            has_answered = False
             reasons: list[str] = []
             for source in sources:
                 if source is ask_agent and self.clock.now() < ask_agent_at:
@@ -283,7 +284,8 @@ class GuestAccess(DeprecatedGuestsMethods):
                         return address, ""
                     if source is sources[-1]:
                         refused = None
-                    reasons.append(NO_ADDRESS)
+                    has_answered = True
+                    reasons.append("it has no address")
                 except ChangedIdentity:
                     raise
                 except HomelabError as error:
@@ -305,7 +307,7 @@ class GuestAccess(DeprecatedGuestsMethods):
                     "of a VLAN, and rebuild the VM."
                 )
                 why = f"{error.what}, {error.why}"
-                if NO_ADDRESS in why:
+                if has_answered:
                     raise NodeFailed(*_no_response_problem(vm, why, hint)) from error
                 raise self._not_responding_error(vm, why) from error
             if isinstance(jump_error, UnknownGuestKey):
